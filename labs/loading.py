@@ -28,8 +28,8 @@ def load(name: str) -> Any:
     except (ImportError, OSError) as error:
         raise LookupError(f"cannot load {name!r}: {error}") from error
     except Exception as error:  # a student's module may raise anything on import
-        told = f"{type(error).__name__}: {error}"
-        raise LookupError(f"cannot load {name!r}: importing it raised {told}") from error
+        description = f"{type(error).__name__}: {error}"
+        raise LookupError(f"cannot load {name!r}: importing it raised {description}") from error
     if not hasattr(module, attribute):
         raise LookupError(f"cannot load {name!r}: {where} does not define {attribute!r}")
     return getattr(module, attribute)

@@ -184,9 +184,9 @@ class _ServiceMachine:
     def __init__(self, queue: ApplyQueue) -> None:
         self._queue = queue
         self._outbox: deque[ApplyMsg] = deque()
-        self._news = asyncio.Event()
+        self._outbox_ready = asyncio.Event()
         # the last index queued for the service, or None before startup
-        self._told: int | None = None
+        self._last_enqueued: int | None = None
         self._pump: asyncio.Task[None] | None = None
         self.snapshot: tuple[int, bytes] | None = None
         """The service's pending snapshot as (index, data), stored by the next `find_garbage`."""
@@ -214,7 +214,7 @@ class _ServiceMachine:
         for index, term, kind, data in entries:
             if kind is EntryKind.COMMAND:
                 rows.put(_command_key(index), term.to_bytes(8, "big") + data)
-                self._tell_command(index, data)
+                self._enqueue_command(index, data)
 
     def reload(self, rows: Reader) -> None:
         """Deliver the stored snapshot if it is new to the service, then the commands after it.
@@ -222,16 +222,16 @@ class _ServiceMachine:
         At startup, the service reads the stored snapshot itself.
         """
         index, term, data = _read_snapshot(rows)
-        if self._told is None:
-            self._told = index
-        elif index > self._told:
-            self._told = index
-            self._tell(ApplyMsg(
+        if self._last_enqueued is None:
+            self._last_enqueued = index
+        elif index > self._last_enqueued:
+            self._last_enqueued = index
+            self._enqueue(ApplyMsg(
                 snapshot_valid=True, snapshot=data, snapshot_term=term, snapshot_index=index,
             ))  # fmt: skip
-        behind = rows.range(_command_key(self._told + 1), _command_key(2**63))
+        behind = rows.range(_command_key(self._last_enqueued + 1), _command_key(2**63))
         for key, value in behind:
-            self._tell_command(int.from_bytes(key[1:], "big"), value[8:])
+            self._enqueue_command(int.from_bytes(key[1:], "big"), value[8:])
 
     def on_leadership_change(self, is_leader: bool) -> None:
         """Do nothing, because the lab's service polls `get_state`."""
@@ -259,21 +259,21 @@ class _ServiceMachine:
 
     # The queue
 
-    def _tell_command(self, index: int, data: bytes) -> None:
-        self._told = index
+    def _enqueue_command(self, index: int, data: bytes) -> None:
+        self._last_enqueued = index
         command = decode_command(data)
-        self._tell(ApplyMsg(command_valid=True, command=command, command_index=index))
+        self._enqueue(ApplyMsg(command_valid=True, command=command, command_index=index))
 
-    def _tell(self, message: ApplyMsg) -> None:
+    def _enqueue(self, message: ApplyMsg) -> None:
         self._outbox.append(message)
-        self._news.set()
+        self._outbox_ready.set()
 
     async def _run(self) -> None:
         while True:
             while self._outbox:
                 await self._queue.put(self._outbox.popleft())
-            self._news.clear()
-            await self._news.wait()
+            self._outbox_ready.clear()
+            await self._outbox_ready.wait()
 
 
 def encode_command(command: Command) -> bytes:

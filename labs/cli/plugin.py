@@ -105,10 +105,10 @@ def _edition_of(item: pytest.Item) -> str | None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    told: list[RunStats] = []
+    collected_stats: list[RunStats] = []
 
     def note(of_run: RunStats) -> None:
-        told[:] = [of_run]
+        collected_stats[:] = [of_run]
         item.user_properties.append((FIGURES, tuple(of_run)))
 
     recorder = Recorder()
@@ -122,12 +122,12 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
         found = failure_report.findings_of(error, recorder if recorder.groups else None)
         found += _habits()
         item.user_properties.append((FOUND, failure_report.lines(found)))
-        _leave_page(item, recorder, told, found)
+        _leave_page(item, recorder, collected_stats, found)
         raise
     finally:
         RECORDER.reset(token)
     if item.config.getoption("--lab-page") is not None:
-        _leave_page(item, recorder, told, [])
+        _leave_page(item, recorder, collected_stats, [])
     return result
 
 
@@ -138,16 +138,16 @@ def _habits() -> list[Finding]:
     if file is None:
         return []
     source = Path(file).read_text(encoding="utf-8", errors="replace")
-    return [Finding(text=habit.told(Path(file).name)) for habit in lint_source(source)]
+    return [Finding(text=habit.describe(Path(file).name)) for habit in lint_source(source)]
 
 
 def _leave_page(
-    item: pytest.Item, recorder: Recorder, told: list[RunStats], found: list[Finding]
+    item: pytest.Item, recorder: Recorder, collected_stats: list[RunStats], found: list[Finding]
 ) -> None:
     """Write the run's visualization, unless the lab has no Raft servers to show."""
-    if not recorder.groups or not told:
+    if not recorder.groups or not collected_stats:
         return
-    test, seed = item.stash[RECOGNISED], told[0].seed
+    test, seed = item.stash[RECOGNISED], collected_stats[0].seed
     names = (test.official.name, test.edition)
     about = {
         "title": " ".join(names),

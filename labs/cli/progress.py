@@ -85,8 +85,8 @@ class ProgressPrinter:
         self.runs.append(ran)
         self._write(line(ran))
         if not ran.passed:
-            told = [*ran.found, *self._rest(ran)]
-            for text in [*told, *self._printed(ran)]:
+            details = [*ran.found, *self._rest(ran)]
+            for text in [*details, *self._printed(ran)]:
                 self._write(f"       {text}")
             if ran.figures is not None:
                 self._write(f"       seed: {ran.figures.seed}")

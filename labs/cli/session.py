@@ -91,16 +91,16 @@ class _ReportCollector:
         self.listener.expect(len(ids))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        told: dict[str, Any] = dict(report.user_properties)
+        properties: dict[str, Any] = dict(report.user_properties)
         ran = self.under_way.get(report.nodeid)
         if ran is None:
-            test = _test_of(report.nodeid, told)
+            test = _test_of(report.nodeid, properties)
             ran = self.under_way[report.nodeid] = RunResult(test=test)
         ran.seconds += report.duration
-        if plugin.FIGURES in told:
-            ran.figures = RunStats(*told[plugin.FIGURES])
-        ran.page = told.get(plugin.PAGE, ran.page)
-        ran.found = told.get(plugin.FOUND, ran.found)
+        if plugin.FIGURES in properties:
+            ran.figures = RunStats(*properties[plugin.FIGURES])
+        ran.page = properties.get(plugin.PAGE, ran.page)
+        ran.found = properties.get(plugin.FOUND, ran.found)
         if report.skipped:
             ran.skipped = True
         if report.failed and ran.passed:
@@ -114,9 +114,9 @@ class _ReportCollector:
             self.listener.ran(ran)
 
 
-def _test_of(nodeid: str, told: dict[str, Any]) -> LabTest:
+def _test_of(nodeid: str, properties: dict[str, Any]) -> LabTest:
     """Identify a test from the plugin's properties, or from its ID if its process crashed."""
-    found, edition = told.get(plugin.TEST, (plain_id(nodeid), None))
+    found, edition = properties.get(plugin.TEST, (plain_id(nodeid), None))
     test = catalog.recognise(found, edition)
     assert test is not None, f"{nodeid} was selected but is not in the catalog"
     return test

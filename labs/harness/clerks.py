@@ -90,8 +90,8 @@ class Recorder:
     def out_of_time(self) -> LabFailure:
         """Return the failure for a test that timed out, listing the pending calls."""
         waiting = [f"\n  {call}" for call in self.calls if call.ended == inf]
-        told = "".join(waiting[:UNANSWERED_MAX]) or " none"
-        return LabFailure(f"timed out after {self._loop.time():.1f} s; pending calls:{told}")
+        unanswered = "".join(waiting[:UNANSWERED_MAX]) or " none"
+        return LabFailure(f"timed out after {self._loop.time():.1f} s; pending calls:{unanswered}")
 
 
 class RecordedStringsClerk:

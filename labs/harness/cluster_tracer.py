@@ -45,8 +45,8 @@ def route_of(end: Hashable) -> tuple[int, int, int] | None:
     found = _WAY.fullmatch(str(end))
     if found is None:
         return None
-    source, life, target = map(int, found.groups())
-    return source, life, target
+    source, incarnation, target = map(int, found.groups())
+    return source, incarnation, target
 
 
 def named(number: int) -> str:
@@ -67,7 +67,7 @@ class ClusterTracer:
         self._logs = LogReader()
         self._asking: dict[int, int] = {}  # the term in which each candidate requested votes
         self._leading: dict[int, bool] = {}
-        self._lives = [0] * len(servers)
+        self._incarnations = [0] * len(servers)
         self._terms: dict[tuple[int, Any], int] = {}  # keyed by index and command
         if self._recorder is not None:
             self._recorder.group(GROUP)
@@ -88,7 +88,7 @@ class ClusterTracer:
         if self._recorder is None:
             return
         self._recorder.record_process(self._loop.time(), named(number), ProcessState.RUNNING)
-        self._lives[number] += 1
+        self._incarnations[number] += 1
         if hasattr(server, "inner"):
             self._logs.forget(number)
             self._asking.pop(number, None)
@@ -130,8 +130,8 @@ class ClusterTracer:
         way = route_of(end)
         if way is None or not hasattr(self._servers[way[0]], "inner"):
             return
-        source, life, target = way
-        if life != self._lives[source]:
+        source, incarnation, target = way
+        if incarnation != self._incarnations[source]:
             return  # a killed server is still sending RPCs, which are not delivered
         assert self._recorder is not None, "tracing requires a recorder"
         self._look()

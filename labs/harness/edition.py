@@ -110,10 +110,10 @@ def configure(
 def replay_command(seed: str | None, test: str) -> str:
     """Return the pytest command that replays a run."""
     names = (IMPLEMENTATION_VARIABLE, REAL_TIME_VARIABLE)
-    told = {name: os.environ[name] for name in names if name in os.environ}
+    variables = {name: os.environ[name] for name in names if name in os.environ}
     if seed is not None:
-        told = {SEED_VARIABLE: seed, **told}
-    setting = "".join(f"{name}={shlex.quote(value)} " for name, value in told.items())
+        variables = {SEED_VARIABLE: seed, **variables}
+    setting = "".join(f"{name}={shlex.quote(value)} " for name, value in variables.items())
     return f"{setting}python -m pytest '{plain_id(test)}'"
 
 

@@ -39,9 +39,9 @@ def check_interface(found: Any, methods: Sequence[str], what: str, *, plain: boo
         raise InterfaceMismatch(f"{name} is not a class, so it cannot be used as {what}")
     lacking = [method for method in methods if not callable(getattr(found, method, None))]
     if lacking:
-        told = ", ".join(f"{method}()" for method in lacking)
+        names = ", ".join(f"{method}()" for method in lacking)
         raise InterfaceMismatch(
-            f"{name} cannot be used as {what}: it is missing {told}; see docs/labs-interface.md"
+            f"{name} cannot be used as {what}: it is missing {names}; see docs/labs-interface.md"
         )
     for method in methods:
         if plain and iscoroutinefunction(getattr(found, method)):
@@ -103,9 +103,9 @@ class ForeignServer:
     """Adapts a student's server to the interface of the Raft lab's tester."""
 
     def __init__(
-        self, inner: ForeignRaft, me: int, persister: Persister, lives: ServerLifecycle
+        self, inner: ForeignRaft, me: int, persister: Persister, lifecycle: ServerLifecycle
     ) -> None:
-        self.inner, self._me, self._persister, self._lives = inner, me, persister, lives
+        self.inner, self._me, self._persister, self._lifecycle = inner, me, persister, lifecycle
         self.on_start: Callable[[int, int, Command], None] | None = None
         """Called with the index, term and command whenever `start` accepts a command."""
 
@@ -135,7 +135,7 @@ class ForeignServer:
         return len(self._persister.state)
 
     def kill(self) -> None:
-        self._lives.end(self._me)
+        self._lifecycle.end(self._me)
         self.inner.kill()
 
 
@@ -144,7 +144,7 @@ class ForeignMaker:
 
     def __init__(self, make: MakeForeign) -> None:
         self._make = make
-        self._lives = ServerLifecycle()
+        self._lifecycle = ServerLifecycle()
 
     async def __call__(
         self,
@@ -156,9 +156,9 @@ class ForeignMaker:
         *,
         watcher: Watcher | None = None,
     ) -> ForeignServer:
-        persister = self._lives.begin(me)
+        persister = self._lifecycle.begin(me)
         inner = self._make(peers, me, persister, apply_queue, rng)
-        return ForeignServer(inner, me, persister, self._lives)
+        return ForeignServer(inner, me, persister, self._lifecycle)
 
 
 def maker_of(name: str) -> ForeignMaker:

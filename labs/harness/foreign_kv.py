@@ -60,9 +60,9 @@ class ForeignKvServer:
     """Adapts a student's server to the interface of the kvraft tester."""
 
     def __init__(
-        self, inner: ForeignKv, me: int, persister: Persister, lives: ServerLifecycle
+        self, inner: ForeignKv, me: int, persister: Persister, lifecycle: ServerLifecycle
     ) -> None:
-        self.inner, self._me, self._persister, self._lives = inner, me, persister, lives
+        self.inner, self._me, self._persister, self._lifecycle = inner, me, persister, lifecycle
 
     @property
     def server(self) -> LabServer:
@@ -78,7 +78,7 @@ class ForeignKvServer:
         return len(self._persister.snapshot)
 
     def kill(self) -> None:
-        self._lives.end(self._me)
+        self._lifecycle.end(self._me)
         self.inner.kill()
 
 
@@ -142,7 +142,7 @@ class ForeignKvMaker:
                 f"{found.__name__} has no clerk for edition {edition.value}, only for {have}"
             )
         self._make, self._clerk = found, found.clerks[edition.value]
-        self._lives = ServerLifecycle()
+        self._lifecycle = ServerLifecycle()
 
     async def __call__(
         self,
@@ -154,9 +154,9 @@ class ForeignKvMaker:
         maxraftstate: int,
         watcher: Watcher | None,
     ) -> ForeignKvServer:
-        persister = self._lives.begin(me)
+        persister = self._lifecycle.begin(me)
         inner = self._make(peers, me, persister, maxraftstate, rng)
-        return ForeignKvServer(inner, me, persister, self._lives)
+        return ForeignKvServer(inner, me, persister, self._lifecycle)
 
     def strings(
         self, transport: LabTransport, servers: Sequence[str], rng: Random

@@ -105,7 +105,7 @@ class RaftCluster(Tester):
         self.drives = [SimDrive(self._chance.rng(f"drive/{i}")) for i in range(count)]
         self._readers: list[_Reader] = []
         self._reading: list[asyncio.Task[None] | None] = [None] * count
-        self._lives = [0] * count
+        self._incarnations = [0] * count
         self._left_bytes = [0] * count  # Raft state size of each crashed server
         self._ends: list[list[str]] = [[] for _ in range(count)]
         StormGuard(self._network)
@@ -152,11 +152,11 @@ class RaftCluster(Tester):
     async def start(self, i: int) -> None:
         """Start a server from its storage, crashing it first if needed. It stays disconnected."""
         self.crash(i)
-        self._lives[i] += 1
+        self._incarnations[i] += 1
         ends = []
         self._ends[i] = []
         for j in range(self.count):
-            name = f"{i}.{self._lives[i]}->{j}"
+            name = f"{i}.{self._incarnations[i]}->{j}"
             ends.append(self._network.make_end(name))
             self._network.connect(name, j)
             self._ends[i].append(name)
@@ -166,7 +166,7 @@ class RaftCluster(Tester):
             i,
             self.drives[i],
             queue,
-            self._chance.rng(f"raft/{i}/{self._lives[i]}"),
+            self._chance.rng(f"raft/{i}/{self._incarnations[i]}"),
             watcher=self.invariants,
         )
         reader = self._readers[i]
@@ -380,13 +380,15 @@ class RaftCluster(Tester):
                     return index
                 await asyncio.sleep(0.02)
             if not retry:
-                told = self._told(index)
-                raise LabFailure(f"one({command!r:.40}) failed to reach agreement: {told}")
+                description = self._describe_applied(index)
+                raise LabFailure(f"one({command!r:.40}) failed to reach agreement: {description}")
             last = index
-        told = self._told(last)
-        raise LabFailure(f"one({command!r:.40}) failed to reach agreement within 10 s: {told}")
+        description = self._describe_applied(last)
+        raise LabFailure(
+            f"one({command!r:.40}) failed to reach agreement within 10 s: {description}"
+        )
 
-    def _told(self, index: int) -> str:
+    def _describe_applied(self, index: int) -> str:
         """Describe what was applied at the index where the last leader placed a command."""
         if index < 0:
             return "no connected server is the leader"

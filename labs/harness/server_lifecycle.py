@@ -53,7 +53,7 @@ class ServerLifecycle:
     def end(self, me: int) -> None:
         """Detach the persister of server `me`, which is about to be killed."""
         self._keep(me)
-        self._tell_failures()
+        self._report_failures()
 
     def _keep(self, me: int) -> None:
         last = self._saved.get(me, Persister())
@@ -77,7 +77,7 @@ class ServerLifecycle:
         if _is_unasked(task):
             self._failed.append(ref(task))
 
-    def _tell_failures(self) -> None:
+    def _report_failures(self) -> None:
         failed, self._failed = self._failed, []
         for task in filter(None, (found() for found in failed)):
             if _is_unasked(task):

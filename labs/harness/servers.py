@@ -83,7 +83,7 @@ class ServerGroup(Generic[S]):
         self._make, self._maxraftstate = make, maxraftstate
         self._network, self._chance = network, chance
         self._drives = [SimDrive(chance.rng(f"drive/{i}")) for i in range(count)]
-        self._lives = [0] * count
+        self._incarnations = [0] * count
         self._ends: list[list[str]] = [[] for _ in range(count)]
         for name, drive in zip(self.names, self._drives, strict=True):
             self.invariants.watch_drive(name, drive, log=LOG, data=DATA)
@@ -93,11 +93,11 @@ class ServerGroup(Generic[S]):
     async def start(self, i: int) -> None:
         """Start a server from its storage. It stays disconnected."""
         self.shutdown(i)
-        self._lives[i] += 1
+        self._incarnations[i] += 1
         ends = []
         self._ends[i] = []
         for target in self.names:
-            name = f"{self.names[i]}.{self._lives[i]}->{target}"
+            name = f"{self.names[i]}.{self._incarnations[i]}->{target}"
             ends.append(self._network.make_end(name))
             self._network.connect(name, target)
             self._ends[i].append(name)
@@ -105,7 +105,7 @@ class ServerGroup(Generic[S]):
             ends,
             i,
             self._drives[i],
-            self._chance.rng(f"server/{i}/{self._lives[i]}"),
+            self._chance.rng(f"server/{i}/{self._incarnations[i]}"),
             maxraftstate=self._maxraftstate,
             watcher=self.invariants,
         )

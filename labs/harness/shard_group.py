@@ -127,7 +127,7 @@ class Group(Generic[S]):
         self._start, self._cut_off = start, list(cut_off)
         self._drives = [SimDrive(chance.rng(f"drive/{name}/{birth}")) for name in names]
         self._ends: list[Ends | None] = [None] * len(names)
-        self._birth, self._lives = birth, [0] * len(names)
+        self._birth, self._incarnations = birth, [0] * len(names)
         for name, drive in zip(names, self._drives, strict=True):
             self.invariants.watch_drive(name, drive, log=LOG, data=DATA)
 
@@ -140,11 +140,11 @@ class Group(Generic[S]):
     async def start_server(self, i: int) -> None:
         """Start a server from the contents of its drive, and connect it immediately."""
         assert self.servers[i] is None, f"{self.names[i]} is already running"
-        self._lives[i] += 1
-        life = f"{self.names[i]}.{self._birth}.{self._lives[i]}"
-        ends = self._ends[i] = Ends(self._network, life, self.names)
+        self._incarnations[i] += 1
+        incarnation = f"{self.names[i]}.{self._birth}.{self._incarnations[i]}"
+        ends = self._ends[i] = Ends(self._network, incarnation, self.names)
         server = await self._start(
-            ends, i, self._drives[i], self._chance.rng(f"server/{life}"), self.invariants
+            ends, i, self._drives[i], self._chance.rng(f"server/{incarnation}"), self.invariants
         )
         self.servers[i] = server
         self._network.add_server(self.names[i], server.server)

@@ -19,7 +19,7 @@ class LintWarning(NamedTuple):
     called: str
     instead: str
 
-    def told(self, file: str) -> str:
+    def describe(self, file: str) -> str:
         return f"{file}, line {self.line} calls {self.called}: {self.instead}"
 
 

@@ -185,14 +185,14 @@ def parallel(directory: Path, phase: str) -> int:
     own.write_text("x", encoding="ascii")
     try:
         pids = [path.name.removeprefix(prefix) for path in directory.glob(f"{prefix}*")]
-        together = sum(_lives(int(pid)) for pid in pids)
+        together = sum(_is_alive(int(pid)) for pid in pids)
         time.sleep(1.0)
     finally:
         own.unlink()
     return together
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

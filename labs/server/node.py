@@ -96,9 +96,9 @@ class LabNode:
         else:
             store = await LogStore.create(disk, slots, identity)
         if not store.replicas():
-            born = SnapshotMeta(membership=_fixed_membership(everybody))
+            initial_snapshot = SnapshotMeta(membership=_fixed_membership(everybody))
             record = ReplicaRecord(gid, uuid, ReplicaId(me + 1), incarnation=rng.getrandbits(62))
-            await store.create_replica(record, born)
+            await store.create_replica(record, initial_snapshot)
 
         def deliver(envelope: Any, address: str) -> None:
             host.deliver(envelope, address)

@@ -71,7 +71,7 @@ class World:
 
     def say(self, line: str) -> None:
         """Add a line to the trace, unless it only repeats the previous attempt at a step."""
-        if not any(told.endswith(f"  {line}") for told in self.trace[-2:]):
+        if not any(traced.endswith(f"  {line}") for traced in self.trace[-2:]):
             self.trace.append(f"{asyncio.get_running_loop().time():6.1f}  {line}")
 
     # The initial cluster

@@ -55,10 +55,10 @@ def test_every_setting_that_is_named_exists(path: Path) -> None:
 
 
 def test_non_setting_variables_appear_in_auto_help() -> None:
-    told = CliRunner().invoke(auto, ["--help"]).output
+    help_text = CliRunner().invoke(auto, ["--help"]).output
 
     for name in OF_THE_PROGRAM - {"SHARDKV_ENDPOINTS"}:
-        assert name in told
+        assert name in help_text
 
 
 def test_the_image_runs_commands_that_exist() -> None:

@@ -45,9 +45,9 @@ def facts() -> list[str]:
 
 def python() -> Iterator[str]:
     """Yield the facts about the Python API."""
-    for name, told in MODULES.items():
+    for name, exported in MODULES.items():
         module = importlib.import_module(name)
-        listed = told or getattr(module, "__all__", None) or [
+        listed = exported or getattr(module, "__all__", None) or [
             own for own, value in vars(module).items() if _is_own(name, own, value)
         ]  # fmt: skip
         for one in listed:

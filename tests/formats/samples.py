@@ -184,7 +184,7 @@ LARGE: tuple[store.Command, ...] = (
     store.Commit(ShardId(3), SessionId(8), 5, 4, (), (ShardId(1), ShardId(3))),
 )  # fmt: skip
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
-TOLD = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")
+HINTED_REPLY = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")
 BALANCE = admin.BalanceReport(1, 1, (admin.Peak("load", "n2", 1520),), ("shards are migrating",))
 SIZES = usage.SizesReply((usage.ShardBytes(3, 70_000, 2**33),))
 ABOUT = hinted_handoff.HintQueueStatus("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
@@ -463,11 +463,11 @@ def samples() -> dict[str, Sample]:
         lambda raw: kv.decode_frame(raw, kv.KV_4).operations,
         (*[kv.Proposal(encode(each), each) for each in fine], kv.GetWithTtl(b"key")),
     )
-    living = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.TtlRow(b"value", KeyVersion(7), 900),))
+    ttl_reply = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.TtlRow(b"value", KeyVersion(7), 900),))
     found["wire: reply with a value and its life"] = (
-        kv.encode_reply(living),
+        kv.encode_reply(ttl_reply),
         kv.decode_reply,
-        living,
+        ttl_reply,
     )
     denied = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.Denied("why"),))
     found["wire: reply that refuses an operation"] = (
@@ -716,10 +716,10 @@ def _on_disk() -> dict[str, Sample]:
             TO_KEEP._replace(own_base=BASE, stamp=STAMP),
         ),
         "wire: answer to keep.2": (
-            hinted_handoff.encode_hinted_reply(TOLD._replace(base=BASE, changed_at=7),
+            hinted_handoff.encode_hinted_reply(HINTED_REPLY._replace(base=BASE, changed_at=7),
                 hinted_handoff.HINT_2),
             lambda raw: hinted_handoff.decode_hinted_reply(raw, hinted_handoff.HINT_2),
-            TOLD._replace(base=BASE, changed_at=7),
+            HINTED_REPLY._replace(base=BASE, changed_at=7),
         ),
         "disk: tracked prefixes, a last writer and a tombstone": (
             _key_history(), _read_key_history, (True, False, 3, 9, (STAMP, True), (STAMP, True))
@@ -740,9 +740,9 @@ def _on_disk() -> dict[str, Sample]:
         "disk: the index row of a batch file": (
             catalog.encode(), references.decode_reference, catalog
         ),
-        "wire: answer to keep": (hinted_handoff.encode_hinted_reply(TOLD),
+        "wire: answer to keep": (hinted_handoff.encode_hinted_reply(HINTED_REPLY),
             hinted_handoff.decode_hinted_reply,
-            TOLD),
+            HINTED_REPLY),
         "wire: what a node keeps": (
             admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.HintQueueStatus, raw),
             ABOUT,

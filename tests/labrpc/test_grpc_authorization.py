@@ -41,22 +41,22 @@ class Judge:
         self.met: list[PeerInfo] = []
         self._listeners: dict[Callable[[], None], None] = {}
 
-    async def authenticate(self, partner: PeerInfo) -> None:
+    async def authenticate(self, peer_info: PeerInfo) -> None:
         await asyncio.sleep(0)
-        self.met.append(partner)
+        self.met.append(peer_info)
 
-    def policy_for(self, partner: PeerInfo) -> CallPolicy | None:
-        name = partner.credential.decode()
+    def policy_for(self, peer_info: PeerInfo) -> CallPolicy | None:
+        name = peer_info.credential.decode()
         if name not in self.rights:
             raise Refused("UNAUTHENTICATED", "nobody knows you")
         return self.rights[name]
 
     def peer_handlers(
-        self, partner: PeerInfo, connected: ConnectedPeers
+        self, peer_info: PeerInfo, connected: ConnectedPeers
     ) -> Mapping[str, CallHandler]:
         async def who(_: bytes) -> bytes:
-            assert partner in [each for each, _ in connected]
-            return partner.credential
+            assert peer_info in [each for each, _ in connected]
+            return peer_info.credential
 
         return {"who": who}
 

@@ -225,13 +225,13 @@ def test_rejected_channel_logs_the_reason_once(
         async with port(tls(pki.node)) as peer, port(tls(pki.stranger)) as me:
             me.channel(peer.address).send(b"let me in")
 
-            def told() -> list[str]:
+            def connect_warnings() -> list[str]:
                 return [m for m in caplog.messages if m.startswith("cannot connect")]
 
-            await until(told)
+            await until(connect_warnings)
             await asyncio.sleep(0.1)  # checked several times, but logged once
             expected = f"cannot connect to {peer.address}: the local certificate"
-            assert told() == [f"{expected} was not signed by the trusted CA"]
+            assert connect_warnings() == [f"{expected} was not signed by the trusted CA"]
 
     run(scenario())
 

@@ -71,11 +71,11 @@ def test_exception_in_student_code_is_reported_with_its_line() -> None:
     with pytest.raises(Exception) as failure:
         run_lab(main(), seed="1", test="t")
 
-    told = failure_report.describe_error(failure.value)
-    assert told.startswith("KeyError in test_failure_report.py, line ") and told.endswith(
-        ": 'votes'"
-    )
-    assert "handler()" in told
+    description = failure_report.describe_error(failure.value)
+    assert description.startswith(
+        "KeyError in test_failure_report.py, line "
+    ) and description.endswith(": 'votes'")
+    assert "handler()" in description
 
 
 def test_message_storm_aborts_the_run_and_names_its_source() -> None:
@@ -162,7 +162,7 @@ def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "told"),
+    ("source", "expected"),
     [
         (
             "import time\n\nx = time.time()",
@@ -181,10 +181,10 @@ def test_every_check_of_the_raft_labs_tester_has_a_hint() -> None:
         ),
     ],
 )
-def test_lint_reports_calls_incompatible_with_virtual_time(source: str, told: str) -> None:
+def test_lint_reports_calls_incompatible_with_virtual_time(source: str, expected: str) -> None:
     (habit,) = lint_source(source)
 
-    assert habit.told("x.py").startswith(told)
+    assert habit.describe("x.py").startswith(expected)
 
 
 def test_lint_accepts_the_injected_clock_and_rng() -> None:
@@ -196,14 +196,16 @@ def test_lint_accepts_the_injected_clock_and_rng() -> None:
 
 
 @pytest.mark.parametrize(
-    ("asking", "told"),
+    ("asking", "expected"),
     [
         ({}, "no server has requested votes for 3 s"),
         ({4: "ab", 5: "ab", 6: "a"}, "most of the last 3 terms ended in a split vote"),
         ({4: "a", 5: "b", 6: "a"}, "servers requested votes in each of the last 3 terms"),
     ],
 )
-def test_no_leader_hint_is_derived_from_vote_requests(asking: dict[int, str], told: str) -> None:
+def test_no_leader_hint_is_derived_from_vote_requests(
+    asking: dict[int, str], expected: str
+) -> None:
     recorder = Recorder()
     group = recorder.group("g")
     group.record_message(0.5, Kind.VOTE, "a", "c", 1)  # long ago
@@ -214,7 +216,7 @@ def test_no_leader_hint_is_derived_from_vote_requests(asking: dict[int, str], to
 
     (found,) = failure_report.findings_of(LabFailure("expected one leader, got none"), recorder)
 
-    assert found.hint.startswith(told)
+    assert found.hint.startswith(expected)
 
 
 def test_unhandled_exception_is_reported_as_the_likely_cause() -> None:

@@ -232,7 +232,7 @@ def test_an_illegal_list_is_caught(lines: list[str], final: str, says: str) -> N
 
 
 def test_single_bad_read_is_reported_with_the_prior_state() -> None:
-    told = r"get b'k' absent .*\n  state before these operations: b'a'"
+    pattern = r"get b'k' absent .*\n  state before these operations: b'a'"
 
-    with pytest.raises(NotLinearizable, match=told):
+    with pytest.raises(NotLinearizable, match=pattern):
         check_register(history("0 put a 0-1", "1 get - 2-3"))

@@ -152,7 +152,7 @@ class Deaf(CompactRaft):
 
 @pytest.mark.release
 @pytest.mark.parametrize(
-    ("named", "test", "told"),
+    ("named", "test", "expected"),
     some(
         [
             ("Twice", "TestBasicAgree3B", ["applied index 1 after index 1: each command must be"]),
@@ -173,7 +173,7 @@ class Deaf(CompactRaft):
     ),
 )
 def test_the_usual_mistakes_are_found(
-    named: str, test: str, told: list[str], tmp_path: Path
+    named: str, test: str, expected: list[str], tmp_path: Path
 ) -> None:
     shutil.copy(ROOT / "docs/examples/compact_raft.py", tmp_path)
     (tmp_path / "mistaken.py").write_text(MISTAKEN)
@@ -181,7 +181,7 @@ def test_the_usual_mistakes_are_found(
     run = labs("run", "raft", test, "--impl", f"{tmp_path / 'mistaken.py'}:{named}")
 
     assert verdicts(run.stdout) == {test: ["FAILED"] * 2}, run.stdout
-    for text in told:
+    for text in expected:
         assert text in run.stdout
 
 
@@ -214,15 +214,15 @@ def test_correct_third_party_kv_server_passes_both_editions(named: str, parts: l
 
 @pytest.mark.release
 @pytest.mark.parametrize(
-    ("edition", "part", "told"),
+    ("edition", "part", "expected"),
     some([("2025", "4B", "'k' is at version 22"), ("2024", "4A", "'x 1 2 y' appears twice")]),
 )
-def test_a_wrong_server_fails_in_either_edition(edition: str, part: str, told: str) -> None:
+def test_a_wrong_server_fails_in_either_edition(edition: str, part: str, expected: str) -> None:
     run = labs("run", part, "unreliable", "--impl", WRONG_KV, "--edition", edition, "--seed", "1")
 
     assert run.returncode == 1, run.stdout
     assert verdicts(run.stdout)[f"TestUnreliable{part}"] == ["FAILED"]
-    assert told in run.stdout
+    assert expected in run.stdout
     assert f"--impl {WRONG_KV}" in run.stdout
 
 
@@ -307,7 +307,7 @@ class Versioned(Server):
 
 
 @pytest.mark.parametrize(
-    ("part", "edition", "named", "told"),
+    ("part", "edition", "named", "expected"),
     [
         ("3A", None, "nowhere:Nothing", "cannot load 'nowhere:Nothing': No module named 'nowhere'"),
         ("3A", None, "nowhere.py:Nothing", "cannot load 'nowhere.py:Nothing': "),
@@ -365,7 +365,7 @@ def test_unusable_implementation_gets_a_one_line_error(
     part: str,
     edition: str | None,
     named: str,
-    told: str,
+    expected: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -379,7 +379,7 @@ def test_unusable_implementation_gets_a_one_line_error(
     assert main() == 2
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
-    assert told in err
+    assert expected in err
 
 
 def test_implementation_determines_the_applicable_lab_and_edition() -> None:

@@ -27,5 +27,5 @@ def test_bench_reports_its_load_with_one_and_two_processes(tmp_path: Path) -> No
                 rate = row["operations"] / row["seconds"]
                 assert row["per_second"] == pytest.approx(rate, rel=1e-3)
                 assert row["p50_ms"] <= row["p99_ms"] <= row["max_ms"]
-        told = run_program("list", "--endpoints", ",".join(cluster.endpoints), "bench/")
-        assert b"bench/99" in told.out, "the keys must remain, as the help says"
+        listing = run_program("list", "--endpoints", ",".join(cluster.endpoints), "bench/")
+        assert b"bench/99" in listing.out, "the keys must remain, as the help says"

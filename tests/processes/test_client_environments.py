@@ -33,7 +33,7 @@ def ends_of(children, work):
         ends[os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])] += 1
     return dict(ends)
 
-def told(work):
+def report_error(work):
     try:
         work()
     except shardkv.ShardKVError as error:
@@ -93,7 +93,7 @@ for thread in asking:
     thread.join()
 
 def leave():
-    told(lambda: held.put("by", "a child"))
+    report_error(lambda: held.put("by", "a child"))
 
 with kv.lock("the parent's") as held:
     ends_of_others = ends_of(1, lambda: sys.exit(6)), ends_of(1, leave)
@@ -102,15 +102,15 @@ print(json.dumps([ends, *ends_of_others, int(kv.get("visits")), kv.get("by").dec
 kv.close()
 """
 OF_ASYNCIO = """
-async def anew():
+async def reconnect():
     async with shardkv.aio.connect(sys.argv[1]) as kv:
         assert await kv.get("a") == b"1"
 
 async def main():
     async with shardkv.aio.connect(sys.argv[1]) as kv:
         await kv.put("a", "1")
-        ends.append(ends_of(5, lambda: told(lambda: asyncio.run(kv.get("a")))))
-        ends.append(ends_of(5, lambda: told(lambda: asyncio.run(anew()))))
+        ends.append(ends_of(5, lambda: report_error(lambda: asyncio.run(kv.get("a")))))
+        ends.append(ends_of(5, lambda: report_error(lambda: asyncio.run(reconnect()))))
         assert await kv.get("a") == b"1"
 
 ends = []

@@ -18,8 +18,8 @@ def events(cluster: Cluster, at: str) -> list[dict[str, Any]]:
     """Return the events that one node has logged, excluding those of other nodes."""
     found = cluster.cli("status", "--events", "--json", "--endpoints", cluster.nodes[at].client)
     assert found.status == 0, found
-    told: list[dict[str, Any]] = json.loads(found.out)
-    return told
+    logged: list[dict[str, Any]] = json.loads(found.out)
+    return logged
 
 
 def texts(cluster: Cluster, at: str) -> list[str]:
@@ -33,11 +33,11 @@ def test_node_death_is_logged_on_time_without_a_viewer(tmp_path: Path) -> None:
         killed = time.time()
         time.sleep(8)  # no client sends a request during this time
 
-        told = events(cluster, "n1")
-        (death,) = [event for event in told if event["text"] == "n3 is not responding"]
+        logged = events(cluster, "n1")
+        (death,) = [event for event in logged if event["text"] == "n3 is not responding"]
         assert abs(datetime.fromisoformat(death["at"]).timestamp() - killed) < 3
-        assert any("leads group 1" in event["text"] for event in told)
-        assert "configuration 1" in [event["text"] for event in told]
+        assert any("leads group 1" in event["text"] for event in logged)
+        assert "configuration 1" in [event["text"] for event in logged]
 
         cluster.restart("n3")
         wait_for(lambda: "n3 is responding again" in texts(cluster, "n1"), "n3 to be noted")

@@ -40,7 +40,7 @@ def health(cluster: Cluster) -> Mapping[str, Any]:
     return json.loads(ended.out) if ended.status == 0 else {}
 
 
-async def told(cluster: Cluster) -> Mapping[str, Any]:
+async def fetch_health(cluster: Cluster) -> Mapping[str, Any]:
     return await asyncio.to_thread(health, cluster)
 
 
@@ -54,14 +54,14 @@ def without(seen: Seen, gone: str, commits: dict[int, int]) -> bool:
 
     Groups missing from `commits` are added to it with their current commit index.
     """
-    living = {name: status for name, status in seen.items() if name != gone}
-    if any(status is None for status in living.values()):
+    survivors = {name: status for name, status in seen.items() if name != gone}
+    if any(status is None for status in survivors.values()):
         return False
     for gid in (0, 1, 2):
-        leader = leader_in(living, gid)
+        leader = leader_in(survivors, gid)
         if not leader:
             return False
-        status = living[leader]
+        status = survivors[leader]
         assert status is not None
         group = status.replica(gid)
         assert group is not None
@@ -69,7 +69,7 @@ def without(seen: Seen, gone: str, commits: dict[int, int]) -> bool:
         if len(nodes) != 3 or gone in nodes or group.outgoing or group.learners:
             return False
         commit = commits.setdefault(gid, group.commit)
-        held = [living[node].replica(gid) for node in nodes]  # type: ignore[union-attr]
+        held = [survivors[node].replica(gid) for node in nodes]  # type: ignore[union-attr]
         if any(replica is None or replica.applied < commit for replica in held):
             return False
     return True
@@ -95,7 +95,7 @@ def test_permanently_lost_node_is_replaced_automatically(tmp_path: Path, victim:
             assert took > GRACE - 1, "the replacement must wait for the grace period"
             await load.wait_for_operations(100)
             await load.finish()
-            report = await told(cluster)
+            report = await fetch_health(cluster)
             assert report["nodes"][gone]["health"] == "dead"
             assert any(f"replica on {gone} with" in line for line in report["done"])
         status = await asyncio.to_thread(cluster.cli, "status")
@@ -118,10 +118,10 @@ def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
         cluster.kill(gone)
         await poller.until(lambda seen: bool(leader_in(seen, 1)), "led")
         deadline = time.monotonic() + 20
-        while (await told(cluster)).get("nodes", {}).get(gone, {}).get("health") != "dead":
+        while (await fetch_health(cluster)).get("nodes", {}).get(gone, {}).get("health") != "dead":
             assert time.monotonic() < deadline
         await asyncio.sleep(2.0)  # long enough for an unwanted action to happen
-        report = await told(cluster)
+        report = await fetch_health(cluster)
         assert report["done"] == [] and report["step"] is None
         assert any("heal: false" in line for line in report["why"])
 
@@ -204,11 +204,11 @@ def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
             node.process = cluster.start_node(node.data, "--free-percent-min", "50")
             node.pid = node.process.pid
             await poller.wait_caught_up()
-            report = await told(cluster)
+            report = await fetch_health(cluster)
             deadline = time.monotonic() + 30
             while report.get("nodes", {}).get(full, {}).get("roomy", True):
                 assert time.monotonic() < deadline, report
-                report = await told(cluster)
+                report = await fetch_health(cluster)
             await poller.until(
                 lambda seen: all(leader_in(seen, gid) not in ("", full) for gid in (0, 1)),
                 "led from elsewhere",
@@ -260,7 +260,7 @@ def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
                 print(f"group 1 is led from elsewhere after {time.monotonic() - began:.1f} s")
                 await load.wait_for_operations(200)
                 assert await poller.leader(1) != slow, "leadership must not return to the slow node"
-                report = await told(cluster)
+                report = await fetch_health(cluster)
                 assert (
                     not report
                     or not report["nodes"][slow]["quick"]

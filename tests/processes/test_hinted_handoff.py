@@ -108,7 +108,7 @@ def test_writes_on_both_sides_of_a_partition_are_not_lost(
         run(whole(cluster), 400)
 
 
-async def is_waited_for(cluster: Cluster, keeper: str) -> None:
+async def is_waited_for(cluster: Cluster, hint_node: str) -> None:
     """Call the checks of `drain` and `backup` directly.
 
     The commands themselves reach these checks only if there are other groups.
@@ -118,9 +118,9 @@ async def is_waited_for(cluster: Cluster, keeper: str) -> None:
     try:
         with pytest.raises(Unfinished, match="leave the node running"):
             await wait_for_handoff(
-                reached, keeper, asyncio.get_running_loop().time() + 1, said.append
+                reached, hint_node, asyncio.get_running_loop().time() + 1, said.append
             )
-        assert f"not in this backup: {keeper} holds" in (await backup_warnings(reached))[0]
+        assert f"not in this backup: {hint_node} holds" in (await backup_warnings(reached))[0]
     finally:
         await transport.close()
 
@@ -128,45 +128,45 @@ async def is_waited_for(cluster: Cluster, keeper: str) -> None:
 def test_hinted_write_survives_a_node_kill_and_is_delivered_on_drain(tmp_path: Path) -> None:
     with running(tmp_path, nodes=4, settings=HINTED_SETTINGS) as cluster:
         groups = json.loads(cluster.cli("status", "--json").out)["groups"]
-        keeper, *others = sorted(groups[1]["voters"])
-        at = {"SHARDKV_ENDPOINTS": cluster.nodes[keeper].client}
+        hint_node, *others = sorted(groups[1]["voters"])
+        at = {"SHARDKV_ENDPOINTS": cluster.nodes[hint_node].client}
         for name in others:
             cluster.kill(name)
 
         put = cluster.cli("--consistency=one", "put", "cart/7", "tea", **at)
-        assert put.out.decode() == f"kept on {keeper}\n", put
-        cluster.kill(keeper)
-        cluster.restart(keeper)
-        wait_for(lambda: hinted_key_counts(cluster).get(keeper) == 1, "it still keeps the write")
+        assert put.out.decode() == f"kept on {hint_node}\n", put
+        cluster.kill(hint_node)
+        cluster.restart(hint_node)
+        wait_for(lambda: hinted_key_counts(cluster).get(hint_node) == 1, "it still keeps the write")
         assert (
-            f"{keeper} holds undelivered hinted writes to 1 key"
+            f"{hint_node} holds undelivered hinted writes to 1 key"
             in cluster.cli("status").out.decode()
         )
-        with shardkv.connect(cluster.nodes[keeper].client) as kv:
+        with shardkv.connect(cluster.nodes[hint_node].client) as kv:
             assert kv.get("cart/7", consistency="one") == b"tea"
-        run(is_waited_for(cluster, keeper))
+        run(is_waited_for(cluster, hint_node))
 
-        cluster.send(keeper, signal.SIGTERM)
-        cluster.wait_ended(keeper)
+        cluster.send(hint_node, signal.SIGTERM)
+        cluster.wait_ended(hint_node)
         for name in others:
             cluster.restart(name)
         wait_for(lambda: cluster.cli("get", "cart/7").status == 1, "a majority without it")
-        drained = cluster.cli("ctl", "drain", keeper)
+        drained = cluster.cli("ctl", "drain", hint_node)
         assert (
             drained.status == 3
-            and f"{keeper} holds undelivered hinted writes to 1 key" in drained.err
+            and f"{hint_node} holds undelivered hinted writes to 1 key" in drained.err
         )
         backup = cluster.cli("backup", str(tmp_path / "backup"))
-        assert f"{keeper} is not responding; any hinted writes that" in backup.err
-        refused = cluster.cli("ctl", "forget", keeper)
+        assert f"{hint_node} is not responding; any hinted writes that" in backup.err
+        refused = cluster.cli("ctl", "forget", hint_node)
         assert (
             refused.status == 1
-            and f"{keeper} holds undelivered hinted writes to 1 key" in refused.err
+            and f"{hint_node} holds undelivered hinted writes to 1 key" in refused.err
         )
 
-        cluster.restart(keeper)
-        wait_for(lambda: keeper in hinted_key_counts(cluster), "it runs")
-        assert cluster.cli("ctl", "drain", keeper).status == 0
-        cluster.kill(keeper)
-        assert cluster.cli("ctl", "forget", keeper).status == 0
+        cluster.restart(hint_node)
+        wait_for(lambda: hint_node in hinted_key_counts(cluster), "it runs")
+        assert cluster.cli("ctl", "drain", hint_node).status == 0
+        cluster.kill(hint_node)
+        assert cluster.cli("ctl", "forget", hint_node).status == 0
         assert cluster.cli("get", "cart/7", "--all").out == b"cart/7\ttea\n"

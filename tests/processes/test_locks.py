@@ -188,8 +188,8 @@ def test_all_descendants_exit_before_the_next_holder_runs(
             job.send_signal(signal.SIGSTOP)  # stops the lock's renewals
         else:
             job.send_signal(end)
-        living = f"cat {came} 2>/dev/null | grep -v ') Z '"
-        then = cluster.cli("lock", name, "--", "sh", "-c", living)
+        is_running = f"cat {came} 2>/dev/null | grep -v ') Z '"
+        then = cluster.cli("lock", name, "--", "sh", "-c", is_running)
         assert then.out == b"", then
         if end is None:
             job.send_signal(signal.SIGCONT)

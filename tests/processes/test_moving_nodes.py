@@ -307,7 +307,7 @@ def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
     """Conflicting changes to the same replicas each succeed or are refused, and none hangs."""
 
     async def scenario(cluster: Cluster) -> None:
-        wishes = [
+        commands = [
             ["replace", "n2", "n4"],
             ["replace", "n2", "n5"],
             ["transfer", "1", "n3"],
@@ -320,12 +320,12 @@ def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
         async with cluster.status_poller() as poller, Load(cluster.endpoints, clients=3) as load:
             for turn in range(2):
                 ended = await asyncio.gather(
-                    *(begun(cluster, "ctl", *wish, "--timeout", "20") for wish in wishes)
+                    *(begun(cluster, "ctl", *command, "--timeout", "20") for command in commands)
                 )
-                for wish, (status, out, err) in zip(wishes, ended, strict=True):
-                    print(turn, wish, status, out.strip(), err.strip().splitlines()[-1:])
-                    assert status in (0, 1), (wish, out, err)
-                    assert (status == 0) == bool(out), (wish, out, err)
+                for command, (status, out, err) in zip(commands, ended, strict=True):
+                    print(turn, command, status, out.strip(), err.strip().splitlines()[-1:])
+                    assert status in (0, 1), (command, out, err)
+                    assert (status == 0) == bool(out), (command, out, err)
                     assert "Traceback" not in err
                 await load.wait_for_operations(30)
             both = [status for status, _, _ in ended[:2]]

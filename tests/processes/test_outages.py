@@ -20,7 +20,7 @@ from tests.support.processes import PROGRAM, Cluster, ForkServer, environment, r
 SAID = "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3 "
 
 
-def told(cluster: Cluster, *words: str) -> tuple[int, str]:
+def run_cli(cluster: Cluster, *words: str) -> tuple[int, str]:
     """Return the exit status and standard error of a command run next to the cluster's data."""
     done = subprocess.run(
         [*PROGRAM, *words],
@@ -52,7 +52,7 @@ def test_all_commands_name_the_missing_nodes(tmp_path: Path) -> None:
         start = "shardkv node --data ./data/n1"
 
         for words in (["ctl", "query"], ["ctl", "move", "0", "1"], ["ctl", "wait"]):
-            status, err = told(cluster, *words, "--timeout", "1")
+            status, err = run_cli(cluster, *words, "--timeout", "1")
             assert status == 3 and f"{SAID}({start})" in err, err
         for words in (
             ["status"],
@@ -60,19 +60,19 @@ def test_all_commands_name_the_missing_nodes(tmp_path: Path) -> None:
             ["ctl", "explain", "s1"],
             ["ctl", "explain", "0"],
         ):
-            status, err = told(cluster, *words, "--timeout", "1")
+            status, err = run_cli(cluster, *words, "--timeout", "1")
             assert status == 1 and err.endswith(f"{SAID}({start})\n"), err
         for text in asyncio.run(errors_of(cluster.nodes["n2"].client)):
             assert SAID.strip() in text
 
         cluster.kill("n2")
-        status, err = told(cluster, "ctl", "query", "--timeout", "1")
+        status, err = run_cli(cluster, "ctl", "query", "--timeout", "1")
         assert (
             status == 3 and "none of the 3 nodes is responding: start them (shardkv node" in err
         ), err
         cluster.crash()
         for words in (["get", "a"], ["ctl", "query"], ["status"]):
-            status, err = told(cluster, *words, "--timeout", "1")
+            status, err = run_cli(cluster, *words, "--timeout", "1")
             assert status == 3 and err.endswith("start them (shardkv up --data ./data)\n"), err
 
 
@@ -84,7 +84,7 @@ def test_suggested_command_restores_quorum(tmp_path: Path) -> None:
             cluster.kill(name)
 
         advice = re.search(
-            r"\((shardkv node [^)]+)\)", told(cluster, "ctl", "query", "--timeout", "1")[1]
+            r"\((shardkv node [^)]+)\)", run_cli(cluster, "ctl", "query", "--timeout", "1")[1]
         )
         assert advice is not None
         again = subprocess.Popen(
@@ -123,9 +123,9 @@ def test_an_inaccessible_default_directory_fails_only_discovery(tmp_path: Path) 
         endpoints = ",".join(cluster.endpoints)
         assert f"export SHARDKV_ENDPOINTS={endpoints}" in cluster.up_stderr().splitlines()
 
-        assert told(cluster, "put", "a", "1", "--endpoints", endpoints) == (0, "")
-        assert told(cluster, "status", "--endpoints", endpoints)[0] == 0
-        status, message = told(cluster, "get", "a")
+        assert run_cli(cluster, "put", "a", "1", "--endpoints", endpoints) == (0, "")
+        assert run_cli(cluster, "status", "--endpoints", endpoints)[0] == 0
+        status, message = run_cli(cluster, "get", "a")
         assert status == 2 and "cannot check for the cluster file ./data/" in message
 
 
@@ -136,9 +136,9 @@ def test_cluster_with_a_custom_data_directory_is_found(tmp_path: Path) -> None:
         lines = cluster.up_stderr().splitlines()
         assert f"export SHARDKV_ENDPOINTS={','.join(cluster.endpoints)}" in lines
 
-        assert "no cluster found: pass --endpoints" in told(cluster, "get", "a")[1]
+        assert "no cluster found: pass --endpoints" in run_cli(cluster, "get", "a")[1]
         cluster.directory = data
-        assert told(cluster, "put", "a", "1") == (0, "")
+        assert run_cli(cluster, "put", "a", "1") == (0, "")
 
 
 @pytest.mark.release

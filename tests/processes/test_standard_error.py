@@ -24,7 +24,7 @@ def test_node_serves_and_stops_with_a_full_stderr_pipe(tmp_path: Path) -> None:
     except BlockingIOError:
         os.set_blocking(writes, True)  # the node gets a blocking pipe, as usual
 
-    def lives() -> bool:
+    def is_live() -> bool:
         try:
             with urllib.request.urlopen(f"http://{http}/livez", timeout=5) as answer:
                 return bool(answer.status == 200)
@@ -36,7 +36,7 @@ def test_node_serves_and_stops_with_a_full_stderr_pipe(tmp_path: Path) -> None:
         stderr=writes, cwd=ROOT, env=environment(),
     )  # fmt: skip
     try:
-        wait_for(lives, "an answer to /livez")
+        wait_for(is_live, "an answer to /livez")
         node.send_signal(signal.SIGTERM)
         assert node.wait(SOON) == 0
     finally:

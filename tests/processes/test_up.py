@@ -161,8 +161,8 @@ def _batches(cluster: Cluster) -> None:
     many = [word for number in range(129) for word in (f"scattered {number}", "v")]
     assert "a batch must have 1 to 128 operations" in refusal(cluster, "batch", *many, "--atomic")
     assert ask(cluster, "batch", *many).startswith(b"not atomic as a whole: the keys span ")
-    told = json.loads(ask(cluster, "batch", "--delete", "{pair}a", "--json"))
-    assert (told["atomic"], told["done"]) == (True, True)
+    response = json.loads(ask(cluster, "batch", "--delete", "{pair}a", "--json"))
+    assert (response["atomic"], response["done"]) == (True, True)
     assert ask(cluster, "get", "{pair}b", "--consistency", "quorum") == b"2"
     assert ask(cluster, "get", "{pair}b", "--consistency", "one", "--max-age", "60") == b"2"
 

@@ -55,7 +55,7 @@ def ask(cluster: Cluster, node: int, path: str, token: Path | None) -> str:
     return text
 
 
-def told(ended: ProgramResult) -> tuple[int, str]:
+def status_and_message(ended: ProgramResult) -> tuple[int, str]:
     """Return the exit status and the last message, without the command's name."""
     return ended.status, ended.err.rstrip().rpartition("\n")[2].partition(": ")[2]
 
@@ -74,8 +74,11 @@ def test_new_user_enables_authentication_from_a_terminal(cluster: Cluster) -> No
             t.press(PASSWORD)
         assert t.ends() == 0 and b"logged in as ada" in t.output
         assert b"horse" not in t.output
-    assert told(cluster.cli("access", "on"))[0] == 2
-    assert told(cluster.cli("access", "on", stdin=b"\n")) == (1, "nothing was changed")
+    assert status_and_message(cluster.cli("access", "on"))[0] == 2
+    assert status_and_message(cluster.cli("access", "on", stdin=b"\n")) == (
+        1,
+        "nothing was changed",
+    )
     with Terminal(["access", "on"], columns=99, lines=9, **env) as t:
         t.wait_for(b"[y/N]")
         t.press(b"y\n")
@@ -87,24 +90,24 @@ def test_new_user_enables_authentication_from_a_terminal(cluster: Cluster) -> No
     cluster.cli("user", "add", "bob", "--operate", "--password", stdin=PASSWORD)
     assert cluster.cli("whoami").out == b"ada may do everything\n"
     assert cluster.cli("user", "remove", "ada").status == 0  # the user removes herself
-    assert told(cluster.cli("status")) == (1, "no user has this name and secret")
+    assert status_and_message(cluster.cli("status")) == (1, "no user has this name and secret")
     assert cluster.cli("logout").out == b"logged out\n"
-    assert told(cluster.cli("status")) == (1, ASKED)
+    assert status_and_message(cluster.cli("status")) == (1, ASKED)
 
 
 def test_lost_password_can_be_reset_on_a_node_host(cluster: Cluster) -> None:
     as_ops(cluster, "user", "add", "root", "--operate", "--password", stdin=b"long forgotten\n")
-    assert told(cluster.cli("login", "root", stdin=PASSWORD))[0] == 1
+    assert status_and_message(cluster.cli("login", "root", stdin=PASSWORD))[0] == 1
     as_word = cluster.cli("login", "root", "long forgotten")
     assert as_word.status == 2 and "forgotten" not in as_word.err
-    assert told(cluster.cli("user", "password", "root", stdin=PASSWORD)) == (1, ASKED)
+    assert status_and_message(cluster.cli("user", "password", "root", stdin=PASSWORD)) == (1, ASKED)
 
     directory = str(cluster.nodes["n2"].data)
     again = cluster.cli("user", "password", "root", "--as-node", directory, stdin=PASSWORD)
 
     assert (again.status, cluster.cli("whoami").out) == (0, b"root may do everything\n")
     cluster.cli("logout")
-    assert told(cluster.cli("login", "root", stdin=b"long forgotten\n"))[0] == 1
+    assert status_and_message(cluster.cli("login", "root", stdin=b"long forgotten\n"))[0] == 1
     password = PASSWORD.decode().strip()
     with shardkv.connect(cluster.endpoints, user="root", password=password) as kv:
         assert kv.get("nothing") is None
@@ -150,11 +153,11 @@ def test_user_without_permissions_can_only_view_the_cluster(cluster: Cluster) ->
         seen = cluster.cli(*line.split(), **env)
         assert seen.status == 0 and b"is not responding" not in seen.out, (line, seen)
     for line in operates:
-        assert told(cluster.cli(*line.split(), **env)) == (1, refusal), line
+        assert status_and_message(cluster.cli(*line.split(), **env)) == (1, refusal), line
     backup = cluster.cli("backup", str(cluster.directory / "backup"), **env)
-    assert told(backup) == (1, refusal.replace("operate", "back up"))
+    assert status_and_message(backup) == (1, refusal.replace("operate", "back up"))
     for line in (*sees, *operates, "get a", "put a b", "watch a", "files ls", "bench"):
-        assert told(cluster.cli(*line.split())) == (1, ASKED), line
+        assert status_and_message(cluster.cli(*line.split())) == (1, ASKED), line
     assert cluster.cli("probe", "ready", "--http", f"127.0.0.1:{cluster.base_port + 2}").status == 0
 
 
@@ -210,7 +213,7 @@ def test_authentication_stays_enabled_after_a_restart(cluster: Cluster) -> None:
 
     cluster.start()
 
-    assert told(cluster.cli("get", "kept")) == (1, ASKED)
+    assert status_and_message(cluster.cli("get", "kept")) == (1, ASKED)
     assert as_ops(cluster, "get", "kept").out == b"yes"
 
 
@@ -302,7 +305,10 @@ def test_authentication_can_be_enabled_after_a_rolling_upgrade(tmp_path: Path) -
         for name in ("n1", "n2"):
             node_secret.write(cluster.nodes[name].data, secret)
             world.upgrade(name)
-        assert told(cluster.cli(*first_user)) == (1, "n3 runs an older version; upgrade it first")
+        assert status_and_message(cluster.cli(*first_user)) == (
+            1,
+            "n3 runs an older version; upgrade it first",
+        )
         world.upgrade("n3")
         assert "n3 could not authenticate to the other nodes" in cluster.cli(*first_user).err
         node_secret.write(cluster.nodes["n3"].data, secret)

@@ -51,9 +51,9 @@ def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: 
             await poller.wait_caught_up()
             for number in range(60):
                 await kv.put(f"k{number}", "x" * 10_000)
-            told = await asyncio.to_thread(verified, cluster, 0)
-            assert "the controller (group 0): identical on n1, n2, n3 at entry " in told
-            assert "group 1: 8 shards identical on " in told
+            report = await asyncio.to_thread(verified, cluster, 0)
+            assert "the controller (group 0): identical on n1, n2, n3 at entry " in report
+            assert "group 1: 8 shards identical on " in report
 
             status = await asyncio.to_thread(cluster.cli, "status", "--json")
             assert json.loads(status.out)["differences"] == []
@@ -71,14 +71,14 @@ def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: 
             await asyncio.to_thread(cluster.restart, "n2")
             await poller.wait_caught_up()
 
-            told = await asyncio.to_thread(verified, cluster, 1)
-            assert "group 1: n2 differs from n1, n3 at entry " in told
-            assert f" in shard {shard}; replace it: `" in told
+            report = await asyncio.to_thread(verified, cluster, 1)
+            assert "group 1: n2 differs from n1, n3 at entry " in report
+            assert f" in shard {shard}; replace it: `" in report
             found = json.loads(await asyncio.to_thread(verified, cluster, 1, "1", "--json"))
             assert not found["alike"]
             assert found["groups"][0]["differs"] == {"n2": [shard]}
 
-            (remedy,) = re.findall("`(.*)`", told)
+            (remedy,) = re.findall("`(.*)`", report)
             for command in remedy.split(" && "):
                 program, *words = shlex.split(command)
                 assert program == "shardkv"

@@ -48,8 +48,8 @@ def test_watch_survives_a_key_that_no_environment_variable_can_hold(cluster: Clu
     cluster.cli("put", "odd/\\x00\\xff", "1", "--escaped")
     cluster.cli("put", "odd/b", "2")
     script = 'echo "$SHARDKV_KEY $SHARDKV_KEY_ESCAPED"'
-    told = cluster.cli("watch", "odd/", "--existing", "--limit", "2", "--", "sh", "-c", script)
-    assert sorted(told.out.splitlines()) == [rb"odd/\x00\xff odd/\x00\xff", b"odd/b odd/b"]
+    result = cluster.cli("watch", "odd/", "--existing", "--limit", "2", "--", "sh", "-c", script)
+    assert sorted(result.out.splitlines()) == [rb"odd/\x00\xff odd/\x00\xff", b"odd/b odd/b"]
 
     locked = ("lock", "odd\\x00", "--escaped", "--", *PROGRAM, "put", "odd/lock", "3")
     assert cluster.cli(*locked).status == 0
@@ -113,13 +113,13 @@ def test_a_watch_misses_nothing_while_leaders_are_killed(cluster: Cluster) -> No
     """Once writes stop, the watch's output must match the store's contents."""
 
     async def scenario() -> None:
-        told: dict[bytes, bytes | None] = {}
+        observed: dict[bytes, bytes | None] = {}
         async with shardkv.aio.connect(cluster.endpoints) as store:
             watch = await store.watch("kill/")
 
             async def listen() -> None:
                 async for change in watch:
-                    told[change.key] = change.value
+                    observed[change.key] = change.value
 
             async def next_look() -> None:
                 await asyncio.sleep(0.05)
@@ -135,7 +135,7 @@ def test_a_watch_misses_nothing_while_leaders_are_killed(cluster: Cluster) -> No
             await store.delete("kill/0")
             there = {row.key: row.value async for row in store.list("kill/", values=True)}
             async with asyncio.timeout(60):
-                while {key: value for key, value in told.items() if value is not None} != there:  # noqa: ASYNC110
+                while {key: value for key, value in observed.items() if value is not None} != there:  # noqa: ASYNC110
                     await asyncio.sleep(0.05)
             listening.cancel()
 

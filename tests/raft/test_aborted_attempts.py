@@ -71,9 +71,9 @@ class Scenario(Cluster):
         image.state = tuple(leader.applied)
         image.entries = [entry for entry in image.entries if entry.index > index]
 
-    def attempt(self, seconds: float = 2.0, *, mended: bool = True) -> Cost:
+    def attempt(self, seconds: float = 2.0, *, repaired: bool = True) -> Cost:
         """Run one attempt, replaying old messages if `disturbed` is set, and return its cost."""
-        if mended:
+        if repaired:
             self.cut.clear()
         before = self._spent()
         past = self.leftovers() if self.disturbed else []
@@ -83,7 +83,7 @@ class Scenario(Cluster):
                 again()
         self.run(seconds)
         spent = self._spent()
-        if mended:
+        if repaired:
             assert all(node.applied == self.leader().applied for node in self.nodes.values())
         return Cost(*(now - then for now, then in zip(spent, before, strict=True)))
 
@@ -125,7 +125,7 @@ def a_campaign(scenario: Scenario) -> Cost:
     scenario.cut_off(scenario.follower, 3.0)
     scenario.attempt()
     scenario.cut_off(scenario.leader().id, 0.0)
-    return scenario.attempt(5.0, mended=False)
+    return scenario.attempt(5.0, repaired=False)
 
 
 @pytest.mark.slow

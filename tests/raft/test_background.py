@@ -24,15 +24,15 @@ async def never_ends() -> None:
 
 def test_failed_background_task_is_reported_immediately() -> None:
     async def main() -> list[tuple[str, object]]:
-        told: list[tuple[str, object]] = []
+        events: list[tuple[str, object]] = []
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(
-            lambda _, context: told.append((context["message"], context["exception"]))
+            lambda _, context: events.append((context["message"], context["exception"]))
         )
         chore = start_background_task(fails(), "nothing is swept")
         await asyncio.sleep(2.0)
         assert chore.done()
-        return told
+        return events
 
     ((message, error),) = run(main())
     assert message == "nothing is swept"
@@ -62,11 +62,11 @@ def test_cancelled_background_task_is_not_reported() -> None:
 
 def test_long_running_task_restarts_with_backoff() -> None:
     begun: list[float] = []
-    told: list[str] = []
+    events: list[str] = []
 
     async def main() -> None:
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, what: told.append(what["message"]))
+        loop.set_exception_handler(lambda _, what: events.append(what["message"]))
 
         async def fails_twice() -> None:
             begun.append(loop.time())
@@ -83,7 +83,7 @@ def test_long_running_task_restarts_with_backoff() -> None:
     run(main())
 
     assert begun == [0.0, BACKOFF_SECONDS, 3 * BACKOFF_SECONDS]
-    assert told == [
+    assert events == [
         "nothing is swept; retrying in 1 s",
         "nothing is swept; retrying in 2 s",
     ]

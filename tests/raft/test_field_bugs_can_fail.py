@@ -144,11 +144,11 @@ def acknowledged_before_the_save(patch: Patch) -> None:
     ready = Raft.ready
 
     def broken(self: Raft) -> Ready:
-        told = ready(self)
-        acks = tuple(m for m in told.messages if isinstance(m, AppendReply))
-        rest = tuple(m for m in told.messages if not isinstance(m, AppendReply))
-        early: Any = (*told.early_messages, *acks)
-        return told._replace(early_messages=early, messages=rest)
+        effects = ready(self)
+        acks = tuple(m for m in effects.messages if isinstance(m, AppendReply))
+        rest = tuple(m for m in effects.messages if not isinstance(m, AppendReply))
+        early: Any = (*effects.early_messages, *acks)
+        return effects._replace(early_messages=early, messages=rest)
 
     patch.setattr(Raft, "ready", broken)
 

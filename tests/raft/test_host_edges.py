@@ -461,8 +461,8 @@ def test_housekeeping_survives_step_down_during_snapshot_stream() -> None:
 
         def deposed_before(one: Replica) -> None:
             if one.is_leader:  # the replica cancels its streams one iteration later
-                news = AppendReply(third.replica.id, one.id, Term(one.core.term + 1))
-                one.receive(news, third.address)
+                newer_term_reply = AppendReply(third.replica.id, one.id, Term(one.core.term + 1))
+                one.receive(newer_term_reply, third.address)
             bound(one)
 
         host._limit_snapshot_backlog = deposed_before  # type: ignore[method-assign]
@@ -767,14 +767,14 @@ def test_bootstrap_is_atomic_across_power_loss(turns: int) -> None:
         birth = asyncio.ensure_future(node.host.bootstrap_group(GID, UUID, incarnation=1))
         for _ in range(turns):
             await asyncio.sleep(0.00002)
-        told = birth.done()
+        was_done = birth.done()
         node.power_cut()
         birth.cancel()
         node.power_up()
         await world.until(lambda: node.up)
 
         assert node.host is not None
-        assert node.has_replica or not told, "an acknowledged bootstrap was lost"
+        assert node.has_replica or not was_done, "an acknowledged bootstrap was lost"
         if not node.has_replica:
             await node.host.bootstrap_group(GID, UUID, incarnation=2)
             await node.start_replica(GID)
@@ -825,9 +825,9 @@ def test_install_snapshot_message_from_network_is_dropped() -> None:
         follower = others(world, leader)[0].replica
         before = follower.core.log.last
         far = SnapshotMeta(EntryId(Index(before.index + 9), before.term), follower.core.membership)
-        told = InstallSnapshot(leader.replica.id, follower.id, follower.core.term, far)
+        install = InstallSnapshot(leader.replica.id, follower.id, follower.core.term, far)
 
-        follower.receive(told, leader.name)
+        follower.receive(install, leader.name)
         await asyncio.sleep(0.1)
 
         assert follower.stop_reason is None and not follower.installing

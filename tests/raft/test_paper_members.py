@@ -515,17 +515,17 @@ def test_removed_follower_learns_of_commit_and_is_then_dropped() -> None:
     assert N3 in replica.progress and N3 not in [m.id for m in replica.membership.voters]
     effects(replica)
 
-    told = []
+    notified = []
     for _ in range(3):
         replica.tick(replica.deadline)
         for message in sent_messages(replica):
             if isinstance(message, Heartbeat) and message.target == N3:
-                told.append(message.commit)
+                notified.append(message.commit)
                 replica.step(ack(3, replica, removal), NOW + 10)
                 for _ in ("an answer", "and once more"):
                     replica.step(beat_reply(3, replica, message.token, removal), NOW + 10)
 
-    assert told == [removal - 1, removal]
+    assert notified == [removal - 1, removal]
     assert list(replica.progress) == [N2]
 
 

@@ -156,9 +156,9 @@ def keep_a_raised_term_in_memory(patch: pytest.MonkeyPatch) -> None:
     ready = Raft.ready
 
     def broken(self: Raft) -> Ready:
-        told = ready(self)
-        unvoted = told.hard_state is not None and told.hard_state.vote == NO_REPLICA
-        return told._replace(hard_state=None) if unvoted else told
+        effects = ready(self)
+        unvoted = effects.hard_state is not None and effects.hard_state.vote == NO_REPLICA
+        return effects._replace(hard_state=None) if unvoted else effects
 
     patch.setattr(Raft, "ready", broken)
 

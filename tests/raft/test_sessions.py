@@ -211,11 +211,11 @@ def test_session_cache_is_bounded_and_matches_rows(rows: MemoryRows) -> None:
         if table.check(rows, session, 1 + seq // len(numbers), 1, PUT) is SequenceCheck.FRESH:
             table.record(rows, session, 1 + seq // len(numbers), 1, PUT, b"%d" % seq)
 
-    anew = SessionTable(PREFIX)
+    reloaded = SessionTable(PREFIX)
     for session in numbers:
         for seq in (1, 2, 3):
             found = table.check(rows, session, seq, 1, PUT)
-            assert found == anew.check(rows, session, seq, 1, PUT)
+            assert found == reloaded.check(rows, session, seq, 1, PUT)
     assert len(table._cached) <= sessions._CACHED_MAX
 
 

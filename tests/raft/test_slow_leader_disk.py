@@ -85,7 +85,7 @@ class Slow:
                     self.core.step(reply, self.now)
 
     @property
-    def told(self) -> list[ReplicaId]:
+    def transfer_targets(self) -> list[ReplicaId]:
         return [message.target for message in self.said if isinstance(message, TimeoutNow)]
 
 
@@ -94,10 +94,12 @@ def test_slow_disk_leader_transfers_to_caught_up_voter() -> None:
     slow.core.propose(b"x")
 
     slow.run(2 * E - 0.05, acking=(2, 3))
-    assert slow.told == [] and slow.core.slow_disk_at < 0, "one long sync must be tolerated"
+    assert slow.transfer_targets == [] and slow.core.slow_disk_at < 0, (
+        "one long sync must be tolerated"
+    )
     slow.run(0.3, acking=(2, 3))
 
-    assert slow.told == [2]
+    assert slow.transfer_targets == [2]
     assert slow.core.slow_disk_at == pytest.approx(slow.now, abs=0.2), (
         "the slow disk must be remembered for a while"
     )
@@ -123,10 +125,10 @@ def test_slow_but_progressing_disk_is_detected() -> None:
         slow.core.propose(b"y")
         slow.run(0.75 * E, acking=(2, 3))
         slow.core.propose(b"z")
-        if slow.core.role is Role.LEADER and not slow.told:
+        if slow.core.role is Role.LEADER and not slow.transfer_targets:
             slow.core.on_persisted(Index(saving.index - 1), saving.term)
 
-    assert slow.told[:1] == [2]
+    assert slow.transfer_targets[:1] == [2]
 
 
 @pytest.mark.parametrize("acking", [(), (2,)], ids=["nobody", "one of two"])
@@ -139,7 +141,7 @@ def test_leader_stays_when_followers_are_not_ahead(acking: tuple[int, ...]) -> N
     slow.run(5 * E, acking=acking)
 
     assert slow.core.role is Role.LEADER
-    assert slow.told == []
+    assert slow.transfer_targets == []
 
 
 def test_leader_stays_without_unsaved_entries() -> None:
@@ -148,4 +150,4 @@ def test_leader_stays_without_unsaved_entries() -> None:
     slow.run(5 * E, acking=(2, 3))
 
     assert slow.core.role is Role.LEADER
-    assert slow.told == []
+    assert slow.transfer_targets == []

@@ -227,11 +227,11 @@ def test_watch_returns_on_change_or_at_its_timeout() -> None:
         assert not watch.done()
         changed = loop.time()
         await admin.join([group(2)])
-        news = await watch
-        assert news.config.number == 2
+        update = await watch
+        assert update.config.number == 2
         assert loop.time() - changed < 0.1
 
-        watch = asyncio.create_task(watcher.watch(news))
+        watch = asyncio.create_task(watcher.watch(update))
         await asyncio.sleep(0.1)
         await admin.register_node(NodeId("s1a"), NodeAddresses("s1a:1", "s1a:2"))
         where = (await watch).directory

@@ -356,10 +356,10 @@ def test_restored_controller_has_new_groups_and_keeps_its_history(
     controller.ask(Leave((G2,)))
     before = controller.machine.view
     history = [controller.machine.config(n).shards for n in range(before.config.number + 1)]
-    born, here = GroupInfo(NEW, (HERE,)), {new: NodeAddresses("b:1", "b:2")}
+    new_group, here = GroupInfo(NEW, (HERE,)), {new: NodeAddresses("b:1", "b:2")}
 
     overlay = Overlay(controller.rows)
-    newest = rewrite_restored_rows(overlay, {G1: born}, here)
+    newest = rewrite_restored_rows(overlay, {G1: new_group}, here)
     controller.rows.write(overlay.writes())
     controller.machine = controller.restarted()
 
@@ -368,7 +368,7 @@ def test_restored_controller_has_new_groups_and_keeps_its_history(
     assert view.config.shards == history[-1], "the restore must not move shards"
     assert view.directory.version > before.directory.version, "watchers must be notified"
     assert dict(view.directory.nodes) == here
-    assert dict(view.config.groups) == {G1: born}
+    assert dict(view.config.groups) == {G1: new_group}
     assert [controller.machine.config(n).shards for n in range(len(history))] == history
     assert view.directory.groups[G1] == GroupRecord(NEW, 0, (HERE,))
     gone = view.directory.groups[G2]

@@ -64,11 +64,11 @@ def test_errors_survive_pickling(code: Code) -> None:
     error = error_of(Answer(code, (7, 1, 3)), shard=SHARD, group=GROUP)
     assert error is not None
 
-    for told in (error, errors.TooStale(2, None), errors.NotOneShard(1, SHARD, ShardId(6))):
-        there = pickle.loads(pickle.dumps(told))
+    for original in (error, errors.TooStale(2, None), errors.NotOneShard(1, SHARD, ShardId(6))):
+        there = pickle.loads(pickle.dumps(original))
 
-        assert type(there) is type(told)
-        assert (str(there), vars(there)) == (str(told), vars(told))
+        assert type(there) is type(original)
+        assert (str(there), vars(there)) == (str(original), vars(original))
 
 
 def test_operation_errors_are_exported_and_documented() -> None:

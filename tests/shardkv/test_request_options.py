@@ -743,7 +743,7 @@ IMPORTS = [
 
 
 @check("import_file", " ".join(["path prefix", *(name for row in IMPORTS for name in row[0])]))
-def import_parses_the_file_as_told(case: Case) -> None:
+def import_honors_layout_options(case: Case) -> None:
     for options, text, expected in IMPORTS:
         case.key = case.cluster.new_name()
         case.send(path=case.local_file("csv", text, options.get("encoding", "utf-8")), **options)
@@ -760,7 +760,7 @@ def import_sets_ttls_and_spares_existing_keys(case: Case) -> None:
 
 
 @check("export_file", "path prefix format keep_ttl overwrite")
-def export_writes_the_file_as_told(case: Case) -> None:
+def export_honors_format_options(case: Case) -> None:
     case.prepare(ttl=500)
     for keep_ttl in (True, False):
         case.send(path=(path := case.local_file("csv")), format="jsonl", keep_ttl=keep_ttl)

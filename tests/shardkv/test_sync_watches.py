@@ -26,10 +26,10 @@ def test_watch_iterator_yields_each_changed_key(kv: shardkv.Store) -> None:
     kv.delete("config/a")
     kv.put("config/b", "2")
 
-    told: dict[bytes, bytes | None] = {}
+    observed: dict[bytes, bytes | None] = {}
     for change in changes:
-        told[change.key] = change.value
-        if told == {b"config/a": None, b"config/b": b"2"}:
+        observed[change.key] = change.value
+        if observed == {b"config/a": None, b"config/b": b"2"}:
             break
     assert change.version == kv.get_row(change.key).version
 
@@ -62,20 +62,20 @@ def test_ctrl_c_loses_no_change(kv: shardkv.Store) -> None:
     changes = kv.watch("a")
     main = threading.main_thread().ident
     assert main is not None
-    told: dict[bytes, bytes | None] = {}
+    observed: dict[bytes, bytes | None] = {}
     for number in range(10):
         timer = threading.Timer(0.02, signal.pthread_kill, (main, signal.SIGINT))
         timer.start()
         with pytest.raises(KeyboardInterrupt):
             while True:
                 change = next(changes)
-                told[change.key] = change.value
+                observed[change.key] = change.value
         timer.join()
         kv.put(f"a{number}", "x")
 
-    while len(told) < 10:
+    while len(observed) < 10:
         change = next(changes)
-        told[change.key] = change.value
+        observed[change.key] = change.value
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ def test_watch_next_times_out_without_losing_changes(kv: shardkv.Store) -> None:
             assert changes.next(timeout=0.01) is None
             for key in "ab":
                 kv.put(f"next/{key}", str(number))
-            told = {
+            observed = {
                 change.key: change.value for change in (changes.next(5), changes.next(5)) if change
             }
-            assert told == {b"next/a": b"%d" % number, b"next/b": b"%d" % number}
+            assert observed == {b"next/a": b"%d" % number, b"next/b": b"%d" % number}

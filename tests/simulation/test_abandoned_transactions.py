@@ -53,8 +53,8 @@ def abandon_after(step: str, *, leaders_die: bool = False) -> tuple[bool, float]
                     await leader.start()
         values = {await clerk.get(key, timeout=30.0) for key in keys}
         took = loop.time() - stopped.result()
-        (told,) = await asyncio.gather(asking, return_exceptions=True)
-        assert isinstance(told, OutcomeUnknown | Unavailable) or step == "finish", told
+        (outcome,) = await asyncio.gather(asking, return_exceptions=True)
+        assert isinstance(outcome, OutcomeUnknown | Unavailable) or step == "finish", outcome
         await asyncio.sleep(10.0)
         for gid in cluster.gids:
             for machine in cluster.machines(gid):

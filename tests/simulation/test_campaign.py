@@ -66,10 +66,10 @@ def test_failure_is_reported_when_budget_ends_during_earlier_seed(
 
     status = campaign(monkeypatch, "--seeds 1..9 --jobs 2 --budget 10 --shrink-seconds 0", fake_run)
 
-    told = capsys.readouterr().out
+    output = capsys.readouterr().out
     assert status == 1
-    assert "seed 3: FAILED C1: stale" in told
-    assert "3 seeds in 11.0 s" in told
+    assert "seed 3: FAILED C1: stale" in output
+    assert "3 seeds in 11.0 s" in output
 
 
 @pytest.mark.slow
@@ -89,9 +89,9 @@ def test_failed_corpus_seed_is_replayed_with_its_own_flags(
     flags = f"--corpus {corpus} --seeds 1..9 --jobs {jobs}"
     campaign(monkeypatch, flags, fake_run)
 
-    told = capsys.readouterr().out
-    assert "replay: python -m labs simulate --seed 5 --topology T1 --faults ruin,crash\n" in told
-    assert "10 seeds in" in told
+    output = capsys.readouterr().out
+    assert "replay: python -m labs simulate --seed 5 --topology T1 --faults ruin,crash\n" in output
+    assert "10 seeds in" in output
     assert {config.topology for config in tried[10:]} == {"T1"}, "the wrong run was shrunk"
 
 
@@ -112,9 +112,9 @@ def test_failure_with_string_seed_is_shrunk(
 
     assert cli.simulate(parser().parse_args(flags.split())) == 1
 
-    told = capsys.readouterr().out
+    output = capsys.readouterr().out
     shrunk = "--seed word --seconds 2 --topology T0 --clients 1 --faults loss"
-    assert f"attempts: python -m labs simulate {shrunk}\n" in told
+    assert f"attempts: python -m labs simulate {shrunk}\n" in output
 
 
 @pytest.mark.slow
@@ -131,14 +131,14 @@ def test_replay_of_nondeterministic_seed_runs_it_twice(
 
     monkeypatch.setattr(cli, "play", fake_run)
 
-    def told(command: str) -> str:
+    def failure_output(command: str) -> str:
         assert cli.simulate(parser().parse_args(command.split())) == 1
         return capsys.readouterr().out
 
-    first = told("simulate --seeds 40..41 --topology T0 --shrink-seconds 0")
+    first = failure_output("simulate --seeds 40..41 --topology T0 --shrink-seconds 0")
     again = re.search("replay: python -m labs (.*)", first)
     assert again is not None
-    assert "FAILED H2" in told(f"{again.group(1)} --shrink-seconds 0")
+    assert "FAILED H2" in failure_output(f"{again.group(1)} --shrink-seconds 0")
 
 
 @pytest.mark.slow

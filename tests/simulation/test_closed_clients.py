@@ -38,8 +38,8 @@ def test_closing_client_fails_in_flight_transaction_with_store_error(
         await reached.wait()
         await closed.close()
 
-        (told,) = await asyncio.gather(asking, return_exceptions=True)
-        assert isinstance(told, known), repr(told)
+        (outcome,) = await asyncio.gather(asking, return_exceptions=True)
+        assert isinstance(outcome, known), repr(outcome)
 
         values = {await clerk.get(key, timeout=30.0) for key in keys}
         assert values == {b"2" if step == "commit" else b"1"}

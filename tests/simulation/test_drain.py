@@ -60,9 +60,11 @@ class Scene:
     async def drain(self, *nodes: str, seconds: float = 60.0) -> dict[str, dict[int, str]]:
         """Run the command with a controller session of its own."""
         clerk, client = self.cluster.client()
-        tell = self.cluster.observer.trace
+        original_trace = self.cluster.observer.trace
         try:
-            drain = Drain(client, self.transport, nodes, deadline=now() + seconds, progress=tell)
+            drain = Drain(
+                client, self.transport, nodes, deadline=now() + seconds, progress=original_trace
+            )
             return await drain.run()
         finally:
             await clerk.close()

@@ -101,11 +101,11 @@ def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> No
             assert len(old) <= 6, "only the sessions of live clients may remain"
         assert len([row async for row in kv.list(RECORDS)]) <= 12, "replaced files must expire"
         server = leader_of(cluster)
-        lives = [
+        ttl_tables = [
             server.machine.idempotency_stats(server.replica.store.reader, ShardId(number))
             for number in range(2)
         ]
-        assert 12 <= sum(life.records for life in lives if life is not None) <= 24
+        assert 12 <= sum(table.records for table in ttl_tables if table is not None) <= 24
         await kv.close()
 
     run(scenario())

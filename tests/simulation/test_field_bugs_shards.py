@@ -188,7 +188,7 @@ async def jetcd_0_8_2(scene: Scene) -> None:
     (key,) = scene.keys(shard, 1)
     cluster = scene.cluster
     clients = cluster.client_addresses
-    told: list[int] = []
+    reported: list[int] = []
 
     async def lose_answers() -> None:
         """Deliver requests but drop their responses, at one node after another."""
@@ -206,15 +206,15 @@ async def jetcd_0_8_2(scene: Scene) -> None:
             number += 1
             try:
                 await scene.clerk.append(key, f"{number} ", timeout=20)
-                told.append(number)
+                reported.append(number)
             except ShardKVError:
                 continue
 
     await asyncio.gather(lose_answers(), append(), scene.moves(shard, pause=0.6))
     cluster.network.heal()
     numbers = [int(word) for word in (await scene.clerk.get(key) or b"").split()]
-    assert len(told) > 3 and len(numbers) == len(set(numbers)), "C3: twice"
-    assert set(told) <= set(numbers), "C4: an acknowledged write is missing"
+    assert len(reported) > 3 and len(numbers) == len(set(numbers)), "C3: twice"
+    assert set(reported) <= set(numbers), "C4: an acknowledged write is missing"
     assert numbers == sorted(numbers)
 
 

@@ -82,11 +82,11 @@ def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
             left, lambda: next_replica_ids(cluster) in ({}, ids), "nothing within the grace period"
         )
         await until(lambda: is_replicated_without(cluster, victim), BOUND, "replicas made anew")
-        mended = next_replica_ids(cluster)
+        after_repair = next_replica_ids(cluster)
         await asyncio.sleep(1.0)
         await clients.stop_and_check()
 
-        assert sum(mended.values()) == sum(ids.values()) + 2, (
+        assert sum(after_repair.values()) == sum(ids.values()) + 2, (
             "expected one change in each of two groups"
         )
         assert clients.acknowledged > 100

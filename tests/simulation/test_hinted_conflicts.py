@@ -53,11 +53,11 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
 ) -> None:
     async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
-        await sides.keeper.write(b"{%s}session" % key, b"opens one", 5)
+        await sides.local_queue.write(b"{%s}session" % key, b"opens one", 5)
         sides.cluster.network.retransmits = True
         await sides.partition(0)
 
-        writing = asyncio.create_task(sides.keeper.write(key, value, 1))
+        writing = asyncio.create_task(sides.local_queue.write(key, value, 1))
         await asyncio.sleep(0.05)
         sides.cluster.network.retransmits = False  # no retry may overtake the first attempt
         assert (await writing).status is HintedStatus.HINTED
@@ -79,7 +79,7 @@ def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
     async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
         await sides.there.put(OLD, "rum")
-        assert sides.keeper.peek(OLD).value == b"tea"
+        assert sides.local_queue.peek(OLD).value == b"tea"
 
         assert (await sides.here._internals.write_with_handoff(OLD, "gin")).version > 0
         assert await sides.values(OLD) == (b"gin", [])
@@ -111,14 +111,14 @@ def test_an_unconditional_attempt_is_never_reported_as_hinted(
 ) -> None:
     async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
-        await sides.keeper.write(OLD, b"opens a session", 5)
+        await sides.local_queue.write(OLD, b"opens a session", 5)
         monkeypatch.setattr(shardkv.node.hinted_handoff.queue, "CONDITIONAL_ATTEMPTS", 0)
         sides.cluster.network.retransmits = True
         await sides.partition(0)
 
         with pytest.raises(OutcomeUnknown):
-            await sides.keeper.write(OLD, b"late", 1)
-        assert sides.keeper.status().keys == 0
+            await sides.local_queue.write(OLD, b"late", 1)
+        assert sides.local_queue.status().keys == 0
 
     run_scenario(scenario)
 
@@ -295,13 +295,13 @@ def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
         await asyncio.sleep(3)
         cluster = sides.cluster
         if not has_replica:
-            monkeypatch.setattr(sides.keeper._replicas, "_groups", {})
-        await sides.keeper.read(OLD, 5)  # it learns the configuration
+            monkeypatch.setattr(sides.local_queue._replicas, "_groups", {})
+        await sides.local_queue.read(OLD, 5)  # it learns the configuration
         for name in ("n2", "n3"):
             cluster.nodes[name].crash()
         await asyncio.sleep(3)
         await cluster.nodes["n2"].start()
-        monkeypatch.setitem(sides.keeper._unresponsive, sides.keeper._routing(OLD), None)
+        monkeypatch.setitem(sides.local_queue._unresponsive, sides.local_queue._routing(OLD), None)
 
         assert await sides.here._internals.write_with_handoff(OLD, "again") == KEPT
         await sides.heal()
@@ -320,7 +320,7 @@ def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
 
         assert await sides.there.with_copies("cart/") == [OLD]
         assert (await sides.values(OLD), await deletions(sides, OLD)) == ((b"rum", [b""]), [True])
-        assert sides.keeper.counts["dropped"] == 1
+        assert sides.local_queue.counts["dropped"] == 1
         await merge_seen(sides.there, OLD, None, None)
         assert await sides.values(OLD) == (b"rum", [])
 
@@ -348,16 +348,16 @@ def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None
 
 def test_write_during_handoff_does_not_overwrite_conflicting_value() -> None:
     async def scenario(sides: Sides) -> None:
-        keeper = sides.keeper
+        local_queue = sides.local_queue
         await sides.partition()
-        await keeper.write(OLD, b"ours", 5)
+        await local_queue.write(OLD, b"ours", 5)
         await sides.there.put(OLD, "theirs")
         sides.cluster.network.heal()
-        while not keeper._is_responsive(OLD):  # noqa: ASYNC110  (no event marks this moment)
+        while not local_queue._is_responsive(OLD):  # noqa: ASYNC110  (no event marks this moment)
             await asyncio.sleep(0.0001)
-        assert keeper.status().keys == 1
+        assert local_queue.status().keys == 1
 
-        await keeper.write(OLD, b"ours again", 5)
+        await local_queue.write(OLD, b"ours again", 5)
         await sides.heal()
         value, siblings = await sides.values(OLD)
         assert value == b"theirs" and b"ours again" in siblings
@@ -367,17 +367,17 @@ def test_write_during_handoff_does_not_overwrite_conflicting_value() -> None:
 
 def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
     async def scenario(sides: Sides) -> None:
-        kv, keeper = sides.here, sides.keeper
+        kv, local_queue = sides.here, sides.local_queue
         await kv.put(OLD, "first", consistency="one")
-        in_flight = asyncio.create_task(keeper.write(NEW, b"salt", 5))
+        in_flight = asyncio.create_task(local_queue.write(NEW, b"salt", 5))
         await asyncio.sleep(0)
-        await keeper.close()
+        await local_queue.close()
 
         assert (await in_flight).status is HintedStatus.DONE
         assert await kv.put(OLD, "second", consistency="one") > 0
         assert await kv.get(OLD, consistency="one") == b"second"
         with pytest.raises(Refused, match="shutting down") as refusal:  # as a 0.3.0 client asks
-            await HintedHandoffService(keeper).handle_request(
+            await HintedHandoffService(local_queue).handle_request(
                 hinted_handoff.encode_hinted_request(
                     hinted_handoff.HintedRequest(3, OLD, None, 1000)
                 )
@@ -397,7 +397,7 @@ def test_tombstones_move_with_their_shard() -> None:
         assert await sides.here._internals.write_with_handoff("{cart/8}x", "x") == KEPT
         await sides.there.put(NEW, "pepper")
         await sides.there.delete(NEW)
-        config, shard = sides.there.config, sides.keeper._routing(NEW)
+        config, shard = sides.there.config, sides.local_queue._routing(NEW)
         assert config is not None
         await sides.controller.move(shard, 3 - config.shards[shard])
         await asyncio.sleep(5)

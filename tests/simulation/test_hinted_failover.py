@@ -17,10 +17,10 @@ OLD, NEW = b"cart/7", b"cart/8"
 """A key that has the value "tea" at the start, and one that is absent."""
 
 
-def keeper_of(sides: Sides, name: str) -> HintedWriteQueue:
-    keeper = sides.cluster.nodes[name].hint_queue
-    assert keeper is not None
-    return keeper
+def queue_of(sides: Sides, name: str) -> HintedWriteQueue:
+    queue = sides.cluster.nodes[name].hint_queue
+    assert queue is not None
+    return queue
 
 
 async def isolate_every_node(sides: Sides) -> None:
@@ -46,8 +46,8 @@ def test_abandoned_request_does_not_lose_another_clients_write(
     order: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(sides: Sides) -> None:
-        kv, keeper, arrives = sides.here, sides.keeper, asyncio.Event()
-        write, late = keeper.write, list[asyncio.Task[object]]()
+        kv, queue, arrives = sides.here, sides.local_queue, asyncio.Event()
+        write, late = queue.write, list[asyncio.Task[object]]()
 
         async def arrive_late(*request: object) -> object:
             await arrives.wait()
@@ -59,9 +59,9 @@ def test_abandoned_request_does_not_lose_another_clients_write(
 
         await isolate_every_node(sides)
         with monkeypatch.context() as patch, pytest.raises(OutcomeUnknown):
-            patch.setattr(keeper, "write", delayed)
+            patch.setattr(queue, "write", delayed)
             await kv.put(OLD, "abandoned", consistency="one")
-        keeper.is_stopping = True
+        queue.is_stopping = True
         assert (await kv._internals.write_with_handoff(OLD, "retried")).kept_by == "n2"
         assert (await write(OLD, b"theirs", 5)).status is HintedStatus.HINTED
         arrives.set()
@@ -108,8 +108,8 @@ def test_client_reads_its_last_write_after_partial_delivery(
             sides.cluster.nodes[name].crash()
         await deliver_in_order(sides, "n1")
         if not has_replica:
-            monkeypatch.setattr(sides.keeper._replicas, "_groups", {})
-            sides.keeper._view._recent.clear()
+            monkeypatch.setattr(sides.local_queue._replicas, "_groups", {})
+            sides.local_queue._view._recent.clear()
 
         assert await kv.get(OLD, consistency="one") == b"second"
         await kv.put(OLD, "third", consistency="one")
@@ -126,7 +126,7 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
         await kv.put(OLD, "first", consistency="one")
         own = kv._hints.hint_nodes.own_writes
         unanswered = own.begin_write(OLD)
-        await sides.keeper.write(OLD, b"applied", 5, unanswered.base, unanswered.stamp)
+        await sides.local_queue.write(OLD, b"applied", 5, unanswered.base, unanswered.stamp)
         own.begin_write(OLD)  # this one reaches no node
 
         assert await kv.get(OLD, consistency="one") == b"applied"
@@ -138,17 +138,17 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
 @pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
 def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes | None) -> None:
     async def scenario(sides: Sides) -> None:
-        kv, keepers = sides.here, [keeper_of(sides, name) for name in sides.cluster.nodes]
+        kv, queues = sides.here, [queue_of(sides, name) for name in sides.cluster.nodes]
         await sides.there.put(OLD, "first")
         await asyncio.sleep(1)
-        for keeper in keepers:
-            keeper.is_stopping = True
+        for queue in queues:
+            queue.is_stopping = True
         await kv._internals.write_with_handoff(OLD, value)
-        for keeper in keepers:
-            keeper.is_stopping = False
+        for queue in queues:
+            queue.is_stopping = False
         sides.n1.crash()
         await isolate_every_node(sides)
-        assert keeper_of(sides, "n2").peek(OLD).value == b"first"
+        assert queue_of(sides, "n2").peek(OLD).value == b"first"
 
         assert await kv.get(OLD, consistency="one") == value
         assert (await kv._internals.write_with_handoff(OLD, "third")).kept_by == "n2"
@@ -160,14 +160,14 @@ def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes
 
 def test_failed_hinted_write_does_not_block_later_writes() -> None:
     async def scenario(sides: Sides) -> None:
-        keeper = sides.keeper
-        keeper._has_disk_space = lambda: False
+        queue = sides.local_queue
+        queue._has_disk_space = lambda: False
         await sides.partition(0)
         with pytest.raises((Unavailable, OutcomeUnknown), match="is full"):
-            await keeper.write(OLD, b"refused", 5)
+            await queue.write(OLD, b"refused", 5)
         await sides.heal()
 
-        assert (await keeper.write(OLD, b"rum", 5)).status is HintedStatus.DONE
+        assert (await queue.write(OLD, b"rum", 5)).status is HintedStatus.DONE
 
     run_scenario(scenario)
 
@@ -184,7 +184,7 @@ def test_isolated_node_reads_and_hints_key_locked_by_transaction(
 
         await sides.there.put(NEW, "salt")
         await sides.there.delete(NEW)
-        shard = sides.keeper._routing(key)
+        shard = sides.local_queue._routing(key)
         (session,), (at_home,) = (
             await submit(OpenSession(shard)),
             await submit(OpenSession(1 - shard)),
@@ -209,7 +209,9 @@ def test_isolated_node_reads_and_hints_key_locked_by_transaction(
 @pytest.mark.slow
 def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
     async def scenario(sides: Sides) -> None:
-        by_shard = {sides.keeper._routing(key): key for key in (b"cart/a%d" % n for n in range(20))}
+        by_shard = {
+            sides.local_queue._routing(key): key for key in (b"cart/a%d" % n for n in range(20))
+        }
         keys, config = [*by_shard.values()], sides.there.config
         assert config is not None and len({config.shards[shard] for shard in by_shard}) == 2
         await sides.partition()
@@ -241,7 +243,7 @@ def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
         assert sides.cluster.observer.probes["snapshot installed"]
         assert [await sides.values(key) for key in keys] == [(None, [b"salt"]), (b"salt", [])]
         for key in (*keys, b"{cart/8}never written"):
-            states = {keeper_of(sides, name).peek(key)._replace(node="") for name in ("n1", "n2")}
+            states = {queue_of(sides, name).peek(key)._replace(node="") for name in ("n1", "n2")}
             assert len(states) == 1
 
     compaction = CompactionConfig(log_entries_max=20, keep_entries=5)
@@ -259,7 +261,7 @@ def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
         leader.kill()
         last.host.on_peer_down(leader.address)
 
-        written = await keeper_of(sides, last.name).write(OLD, b"coffee", 5)
+        written = await queue_of(sides, last.name).write(OLD, b"coffee", 5)
 
         assert written.status is HintedStatus.DONE
 

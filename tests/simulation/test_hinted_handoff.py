@@ -71,7 +71,7 @@ def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
         ):
             with pytest.raises(Unavailable):
                 await write
-        assert sides.keeper.status().keys == 0
+        assert sides.local_queue.status().keys == 0
 
     run_scenario(body)
 
@@ -95,7 +95,7 @@ def test_hinted_write_is_durable_before_it_is_acknowledged() -> None:
     async def body(sides: Sides) -> None:
         await sides.partition()
 
-        assert (await sides.keeper.write(b"cart/8", b"salt", 5)).status is HintedStatus.HINTED
+        assert (await sides.local_queue.write(b"cart/8", b"salt", 5)).status is HintedStatus.HINTED
         rows = sides.n1.drive.image().volumes[KEPT_DISK].values()
         assert [held and held.head.value for held in map(decode_hints, rows)] == [b"salt"]
 
@@ -145,7 +145,7 @@ def test_cancelled_write_is_not_delivered_later() -> None:
     async def body(sides: Sides) -> None:
         await sides.partition(0)  # n1 has not yet noticed the partition
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(sides.keeper.write(b"cart/7", b"late", 10), 0.3)
+            await asyncio.wait_for(sides.local_queue.write(b"cart/7", b"late", 10), 0.3)
         await asyncio.sleep(3)
 
         await sides.heal()
@@ -163,10 +163,10 @@ def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
         await sides.heal()  # n1 is now a follower, so it responds to a write before applying it
         await sides.there.put("{cart/8}gone", "with a version above that of any other")
         await sides.there.delete("{cart/8}gone")
-        assert (await sides.keeper.write(key, b"milk", 5)).version > 0  # like HTTP
+        assert (await sides.local_queue.write(key, b"milk", 5)).version > 0  # like HTTP
         await sides.partition()
 
-        assert sides.keeper.peek(key).value in (b"tea", None)
+        assert sides.local_queue.peek(key).value in (b"tea", None)
         assert await here.get(key, consistency="one") == b"milk"
         assert await here._internals.write_with_handoff(key, "milk, rum") == KEPT
         await sides.heal()
@@ -184,9 +184,9 @@ def test_hinted_write_does_not_replace_value_it_could_not_read(
     async def body(sides: Sides) -> None:
         await sides.partition(6)
         await sides.heal()
-        await sides.keeper.write(b"cart/7", b"tea", 5)  # it finds the leader
+        await sides.local_queue.write(b"cart/7", b"tea", 5)  # it finds the leader
         await asyncio.sleep(1)
-        await sides.keeper.write(b"cart/7", b"tea, milk", 5)  # like the HTTP API
+        await sides.local_queue.write(b"cart/7", b"tea, milk", 5)  # like the HTTP API
         await sides.partition()
 
         assert await sides.here.get("cart/7", consistency="one") == b"tea"
@@ -217,7 +217,7 @@ def test_node_without_replica_expires_its_cached_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def body(sides: Sides) -> None:
-        monkeypatch.setattr(sides.keeper._replicas, "_groups", {})
+        monkeypatch.setattr(sides.local_queue._replicas, "_groups", {})
         await sides.here._internals.write_with_handoff("cart/8", "salt")
         assert await sides.here.get("cart/8", consistency="one") == b"salt"
 

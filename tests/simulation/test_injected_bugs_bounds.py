@@ -219,10 +219,10 @@ def test_disruptive_rejoining_node_breaks_l9(
     Without PreVote, each campaign deposes the leader.
     """
     hear = Raft._record_leader_contact
-    born: dict[Raft, float] = {}
+    created_at: dict[Raft, float] = {}
 
     def broken(self: Raft, leader: ReplicaId, now: float) -> None:
-        young = now - born.setdefault(self, now) < 4 * self.config.election_seconds_max
+        young = now - created_at.setdefault(self, now) < 4 * self.config.election_seconds_max
         hear(self, leader, now)
         if young:
             self._state.election_deadline = now

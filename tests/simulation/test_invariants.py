@@ -76,10 +76,12 @@ def test_a_module_that_lists_invariants_lists_all_that_it_prints() -> None:
 def test_every_required_probe_is_counted_somewhere() -> None:
     sources = [path for path in (ROOT / "simulator").rglob("*.py") if path.name != "observer.py"]
     text = "".join(path.read_text(encoding="utf-8") for path in sources)
-    told = {re.sub(r"\{[^}]*\}", "\0", found) for found in re.findall(r'"([a-z{][^"\n]*)"', text)}
+    templates = {
+        re.sub(r"\{[^}]*\}", "\0", found) for found in re.findall(r'"([a-z{][^"\n]*)"', text)
+    }
     patterns = [
         re.compile(".+".join(map(re.escape, name.split("\0"))))
-        for name in told
+        for name in templates
         if len(name.replace("\0", "")) > len("failed")
     ]
 
@@ -132,10 +134,10 @@ def test_stale_read_breaks_c2_and_false_write_outcome_c4() -> None:
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(cluster.gids[0])])
         write = Operation(0, Kind.PUT, b"k", b"v", 0.0)
-        told = oracle.on_invoke(write)
+        invocation = oracle.on_invoke(write)
         write.version = await clerk.put(b"k", b"v")
         write.happened = kind is Kind.GET
-        oracle.on_complete(write, told, 10.0)
+        oracle.on_complete(write, invocation, 10.0)
         read = Operation(0, Kind.GET, b"k", None, 1.0, happened=True)
         oracle.on_complete(read, oracle.on_invoke(read), 10.0)
         await clerk.close()

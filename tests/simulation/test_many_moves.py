@@ -31,10 +31,10 @@ async def there_and_back(turns: int, keys: int) -> None:
         await asyncio.gather(*(clerk.put(name, b"0") for name in names[at : at + AT_A_TIME]))
     leaving = GroupId(cluster.gids[1])
     for turn in range(turns):
-        wished = admin.leave([leaving]) if turn % 2 == 0 else admin.join([cluster.joining(leaving)])
+        change = admin.leave([leaving]) if turn % 2 == 0 else admin.join([cluster.joining(leaving)])
         some = names[turn::turns]
         value = b"%d" % turn
-        number, *_ = await asyncio.gather(wished, *(clerk.put(name, value) for name in some))
+        number, *_ = await asyncio.gather(change, *(clerk.put(name, value) for name in some))
         expected |= dict.fromkeys(some, value)
         while not cluster.is_stable_at(number):  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.05)

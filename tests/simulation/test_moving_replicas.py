@@ -193,8 +193,8 @@ def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> No
             operators.change(MemberChange(0, (), ("n2",), few_copies=True)),
             return_exceptions=True,
         )
-        told = [error for error in ended if error is not None]
-        assert all(isinstance(error, MembersRefused) for error in told), told
+        errors = [error for error in ended if error is not None]
+        assert all(isinstance(error, MembersRefused) for error in errors), errors
         replaced = [error is None for error in ended[:2]]
         assert sum(replaced) == 1, ended
         new = "n5" if replaced[0] else "n6"
@@ -266,13 +266,13 @@ def test_directory_tracks_membership_monotonically() -> None:
             await operators.transfer(2, new)
             wanted = voters(cluster, 2)
 
-            async def told(wanted: list[str]) -> bool:
+            async def directory_lists(wanted: list[str]) -> bool:
                 record = (await admin.newest()).directory.groups[GroupId(2)]
                 seen.append((record.version, tuple(str(m.node) for m in record.members)))
                 return sorted(seen[-1][1]) == wanted
 
             for _ in range(100):
-                if await told(wanted):
+                if await directory_lists(wanted):
                     break
                 await asyncio.sleep(0.1)
             else:

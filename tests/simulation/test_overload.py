@@ -93,16 +93,16 @@ def test_store_unresponsive_before_overload_breaks_l10(
         run(main())
 
 
-@pytest.mark.parametrize("mended", some([True, False]), ids=["as it is", "as it was"])
+@pytest.mark.parametrize("is_fixed", some([True, False]), ids=["as it is", "as it was"])
 def test_abandoned_requests_stop_opening_sessions(
-    mended: bool, monkeypatch: pytest.MonkeyPatch
+    is_fixed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client must stop requesting a session once no write waits for it, because each late request
     opens another session."""
-    if not mended:
+    if not is_fixed:
         monkeypatch.setattr(ShardSessions, "on_waiter_finished", lambda self: None)
 
-    assert (run(count_abandoned_requests()) == 0) is mended
+    assert (run(count_abandoned_requests()) == 0) is is_fixed
 
 
 async def count_abandoned_requests() -> int:

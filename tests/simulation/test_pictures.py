@@ -117,7 +117,7 @@ def test_the_lectures_seed_has_five_nodes_a_partition_and_two_leaders() -> None:
 
     play(6, config, sink=lines.append)
 
-    told = [line.partition(" ")[2] for line in lines]
-    body = [line for line in told if re.match(r"g1 n\d leads|cut |fully connected", line)]
+    messages = [line.partition(" ")[2] for line in lines]
+    body = [line for line in messages if re.match(r"g1 n\d leads|cut |fully connected", line)]
     assert body[1] == "cut n1 n3 | n2 n4 n5"
     assert [line[:11] for line in (body[0], body[2])] == ["g1 n1 leads", "g1 n2 leads"]

@@ -32,8 +32,8 @@ def counts(cluster: SimCluster) -> list[int]:
 
 
 async def set_factor(admin: ControllerClient, every: int, **own: int) -> None:
-    told = {int(name.removeprefix("g")): copies for name, copies in own.items()}
-    await admin.set_replication_factor(lambda _: ReplicationFactors(every, told))
+    by_gid = {int(name.removeprefix("g")): copies for name, copies in own.items()}
+    await admin.set_replication_factor(lambda _: ReplicationFactors(every, by_gid))
 
 
 @pytest.mark.release

@@ -73,14 +73,14 @@ class Scene(NamedTuple):
 
     async def after(self, step: str) -> None:
         """Wait until a group has applied this step of a transaction."""
-        happened: asyncio.Event = asyncio.Event()
+        triggered: asyncio.Event = asyncio.Event()
 
         def look(name: str) -> None:
             if name == step:
-                happened.set()
+                triggered.set()
 
         self.cluster.oracle.transactions.on_step = look
-        await happened.wait()
+        await triggered.wait()
 
     async def transfer(self, timeout: float = 5.0) -> bool | None:
         """Return whether the transfer committed, or None if its client does not know."""

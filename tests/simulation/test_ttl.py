@@ -89,10 +89,10 @@ def forgets_versions(patch: pytest.MonkeyPatch) -> None:
     """Expire a key without comparing its row's version with that of its TTL record."""
     look = TtlTable._expire_key
 
-    def broken(self: Any, rows: Any, key: bytes, life: Any, *rest: Any) -> Any:
+    def broken(self: Any, rows: Any, key: bytes, ttl_record: Any, *rest: Any) -> Any:
         row = rows.get(self._data_prefix + key)
-        version = life.version if row is None else int.from_bytes(row[1:9])
-        return look(self, rows, key, life._replace(version=version), *rest)
+        version = ttl_record.version if row is None else int.from_bytes(row[1:9])
+        return look(self, rows, key, ttl_record._replace(version=version), *rest)
 
     patch.setattr(TtlTable, "_expire_key", broken)
 
@@ -346,7 +346,7 @@ async def leads_before_it_knows(cluster: TtlCluster, clerk: Clerk) -> None:
     cluster.network.set_faults(HEALTHY)
 
 
-def tells_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
+def replies_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
     """Start a new leader's clocks before it has applied its predecessor's entries."""
 
     async def begin(self: KeyExpirer) -> None:
@@ -362,7 +362,7 @@ def test_leader_advancing_time_before_read_barrier_breaks_k1(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     run_scenario(leads_before_it_knows)
-    tells_before_its_barrier(monkeypatch)
+    replies_before_its_barrier(monkeypatch)
 
     with pytest.raises(Unhandled, match="K1: "):
         run_scenario(leads_before_it_knows)

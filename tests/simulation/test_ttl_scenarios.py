@@ -81,14 +81,14 @@ async def a_shard_hears_the_time_all_the_time(cluster: TtlCluster, clerk: Clerk)
     await is_gone(clerk, 0.0)
 
 
-async def a_key_gets_a_shorter_life(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_key_gets_a_shorter_ttl(cluster: TtlCluster, clerk: Clerk) -> None:
     await scene(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=60.0)
     await clerk.put(b"k", b"w", ttl=2.0)
     await is_gone(clerk, 5.0)
 
 
-async def a_transaction_over_groups_gives_a_life(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_cross_group_transaction_sets_a_ttl(cluster: TtlCluster, clerk: Clerk) -> None:
     """Set TTLs in a cross-group transaction, one in the home shard. All must expire together."""
     await scene(cluster, clerk)
     names = [b"k", *[b"key %d" % number for number in range(12)]]
@@ -132,7 +132,7 @@ async def a_key_is_due_while_it_is_locked(cluster: TtlCluster, clerk: Clerk) -> 
     await asyncio.gather(asking, return_exceptions=True)
 
 
-async def a_key_ends_and_is_made_anew(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_key_expires_and_is_recreated(cluster: TtlCluster, clerk: Clerk) -> None:
     await scene(cluster, clerk)
     first = await clerk.put(b"k", b"v", ttl=1.0)
     await is_gone(clerk, 4.0)
@@ -152,7 +152,7 @@ async def a_counter_is_counted_on(cluster: TtlCluster, clerk: Clerk) -> None:
     assert await clerk.remaining(b"k") is None, "an absent key has no TTL to keep"
 
 
-async def all_start_anew(cluster: TtlCluster, clerk: Clerk) -> None:
+async def all_nodes_restart(cluster: TtlCluster, clerk: Clerk) -> None:
     await scene(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=4.0)
     await asyncio.gather(*[node.flush() for node in cluster.nodes.values()])
@@ -171,12 +171,12 @@ async def all_start_anew(cluster: TtlCluster, clerk: Clerk) -> None:
             a_machine_sleeps_for_an_hour,
             a_shard_goes_and_comes_back,
             a_shard_hears_the_time_all_the_time,
-            a_key_gets_a_shorter_life,
-            a_transaction_over_groups_gives_a_life,
+            a_key_gets_a_shorter_ttl,
+            a_cross_group_transaction_sets_a_ttl,
             a_part_is_written_late,
             a_key_is_due_while_it_is_locked,
-            a_key_ends_and_is_made_anew,
-            all_start_anew,
+            a_key_expires_and_is_recreated,
+            all_nodes_restart,
             a_counter_is_counted_on,
         ],
         quick=4,

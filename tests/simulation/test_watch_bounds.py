@@ -77,7 +77,7 @@ class Store:
 
         await asyncio.gather(*[one(key) for key in keys])
 
-    async def all_told(self, seconds: float) -> None:
+    async def wait_until_delivered(self, seconds: float) -> None:
         loop = asyncio.get_running_loop()
         until = loop.time() + seconds
         for follower in self.followers:
@@ -88,7 +88,9 @@ class Store:
                 await asyncio.sleep(0.05)
 
 
-async def happen(cluster: SimCluster, rng: Random, controller: object, away: list[int]) -> float:
+async def inject_disruption(
+    cluster: SimCluster, rng: Random, controller: object, away: list[int]
+) -> float:
     """Cause an event that watches must recover from, and return the seconds allowed for that."""
     what = rng.choice(("nothing", "nothing", "nothing", "a new leader", "a move", "a long rest"))
     if what == "a new leader":
@@ -125,12 +127,12 @@ def test_all_changes_arrive_despite_tiny_limits(seed: int, monkeypatch: pytest.M
         store.follow(other, b"a")
         store.follow(other, b"a", rest=0.1)
         store.follow(kv, b"a1", whole=True)
-        await store.all_told(TROUBLED_SECONDS)
+        await store.wait_until_delivered(TROUBLED_SECONDS)
         for _ in range(16):
-            seconds = await happen(cluster, rng, controller, away)
+            seconds = await inject_disruption(cluster, rng, controller, away)
             for _ in range(rng.choice((1, 1, 3))):
                 await store.write(rng.sample(KEYS, rng.choice((1, 2, 5))))
-            await store.all_told(seconds)
+            await store.wait_until_delivered(seconds)
             if seconds != SOON_SECONDS:
                 await asyncio.sleep(TROUBLED_SECONDS)  # wait for the disruption to end
         for each in (kv, controller, other, others):

@@ -14,8 +14,8 @@ class Command(NamedTuple):
 
 def commands_of(block: str) -> Iterator[Command]:
     """Return the commands of a block, each with the output lines that follow it."""
-    for told in re.split(r"(?m)^\$ ", block)[1:]:
-        line, *prints = told.replace("\\\n", "").splitlines()
+    for exchange in re.split(r"(?m)^\$ ", block)[1:]:
+        line, *prints = exchange.replace("\\\n", "").splitlines()
         yield Command(line, tuple(prints))
 
 

@@ -171,11 +171,11 @@ class CrossGroupWorld(World):
                 self.apply(replica, command, overlay)
             case _:
                 super().check(replica, command, overlay)
-                self.told = LOST
+                self.reported = LOST
 
     def apply(self, replica: Group, command: Command, overlay: Overlay) -> Answer:
-        self.told = replica.machine.apply(Index(replica.index), encode(command), overlay)
-        return self.told
+        self.reported = replica.machine.apply(Index(replica.index), encode(command), overlay)
+        return self.reported
 
     def rows(
         self, replica: Group, keys: Mapping[ShardId, Sequence[bytes]], overlay: Overlay
@@ -235,7 +235,7 @@ class CrossGroupWorld(World):
         answers = []
         for letter in chosen:
             self.check(replica, letter.command, overlay)
-            answers.append(self.told)
+            answers.append(self.reported)
         replica.rows.write(overlay.writes())
         for letter, answer in zip(chosen, answers, strict=True):
             if self.calm or rng.random() >= self.copies:
@@ -325,8 +325,8 @@ class CrossGroupWorld(World):
             yield from send_with_retries([Finish(shard, id_, done)], 4)
 
     def collect(self, id_: TransactionId, others: Sequence[ShardId]) -> Exchange:
-        told = yield from send_with_retries([Finish(shard, id_, True) for shard in others], 4)
-        if all(answer.code is Code.OK for answer in told):
+        reported = yield from send_with_retries([Finish(shard, id_, True) for shard in others], 4)
+        if all(answer.code is Code.OK for answer in reported):
             yield from send_with_retries([ForgetOutcomes(id_.home, (id_,))], 2)
 
     def expire(self) -> None:
@@ -376,15 +376,15 @@ class CrossGroupWorld(World):
 
 def send_with_retries(commands: Sequence[Command], tries: int) -> AnsweredExchange:
     """Retry the commands until each has a conclusive reply, at most `tries` times."""
-    told = [LOST] * len(commands)
+    reported = [LOST] * len(commands)
     for _ in range(tries):
-        missing = [at for at, answer in enumerate(told) if answer.code in RETRIABLE]
+        missing = [at for at, answer in enumerate(reported) if answer.code in RETRIABLE]
         if not missing:
             break
         answers = yield [commands[at] for at in missing]
         for at, answer in zip(missing, answers, strict=True):
-            told[at] = answer if answer != LOST else told[at]
-    return told
+            reported[at] = answer if answer != LOST else reported[at]
+    return reported
 
 
 class Client:
@@ -416,11 +416,11 @@ class Client:
 
     def sessions_for(self, shards: Iterable[ShardId]) -> Generator[Any, Any, bool]:
         missing = [shard for shard in shards if shard not in self.sessions]
-        told = yield from send_with_retries([OpenSession(shard) for shard in missing], 9)
-        for shard, answer in zip(missing, told, strict=True):
+        reported = yield from send_with_retries([OpenSession(shard) for shard in missing], 9)
+        for shard, answer in zip(missing, reported, strict=True):
             if answer.code is Code.OK:
                 self.sessions[shard] = SessionId(answer.details[0])
-        return all(answer.code is Code.OK for answer in told)
+        return all(answer.code is Code.OK for answer in reported)
 
     def live(self, jobs: int) -> Exchange:
         for _ in range(jobs):
@@ -448,11 +448,11 @@ class Client:
         session, seq, floor = self.number(shard)
         op, _, value = self.value(element, key)
         command = Mutation(op, shard, session, seq, floor, key, value)
-        (told,) = yield from send_with_retries([command], 9)
+        (reported,) = yield from send_with_retries([command], 9)
         self.answered(shard, session, seq)
-        if told.code is Code.SESSION_EXPIRED:
+        if reported.code is Code.SESSION_EXPIRED:
             self.forget_session(shard)
-        if told.code is Code.OK:
+        if reported.code is Code.OK:
             world.steps[name] = Step(name, began, world.tick(), (key,))
 
     def read(self, keys: Sequence[bytes]) -> Generator[Any, Any, dict[bytes, State] | None]:
@@ -494,13 +494,13 @@ class Client:
             checks = [Check(CheckKind.VERSION, key, version) for key, (_, version) in seen.items()]
             # In case the client crashes.
             world.steps[name] = Step(name, began, appended=tuple(written))
-            told = yield from self.coordinate(checks, writes)
-            if isinstance(told, TxnResult):
+            reported = yield from self.coordinate(checks, writes)
+            if isinstance(reported, TxnResult):
                 read = tuple([(key, list_length(value)) for key, (value, _) in seen.items()])
                 world.steps[name] = Step(name, began, world.tick(), tuple(written), read)
                 return
-            world.saw(f"told {type(told).__name__}")
-            if isinstance(told, OutcomeUnknown):
+            world.saw(f"told {type(reported).__name__}")
+            if isinstance(reported, OutcomeUnknown):
                 return
             del world.steps[name]  # it definitely failed, and X8 detects it if it was applied
 
@@ -516,21 +516,21 @@ class Client:
             deadline=world.now + self.rng.choice((5.0, 100.0, 1000.0)),
             rng=self.rng,
         )
-        told: list[TxnResult | ShardKVError] = []
+        reported: list[TxnResult | ShardKVError] = []
         steps = coordinator.run()
         if self.rng.random() < 0.5:
-            yield from self.carry_out(steps, told)
-            return told[0]
+            yield from self.carry_out(steps, reported)
+            return reported[0]
         # The caller continues as soon as it has the result, and the rest runs in the background.
-        world.begin(self.carry_out(steps, told), 0.02)
+        world.begin(self.carry_out(steps, reported), 0.02)
         for _ in range(200):
-            if told:
-                return told[0]
+            if reported:
+                return reported[0]
             yield []
         return OutcomeUnknown("the clerk has died")
 
     def carry_out(
-        self, steps: Generator[Any, Any, None], told: list[TxnResult | ShardKVError]
+        self, steps: Generator[Any, Any, None], reported: list[TxnResult | ShardKVError]
     ) -> Exchange:
         """Execute the steps, as a minimal version of `client/txn/transaction_runner.py`."""
         world = self.world
@@ -582,7 +582,7 @@ class Client:
                 case RunInBackground(more):
                     world.begin(self.carry_out(more, []), 0.05)
                 case ReportResult(outcome):
-                    told.append(outcome)
+                    reported.append(outcome)
                 case Pause():
                     yield []
                 case _:
@@ -599,13 +599,15 @@ class Client:
             commands.append(
                 Prepare(part.shard, *own, number.id, number.floor, part.checks, part.writes)
             )
-        told = yield from send_with_retries(commands, 4)
-        for command, answer in zip(commands, told, strict=True):
+        reported = yield from send_with_retries(commands, 4)
+        for command, answer in zip(commands, reported, strict=True):
             assert isinstance(command, Prepare)
             self.answered(command.shard, command.session, command.seq)
             if answer.code is Code.SESSION_EXPIRED:
                 self.forget_session(command.shard)
-        return [Unavailable("silent") if answer.code in RETRIABLE else answer for answer in told]
+        return [
+            Unavailable("silent") if answer.code in RETRIABLE else answer for answer in reported
+        ]
 
 
 def list_length(value: bytes | None) -> int:
@@ -616,7 +618,7 @@ def list_length(value: bytes | None) -> int:
 def run(seed: int, events: int = 2500) -> CrossGroupWorld:
     expire, copies = seed % 4 == 3, 0.4 if seed % 5 == 4 else 0.1
     world = CrossGroupWorld(f"groups {seed}", expire=expire, deletes=seed % 3 == 2, copies=copies)
-    happenings: list[Callable[[], None]] = [
+    possible_events: list[Callable[[], None]] = [
         *[world.deliver] * 60,
         *[world.hear] * 45,
         *[world.lead] * 10,
@@ -633,7 +635,7 @@ def run(seed: int, events: int = 2500) -> CrossGroupWorld:
     for client in clients:
         world.begin(client.live(12), 0.002)
     for _ in range(events):
-        world.rng.choice(happenings)()
+        world.rng.choice(possible_events)()
     # Every shard gets an owner.
     world.history.then(*[world.rng.choice(GIDS) for _ in SHARDS], groups=GIDS)
     world.come_to_rest()

@@ -32,7 +32,7 @@ class Sides:
         self.n1 = cluster.nodes["n1"]
 
     @property
-    def keeper(self) -> HintedWriteQueue:
+    def local_queue(self) -> HintedWriteQueue:
         assert self.n1.hint_queue is not None
         return self.n1.hint_queue
 
@@ -45,7 +45,7 @@ class Sides:
     async def heal(self) -> None:
         self.cluster.network.heal()
         await asyncio.sleep(8)
-        assert self.keeper.status().keys == 0
+        assert self.local_queue.status().keys == 0
 
     async def values(self, key: bytes) -> tuple[bytes | None, list[bytes | None]]:
         found = await read_siblings(self.there, key)
@@ -97,6 +97,6 @@ async def crash_after_delivery(sides: Sides) -> None:
     async with asyncio.timeout(20):
         while b"cart/8" not in sides.cluster.oracle.histories:  # noqa: ASYNC110  (nothing tells)
             await asyncio.sleep(0.0001)
-    assert sides.keeper.status().keys == 1
+    assert sides.local_queue.status().keys == 1
     sides.n1.crash()
     await sides.there.delete("cart/8")

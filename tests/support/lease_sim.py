@@ -32,7 +32,7 @@ class LeaseCluster(Scripted):
         super().__init__(size, seed=seed, spare=spare)
 
     def lease_options(self, node: Node) -> LeaseOptions:
-        offset = Random(f"{self.seed}/{node.id}/{node.life}/boot").uniform(0, 1000)
+        offset = Random(f"{self.seed}/{node.id}/{node.incarnation}/boot").uniform(0, 1000)
         return LeaseOptions(
             node.id not in self.disabled, lambda: offset + self.rates.get(node.id, 1) * self.now
         )

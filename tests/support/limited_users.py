@@ -42,7 +42,7 @@ class Connections:
         self._judged, self._name = judged, name
         self._own = judged.cluster.network.transport(Address(name))
         shown = b"" if user.name == ANYBODY else secret(user.name).wire_form
-        self._partner = PeerInfo(name, "", version, shown, (), "ipv4:127.0.0.1:9")
+        self._peer = PeerInfo(name, "", version, shown, (), "ipv4:127.0.0.1:9")
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         node, named = self._judged.cluster.nodes[to], f"{self._name} {method}"
@@ -53,16 +53,19 @@ class Connections:
         return await self._own.call(to, named, body, timeout=timeout)
 
     async def _answer(self, port: Any, assembly: Any, method: str, body: bytes) -> bytes:
-        keeper = self._judged.keeper
-        judge = RpcAuthorizer(keeper, CLUSTER, b"", None, keys=lambda: assembly.authorizing)
-        users, caller = keeper.users, judge.policy_for(self._partner)
+        authenticator = self._judged.authenticator
+        judge = RpcAuthorizer(authenticator, CLUSTER, b"", None, keys=lambda: assembly.authorizing)
+        users, caller = authenticator.users, judge.policy_for(self._peer)
         handler = port._handlers.get(f"stands for {method}") or port._handlers.get(method)
         if handler is None:
             raise Refused("UNIMPLEMENTED", f"unknown method {method}")
         if caller is not None:
             handler = caller.authorize_call(method, body, handler)
         answer: bytes = await handler(body)
-        if keeper.users is not users and (caller := judge.policy_for(self._partner)) is not None:
+        if (
+            authenticator.users is not users
+            and (caller := judge.policy_for(self._peer)) is not None
+        ):
             return caller.reauthorize_response(method, body, answer)
         return answer
 
@@ -70,8 +73,8 @@ class Connections:
 class AuthorizedCluster:
     """A simulated cluster whose nodes all share one user table."""
 
-    def __init__(self, cluster: SimCluster, keeper: Authenticator, seed: int = 0) -> None:
-        self.cluster, self.keeper, self._seed = cluster, keeper, seed
+    def __init__(self, cluster: SimCluster, authenticator: Authenticator, seed: int = 0) -> None:
+        self.cluster, self.authenticator, self._seed = cluster, authenticator, seed
         self.closing = AsyncExitStack()
         self.ops, self.controller = cluster.client()
         """The clients with full permissions."""
@@ -81,10 +84,10 @@ class AuthorizedCluster:
 
     def change(self, *users: User, without: str = "") -> None:
         """Replace the users with these names, on every node at once."""
-        table = self.keeper.users.table.without_user(without)
+        table = self.authenticator.users.table.without_user(without)
         for user in users:
             table = table.with_user(user)
-        self.keeper.replace(UserIndex(self.keeper.users.version + 1, table))
+        self.authenticator.replace(UserIndex(self.authenticator.users.version + 1, table))
         for node in self.cluster.nodes.values():
             if node.assembly is not None:
                 node.assembly.change_feed.expire_requests()

@@ -488,9 +488,9 @@ class World:
 W = TypeVar("W", bound=World)
 
 
-def run_random_events(world: W, happenings: Mapping[Callable[[], None], int], events: int) -> W:
+def run_random_events(world: W, event_weights: Mapping[Callable[[], None], int], events: int) -> W:
     """Run the given number of random events, chosen by weight, and then let the groups settle."""
-    bag = [happening for happening, times in happenings.items() for _ in range(times)]
+    bag = [event for event, times in event_weights.items() for _ in range(times)]
     for _ in range(events):
         world.rng.choice(bag)()
     world.settle()

@@ -209,7 +209,7 @@ class Oracle:
         self.violations: list[str] = []
         self.probes: Counter[str] = Counter()
         self.durables: dict[str, Durable] = {}
-        self.lives: dict[str, _Incarnation] = {}
+        self.incarnations: dict[str, _Incarnation] = {}
         self.leaders: dict[Term, tuple[str, int]] = {}
         self.canonical: list[Entry] = [Entry(Index(0), Term(0), EntryKind.EMPTY, b"")]
         self.commands: list[bytes] = []
@@ -243,7 +243,7 @@ class Oracle:
     def started(self, name: str, replica: Replica, boot: int) -> None:
         """Check that a newly loaded or created replica matches its durable state (R18)."""
         durable, core = self.durables[name], replica.core
-        self.lives[name] = _Incarnation(name, replica, boot)
+        self.incarnations[name] = _Incarnation(name, replica, boot)
         self.must(
             (core.term, core.vote) == durable.hard_state, "R18",
             f"{name}: loaded {core.term, core.vote}, durable {durable.hard_state}",
@@ -273,7 +273,7 @@ class Oracle:
         )  # fmt: skip
 
     def applying(self, name: str, entries: Sequence[Entry]) -> None:
-        life = self.lives.get(name)
+        incarnation = self.incarnations.get(name)
         for entry in entries:
             if entry.index < len(self.canonical):
                 known = self.canonical[entry.index]
@@ -283,7 +283,7 @@ class Oracle:
                 self._becomes_canonical(name, entry)
             else:
                 self.must(False, "R6", f"{name} applies {entry.id}, {len(self.canonical)} is next")
-            if life is not None and entry.index > self.durables[name].start.index:
+            if incarnation is not None and entry.index > self.durables[name].start.index:
                 self.must(
                     self.durables[name].term_at(entry.index) == entry.term, "R7",
                     f"{name} applies {entry.id}, which is not durable there",
@@ -345,10 +345,12 @@ class Oracle:
             self.must(kept, "R9", f"{name} votes {vote}, durable in its {where}: {state}")
 
     def _acknowledges(self, name: str, durable: Durable, reply: AppendReply) -> None:
-        life = self.lives.get(name)
-        if life is not None:
-            told = EntryId(reply.match, reply.term)
-            life.acknowledged = max(life.acknowledged, told, key=lambda e: (e.term, e.index))
+        incarnation = self.incarnations.get(name)
+        if incarnation is not None:
+            acknowledged_id = EntryId(reply.match, reply.term)
+            incarnation.acknowledged = max(
+                incarnation.acknowledged, acknowledged_id, key=lambda e: (e.term, e.index)
+            )
         kept = reply.match <= durable.tail.index
         self.must(kept, "R9", f"{name} acknowledges {reply.match}, durable {durable.tail}")
         if reply.match <= durable.start.index:
@@ -356,7 +358,7 @@ class Oracle:
                 durable.applied >= reply.match, "R9",
                 f"{name} acknowledges snapshot {reply.match}, durably applied {durable.applied}",
             )  # fmt: skip
-        leader = self.lives.get(self.leaders.get(reply.term, ("", 0))[0])
+        leader = self.incarnations.get(self.leaders.get(reply.term, ("", 0))[0])
         if not kept or leader is None:
             return
         core = leader.replica.core
@@ -387,35 +389,47 @@ class Oracle:
 
     def after_round(self, name: str, replica: Replica, now: float) -> None:
         """Check a replica after a round. This runs at every step, so messages are built lazily."""
-        life = self.lives.get(name)
-        if life is None or life.replica is not replica or replica.stop_reason is not None:
+        incarnation = self.incarnations.get(name)
+        if (
+            incarnation is None
+            or incarnation.replica is not replica
+            or replica.stop_reason is not None
+        ):
             return
         core, log = replica.core, replica.core.log
-        if core.commit < life.commit or core.applied < life.applied:
+        if core.commit < incarnation.commit or core.applied < incarnation.applied:
             self.must(False, "R7", f"{name}: commit {core.commit} or applied {core.applied} fell")
         if core._state.installing is None:
-            self._look_at_marks(life)
+            self._look_at_marks(incarnation)
         if core.role is Role.LEADER:
-            self._look_at_leader(life, now)
+            self._look_at_leader(incarnation, now)
         else:
-            life.led = None
+            incarnation.led = None
         self.commit = max(self.commit, core.commit)
-        life.commit, life.applied = core.commit, core.applied
-        life.membership = core.membership
+        incarnation.commit, incarnation.applied = core.commit, core.applied
+        incarnation.membership = core.membership
         if log.durable > log.last.index:
             self.must(False, "R7", f"{name}: durable past the end")
 
-    def _look_at_marks(self, life: _Incarnation) -> None:
-        core, durable, name = life.replica.core, self.durables[life.name], life.name
+    def _look_at_marks(self, incarnation: _Incarnation) -> None:
+        core, durable, name = (
+            incarnation.replica.core,
+            self.durables[incarnation.name],
+            incarnation.name,
+        )
         log = core.log
         if not log.start.last.index <= core.applied <= core.commit <= log.last.index:
             marks = (log.start.last.index, core.applied, core.commit, log.last.index)
             self.must(False, "R7", f"{name}: {marks} are out of order")
-        told = life.acknowledged
-        if core.term == told.term and log.last.index < told.index:
-            self.must(False, "R9", f"{name} took back {told}, its log ends at {log.last}")
-        if life.replica.applied != core.applied:
-            self.must(False, "R7", f"{name}: {life.replica.applied} and {core.applied} are applied")
+        acknowledged_id = incarnation.acknowledged
+        if core.term == acknowledged_id.term and log.last.index < acknowledged_id.index:
+            self.must(
+                False, "R9", f"{name} took back {acknowledged_id}, its log ends at {log.last}"
+            )
+        if incarnation.replica.applied != core.applied:
+            self.must(
+                False, "R7", f"{name}: {incarnation.replica.applied} and {core.applied} are applied"
+            )
         counted = log.durable
         held = counted <= durable.tail.index and (
             counted <= durable.start.index or log.term(counted) == durable.term_at(counted)
@@ -423,35 +437,35 @@ class Oracle:
         if not held:
             self.must(False, "R9", f"{name} counts {counted} as durable, it is {durable.tail}")
 
-    def _look_at_leader(self, life: _Incarnation, now: float) -> None:
-        core, name = life.replica.core, life.name
-        self._leads(name, life.boot, core.term)
-        if life.led == core.term:
-            if core.log.last.index < life.led_last:
+    def _look_at_leader(self, incarnation: _Incarnation, now: float) -> None:
+        core, name = incarnation.replica.core, incarnation.name
+        self._leads(name, incarnation.boot, core.term)
+        if incarnation.led == core.term:
+            if core.log.last.index < incarnation.led_last:
                 self.must(False, "R4", f"{name} cut its own log")
-            if core.commit > life.commit and core.commit > core.log.start.last.index:
-                self._commits(life)
-        elif life.led is None:
+            if core.commit > incarnation.commit and core.commit > core.log.start.last.index:
+                self._commits(incarnation)
+        elif incarnation.led is None:
             self.probes["elections"] += 1
-            self._is_complete(life)
-        life.led, life.led_last = core.term, core.log.last.index
+            self._is_complete(incarnation)
+        incarnation.led, incarnation.led_last = core.term, core.log.last.index
         if core.lost_replicas:
             self.must(False, "lost", f"{name} counts {core.lost_replicas} out, who lost nothing")
-        self._look_at_members(life)
-        self._look_at_transfer(life, now)
+        self._look_at_members(incarnation)
+        self._look_at_transfer(incarnation, now)
 
-    def _look_at_members(self, life: _Incarnation) -> None:
-        core, name = life.replica.core, life.name
+    def _look_at_members(self, incarnation: _Incarnation) -> None:
+        core, name = incarnation.replica.core, incarnation.name
         proposed = core.log.membership_index
-        if proposed == life.proposed:
+        if proposed == incarnation.proposed:
             return
         in_log = proposed > core.log.start.last.index
-        if in_log and proposed > life.proposed and core.log.term(proposed) == core.term:
+        if in_log and proposed > incarnation.proposed and core.log.term(proposed) == core.term:
             self.must(
                 core.log.term(core.commit) == core.term, "R11",
                 f"{name} changes members in term {core.term}, and has committed {core.commit}",
             )  # fmt: skip
-        life.proposed = proposed
+        incarnation.proposed = proposed
         uncommitted = [at for at, _ in core.log.memberships if at > max(self.commit, core.commit)]
         self.must(len(uncommitted) <= 1, "R11", f"{name}: changes of members at {uncommitted}")
         before: Membership | None = None
@@ -460,33 +474,36 @@ class Oracle:
                 self.must(_follows(before, after), "R11", f"{name}: {before} -> {after} at {at}")
             before = after
 
-    def _look_at_transfer(self, life: _Incarnation, now: float) -> None:
-        core, name = life.replica.core, life.name
+    def _look_at_transfer(self, incarnation: _Incarnation, now: float) -> None:
+        core, name = incarnation.replica.core, incarnation.name
         target = core.transfer_target
         if target == NO_REPLICA:
-            life.transfer_since = None
-        elif life.transfer_since is None or life.transfer_since[:2] != (core.term, target):
-            life.transfer_since = (core.term, target, now)
+            incarnation.transfer_since = None
+        elif incarnation.transfer_since is None or incarnation.transfer_since[:2] != (
+            core.term,
+            target,
+        ):
+            incarnation.transfer_since = (core.term, target, now)
         else:
-            lasted = now - life.transfer_since[2]
+            lasted = now - incarnation.transfer_since[2]
             limit = core.config.election_seconds_max + core.config.heartbeat_seconds
             self.must(lasted <= limit, "R16", f"{name}: a transfer takes {lasted:.3f} s")
 
-    def _commits(self, life: _Incarnation) -> None:
-        core, name = life.replica.core, life.name
+    def _commits(self, incarnation: _Incarnation) -> None:
+        core, name = incarnation.replica.core, incarnation.name
         entry = core.log.id_at(core.commit)
         self.must(entry.term == core.term, "R10", f"{name} in {core.term} commits {entry}")
         # A membership change that a commit enables is appended in the same round, so either
         # membership may have decided the commit.
-        judged = [core.membership, life.membership]
+        judged = [core.membership, incarnation.membership]
         self.must(
             any(self._majority_holds(membership, entry) for membership in judged), "R10",
             f"{name} commits {entry}, and no majority of {_ids(core.membership)} holds it durably",
         )  # fmt: skip
 
-    def _is_complete(self, life: _Incarnation) -> None:
+    def _is_complete(self, incarnation: _Incarnation) -> None:
         """Check that a new leader has every committed entry (R5)."""
-        core = life.replica.core
+        core = incarnation.replica.core
         last = self.canonical[-1].id
         try:
             held = last.index <= core.log.last.index and core.log.term(last.index) == last.term
@@ -494,7 +511,7 @@ class Oracle:
             held = True
         # A stale leader may lack new commits.
         stale = any(term > core.term for term in self.leaders)
-        self.must(held or stale, "R5", f"{life.name} leads {core.term} without {last}")
+        self.must(held or stale, "R5", f"{incarnation.name} leads {core.term} without {last}")
 
     # Events from clients
 

@@ -117,7 +117,7 @@ class Node:
         self.id = replica
         self.image = image
         self.core: Raft | None = None
-        self.life = 0
+        self.incarnation = 0
         self.saves: deque[Save] = deque()
         self.installing = False
         self.turns_later = False  # the effects of its inputs will be collected shortly
@@ -190,7 +190,7 @@ class Cluster:
 
     def start(self, node: Node) -> None:
         image = node.image
-        node.life += 1
+        node.incarnation += 1
         node.installing = node.turns_later = False
         node.saves.clear()
         node.unapplied.clear()
@@ -210,7 +210,7 @@ class Cluster:
             log=log,
             hard_state=image.hard_state,
             applied=image.start.last.index,
-            rng=Random(f"{self.seed}/{node.id}/{node.life}"),
+            rng=Random(f"{self.seed}/{node.id}/{node.incarnation}"),
             now=self.now,
             leases=self.lease_options(node),
         )
@@ -224,10 +224,14 @@ class Cluster:
 
     def crash(self, node: Node) -> None:
         node.core = None
-        node.life += 1
+        node.incarnation += 1
 
-    def timer(self, node: Node, life: int) -> None:
-        if node.core is not None and node.life == life and node.core.deadline <= self.now:
+    def timer(self, node: Node, incarnation: int) -> None:
+        if (
+            node.core is not None
+            and node.incarnation == incarnation
+            and node.core.deadline <= self.now
+        ):
             node.core.tick(self.now)
             self.turn(node)
 
@@ -240,12 +244,12 @@ class Cluster:
         if self.haste.random() < self.faults.busy:
             node.turns_later = True
             seconds = self.haste.choice((0.0, 0.002, 0.02))
-            self.at(self.now + seconds, partial(self.late_turn, node, node.life))
+            self.at(self.now + seconds, partial(self.late_turn, node, node.incarnation))
         else:
             self.hand_out(node, node.core)
 
-    def late_turn(self, node: Node, life: int) -> None:
-        if node.core is not None and node.life == life:
+    def late_turn(self, node: Node, incarnation: int) -> None:
+        if node.core is not None and node.incarnation == incarnation:
             node.turns_later = False
             self.hand_out(node, node.core)
 
@@ -254,7 +258,7 @@ class Cluster:
             self.carry_out(node, core, ready)
         self.check(node, core)
         if core.deadline < float("inf"):
-            self.at(max(core.deadline, self.now), partial(self.timer, node, node.life))
+            self.at(max(core.deadline, self.now), partial(self.timer, node, node.incarnation))
 
     def carry_out(self, node: Node, core: Raft, ready: Ready) -> None:
         for message in ready.early_messages:
@@ -275,7 +279,7 @@ class Cluster:
         node.unapplied += ready.committed
         if self.haste.random() < self.faults.slow_apply:
             seconds = self.haste.uniform(0, self.haste.choice((0.05, 3.0)))
-            self.at(self.now + seconds, partial(self.late_apply, node, node.life))
+            self.at(self.now + seconds, partial(self.late_apply, node, node.incarnation))
         else:
             self.apply_all(node, core)
         for read in ready.reads:
@@ -287,15 +291,15 @@ class Cluster:
         for follower in ready.send_snapshot:
             state = tuple(node.applied)
             meta = SnapshotMeta(core.log.id_at(core.applied), core.log.membership_at(core.applied))
-            stream = partial(self.stream, node, node.life, core.term, follower, meta, state)
+            stream = partial(self.stream, node, node.incarnation, core.term, follower, meta, state)
             self.at(self.now + 0.05, stream)
 
     def begin_save(self, node: Node) -> None:
         seconds = self.disk.choice((0.0002, 0.002, 0.02))
-        self.at(self.now + seconds, partial(self.end_save, node, node.life))
+        self.at(self.now + seconds, partial(self.end_save, node, node.incarnation))
 
-    def end_save(self, node: Node, life: int) -> None:
-        if node.life != life or node.core is None:
+    def end_save(self, node: Node, incarnation: int) -> None:
+        if node.incarnation != incarnation or node.core is None:
             return
         save = node.saves.popleft()
         image, ready = node.image, save.ready
@@ -321,8 +325,8 @@ class Cluster:
             self.begin_save(node)
         self.turn(node)
 
-    def late_apply(self, node: Node, life: int) -> None:
-        if node.core is not None and node.life == life and not node.installing:
+    def late_apply(self, node: Node, incarnation: int) -> None:
+        if node.core is not None and node.incarnation == incarnation and not node.installing:
             self.apply_all(node, node.core)
             self.turn(node)
 
@@ -345,13 +349,13 @@ class Cluster:
     def stream(
         self,
         node: Node,
-        life: int,
+        incarnation: int,
         term: Term,
         follower: ReplicaId,
         meta: SnapshotMeta,
         state: tuple[Entry, ...],
     ) -> None:
-        if node.life != life or node.core is None:
+        if node.incarnation != incarnation or node.core is None:
             return
         target = self.nodes[follower]
         ok = target.core is not None and (node.id, follower) not in self.cut

@@ -12,8 +12,7 @@ from shardkv.errors import CheckFailed, OutcomeUnknown, Unavailable, VersionMism
 from shardkv.group.server.key_expiry import TtlElapsed
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, encode_row
 from shardkv.protocol.files import HIDDEN, RECORDS, decode_head
-from shardkv.protocol.kv import TtlResult as LifeLeft
-from shardkv.protocol.kv import TtlRow
+from shardkv.protocol.kv import TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
 from shardkv.transactions import TxnResult, Version
 from shardkv.types import ABSENT, KeyVersion, Row
@@ -40,7 +39,7 @@ class Keys:
         self._internals = self
         self.rng = rng
         self.failure_rate = failure_rate
-        self.lives: dict[bytes, ExpiringRow] = {}
+        self.ttls: dict[bytes, ExpiringRow] = {}
         self.version = 0
         self.config: Any = SimpleNamespace(owner=lambda shard: shard % 2)
         self.loop = asyncio.get_running_loop()
@@ -49,13 +48,13 @@ class Keys:
         return RetryPolicy(self.loop.time, self.loop.time() + (timeout or 10), self.rng)
 
     def now(self, key: bytes) -> Row:
-        life = self.lives.get(key)
-        if life is None:
+        ttl_row = self.ttls.get(key)
+        if ttl_row is None:
             return ABSENT
-        if life.due is not None and life.due <= self.loop.time():
-            del self.lives[key]
+        if ttl_row.due is not None and ttl_row.due <= self.loop.time():
+            del self.ttls[key]
             return ABSENT
-        return life.row
+        return ttl_row.row
 
     async def on_its_way(self, writes: bool = False) -> bool:
         """Simulate the request's latency, and return whether its reply will be lost."""
@@ -73,7 +72,7 @@ class Keys:
 
     def write(self, key: bytes, value: bytes, ttl: float | None = None) -> KeyVersion:
         self.version += 1
-        self.lives[key] = ExpiringRow(Row(value, KeyVersion(self.version)), ttl, self.loop.time())
+        self.ttls[key] = ExpiringRow(Row(value, KeyVersion(self.version)), ttl, self.loop.time())
         return KeyVersion(self.version)
 
     def expect(self, key: bytes, wanted: int | None) -> None:
@@ -106,7 +105,7 @@ class Keys:
     ) -> None:
         lost = await self.on_its_way(writes=True)
         self.expect(key, if_version)
-        self.lives.pop(key, None)
+        self.ttls.pop(key, None)
         await self.answer(lost)
 
     async def txn(
@@ -154,9 +153,9 @@ class Keys:
             if not row.version or version not in (0, row.version):
                 gone.append(key)
                 continue
-            life = self.lives[key]
-            ttl = life.ttl if ms is None else ms / 1000 or None
-            self.lives[key] = ExpiringRow(row, ttl, self.loop.time())
+            ttl_row = self.ttls[key]
+            ttl = ttl_row.ttl if ms is None else ms / 1000 or None
+            self.ttls[key] = ExpiringRow(row, ttl, self.loop.time())
         await self.answer(lost)
         return gone
 
@@ -164,25 +163,25 @@ class Keys:
         return [key[-1] % 4 for key in keys]
 
     async def list(self, prefix: bytes, **_: object) -> AsyncIterator[ListEntry]:
-        for key in sorted(self.lives):
+        for key in sorted(self.ttls):
             row = self.now(key)
             if row.version and key.startswith(prefix) and not key.startswith(HIDDEN):
                 yield ListEntry(key, row.version, row.value)
 
-    async def get_ttl(self, key: bytes) -> LifeLeft:
+    async def get_ttl(self, key: bytes) -> TtlResult:
         await self.on_its_way()
         row = self.now(key)
-        due = self.lives[key].due if row.version else None
-        return LifeLeft(row.version, None if due is None else int(1000 * (due - self.loop.time())))
+        due = self.ttls[key].due if row.version else None
+        return TtlResult(row.version, None if due is None else int(1000 * (due - self.loop.time())))
 
     # The replica interface
 
     def elapsed_ttl(self, shard: int, key: bytes) -> TtlElapsed | None:
-        life = self.lives[key] if self.now(key).version and key[-1] % 2 == shard else None
-        if life is None or life.ttl is None or life.due is None:
+        ttl_row = self.ttls[key] if self.now(key).version and key[-1] % 2 == shard else None
+        if ttl_row is None or ttl_row.ttl is None or ttl_row.due is None:
             return None
-        begun = life.due - life.ttl
-        return TtlElapsed(int(1000 * life.ttl), int(1000 * (self.loop.time() - begun)))
+        begun = ttl_row.due - ttl_row.ttl
+        return TtlElapsed(int(1000 * ttl_row.ttl), int(1000 * (self.loop.time() - begun)))
 
     def server(self) -> Any:
         """Return a group with two shards, for the records whose last digit is even and odd."""
@@ -191,7 +190,7 @@ class Keys:
             return [(shards[0], after[0])]
 
         def span_rows(shard: int, after: bytes | None) -> Iterable[tuple[bytes, bytes]]:
-            for key in sorted(self.lives):
+            for key in sorted(self.ttls):
                 row = self.now(key)
                 is_here = key.startswith(RECORDS) and key[-1] % 2 == shard
                 if is_here and row.value is not None and key > (after or b""):

@@ -29,14 +29,14 @@ class Operators:
         rng = self._cluster.chance.rng(name)
         client = ControllerClient(transport, self._cluster.controllers, rng)
         deadline = asyncio.get_running_loop().time() + COMMAND_SECONDS
-        tell = self._cluster.observer.trace
+        original_trace = self._cluster.observer.trace
         try:
             relocation = await Relocation.create(
                 client,
                 transport,
                 timeout=10.0,
                 deadline=deadline,
-                progress=lambda line: tell(f"{name}: {line}"),
+                progress=lambda line: original_trace(f"{name}: {line}"),
             )
             await work(relocation)
         finally:

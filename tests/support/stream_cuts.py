@@ -153,7 +153,7 @@ class Trial:
         world.trial = self
 
     async def start(self) -> None:
-        self.authenticators = [self.world.users.keeper]
+        self.authenticators = [self.world.users.authenticator]
         self.set_users(TABLE, now=0)
         self.kv = self._connect(USER)
 

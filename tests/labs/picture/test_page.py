@@ -25,7 +25,7 @@ def makers() -> dict[str, MakeRaft]:
 
 def run_raft(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
     """Run with crashes, partitions and message loss. Return everything that the seed determines."""
-    told: list[object] = []
+    reported: list[object] = []
 
     async def main() -> None:
         cluster = RaftCluster(
@@ -34,7 +34,7 @@ def run_raft(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
         loop = asyncio.get_running_loop()
         async with cluster:
             for number in range(40):
-                told.append(await cluster.one(number, 3, retry=True))
+                reported.append(await cluster.one(number, 3, retry=True))
                 victim = cluster.rng.randrange(5)
                 if number % 8 == 3:
                     cluster.crash(victim)
@@ -44,15 +44,15 @@ def run_raft(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
                     cluster.disconnect(victim)
                     await cluster.one(-number, 3, retry=True)
                     cluster.connect(victim)
-                told.append((loop.time(), cluster.rpc_total, cluster.bytes_total))
-            told.append(cluster.logs)
+                reported.append((loop.time(), cluster.rpc_total, cluster.bytes_total))
+            reported.append(cluster.logs)
 
     token = RECORDER.set(recorder)
     try:
         run(main())
     finally:
         RECORDER.reset(token)
-    return repr(told)
+    return repr(reported)
 
 
 @pytest.mark.slow

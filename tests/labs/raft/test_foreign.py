@@ -66,7 +66,7 @@ def test_saves_of_a_killed_server_are_discarded() -> None:
 
 
 def test_a_run_is_counted_also_when_it_fails() -> None:
-    told: list[RunStats] = []
+    collected_stats: list[RunStats] = []
 
     async def main() -> None:
         network = LabNetwork(Random(1))
@@ -79,7 +79,7 @@ def test_a_run_is_counted_also_when_it_fails() -> None:
         await asyncio.sleep(2.5)
         raise ValueError("after all that")
 
-    with run_stats.reporting_to(told.append):
+    with run_stats.reporting_to(collected_stats.append):
         try:
             run_lab(main(), seed="x", test="t")
         except ValueError:
@@ -87,7 +87,7 @@ def test_a_run_is_counted_also_when_it_fails() -> None:
         else:
             raise AssertionError("it fails")
 
-    (told_of,) = told
-    assert told_of._replace(seconds=round(told_of.seconds, 1)) == RunStats(
+    (stats,) = collected_stats
+    assert stats._replace(seconds=round(stats.seconds, 1)) == RunStats(
         seed="x", seconds=2.5, peers=1, rpcs=1, bytes=8, operations=3
     )

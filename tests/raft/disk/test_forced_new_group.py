@@ -15,7 +15,7 @@ REBORN = record(replica=1001)._replace(uuid=NEW)
 ALONE = Membership((Member(ReplicaId(1001), NodeId("n1"), "a"),), next_id=ReplicaId(1002))
 
 
-async def born_again(store: LogStore) -> None:
+async def recreate_group(store: LogStore) -> None:
     store.hard_state(G1)
     loaded(store)
     await store.recreate_group(REBORN, ALONE)
@@ -46,7 +46,7 @@ def test_replica_ids_of_old_group_are_never_reused() -> None:
     async def main() -> None:
         storage = Storage()
         store = await storage.reopen(await one_group(storage, "1"))
-        await born_again(store)
+        await recreate_group(store)
         store = await storage.reopen(store)
         loaded(store)
 

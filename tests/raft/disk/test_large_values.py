@@ -74,7 +74,7 @@ def test_random_reads_and_writes_match_a_dict(tmp_path: Path, seed: int, synced:
         assert list(disk.range(b"", b"\xff", reverse=True)) == rows[::-1]
         assert all(disk.get(key) == held for key, held in rows)
 
-    async def life(disk: LevelDB) -> None:
+    async def exercise(disk: LevelDB) -> None:
         captured = None
         for _ in range(60):
             batch: list[tuple[bytes, bytes | None]] = [
@@ -112,7 +112,7 @@ def test_random_reads_and_writes_match_a_dict(tmp_path: Path, seed: int, synced:
     async def main() -> None:
         disk = LevelDB.create(path, SHORT)
         for _ in range(3):
-            await life(disk)
+            await exercise(disk)
             await disk.close()
             disk = LevelDB.open(path, SHORT, trust_log=synced)
             same(disk, model)
@@ -196,9 +196,9 @@ def test_value_file_is_durable_before_leveldb_references_it(
         written = RecentValueFiles()
         for name in ("log", "data"):
             await LevelDB.create(tmp_path / name).close()
-        told: list[BaseException] = []  # otherwise a failure would exit the process
+        failures: list[BaseException] = []  # otherwise a failure would exit the process
         log, data = (
-            LevelDB.open(path, trust_log=trust, written=written, on_failure=told.append)
+            LevelDB.open(path, trust_log=trust, written=written, on_failure=failures.append)
             for path, trust in ((tmp_path / "log", True), (tmp_path / "data", False))
         )
         watched = []
@@ -215,7 +215,7 @@ def test_value_file_is_durable_before_leveldb_references_it(
                 await data.flush()
         await data.flush()
         assert [each.references for each in watched] == [12, 24]
-        assert not told
+        assert not failures
         for disk in (log, data):
             await disk.close()
 
@@ -353,11 +353,11 @@ def test_corrupt_value_file_is_detected_on_read(tmp_path: Path) -> None:
             lambda disk: list(disk.range(b"", b"z")),
             lambda disk: disk.heads([(b"", b"z")], 1, 100),
         ):
-            told: list[BaseException] = []
-            disk = LevelDB.open(tmp_path / "db", SHORT, trust_log=True, on_failure=told.append)
+            failures: list[BaseException] = []
+            disk = LevelDB.open(tmp_path / "db", SHORT, trust_log=True, on_failure=failures.append)
             with pytest.raises(StorageFailed, match="wrong length or checksum"):
                 look(disk)
-            assert len(told) == 1
+            assert len(failures) == 1
             await disk.close()
 
     asyncio.run(main())
@@ -440,7 +440,7 @@ def test_stale_iterator_deletes_no_file_of_a_reopened_store(tmp_path: Path) -> N
     """File numbers are reused after a restart, and a program may still hold an iterator of the
     closed store, for example in an exception."""
 
-    async def life(value: bytes | None) -> object:
+    async def open_and_use(value: bytes | None) -> object:
         disk = (
             LevelDB.open(tmp_path / "db", SHORT, trust_log=False)
             if (tmp_path / "db").exists()
@@ -455,11 +455,11 @@ def test_stale_iterator_deletes_no_file_of_a_reopened_store(tmp_path: Path) -> N
         return rows
 
     async def main() -> None:
-        kept = await life(b"old" * 100)
+        kept = await open_and_use(b"old" * 100)
         first = files(tmp_path / "db")
-        await life(None)
+        await open_and_use(None)
         assert files(tmp_path / "db") == []
-        await life(b"new" * 100)
+        await open_and_use(b"new" * 100)
         assert files(tmp_path / "db") == first
         threads = set(enumerate_threads())
         del kept
@@ -585,15 +585,15 @@ def test_failed_store_leaks_no_file_descriptors(
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     async def main() -> None:
-        told: list[BaseException] = []
-        disk = LevelDB.create(tmp_path / "db", SHORT, on_failure=told.append)
+        failures: list[BaseException] = []
+        disk = LevelDB.create(tmp_path / "db", SHORT, on_failure=failures.append)
         await disk.sync([(b"k", b"v" * 100)])
         before = open_descriptors()
         with monkeypatch.context() as patch:
             patch.setattr(os, "fsync", full)
             with pytest.raises(StorageFailed, match="No space left"):
                 await disk.sync([(b"%d" % number, bytes(100)) for number in range(5)])
-        assert len(told) == 1
+        assert len(failures) == 1
         await disk.close()
         assert open_descriptors() <= before
 

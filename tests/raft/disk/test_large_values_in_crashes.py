@@ -33,7 +33,7 @@ class Copy(NamedTuple):
     after: str
 
 
-class Life:
+class CrashWorkload:
     """Two databases that share files, as on a node, and copies of them taken at random steps."""
 
     def __init__(self, live: Path, rng: Random, patch: pytest.MonkeyPatch) -> None:
@@ -135,14 +135,14 @@ def test_no_crash_loses_a_large_value(
         for name in ("log", "data"):
             await LevelDB.create(tmp_path / "live" / name).close()
         with monkeypatch.context() as patch:
-            life = Life(tmp_path / "live", Random(seed), patch)
+            workload = CrashWorkload(tmp_path / "live", Random(seed), patch)
             for _ in range(2):
-                await life.run()
-        assert life.copies
-        for path, trusted, least, after in life.copies:
+                await workload.run()
+        assert workload.copies
+        for path, trusted, least, after in workload.copies:
             disk = LevelDB.open(path, SHORT, trust_log=trusted)
             rows = dict(disk.range(*ALL))
-            assert rows in life.states[path.name.split("-")[1]][least:], f"after {after}"
+            assert rows in workload.states[path.name.split("-")[1]][least:], f"after {after}"
             await disk.close()
 
     asyncio.run(main())

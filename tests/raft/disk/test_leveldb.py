@@ -152,17 +152,17 @@ def test_reclamation_starts_after_deletes_reach_leveldb(
     async def main() -> None:
         disk = LevelDB.create(tmp_path)
         reclaimer = disk._reclaimer
-        tell, tidy = disk._write_unsynced, reclaimer._start_compaction
+        write_unsynced, tidy = disk._write_unsynced, reclaimer._start_compaction
 
-        def telling(rows: Iterable[Write]) -> None:
-            tell(rows)
-            order.append("told")
+        def recording_write(rows: Iterable[Write]) -> None:
+            write_unsynced(rows)
+            order.append("writes")
 
         def tidying(lo: bytes, hi: bytes) -> None:
             order.append("compacts")
             tidy(lo, hi)
 
-        disk._write_unsynced, reclaimer._start_compaction = telling, tidying  # type: ignore[method-assign]
+        disk._write_unsynced, reclaimer._start_compaction = recording_write, tidying  # type: ignore[method-assign]
         disk.write([(key_of(1, n), None) for n in range(500)])
         end_runs(disk)
         await idle(disk._worker)
@@ -170,7 +170,7 @@ def test_reclamation_starts_after_deletes_reach_leveldb(
         await disk.close()
 
     asyncio.run(main())
-    assert order == ["told", "compacts"]
+    assert order == ["writes", "compacts"]
 
 
 def test_scattered_deletes_are_reclaimed_when_disk_is_full(
@@ -423,17 +423,17 @@ def test_untrusted_wal_is_set_aside_on_open(tmp_path: Path) -> None:
     async def main() -> None:
         path = tmp_path / "db"
         disk = LevelDB.create(path)
-        for life in range(3):
-            disk.write([(b"flushed%d" % life, b"")])
+        for incarnation in range(3):
+            disk.write([(b"flushed%d" % incarnation, b"")])
             await disk.flush()
-            disk.write([(b"loose%d" % life, b"")])
+            disk.write([(b"loose%d" % incarnation, b"")])
             disk.snapshot().close()  # hands the rows to LevelDB
             await disk.close()
             (log,) = path.glob("*.log")
-            assert b"loose%d" % life in log.read_bytes()
+            assert b"loose%d" % incarnation in log.read_bytes()
 
             disk = LevelDB.open(path, trust_log=False)
-            assert keys(disk) == [b"flushed%d" % number for number in range(life + 1)]
+            assert keys(disk) == [b"flushed%d" % number for number in range(incarnation + 1)]
             assert files(path / SET_ASIDE) == [log.name], "older set-aside WALs must be removed"
         await disk.close()
 
@@ -565,19 +565,19 @@ def test_repeated_writes_to_a_row_are_coalesced(tmp_path: Path) -> None:
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
-        told: list[dict[bytes, bytes | None]] = []
-        tell = disk._write_unsynced
+        written: list[dict[bytes, bytes | None]] = []
+        write_unsynced = disk._write_unsynced
 
-        def telling(rows: Iterable[Write]) -> None:
-            told.append(dict(rows))
-            tell(told[-1].items())
+        def recording_write(rows: Iterable[Write]) -> None:
+            written.append(dict(rows))
+            write_unsynced(written[-1].items())
 
-        disk._write_unsynced = telling  # type: ignore[method-assign]
+        disk._write_unsynced = recording_write  # type: ignore[method-assign]
         for number in range(1000):
             disk.write([(b"same", b"%d" % number), (b"other", None)])
-        assert told == []
+        assert written == []
         await disk.flush()
-        assert told == [{b"same": b"999", b"other": None}]
+        assert written == [{b"same": b"999", b"other": None}]
         await disk.close()
 
     asyncio.run(main())
@@ -866,8 +866,8 @@ def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.Mo
 
     async def main() -> None:
         nonlocal spare
-        told: list[BaseException] = []
-        disk = LevelDB.create(tmp_path / "db", on_failure=told.append)
+        failures: list[BaseException] = []
+        disk = LevelDB.create(tmp_path / "db", on_failure=failures.append)
         disk.write([(b"a", b"1")])
         await disk.flush()
         disk.write([(b"b", b"2")])
@@ -886,7 +886,7 @@ def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.Mo
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
             for handle in (*held, spare):
                 os.close(handle)
-        assert told
+        assert failures
         await disk.close()
 
     asyncio.run(main())
@@ -1005,9 +1005,9 @@ def test_failed_sync_fails_all_later_operations(tmp_path: Path) -> None:
         for future in (first, second):
             with pytest.raises(StorageFailed, match="no space left"):
                 await future
-        told = [str(error) for error in report.errors]
-        assert len(told) == 1, "only the first failure must be reported"
-        assert "no space left on device" in told[0] and str(tmp_path / "db") in told[0]
+        messages = [str(error) for error in report.errors]
+        assert len(messages) == 1, "only the first failure must be reported"
+        assert "no space left on device" in messages[0] and str(tmp_path / "db") in messages[0]
         for call in (lambda: disk.sync([(b"c", b"")]), lambda: disk.write([(b"c", b"")])):
             with pytest.raises(StorageFailed, match="after an earlier failure"):
                 call()
@@ -1217,11 +1217,11 @@ def test_close_releases_files_and_threads(tmp_path: Path) -> None:
 
     async def main() -> None:
         before = open_descriptors()
-        for life in range(5):
-            made = LevelDB.create if life == 0 else None
+        for incarnation in range(5):
+            made = LevelDB.create if incarnation == 0 else None
             path = tmp_path / "db"
             disk = made(path) if made else LevelDB.open(path, trust_log=True)
-            await disk.sync([(b"%d" % life, b"")])
+            await disk.sync([(b"%d" % incarnation, b"")])
             await disk.close()
         assert open_descriptors() <= before
 

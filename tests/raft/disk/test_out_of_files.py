@@ -57,17 +57,17 @@ def test_open_files_hint_only_for_descriptor_exhaustion(error: Exception, said: 
 
 def test_descriptor_exhaustion_on_flush_is_not_reported_as_damage(tmp_path: Path) -> None:
     """Idle connections can exhaust file descriptors; the error must not suggest a wipe."""
-    told: list[BaseException] = []
+    failures: list[BaseException] = []
 
     async def main() -> None:
-        disk = LevelDB.create(tmp_path / "db", on_failure=told.append)
+        disk = LevelDB.create(tmp_path / "db", on_failure=failures.append)
         disk.write([(b"a", b"1")])
         with no_file_left(), pytest.raises(OutOfFiles):
             await disk.flush()
         await disk.close()
 
     asyncio.run(main())
-    (error,) = told
+    (error,) = failures
     assert isinstance(error, OutOfFiles)
     assert error.exit_status == 1, "the node must be restarted"
     assert "Nothing is damaged" in str(error)

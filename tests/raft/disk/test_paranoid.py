@@ -23,7 +23,7 @@ BLOCK = 32 * 1024
 """The block size of LevelDB's WAL. A damaged record loses the rest of its block."""
 
 
-class Life:
+class NodeRun:
     """A node's log database and promise on real files, for one run of the node."""
 
     def __init__(self, path: Path, *, create: bool = False) -> None:
@@ -69,7 +69,7 @@ def length(log: Path) -> int:
 async def drop_in_a_block_of_its_own(path: Path) -> tuple[int, int]:
     """Create a node that has dropped group 2. Return the WAL offsets where the drop starts and
     ends."""
-    async with Life(path, create=True) as store:
+    async with NodeRun(path, create=True) as store:
         for gid in (1, 2):
             await store.create_replica(record(gid), SnapshotMeta(membership=ONE_VOTER))
             await store.save((G1, G2)[gid - 1], vote(1, 1), [entry(1, 1)])
@@ -96,7 +96,7 @@ def test_bit_flip_does_not_resurrect_dropped_replica(tmp_path: Path) -> None:
     wal.write_bytes(bytes(raw))
 
     async def start() -> list[int]:
-        async with Life(path) as store:
+        async with NodeRun(path) as store:
             held = [int(found.gid) for found in store.replicas()]
             store.abandon()
             return held

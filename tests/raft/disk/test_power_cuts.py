@@ -74,7 +74,7 @@ class Replica:
 Model = dict[GroupId, Replica]
 
 
-class Life:
+class LogWorkload:
     """Makes random calls on a store, and records the expected logs after each call."""
 
     def __init__(self, seed: object) -> None:
@@ -176,19 +176,19 @@ class Life:
         self.model, self.history, self.acknowledged = held, [deepcopy(held)], 0
 
 
-async def live(seed: object, crashes: int) -> Life:
-    life = Life(seed)
-    store = await life.storage.create()
+async def live(seed: object, crashes: int) -> LogWorkload:
+    workload = LogWorkload(seed)
+    store = await workload.storage.create()
     for _ in range(crashes):
-        for _ in range(life.rng.randint(0, 40)):
-            for _ in range(life.rng.choice([1, 1, 3, 8])):
-                life.call(store)
-            await asyncio.sleep(life.rng.choice([0, 0.00005, 0.0003, 0.001, 0.15]))
-        if life.rng.random() < 0.15:
+        for _ in range(workload.rng.randint(0, 40)):
+            for _ in range(workload.rng.choice([1, 1, 3, 8])):
+                workload.call(store)
+            await asyncio.sleep(workload.rng.choice([0, 0.00005, 0.0003, 0.001, 0.15]))
+        if workload.rng.random() < 0.15:
             await store.close()
-        store = await life.storage.crash(store)
-        life.recover(store)
-    return life
+        store = await workload.storage.crash(store)
+        workload.recover(store)
+    return workload
 
 
 @pytest.mark.slow
@@ -267,7 +267,7 @@ def test_snapshot_install_is_atomic_across_power_failures() -> None:
 # The same runs must detect a broken safeguard
 
 
-async def lives_until(error: type[BaseException], seeds: int = 40) -> None:
+async def run_until_error(error: type[BaseException], seeds: int = 40) -> None:
     with pytest.raises(error):
         for seed in range(seeds):
             await live(f"broken/{seed}", crashes=6)
@@ -287,7 +287,7 @@ def test_detects_promise_written_before_log_sync(
         return sync(self, group, rows, hard_state, entries, **more)
 
     monkeypatch.setattr(LogStore, "_sync", beside)
-    run(lives_until(DataUnusable))
+    run(run_until_error(DataUnusable))
 
 
 def test_detects_acknowledgement_before_sync(
@@ -302,7 +302,7 @@ def test_detects_acknowledgement_before_sync(
         return done
 
     monkeypatch.setattr(LogStore, "_sync", early)
-    run(lives_until(AssertionError))
+    run(run_until_error(AssertionError))
 
 
 def test_detects_truncated_suffix_left_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -314,7 +314,7 @@ def test_detects_truncated_suffix_left_on_disk(monkeypatch: pytest.MonkeyPatch) 
         return sync(self, group, rows, *args, **more)
 
     monkeypatch.setattr(LogStore, "_sync", keep)
-    run(lives_until(DataUnusable))
+    run(run_until_error(DataUnusable))
 
 
 @pytest.mark.slow
@@ -327,4 +327,4 @@ def test_detects_overwriting_the_newest_promise_slot(monkeypatch: pytest.MonkeyP
         begin(self)
 
     monkeypatch.setattr(PromiseWriter, "_start_write", same)
-    run(lives_until(DataUnusable))
+    run(run_until_error(DataUnusable))

@@ -103,14 +103,14 @@ def test_vote_during_promise_write_waits_for_next_write() -> None:
     async def main() -> None:
         drive: SimDrive = Storage().drive
         slots: tuple[Slot, Slot] = (drive.slot("0"), drive.slot("1"))
-        keeper = PromiseWriter(slots, IDENTITY, find_promise(slots), 1)
+        writer = PromiseWriter(slots, IDENTITY, find_promise(slots), 1)
         loop = asyncio.get_running_loop()
         done = [loop.create_future() for _ in range(3)]
 
-        keeper.resolve_when_durable(keeper.record_vote(G1, ReplicaId(1), vote(1)), done[0])
+        writer.resolve_when_durable(writer.record_vote(G1, ReplicaId(1), vote(1)), done[0])
         await asyncio.sleep(drive.sync_seconds / 2)
-        keeper.resolve_when_durable(keeper.record_vote(G1, ReplicaId(1), vote(2)), done[1])
-        keeper.resolve_when_durable(keeper.record_vote(G2, ReplicaId(1), vote(1)), done[2])
+        writer.resolve_when_durable(writer.record_vote(G1, ReplicaId(1), vote(2)), done[1])
+        writer.resolve_when_durable(writer.record_vote(G2, ReplicaId(1), vote(1)), done[2])
         await done[0]
         assert not done[1].done()
         assert not done[2].done()

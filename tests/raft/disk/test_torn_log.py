@@ -33,7 +33,7 @@ def size_of_log(path: Path) -> int:
     return len(log.read_bytes().rstrip(b"\0"))
 
 
-def life(path: Path, last: int) -> tuple[Path, int]:
+def write_wal(path: Path, last: int) -> tuple[Path, int]:
     """Write five small rows, then one of `last` bytes. Return the WAL and the last row's offset."""
 
     async def main() -> int:
@@ -61,7 +61,7 @@ def lose(log: Path, page: int) -> None:
 def test_hole_in_unsynced_record_loses_only_that_record(tmp_path: Path, lost: list[int]) -> None:
     """Pages 8, 16 and 24 each start a block, and so a fragment of the record with its own
     header."""
-    log, _ = life(tmp_path, 100_000)
+    log, _ = write_wal(tmp_path, 100_000)
     for page in lost:
         lose(log, page)
 
@@ -76,7 +76,7 @@ def test_failed_tail_truncation_is_undone_without_rewriting_wal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rewriting the WAL would briefly leave it empty, putting all synced records at risk."""
-    log, _ = life(tmp_path, 20_000)
+    log, _ = write_wal(tmp_path, 20_000)
     lose(log, 2)
     damaged = log.read_bytes()
     monkeypatch.setattr(Path, "write_bytes", None)
@@ -89,7 +89,7 @@ def test_failed_tail_truncation_is_undone_without_rewriting_wal(
 
 
 def test_lost_start_of_last_record_loses_only_that_record(tmp_path: Path) -> None:
-    log, before = life(tmp_path, 100_000)
+    log, before = write_wal(tmp_path, 100_000)
     data = bytearray(log.read_bytes())
     data[before:PAGE_BYTES] = bytes(PAGE_BYTES - before)
     log.write_bytes(data)
@@ -112,7 +112,7 @@ def flip_and_lose(log: Path, before: int) -> None:
 def test_a_damaged_record_that_had_been_synced_is_refused(
     tmp_path: Path, harm: Callable[[Path, int], None]
 ) -> None:
-    log, before = life(tmp_path, 20_000)
+    log, before = write_wal(tmp_path, 20_000)
     harm(log, before)
     damaged = log.read_bytes()
 
@@ -142,7 +142,7 @@ def test_hole_before_intact_record_is_not_a_torn_tail(tmp_path: Path) -> None:
 def test_record_missing_any_sector_is_a_torn_tail(tmp_path: Path) -> None:
     """Records are written into preallocated space, so the file's length cannot reveal a torn
     one."""
-    log, before = life(tmp_path, 2_000)
+    log, before = write_wal(tmp_path, 2_000)
     whole = log.read_bytes() + bytes(100_000)
     first = -(-before // SECTOR_BYTES)
 
@@ -156,7 +156,7 @@ def test_record_missing_any_sector_is_a_torn_tail(tmp_path: Path) -> None:
 
 def test_record_truncated_at_any_offset_is_a_torn_tail(tmp_path: Path) -> None:
     """This happens if the process is killed during the write, or if the disk is full."""
-    log, before = life(tmp_path, 2_000)
+    log, before = write_wal(tmp_path, 2_000)
     whole = log.read_bytes()
 
     for written in range(before, len(whole) - PART_BYTES_MIN, 7):
@@ -169,7 +169,7 @@ def test_record_truncated_at_any_offset_is_a_torn_tail(tmp_path: Path) -> None:
 
 def test_bit_flip_in_last_synced_record_is_refused(tmp_path: Path) -> None:
     """All of the record's sectors are present, and a power failure does not flip bits."""
-    log, before = life(tmp_path, 2_000)
+    log, before = write_wal(tmp_path, 2_000)
     data = bytearray(log.read_bytes())
     data[before + 1_000] ^= 1
     log.write_bytes(data)

@@ -18,10 +18,10 @@ def test_only_unreported_job_errors_produce_a_warning(error: Exception, warnings
 
     async def main() -> list[str]:
         loop = asyncio.get_running_loop()
-        told: list[str] = []
-        loop.set_exception_handler(lambda _, context: told.append(context["message"]))
+        events: list[str] = []
+        loop.set_exception_handler(lambda _, context: events.append(context["message"]))
         resolve_future(loop.create_future(), error)
         gc.collect()
-        return told
+        return events
 
     assert len(asyncio.run(main())) == warnings

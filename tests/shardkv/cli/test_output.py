@@ -86,10 +86,10 @@ def test_error_keeps_its_exit_status_if_stderr_is_full() -> None:
 @pytest.mark.parametrize("encoding", ["ascii", "latin-1", "utf-8"])
 def test_unencodable_characters_are_escaped(tmp_path: Path, encoding: str) -> None:
     """Characters that the output encoding lacks get the same escapes as in `shardkv list`."""
-    tell = "from shardkv.cli.output import *; wrap_standard_streams(); print('é я \\udcff')"
+    script = "from shardkv.cli.output import *; wrap_standard_streams(); print('é я \\udcff')"
     out = tmp_path / "out"
 
-    assert ended(tell, to=str(out), PYTHONIOENCODING=encoding) == (0, "")
+    assert ended(script, to=str(out), PYTHONIOENCODING=encoding) == (0, "")
     assert out.read_text(encoding).strip() == {
         "ascii": "\\u00e9 \\u044f \\xff", "latin-1": "é \\u044f \\xff", "utf-8": "é я \\xff"
     }[encoding]  # fmt: skip

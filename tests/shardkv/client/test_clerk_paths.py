@@ -311,9 +311,11 @@ def test_write_abandoned_just_before_send_is_left_out_of_frame(which: int) -> No
         await asyncio.sleep(0)  # the frame is assembled, but its task has not started
         clerk._operations._on_deadline(list(clerk._operations._pending)[which])
 
-        told = await asyncio.gather(*both, return_exceptions=True)
+        outcomes = await asyncio.gather(*both, return_exceptions=True)
 
-        assert isinstance(told[which], Unavailable) and "nothing was done" in str(told[which])
+        assert isinstance(outcomes[which], Unavailable) and "nothing was done" in str(
+            outcomes[which]
+        )
         assert store.value(KEY) == b"before%d" % (1 - which)
 
     with_clerk(scenario)
@@ -328,8 +330,8 @@ def test_expired_writes_queued_behind_a_live_one_are_freed() -> None:
         patient = asyncio.ensure_future(clerk.put(KEY, b"v", timeout=60.0))
         for _ in range(20):
             several = [clerk.put(KEY, bytes(1000), timeout=0.5) for _ in range(50)]
-            told = await asyncio.gather(*several, return_exceptions=True)
-            assert all(isinstance(error, Unavailable) for error in told)
+            outcomes = await asyncio.gather(*several, return_exceptions=True)
+            assert all(isinstance(error, Unavailable) for error in outcomes)
 
         (waiting,) = clerk._operations._sessions[store.routing(KEY)].waiting.values()
         assert len(waiting) < 5
@@ -540,7 +542,7 @@ class SlowLink(FakeStore):
             async with asyncio.timeout(timeout):
                 await self._travels(body)
                 if method == KV_4:
-                    answer = self._living(to, body)
+                    answer = self._ttl_reply(to, body)
                 else:
                     answer = await super().call(to, method, body, timeout=timeout)
                 await self._travels(answer)
@@ -548,7 +550,7 @@ class SlowLink(FakeStore):
         except TimeoutError:
             raise Unknown("no answer in time") from None
 
-    def _living(self, to: Address, body: bytes) -> bytes:
+    def _ttl_reply(self, to: Address, body: bytes) -> bytes:
         """Answer `get_living` as if no key had a TTL."""
         frame = decode_frame(body, KV_4)
         keys = [each.key for each in frame.operations if isinstance(each, GetWithTtl)]
@@ -629,8 +631,8 @@ def test_large_values_are_read_over_a_slow_link(count: int, size: int) -> None:
         await asyncio.gather(*(clerk.put(key, bytes(size)) for key in keys))
         store._speed = 4e6 / 8
         values = await asyncio.gather(*(clerk.get(key, timeout=60) for key in keys))
-        living = await asyncio.gather(*(clerk.get_living(key, timeout=60) for key in keys))
-        assert values == [row.value for row in living] == [bytes(size)] * count
+        ttl_rows = await asyncio.gather(*(clerk.get_living(key, timeout=60) for key in keys))
+        assert values == [row.value for row in ttl_rows] == [bytes(size)] * count
 
     with_clerk(scenario, store)
 

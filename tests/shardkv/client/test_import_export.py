@@ -50,12 +50,12 @@ def test_keys_and_ttls_are_restored(kv: shardkv.Store, tmp_path: Path, name: str
 def test_a_key_that_is_rewritten_continuously_is_exported_with_the_ttl_of_its_value(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    life, hours = ClientInternals.get_ttl, iter(range(2, 10))
+    original_get_ttl, hours = ClientInternals.get_ttl, iter(range(2, 10))
 
     async def rewriting(kv: aio.Store, key: bytes) -> TtlResult:
         ttl = next(hours)
         await kv.put(key, str(ttl), ttl=3600 * ttl)
-        return await life(kv._internals, key)
+        return await original_get_ttl(kv._internals, key)
 
     async def main() -> None:
         async with aio.open(":memory:", shards=4) as kv:

@@ -148,7 +148,7 @@ class Store:
         return [row async for chunk in Scan(pages, shards, None, limit).chunks() for row in chunk]
 
 
-def told(scenario: Callable[[], Awaitable[None]]) -> None:
+def run_scenario(scenario: Callable[[], Awaitable[None]]) -> None:
     async def main() -> None:
         await scenario()
 
@@ -165,7 +165,7 @@ def test_scan_returns_each_row_once_in_order_for_any_page_size(seed: int) -> Non
 
         assert await store.list(store.pages(timeout=60.0), limit) == store.all[:limit]
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.slow
@@ -180,7 +180,7 @@ def test_scan_has_no_duplicates_when_shard_cursors_differ(seed: int) -> None:
 
         assert await store.list(store.pages(timeout=600.0)) == store.all
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("gone", GIDS, ids=["the new owner", "the one before"])
@@ -206,7 +206,7 @@ def test_scan_continues_if_old_or_new_shard_owner_is_down(gone: GroupId) -> None
                 store.dead, store.arriving = dead, None
         assert found == store.rows[shard]
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_shards_omitted_from_full_reply_are_retried_immediately() -> None:
@@ -219,7 +219,7 @@ def test_shards_omitted_from_full_reply_are_retried_immediately() -> None:
 
         assert asyncio.get_running_loop().time() - began < 2 * SHARDS * HOP
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_spread_scan_rotates_across_replicas() -> None:
@@ -229,7 +229,7 @@ def test_spread_scan_rotates_across_replicas() -> None:
         await store.list(store.pages("spread"))
         assert len(set(store.asked)) == 6
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_too_stale_scan_reports_age_of_freshest_replica() -> None:
@@ -245,7 +245,7 @@ def test_too_stale_scan_reports_age_of_freshest_replica() -> None:
             "backoff must not exceed the deadline"
         )
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_scan_tries_next_member_if_leader_is_down() -> None:
@@ -256,7 +256,7 @@ def test_scan_tries_next_member_if_leader_is_down() -> None:
         of_the_first = [member for member in store.asked if member != "1b"]
         assert store.asked.count("1b") <= 2 and "1c" in of_the_first
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize("timeout", [0.5, 2.0])
@@ -284,7 +284,7 @@ def test_scan_times_out_if_all_members_are_down() -> None:
         with pytest.raises(Unavailable, match="resume the listing after the last key"):
             await store.list(store.pages(timeout=1.0))
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_scan_request_respects_shards_per_frame_limit(
@@ -297,7 +297,7 @@ def test_scan_request_respects_shards_per_frame_limit(
         store.starts_max = 2
         assert await store.list(store.pages()) == store.all
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_list_page_stops_at_byte_limit() -> None:
@@ -308,7 +308,7 @@ def test_list_page_stops_at_byte_limit() -> None:
         page = await lists.page(select(b""), after=None, token=None, limit=100, arguments=how)
         assert list(page.rows) == store.all[:2] and page.token is not None
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_newer_configuration_clears_scan_redirects() -> None:
@@ -327,4 +327,4 @@ def test_newer_configuration_clears_scan_redirects() -> None:
         assert found == store.all
         assert len(store.asked_for_it) > 2 and set(store.asked_for_it[2:]) == {GIDS[0]}
 
-    told(scenario)
+    run_scenario(scenario)

@@ -167,10 +167,10 @@ def test_write_with_keep_preserves_existing_ttl(tmp_path: Path, passing: list[fl
             ("both", b"3", 1),
             ("t", b"3", 2),
         ):
-            living = kv.get_living(key)
-            assert living.value == value
+            ttl_row = kv.get_living(key)
+            assert ttl_row.value == value
             assert (
-                living.remaining is not None and (ttl - 0.1) * DAY < living.remaining <= ttl * DAY
+                ttl_row.remaining is not None and (ttl - 0.1) * DAY < ttl_row.remaining <= ttl * DAY
             )
 
     passing[0] += 1.5 * DAY

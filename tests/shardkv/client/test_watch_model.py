@@ -38,8 +38,8 @@ class World:
         self.changed: list[bytes] = [b""]
         self.epoch, self.highest = 1, 0
         self.watch = WatchState([S], lambda _: S, existing=existing)
-        self.told: dict[bytes, int] = {}
-        self.back = self.lists = self.news = 0
+        self.delivered: dict[bytes, int] = {}
+        self.back = self.lists = self.feed_replies = 0
         self.lost = False
         self.begin()
 
@@ -123,13 +123,13 @@ class World:
 
     # The watch
 
-    def tell(self, change: Change | None) -> None:
+    def deliver(self, change: Change | None) -> None:
         if change is None:
             return
-        known = self.told.pop(change.key, 0)
+        known = self.delivered.pop(change.key, 0)
         if change.version:
             self.back += change.version < known and not self.lost
-            self.told[change.key] = change.version
+            self.delivered[change.key] = change.version
 
     def step(self) -> None:
         """Run the watch's next step for the shard."""
@@ -141,8 +141,8 @@ class World:
         part, applied, rows = self.answer(place, barrier=stage is not Stage.FOLLOW)
         self.watch.apply_response(ShardChanges((S,), part), applied, len(rows))
         for row in rows:
-            self.news += 1
-            self.tell(self.watch.record_row(row))
+            self.feed_replies += 1
+            self.deliver(self.watch.record_row(row))
 
     def list(self) -> None:
         """List the shard in two pages, with concurrent writes in between."""
@@ -155,12 +155,14 @@ class World:
                     self.watch.record_listed(ListEntry(key, KeyVersion(version)))
         gone, differ = self.watch.end_list([S])
         for change in gone:
-            self.tell(change)
+            self.deliver(change)
         for key in differ:
             self.some_writes()
             self.watch.record_read(key)
             now = self.rows[-1].get(key, 0)
-            self.tell(self.watch.record_row(ListEntry(key, KeyVersion(now), b"" if now else None)))
+            self.deliver(
+                self.watch.record_row(ListEntry(key, KeyVersion(now), b"" if now else None))
+            )
         self.lost = False
 
     def run(self, steps: int) -> bool:
@@ -187,7 +189,7 @@ class World:
             for replica in range(REPLICAS):
                 self.apply(replica, len(self.rows) - 1)
             self.step()
-        return self.told != self.rows[-1]
+        return self.delivered != self.rows[-1]
 
 
 def is_right(world: Callable[[int], World], seeds: int = 300) -> bool:
@@ -209,7 +211,7 @@ def test_watch_model_exercises_relists_and_change_events() -> None:
     world.run(3_000)
 
     assert world.lists > 20
-    assert world.news > 200
+    assert world.feed_replies > 200
 
 
 class EpochsAreNotCompared(World):

@@ -80,16 +80,16 @@ def test_low_disk_warning_shows_free_space_and_threshold() -> None:
     left = iter([0.5, 0.049, 0.055, 0.06])
     disk = DiskSpace(lambda: DiskUsage(int(next(left) * 1000), 1000))
 
-    told = []
+    reported = []
     for _ in range(4):
         disk.check()
-        told.append(disk.warnings)
+        reported.append(disk.warnings)
 
     text = (
         "% of the disk is free, which is below free_percent_min (5): client writes are "
         "rejected until 6.0 % is free"
     )
-    assert told == [(), (f"only 4.9 {text}",), (f"only 5.5 {text}",), ()]
+    assert reported == [(), (f"only 4.9 {text}",), (f"only 5.5 {text}",), ()]
 
 
 def test_zero_watermark_never_rejects_writes() -> None:

@@ -305,7 +305,7 @@ def test_large_value_written_outside_log_sets_format_marker(made: Path) -> None:
     """Such a value may come from a snapshot or grow by small appends. An older version would
     mistake its reference for the value itself, and send that to other nodes."""
 
-    async def life(value: bytes) -> int:
+    async def open_and_write(value: bytes) -> int:
         databases = await node_directory.open_databases(made, node_directory.identity(made))
         databases.data_disk.write([(b"k", value)])
         await databases.data_disk.flush()
@@ -315,17 +315,17 @@ def test_large_value_written_outside_log_sets_format_marker(made: Path) -> None:
         await log.close()
         return sign
 
-    assert asyncio.run(life(bytes(LARGE_BYTES - 1))) == FORMAT
-    assert asyncio.run(life(bytes(LARGE_BYTES))) == MARKER_LARGE
+    assert asyncio.run(open_and_write(bytes(LARGE_BYTES - 1))) == FORMAT
+    assert asyncio.run(open_and_write(bytes(LARGE_BYTES))) == MARKER_LARGE
 
 
 def test_data_store_closes_after_log_failure(made: Path) -> None:
     """The data store's first large value needs to write a format marker to the failed log."""
 
     async def main() -> None:
-        told: list[BaseException] = []
+        failures: list[BaseException] = []
         databases = await node_directory.open_databases(
-            made, node_directory.identity(made), on_failure=told.append
+            made, node_directory.identity(made), on_failure=failures.append
         )
         with pytest.raises(StorageFailed):
             databases.log_disk._fail(OSError("the disk is gone"))
@@ -334,6 +334,6 @@ def test_data_store_closes_after_log_failure(made: Path) -> None:
             databases.data_disk.snapshot().close()  # this flushes the row to LevelDB
             with contextlib.suppress(StorageFailed):  # the last promise could not be written
                 await databases.close()
-        assert len(told) == 1
+        assert len(failures) == 1
 
     asyncio.run(main())

@@ -90,7 +90,7 @@ class World:
             one._replace(**what) if one.node == node else one for one in self.nodes["n1"]
         ]
 
-    def told(self, name: str) -> list[tuple[str, str]]:
+    def logged_events(self, name: str) -> list[tuple[str, str]]:
         return [(each["at"], each["text"]) for each in self.noticing[name].events.after(0)]
 
 
@@ -106,27 +106,27 @@ def run_scenario(scenario: Callable[[World], Awaitable[None]]) -> None:
 def test_every_node_records_node_failure_without_extra_rpcs() -> None:
     async def scenario(world: World) -> None:
         await asyncio.sleep(10.5)
-        told = len(world.net.calls)
+        calls_before = len(world.net.calls)
         assert set(world.net.calls) == {("n2:1", RECENT_EVENTS), ("n3:1", RECENT_EVENTS)}, (
             "the initial state is sent once"
         )
         await asyncio.sleep(30)
-        assert len(world.net.calls) == told, "an idle cluster needs no RPCs"
-        assert world.told("n2") == [], "a healthy cluster produces no events"
+        assert len(world.net.calls) == calls_before, "an idle cluster needs no RPCs"
+        assert world.logged_events("n2") == [], "a healthy cluster produces no events"
 
         world.set("n3", silent_seconds=2.0)
         await asyncio.sleep(1)
-        assert world.told("n1") == [], "a short silence may be just a restart"
+        assert world.logged_events("n1") == [], "a short silence may be just a restart"
         world.set("n3", silent_seconds=4.0)
         await asyncio.sleep(20)
         world.set("n3", silent_seconds=0.0)
         await asyncio.sleep(2)
 
-        assert world.told("n1") == [
+        assert world.logged_events("n1") == [
             ("38", "n3 is not responding"),
             ("62", "n3 is responding again"),
         ]
-        assert world.told("n2") == world.told("n1")
+        assert world.logged_events("n2") == world.logged_events("n1")
 
     run_scenario(scenario)
 
@@ -144,12 +144,12 @@ def test_disk_events_are_not_repeated_after_leader_change() -> None:
         ]
         await asyncio.sleep(2)
 
-        assert [text for _, text in world.told("n1")] == [
+        assert [text for _, text in world.logged_events("n1")] == [
             "the disk of n2 is full, so the node rejects client writes",
             "the disk of n1 is slow, so no leadership is transferred to the node",
             "the disk of n2 has free space again",
         ]
-        assert sorted(world.told("n2")) == sorted(world.told("n1"))
+        assert sorted(world.logged_events("n2")) == sorted(world.logged_events("n1"))
 
     run_scenario(scenario)
 
@@ -201,9 +201,9 @@ def test_event_logs_merge_despite_clock_skew_and_delay() -> None:
     ]
     third = [event(31, "group 1 has no leader", kind="leaderless"), event(50, "n3 is away", **away)]
 
-    told = merge_event_logs([[], second, first, third])
+    merged = merge_event_logs([[], second, first, third])
 
-    assert [(one["at"][-3:-1], one["text"]) for one in told] == [
+    assert [(one["at"][-3:-1], one["text"]) for one in merged] == [
         ("01", "n1 leads group 1 in term 2"),
         ("05", "n3 is away"),
         ("09", "n3 is back"),
@@ -211,7 +211,9 @@ def test_event_logs_merge_despite_clock_skew_and_delay() -> None:
         ("50", "n3 is away"),
     ]
     late = [event(51, "n3 is away", **away), event(52, "n3 is back", node="n3", **{"is": "back"})]
-    assert [one["text"] for one in merge_event_logs([told, late])[len(told) :]] == ["n3 is back"]
+    assert [one["text"] for one in merge_event_logs([merged, late])[len(merged) :]] == [
+        "n3 is back"
+    ]
 
 
 def test_node_knows_its_peers_before_reaching_controller(tmp_path: Path) -> None:

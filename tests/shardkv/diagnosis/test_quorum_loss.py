@@ -170,10 +170,10 @@ def test_overloaded_leader_is_not_reported_as_missing() -> None:
     full = Refused("RESOURCE_EXHAUSTED", "1024 clients are connected")
     seen: Statuses = {"n1": None, "n2": both("n2", leader="n1"), "n3": both("n3", leader="n1")}
 
-    told = explain_missing_plan(Survey(seen, {"n1": full}, None, ()))
+    explanation = explain_missing_plan(Survey(seen, {"n1": full}, None, ()))
     alone = explain_missing_plan(Survey({"n1": None, "n2": both("n2"), "n3": None}, {}, None, ()))
 
-    assert told == (
+    assert explanation == (
         "n1 is the controller leader but did not report its plan "
         "(RESOURCE_EXHAUSTED: 1024 clients are connected)"
     )

@@ -63,7 +63,7 @@ def test_unserved_shards_are_detected(seen: Statuses, missing: dict[int, list[in
 
 
 @pytest.mark.parametrize(
-    ("reply", "told"),
+    ("reply", "expected"),
     [
         (Reply(Status.ANSWERED, results=(ABSENT,)), []),
         (
@@ -76,7 +76,7 @@ def test_unserved_shards_are_detected(seen: Statuses, missing: dict[int, list[in
         ),
     ],
 )
-def test_health_check_requires_leader_to_serve_a_read(reply: Reply, told: list[str]) -> None:
+def test_health_check_requires_leader_to_serve_a_read(reply: Reply, expected: list[str]) -> None:
     """A leader that rejects every client request must not be reported as healthy."""
 
     async def scenario() -> list[str]:
@@ -98,4 +98,4 @@ def test_health_check_requires_leader_to_serve_a_read(reply: Reply, told: list[s
         finally:
             await transport.close()
 
-    assert run(scenario()) == told
+    assert run(scenario()) == expected

@@ -25,10 +25,10 @@ async def cut_off(world: World) -> tuple[Clerk, Clerk]:
     front, cluster = world.fronts[0], world.cluster
     node, clerk = front.node, front.clerk
     assert node.assembly is not None and clerk is not None
-    keeper = node.assembly.start_hinted_handoff(
+    hint_queue = node.assembly.start_hinted_handoff(
         node.drive.disk(HINTS), ["cart/"], wall_ms=lambda: 0
     )
-    clerk._internals.hints.use_node(HintedHandoffService(keeper).execute)
+    clerk._internals.hints.use_node(HintedHandoffService(hint_queue).execute)
     assert (await world.http.put("/kv/cart/7?consistency=one", "tea")).json()["version"] == 1
     await clerk.put("cart/8", "salt")
     await asyncio.sleep(1)
@@ -139,7 +139,7 @@ def test_a_merge_preserves_the_ttl(tmp_path: Path, ttl: int | None) -> None:
         seen = (await http.get("/copies/cart/7")).json()["seen"]
         assert (await http.put(f"/copies/cart/7?seen={seen}", "both")).json()["merged"] == 1
 
-        living = await there.get_living("cart/7")
-        assert (living.value, living.remaining) == (b"both", pytest.approx(ttl, abs=10))
+        ttl_row = await there.get_living("cart/7")
+        assert (ttl_row.value, ttl_row.remaining) == (b"both", pytest.approx(ttl, abs=10))
 
     with_world(tmp_path, scenario)

@@ -194,7 +194,7 @@ def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> No
     removed = TABLE.without_user(WRITER.name)
 
     async def scenario(world: World) -> None:
-        http, keeper = world.http, world.fronts[0].logins.authenticator
+        http, authenticator = world.http, world.fronts[0].logins.authenticator
         await http.put("/kv/web/a", "1", **bearer(OPS))
         loop = asyncio.get_running_loop()
 
@@ -213,7 +213,7 @@ def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> No
         ]
         running = [loop.create_task(each) for each in asked]
         await asyncio.sleep(2.0)
-        keeper.replace(UserIndex(2, removed))
+        authenticator.replace(UserIndex(2, removed))
         await asyncio.sleep(0.0)
         await http.put("/kv/web/new", "after", **bearer(OPS))
         watched, other, waited, written = await asyncio.gather(*running)
@@ -230,7 +230,7 @@ def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> No
 @pytest.mark.slow
 def test_idle_watch_ends_when_its_permission_is_revoked(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
-        http, keeper = world.http, world.fronts[0].logins.authenticator
+        http, authenticator = world.http, world.fronts[0].logins.authenticator
         waits = "/kv/web/new?wait=20"
 
         def hears(one: Any, target: str, **terms: str) -> "asyncio.Task[Answer]":
@@ -241,7 +241,7 @@ def test_idle_watch_ends_when_its_permission_is_revoked(tmp_path: Path) -> None:
         watched, other = [hears(one, "/watch?prefix=web/") for one in (WRITER, READER)]
         waited, stays = [hears(one, waits, **{"if-none-match": '"0"'}) for one in (WRITER, READER)]
         await asyncio.sleep(2.0)
-        keeper.replace(UserIndex(2, TABLE.with_user(WRITER._replace(writes=(b"else/",)))))
+        authenticator.replace(UserIndex(2, TABLE.with_user(WRITER._replace(writes=(b"else/",)))))
         await asyncio.sleep(0.5)
 
         assert b"not-allowed" in watched.result().body and waited.result().status == 403
@@ -256,7 +256,11 @@ def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) ->
     wait."""
 
     async def scenario(world: World) -> None:
-        http, keeper, shown = world.http, world.fronts[0].logins.authenticator, bearer(WRITER)
+        http, authenticator, shown = (
+            world.http,
+            world.fronts[0].logins.authenticator,
+            bearer(WRITER),
+        )
         await http.put("/kv/web/a", "1", **bearer(OPS))
         known = {"if-none-match": (await http.put("/kv/web/b", "1", **shown)).headers["etag"]}
         for server in [each for gid in world.cluster.gids for each in world.cluster.servers(gid)]:
@@ -269,7 +273,7 @@ def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) ->
             *[asked(world, name.split()[0], READS[name], shown) for name in WAITING],
         )
         await asyncio.sleep(0.01)
-        keeper.replace(UserIndex(2, TABLE.with_user(WRITER._replace(writes=(b"else/",)))))
+        authenticator.replace(UserIndex(2, TABLE.with_user(WRITER._replace(writes=(b"else/",)))))
         await asyncio.sleep(3)
         await http.ask("DELETE", "/kv/web/b", headers=bearer(OPS))
 
@@ -346,7 +350,7 @@ def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> Non
     viewing the cluster."""
 
     async def scenario(world: World) -> None:
-        http, keeper = world.http, world.fronts[0].logins.authenticator
+        http, authenticator = world.http, world.fronts[0].logins.authenticator
 
         async def log_in(shown: str) -> Answer:
             body = json.dumps({"name": "ops", "secret": shown}).encode()
@@ -367,11 +371,11 @@ def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> Non
         assert (await http.get("/whoami", **both)).json()["operate"]
         assert (await http.get("/set?key=a&value=1", **both)).problem == "login-required"
 
-        keeper.replace(UserIndex(2, TABLE.with_user(with_password(OPS))))
+        authenticator.replace(UserIndex(2, TABLE.with_user(with_password(OPS))))
         assert (await http.get("/cluster", **both)).problem == "login-required", (
             "new credentials invalidate the login"
         )
-        keeper.replace(UserIndex(3, TABLE))
+        authenticator.replace(UserIndex(3, TABLE))
         assert (await http.get("/cluster", **both)).status == 200
         assert (await http.ask("POST", "/logout", headers=alone)).status == 204
         assert (await http.get("/cluster", **both)).problem == "login-required"

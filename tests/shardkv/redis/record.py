@@ -16,11 +16,11 @@ ANSWERS = Path(__file__).with_name("answers.txt")
 
 def main(port: int) -> None:
     lines = [line for line in ANSWERS.read_text().splitlines() if line.startswith(("> ", "#"))]
-    told = []
+    recorded = []
     with socket.create_connection(("127.0.0.1", port)) as server:
         for line in ["> FLUSHALL", *lines]:
             if line.startswith("#"):
-                told += ["", line] if told else [line]
+                recorded += ["", line] if recorded else [line]
                 continue
             server.sendall(encode([word.encode() for word in shlex.split(line[2:])]))
             server.settimeout(0.05)
@@ -29,8 +29,8 @@ def main(port: int) -> None:
                 while True:
                     answer += server.recv(65536)
             except TimeoutError:
-                told += [line, read(answer)]
-    ANSWERS.write_text("\n".join(told[2:]).lstrip() + "\n")
+                recorded += [line, read(answer)]
+    ANSWERS.write_text("\n".join(recorded[2:]).lstrip() + "\n")
 
 
 if __name__ == "__main__":

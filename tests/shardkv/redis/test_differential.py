@@ -81,10 +81,12 @@ class Writer:
         self.kinds: dict[str, dict[str, Any]] = {}
         self._name = self._group = ""
         self._ids = 0
-        for name, told in fields(docs).items():
-            doc = fields(told)
+        for name, documentation in fields(docs).items():
+            doc = fields(documentation)
             if name in ARITIES and name not in LEFT_OUT and doc["group"].decode() in GROUPS:
-                below = fields(doc["subcommands"]) if "subcommands" in doc else {name: told}
+                below = (
+                    fields(doc["subcommands"]) if "subcommands" in doc else {name: documentation}
+                )
                 self.kinds |= {n: fields(d) for n, d in below.items() if n not in LEFT_OUT}
         self.kinds = dict(sorted(self.kinds.items()))
 

@@ -55,32 +55,32 @@ async def test_subscribers_receive_only_messages_published_after_subscribing(wor
 @pytest.mark.slow
 @gateway_test
 async def test_publish_in_multi_is_atomic_with_its_writes(world: World) -> None:
-    hears, tells = world.client(), world.client(1)
-    await hears.ask("SUBSCRIBE done")
+    subscriber, publisher = world.client(), world.client(1)
+    await subscriber.ask("SUBSCRIBE done")
 
-    await tells.ask("WATCH result")
+    await publisher.ask("WATCH result")
     await world.kv.put("result", "other")
-    assert await tells.ask("MULTI", "SET result 1", "PUBLISH done lost", "EXEC") is None
-    assert await tells.ask("MULTI", "SET result 2", "PUBLISH done 2", "EXEC") == ["OK", 1]
+    assert await publisher.ask("MULTI", "SET result 1", "PUBLISH done lost", "EXEC") is None
+    assert await publisher.ask("MULTI", "SET result 2", "PUBLISH done 2", "EXEC") == ["OK", 1]
 
-    assert await hears.next() == ["message", "done", "2"]
+    assert await subscriber.next() == ["message", "done", "2"]
     assert await world.client().ask("GET result") == "2"
 
 
 def in_order(count: int, kills: bool) -> None:
     async def scenario(world: World) -> None:
-        hears, tells = world.client(), world.client(1)
-        await hears.ask("SUBSCRIBE c")
+        subscriber, publisher = world.client(), world.client(1)
+        await subscriber.ask("SUBSCRIBE c")
         killing = asyncio.ensure_future(world.kill_leaders() if kills else asyncio.sleep(0))
         for at in range(0, count, 20):
-            await tells.ask("MULTI", f"SET k{at} x", f"PUBLISH c {at}", "EXEC")
-            await tells.ask(*[f"PUBLISH c {each}" for each in range(at + 1, at + 20)])
+            await publisher.ask("MULTI", f"SET k{at} x", f"PUBLISH c {at}", "EXEC")
+            await publisher.ask(*[f"PUBLISH c {each}" for each in range(at + 1, at + 20)])
             await asyncio.sleep(0.15 * kills)
         await killing
 
-        assert [(await hears.next())[2] for _ in range(count)] == [*map(str, range(count))]
+        assert [(await subscriber.next())[2] for _ in range(count)] == [*map(str, range(count))]
         await asyncio.sleep(2)
-        assert not hears.heard
+        assert not subscriber.heard
 
     run_with_gateways(scenario)
 
@@ -98,12 +98,12 @@ def test_small_message_does_not_overtake_large_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(world: World) -> None:
-        hears, texts = world.client(), ["a" * 600, "b" * 600, "c"]
-        await hears.ask("SUBSCRIBE c")
+        subscriber, texts = world.client(), ["a" * 600, "b" * 600, "c"]
+        await subscriber.ask("SUBSCRIBE c")
 
         await world.client(1).ask(*[f"PUBLISH c {text}" for text in texts])
 
-        assert [(await hears.next())[2] for _ in texts] == texts
+        assert [(await subscriber.next())[2] for _ in texts] == texts
 
     monkeypatch.setattr(change_feed, "VALUES_BYTES_MAX", 1000)
     run_with_gateways(scenario)
@@ -112,14 +112,14 @@ def test_small_message_does_not_overtake_large_ones(
 @pytest.mark.release
 def test_channels_with_a_common_prefix_share_a_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: World) -> None:
-        hears, names = world.client(), [f"result-{at * 7919 % 1000}" for at in range(60)]
-        await hears.ask(*[f"SUBSCRIBE {name}" for name in names])
+        subscriber, names = world.client(), [f"result-{at * 7919 % 1000}" for at in range(60)]
+        await subscriber.ask(*[f"SUBSCRIBE {name}" for name in names])
         prefixes = [*world.account().channels._sources]
         assert len(prefixes) < 12 and min(prefixes, key=len) == message_key_prefix(b"result-")
 
         await world.client(1).ask(*[f"PUBLISH {name} x" for name in ("result-x", *names)])
         await asyncio.sleep(1)
-        assert sorted([message[1] for message in hears.heard]) == sorted(names)
+        assert sorted([message[1] for message in subscriber.heard]) == sorted(names)
 
     monkeypatch.setattr(pubsub, "NARROW_SOURCES_MAX", 8)
     monkeypatch.setattr(pubsub, "SHARED_PREFIX_WATCHES", 4)

@@ -21,17 +21,17 @@ def test_a_subscription_starts_when_it_is_read(
     command: str, gateway: int, is_watched: bool
 ) -> None:
     async def scenario(world: World) -> None:
-        hears, tells = world.client(), world.client(gateway)
+        subscriber, publisher = world.client(), world.client(gateway)
         if is_watched:
             await world.client().ask("PSUBSCRIBE room*")
-        await tells.ask("PUBLISH room old")
+        await publisher.ask("PUBLISH room old")
         for name in ("a", "b", "c", "d", "room"):
-            hears.send(f"{command} {name}")
+            subscriber.send(f"{command} {name}")
         for number in range(20):
-            await tells.ask(f"PUBLISH room {number}")
+            await publisher.ask(f"PUBLISH room {number}")
         await asyncio.sleep(2)
 
-        assert [each[-1] for each in hears.heard] == [1, 2, 3, 4, 5, *map(str, range(20))]
+        assert [each[-1] for each in subscriber.heard] == [1, 2, 3, 4, 5, *map(str, range(20))]
 
     run_with_gateways(scenario)
 
@@ -69,14 +69,14 @@ async def test_a_busy_publisher_counts_every_acknowledged_change(world: World) -
         while True:
             await busy.ask("PUBLISH news x")
 
-    hears, tells = world.client(), world.client(1)
+    subscriber, publisher = world.client(), world.client(1)
     reading = asyncio.ensure_future(keep_reading())
     steps = [("SUBSCRIBE news", 1), ("PSUBSCRIBE n*", 2), ("UNSUBSCRIBE", 1), ("PUNSUBSCRIBE", 0)]
     for command, count in steps * 2:
-        hears.send(command)
-        while (await hears.next())[0].endswith("message"):
+        subscriber.send(command)
+        while (await subscriber.next())[0].endswith("message"):
             pass
-        assert await tells.ask("PUBLISH news x") == count
+        assert await publisher.ask("PUBLISH news x") == count
     reading.cancel()
 
 

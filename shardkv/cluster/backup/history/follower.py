@@ -357,19 +357,19 @@ class Follower:
             running.result()  # This raises only a permanent error.
 
     async def _retain_logs(self) -> None:
-        await asyncio.gather(*[self._tell_nodes(one.retention_request) for one in self._writers])
+        await asyncio.gather(*[self._notify_nodes(one.retention_request) for one in self._writers])
 
     async def _release_logs(self, series: str) -> None:
         """Tell the nodes that a series needs no more entries."""
         await cancel_and_wait(self._tasks.pop("retain", None))
-        await self._tell_nodes(RetainLogs(series, ()))
+        await self._notify_nodes(RetainLogs(series, ()))
 
-    async def _tell_nodes(self, request: RetainLogs) -> None:
-        async def tell(address: str) -> None:
+    async def _notify_nodes(self, request: RetainLogs) -> None:
+        async def notify(address: str) -> None:
             with suppress(RpcError, BadAdmin):  # One replica that retains the log is enough.
                 await self._env.cluster.call(address, RETAIN, Empty, request)
 
-        await asyncio.gather(*map(tell, self._responding_nodes()))
+        await asyncio.gather(*map(notify, self._responding_nodes()))
 
     def _responding_nodes(self) -> list[str]:
         survey = self._survey

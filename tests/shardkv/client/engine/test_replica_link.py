@@ -89,7 +89,9 @@ class Group:
         return future
 
 
-def told(says: Callable[[str], Answered], scenario: Callable[[Group], Awaitable[None]]) -> None:
+def run_scenario(
+    says: Callable[[str], Answered], scenario: Callable[[Group], Awaitable[None]]
+) -> None:
     async def main() -> None:
         group = Group(says)
         try:
@@ -111,7 +113,7 @@ def test_frame_batches_only_reads_with_same_consistency() -> None:
         asked = [(f.stale, f.age_ms_max, len(f.reads)) for _, f in group.frames]
         assert sorted(asked) == [(False, 0, 2), (True, 1000, 1), (True, 5000, 1)]
 
-    told(lambda to: SERVED, scenario)
+    run_scenario(lambda to: SERVED, scenario)
 
 
 def test_too_stale_is_raised_after_trying_each_member_twice() -> None:
@@ -125,7 +127,7 @@ def test_too_stale_is_raised_after_trying_each_member_twice() -> None:
         assert sorted(to for to, _ in group.frames) == sorted(MEMBERS * 2)
         assert group.rounds_in_vain > 0, "the membership may have changed and needs a refresh"
 
-    told(lambda to: ReadRejection(ReadFailureReason.TOO_OLD, ages[Address(to)]), scenario)
+    run_scenario(lambda to: ReadRejection(ReadFailureReason.TOO_OLD, ages[Address(to)]), scenario)
 
 
 @pytest.mark.parametrize("knows", ["a", "b", "c", "nobody"])
@@ -139,7 +141,7 @@ def test_stale_read_tries_other_members_if_one_lags(knows: str) -> None:
         assert answer == (BEHIND if knows == "nobody" else SERVED.row)
         assert len(group.frames) <= len(MEMBERS) + 1
 
-    told(lambda to: SERVED if to == knows else BEHIND, scenario)
+    run_scenario(lambda to: SERVED if to == knows else BEHIND, scenario)
 
 
 @pytest.mark.parametrize(
@@ -154,7 +156,7 @@ def test_answer_from_up_to_date_member_is_final(consistency: str, answer: Answer
         assert await group.ask(consistency) == answer
         assert len(group.frames) == 1
 
-    told(lambda to: answer, scenario)
+    run_scenario(lambda to: answer, scenario)
 
 
 def test_read_advances_the_session_mark() -> None:
@@ -163,7 +165,7 @@ def test_read_advances_the_session_mark() -> None:
         await group.ask("spread", marks=session)
         assert session.position(ShardId(3)) == ShardPosition(4, 100)
 
-    told(lambda to: SERVED, scenario)
+    run_scenario(lambda to: SERVED, scenario)
 
 
 def test_slow_member_gets_no_second_concurrent_frame() -> None:
@@ -178,7 +180,7 @@ def test_slow_member_gets_no_second_concurrent_frame() -> None:
         assert busy not in [to for to, _ in group.frames[1:]]
         await first
 
-    told(lambda to: SERVED, scenario)
+    run_scenario(lambda to: SERVED, scenario)
 
 
 def test_unresponsive_member_is_skipped_temporarily() -> None:
@@ -194,7 +196,7 @@ def test_unresponsive_member_is_skipped_temporarily() -> None:
             await group.ask("spread")
         assert {to for to, _ in group.frames[-3:]} == set(MEMBERS)
 
-    told(lambda to: SERVED, scenario)
+    run_scenario(lambda to: SERVED, scenario)
 
 
 def test_skipped_member_is_used_only_as_last_resort() -> None:
@@ -214,7 +216,7 @@ def test_skipped_member_is_used_only_as_last_resort() -> None:
         await asyncio.wait_for(group.ask("spread"), 1.0)
         assert group.frames[-1][0] == "a", "it is tried once the others are dead too"
 
-    told(lambda to: SERVED, scenario)
+    run_scenario(lambda to: SERVED, scenario)
 
 
 def test_member_is_no_longer_skipped_after_it_responds() -> None:
@@ -231,4 +233,4 @@ def test_member_is_no_longer_skipped_after_it_responds() -> None:
             await group.ask("spread")
         assert {to for to, _ in group.frames[-4:]} == {answered}
 
-    told(lambda to: SERVED, scenario)
+    run_scenario(lambda to: SERVED, scenario)

@@ -177,12 +177,12 @@ class World:
                 expected |= {client.chunk_key(head.id, number) for number in range(head.chunks)}
                 if head.chunks:
                     expected.add(client.record_key(head.id))
-                    record = decode_record(self.keys.lives[client.record_key(head.id)].row.value)  # type: ignore[arg-type]
+                    record = decode_record(self.keys.ttls[client.record_key(head.id)].row.value)  # type: ignore[arg-type]
                     assert record == (name, head.chunks)
             assert found in self.may_be[name][-1], name
-        there = {key for key in list(self.keys.lives) if self.keys.now(key).version}
+        there = {key for key in list(self.keys.ttls) if self.keys.now(key).version}
         assert there == expected, "exactly the reachable keys must remain"
-        assert all(self.keys.lives[key].due is None for key in there)
+        assert all(self.keys.ttls[key].due is None for key in there)
         assert [info.key async for info in self.files.list()] == sorted({*NAMES} & expected)
 
 
@@ -347,7 +347,7 @@ def test_record_with_huge_chunk_count_does_not_block_file_gc(
         await keys.delete(b"a")
         await asyncio.sleep(HOUR)
 
-        assert [key for key in list(keys.lives) if keys.now(key).version] == [forged]
+        assert [key for key in list(keys.ttls) if keys.now(key).version] == [forged]
         await cleaner.close()
 
     run(main(), seed=0)

@@ -65,7 +65,7 @@ class Clerk(Keys):
         return await self.set_ttls(keys, None)
 
     def there(self) -> set[bytes]:
-        return {key for key in list(self.lives) if self.now(key).version}
+        return {key for key in list(self.ttls) if self.now(key).version}
 
 
 def test_keys_live_through_outages_shorter_than_their_ttl(monkeypatch: pytest.MonkeyPatch) -> None:

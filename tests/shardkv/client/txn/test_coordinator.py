@@ -260,9 +260,9 @@ class World:
             return found
 
         async def carried_out(steps: Coordinator) -> TxnResult | ShardKVError:
-            told: asyncio.Future[TxnResult | ShardKVError] = self.loop.create_future()
-            client.begin(client.carry_out(steps.run(), told))
-            return await told
+            reported: asyncio.Future[TxnResult | ShardKVError] = self.loop.create_future()
+            client.begin(client.carry_out(steps.run(), reported))
+            return await reported
 
         async def one(seconds: float) -> LockedSnapshot:
             steps = LockedSnapshot(
@@ -314,7 +314,7 @@ class Client:
         writes: list[BatchWrite | Addition] = [Addition(source, -amount)]
         writes += [Addition(target, amount // len(targets)) for target in targets]
         writes += [BatchWrite(Op.APPEND, key, name.encode()) for key in accounts]
-        told: asyncio.Future[TxnResult | ShardKVError] = world.loop.create_future()
+        reported: asyncio.Future[TxnResult | ShardKVError] = world.loop.create_future()
         began = world.loop.time()
         steps = Coordinator(
             split_by_shard(checks, writes, shard_of),
@@ -323,8 +323,8 @@ class Client:
             deadline=began + rng.choice((0.1, 1.0, 5.0)),
             rng=rng,
         )
-        self.begin(self.carry_out(steps.run(), told))
-        outcome = await told
+        self.begin(self.carry_out(steps.run(), reported))
+        outcome = await reported
         if isinstance(outcome, TxnResult):
             world.steps.append(Done_(name, began, world.loop.time(), tuple(accounts)))
         elif isinstance(outcome, OutcomeUnknown):
@@ -337,7 +337,9 @@ class Client:
         self.tasks.append(self.world.loop.create_task(work))
 
     async def carry_out(
-        self, steps: "Generator[Any, Any, None]", told: "asyncio.Future[TxnResult | ShardKVError]"
+        self,
+        steps: "Generator[Any, Any, None]",
+        reported: "asyncio.Future[TxnResult | ShardKVError]",
     ) -> None:
         reply: Any = None
         while True:
@@ -345,9 +347,9 @@ class Client:
                 step = steps.send(reply)
             except StopIteration:
                 return
-            reply = await self.do(step, told)
+            reply = await self.do(step, reported)
 
-    async def do(self, step: Any, told: "asyncio.Future[TxnResult | ShardKVError]") -> Any:
+    async def do(self, step: Any, reported: "asyncio.Future[TxnResult | ShardKVError]") -> Any:
         world = self.world
         match step:
             case Locate():
@@ -377,10 +379,10 @@ class Client:
             case ScheduleForget(transaction):
                 await world.ask(lambda: world.forget(transaction), 1.0)
             case RunInBackground():
-                self.begin(self.carry_out(step.steps, told))
+                self.begin(self.carry_out(step.steps, reported))
             case ReportResult():
-                if not told.done():
-                    told.set_result(step.outcome)
+                if not reported.done():
+                    reported.set_result(step.outcome)
             case Await(call):
                 try:
                     return await call()
@@ -408,14 +410,14 @@ async def run_seed(seed: int) -> Counter[str]:
     watch = asyncio.create_task(world.look(looker))
     others = [asyncio.create_task(world.lead()), asyncio.create_task(world.move())]
     clients = [Client(world, 1 + name) for name in range(rng.randint(2, 5))]
-    lives = [asyncio.create_task(client.live(12)) for client in clients]
-    for client, life in zip(clients, lives, strict=True):
+    client_tasks = [asyncio.create_task(client.live(12)) for client in clients]
+    for client, client_task in zip(clients, client_tasks, strict=True):
         if rng.random() < 0.3:
             await asyncio.sleep(rng.uniform(0, 0.3))
-            life.cancel()
+            client_task.cancel()
             client.die()
             world.saw["died"] += 1
-    await asyncio.gather(*lives, return_exceptions=True)
+    await asyncio.gather(*client_tasks, return_exceptions=True)
     world.calm = True
     await watch
     await asyncio.sleep(3 * coordinator.LINGER_SECONDS)
@@ -427,12 +429,12 @@ async def run_seed(seed: int) -> Counter[str]:
     assert sum(balances) == ACCOUNTS * OPENING
     lists = {key: names for shard in world.shards for key, names in shard.lists.items()}
     known = {step.name for step in world.steps}
-    told = {name for names in lists.values() for name in names}
+    listed = {name for names in lists.values() for name in names}
     # A client that crashed never learned its transaction's outcome.
     world.steps += [
         Done_(name, 0.0, appended=tuple(key for key, names in lists.items() if name in names))
-        for name in sorted(told - known)
-        if any(life.cancelled() for life in lives)
+        for name in sorted(listed - known)
+        if any(client_task.cancelled() for client_task in client_tasks)
     ]
     assert find_anomaly(world.steps, lists) == ""
     return world.saw

@@ -132,7 +132,7 @@ class Transaction:
         return self.all(ReportResult)[0].outcome
 
     @property
-    def told(self):
+    def notified(self):
         """The number of each attempt whose participants were notified, and whether it committed."""
         return [(step.id.seq, step.committed) for step in self.all(FinishAll)]
 
@@ -217,7 +217,7 @@ def test_a_final_rejection_of_the_commit_aborts_without_an_outcome_query():
         txn = Transaction().run({Decide: [reply]})
 
         assert txn.kinds_after(Decide)[:2] == [FinishAll, Release], reply
-        assert (txn.told[0], type(txn.outcome)) == ((1, False), outcome), reply
+        assert (txn.notified[0], type(txn.outcome)) == ((1, False), outcome), reply
         if outcome is not TxnResult:
             position = txn.outcome.check if outcome is CheckFailed else txn.outcome.operation
             assert KEYS[position] == b"2a", reply
@@ -232,9 +232,9 @@ def test_an_inconclusive_commit_that_was_aborted_is_replanned_under_a_new_id():
 
         assert txn.all(QueryOutcome) == [QueryOutcome(FIRST, TIMEOUT)], reply
         if reply is DENIED:
-            assert (txn.told, txn.outcome) == ([(1, False)], DENIED)
+            assert (txn.notified, txn.outcome) == ([(1, False)], DENIED)
             continue
-        assert (txn.told, txn.outcome) == ([(1, False), (2, True)], RESULT), reply
+        assert (txn.notified, txn.outcome) == ([(1, False), (2, True)], RESULT), reply
         retry = txn.all(Decide)[1]
         assert (retry.allocated, shards(retry), retry.others) == (SECOND, [HOME], (0, 1, 2))
 
@@ -245,7 +245,7 @@ def test_an_inconclusive_commit_that_was_applied_is_only_resent_for_its_result()
 
         first, resent = txn.all(Decide)
         assert resent == first._replace(seconds=TIMEOUT - 1), (reply, again)
-        assert txn.told == [(1, True)], (reply, again)
+        assert txn.notified == [(1, True)], (reply, again)
         assert txn.kinds_after(ScheduleForget) == [Decide, Release, ReportResult], (reply, again)
         if again == ok(13, 12):
             assert txn.outcome == RESULT, reply
@@ -257,13 +257,13 @@ def test_a_transaction_with_an_unknown_outcome_is_never_retried():
     for reply, outcome in product(INCONCLUSIVE, (NOT_FOUND, SILENCE, Answer(Code.BAD_COMMAND))):
         txn, case = Transaction().run({Decide: [reply], QueryOutcome: [outcome]}), (reply, outcome)
 
-        assert txn.told == ([(1, False)] if outcome is NOT_FOUND else []), case
+        assert txn.notified == ([(1, False)] if outcome is NOT_FOUND else []), case
         assert txn.all(Release) == [Release(FIRST)], case
         assert type(txn.outcome) is (PermissionDenied if reply is DENIED else OutcomeUnknown), case
 
 
 def test_the_protocol_continues_after_the_caller_has_timed_out():
-    for commit, queries, told in (
+    for commit, queries, notified in (
         (ok(13, 12), [], [(1, True)]),
         (CONFLICT, [], [(1, False)]),
         (None, [None, ok(1)], [(1, True)]),
@@ -277,7 +277,7 @@ def test_the_protocol_continues_after_the_caller_has_timed_out():
         assert second == first._replace(seconds=LINGER_SECONDS)
         waits = [step.seconds for step in txn.all(QueryOutcome)]
         assert waits == ([0, LINGER_SECONDS] if queries else [])
-        assert (txn.told, txn.all(Release)) == (told, [Release(FIRST)]), (commit, queries)
+        assert (txn.notified, txn.all(Release)) == (notified, [Release(FIRST)]), (commit, queries)
 
 
 def test_no_commit_is_sent_at_the_deadline():
@@ -285,7 +285,7 @@ def test_no_commit_is_sent_at_the_deadline():
 
     assert txn.all(PrepareAll)[0].seconds == 0.25
     assert txn.kinds_after(PrepareAll) == [Release, FinishAll, ReportResult]
-    assert (txn.told, type(txn.outcome)) == ([(1, False)], Unavailable)
+    assert (txn.notified, type(txn.outcome)) == ([(1, False)], Unavailable)
 
 
 def test_the_backoff_grows_to_its_limit_and_ends_at_the_deadline():
@@ -370,7 +370,7 @@ def test_a_failed_read_under_locks_aborts_without_a_commit():
     txn = Transaction(writes=(), kind=locked_read).run({Await: [DENIED]})
 
     assert txn.kinds_after(Await) == [Release, FinishAll, ReportResult]
-    assert (txn.told, txn.outcome) == ([(1, False)], DENIED)
+    assert (txn.notified, txn.outcome) == ([(1, False)], DENIED)
 
 
 def test_a_transaction_queues_for_its_keys_unless_a_write_would_outdate_its_checks():

@@ -98,9 +98,9 @@ def test_replanning_settles_previous_transaction_id_first() -> None:
     assert isinstance(commit, Decide) and len(commit.parts) == 2
     asks = steps.send(Answer(Code.SHARD_NOT_LOCAL, (0,)))
     assert isinstance(asks, QueryOutcome) and asks.allocated == number
-    told = []
+    reported = []
     step = steps.send(ok(0))
     while not isinstance(step, AllocateId):
-        told.append(step)
+        reported.append(step)
         step = steps.send({S3: GIDS[0], ShardId(0): GIDS[1]} if isinstance(step, Locate) else "")
-    assert Release(number) in told and not any(isinstance(one, PrepareAll) for one in told)
+    assert Release(number) in reported and not any(isinstance(one, PrepareAll) for one in reported)

@@ -142,7 +142,7 @@ def test_reported_outcomes_match_writes_under_many_timeouts(seed: int) -> None:
 
     async def main() -> None:
         rng, loop = Random(seed), asyncio.get_running_loop()
-        store, told = _Row(rng), Counter[str]()
+        store, outcomes = _Row(rng), Counter[str]()
 
         async def client() -> None:
             for _ in range(20):
@@ -150,15 +150,15 @@ def test_reported_outcomes_match_writes_under_many_timeouts(seed: int) -> None:
                 try:
                     await transact(store, add, until - loop.time())  # type: ignore[arg-type]
                 except Unavailable:
-                    told["not done"] += 1
+                    outcomes["not done"] += 1
                 else:
-                    told["done"] += 1
+                    outcomes["done"] += 1
 
         await asyncio.gather(*[client() for _ in range(20)])
 
-        assert told["done"] == int(store.row.value or 0)
-        assert told["done"] + told["not done"] == 400
-        assert told["not done"], "the test needs some timeouts"
+        assert outcomes["done"] == int(store.row.value or 0)
+        assert outcomes["done"] + outcomes["not done"] == 400
+        assert outcomes["not done"], "the test needs some timeouts"
         assert not store._internals.key_queues.has_holders
 
     run(main(), seed=seed)

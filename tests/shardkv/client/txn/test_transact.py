@@ -172,7 +172,7 @@ def test_transact_times_out_after_repeated_conflicts(kv: shardkv.Store) -> None:
 
 def test_transaction_rejects_other_threads_and_use_after_finish(kv: shardkv.Store) -> None:
     kept: list[Any] = []
-    told: list[str] = []
+    reported: list[str] = []
 
     def keep(t: Any) -> None:
         kept.append(t)
@@ -181,7 +181,7 @@ def test_transaction_rejects_other_threads_and_use_after_finish(kv: shardkv.Stor
             try:
                 t["a"]
             except shardkv.InvalidArgument as error:
-                told.append(str(error))
+                reported.append(str(error))
 
         thread = threading.Thread(target=ask)
         thread.start()
@@ -189,7 +189,7 @@ def test_transaction_rejects_other_threads_and_use_after_finish(kv: shardkv.Stor
 
     kv.transact(keep)
 
-    assert told == ["a transaction can be used only from the thread that runs its function"]
+    assert reported == ["a transaction can be used only from the thread that runs its function"]
     with pytest.raises(shardkv.InvalidArgument, match="has finished"):
         kept[0]["a"] = "1"
 

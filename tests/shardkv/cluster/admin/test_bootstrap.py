@@ -51,8 +51,8 @@ def node(name: str, *replicas: ReplicaStatus) -> NodeStatus:
     )  # fmt: skip
 
 
-WISH = GroupSpec(1, ("n1", "n2", "n3"))
-BORN = replica(1, role="leader", voters=(member(1, "n1"),))
+SPEC = GroupSpec(1, ("n1", "n2", "n3"))
+INITIAL = replica(1, role="leader", voters=(member(1, "n1"),))
 BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
 
 
@@ -71,39 +71,39 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
             id="even one that is not wished for",
         ),
         pytest.param(
-            BLANK | {"n1": node("n1", BORN)},
+            BLANK | {"n1": node("n1", INITIAL)},
             AddMembers(1, "n1", ("n2", "n3")),
             id="born: all others come in by one change",
         ),
         pytest.param(
-            BLANK | {"n1": node("n1", BORN), "n3": None},
+            BLANK | {"n1": node("n1", INITIAL), "n3": None},
             AddMembers(1, "n1", ("n2",)),
             id="a silent node is left for later",
         ),
         pytest.param(
-            BLANK | {"n1": node("n1", BORN._replace(role="candidate"))},
+            BLANK | {"n1": node("n1", INITIAL._replace(role="candidate"))},
             Wait("group 1 has no leader"),
             id="no leader, no step",
         ),
         pytest.param(
-            BLANK | {"n1": node("n1", BORN._replace(stopped="broken"))},
+            BLANK | {"n1": node("n1", INITIAL._replace(stopped="broken"))},
             Wait("group 1 has no leader"),
             id="a stopped replica leads nobody",
         ),
         pytest.param(
-            BLANK | {"n1": node("n1", BORN._replace(outgoing=(member(1, "n1"),)))},
+            BLANK | {"n1": node("n1", INITIAL._replace(outgoing=(member(1, "n1"),)))},
             Wait("group 1 is changing its voters"),
             id="one change at a time",
         ),
         pytest.param(
-            BLANK | {"n1": node("n1", BORN._replace(learners=(member(2, "n2"),)))},
+            BLANK | {"n1": node("n1", INITIAL._replace(learners=(member(2, "n2"),)))},
             RemoveLearners(1, "n1", (2,)),
             id="a learner without a replica is struck, never filled",
         ),
         pytest.param(
             BLANK
             | {
-                "n1": node("n1", BORN._replace(learners=(member(2, "n2"),))),
+                "n1": node("n1", INITIAL._replace(learners=(member(2, "n2"),))),
                 "n2": node("n2", replica(2, uuid=b"other")),
             },
             RemoveLearners(1, "n1", (2,)),
@@ -112,7 +112,7 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
         pytest.param(
             BLANK
             | {
-                "n1": node("n1", BORN._replace(learners=(member(2, "n2"),))),
+                "n1": node("n1", INITIAL._replace(learners=(member(2, "n2"),))),
                 "n2": node("n2", replica(2)),
             },
             Wait("n2 is catching up in group 1"),
@@ -121,7 +121,7 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
         pytest.param(
             BLANK
             | {
-                "n1": node("n1", BORN._replace(learners=(member(2, "n2"), member(3, "n3")))),
+                "n1": node("n1", INITIAL._replace(learners=(member(2, "n2"), member(3, "n3")))),
                 "n2": node("n2", replica(2)),
                 "n3": node("n3", replica(3)),
             },
@@ -143,7 +143,7 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
 def test_next_bootstrap_step_follows_from_observed_state(
     seen: Statuses, step: BootstrapStep
 ) -> None:
-    assert next_step(WISH, seen) == step
+    assert next_step(SPEC, seen) == step
 
 
 @dataclass
@@ -208,10 +208,10 @@ class World:
 @pytest.mark.parametrize("seed", range(200))
 def test_bootstrap_converges_after_interruption_at_any_step(seed: int) -> None:
     world = World(Random(seed))
-    wish = GroupSpec(1, ("n3", "n1", "n4"))
+    spec = GroupSpec(1, ("n3", "n1", "n4"))
 
     for _ in count():
-        step = next_step(wish, world.seen())
+        step = next_step(spec, world.seen())
         if isinstance(step, Complete):
             break
         world.obey(step)
@@ -228,11 +228,11 @@ def test_replicas_are_spread_evenly(nodes: int, groups: int, replicas: int) -> N
     names = [f"n{i}" for i in range(1, nodes + 1)]
     if replicas > nodes:
         return
-    wishes = place_groups(names, groups, replicas)
+    specs = place_groups(names, groups, replicas)
 
-    assert [wish.gid for wish in wishes] == list(range(groups + 1))
-    assert all(len(set(wish.nodes)) == replicas for wish in wishes)
-    held = [sum(name in wish.nodes for wish in wishes) for name in names]
+    assert [spec.gid for spec in specs] == list(range(groups + 1))
+    assert all(len(set(spec.nodes)) == replicas for spec in specs)
+    held = [sum(name in spec.nodes for spec in specs) for name in names]
     assert max(held) - min(held) <= 1
 
 
@@ -240,14 +240,14 @@ def test_groups_on_the_same_nodes_share_a_bootstrap_node() -> None:
     """This gives all of them the same initial leader."""
     three, six = [place_groups([f"n{at + 1}" for at in range(nodes)], 4, 3) for nodes in (3, 6)]
 
-    assert [wish.nodes[0] for wish in three] == ["n1"] * 5
-    assert [wish.nodes[0] for wish in six] == ["n1", "n4", "n1", "n4", "n1"]
+    assert [spec.nodes[0] for spec in three] == ["n1"] * 5
+    assert [spec.nodes[0] for spec in six] == ["n1", "n4", "n1", "n4", "n1"]
 
 
 def test_overlapping_groups_have_distinct_bootstrap_nodes() -> None:
-    wishes = place_groups(["n1", "n2", "n3", "n4"], 3, 3)
+    specs = place_groups(["n1", "n2", "n3", "n4"], 3, 3)
 
-    assert len({wish.nodes[0] for wish in wishes}) == 4
+    assert len({spec.nodes[0] for spec in specs}) == 4
 
 
 @pytest.mark.parametrize(

@@ -53,8 +53,8 @@ def test_the_default_cluster() -> None:
     ]  # fmt: skip
     assert file.nodes["n3"].peer == "127.0.0.1:7421"
     assert file.nodes["n3"].http == "127.0.0.1:7422"
-    assert [wish.gid for wish in group_specs(file)] == [0, 1]
-    assert [wish.nodes for wish in group_specs(file)] == [("n1", "n2", "n3")] * 2
+    assert [spec.gid for spec in group_specs(file)] == [0, 1]
+    assert [spec.nodes for spec in group_specs(file)] == [("n1", "n2", "n3")] * 2
     assert len(new_cluster_file(ClusterOptions(data=Path("/data"), nodes=6), "ab" * 16).groups) == 2
 
 
@@ -107,7 +107,7 @@ def test_one_node_is_a_cluster_of_single_voters() -> None:
         == 1
     )
 
-    assert [wish.nodes for wish in group_specs(file)] == [("n1",)] * 2
+    assert [spec.nodes for spec in group_specs(file)] == [("n1",)] * 2
 
 
 @pytest.mark.parametrize(

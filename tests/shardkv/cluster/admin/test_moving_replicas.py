@@ -432,17 +432,17 @@ def test_replacement_converges_after_interruption_at_any_step(seed: int) -> None
 def test_only_one_of_two_conflicting_replacements_completes(seed: int) -> None:
     """One change replaces n2 with n7, and the other replaces n2 with n4. Only one may succeed."""
     world = World(Random(seed))
-    wishes = [REPLACE, MemberChange(1, ("n4",), ("n2",))]
+    requests = [REPLACE, MemberChange(1, ("n4",), ("n2",))]
     ended: dict[MemberChange, ReplicaMoveStep] = {}
 
     for _ in count():
-        for wish in wishes:
-            step = next_step(wish, world.seen())
+        for request in requests:
+            step = next_step(request, world.seen())
             if isinstance(step, Complete) or (isinstance(step, RejectChange) and not step.busy):
-                ended[wish] = step
-            elif wish not in ended:
+                ended[request] = step
+            elif request not in ended:
                 world.obey(step)
-        if len(ended) == len(wishes):
+        if len(ended) == len(requests):
             break
 
     assert sorted(world.voters.values()) in (["n1", "n3", "n4"], ["n1", "n3", "n7"])

@@ -30,7 +30,7 @@ from shardkv.diagnosis.replication import desired_replication, under_replication
 from tests.support.node_reports import members, node, replica, seen
 
 
-def view(wishes: ReplicationFactors, groups: Mapping[int, str], nodes: str) -> View:
+def view(factors: ReplicationFactors, groups: Mapping[int, str], nodes: str) -> View:
     """Return a view of joined groups on the named nodes."""
     found = {
         GroupId(gid): tuple(GroupMember(NodeId(name), name) for name in names.split())
@@ -45,7 +45,7 @@ def view(wishes: ReplicationFactors, groups: Mapping[int, str], nodes: str) -> V
     records = {gid: GroupRecord(uuids[gid], 1, members) for gid, members in found.items()}
     addresses = {NodeId(name): NodeAddresses(name, name) for name in nodes.split()}
     return set_replication_factors_command(
-        View(config, Directory(1, records, addresses)), wishes
+        View(config, Directory(1, records, addresses)), factors
     ).view
 
 
@@ -86,7 +86,7 @@ def test_fully_replicated_groups_produce_no_warning() -> None:
 
 
 @pytest.mark.parametrize(
-    ("copies", "asked", "founders", "wishes"),
+    ("copies", "asked", "founders", "factors"),
     [
         pytest.param({0: 1, 1: 1}, 3, 1, ReplicationFactors(3), id="there were not enough nodes"),
         pytest.param({0: 3, 1: 3}, 3, 3, ReplicationFactors(3), id="all as asked for"),
@@ -100,9 +100,9 @@ def test_fully_replicated_groups_produce_no_warning() -> None:
     ],
 )
 def test_upgraded_cluster_keeps_its_chosen_replication_factor(
-    copies: Mapping[int, int], asked: int, founders: int, wishes: ReplicationFactors
+    copies: Mapping[int, int], asked: int, founders: int, factors: ReplicationFactors
 ) -> None:
-    assert initial_replication(copies, asked, founders) == wishes
+    assert initial_replication(copies, asked, founders) == factors
 
 
 def test_voter_counts_are_unknown_during_member_change() -> None:
@@ -113,20 +113,20 @@ def test_voter_counts_are_unknown_during_member_change() -> None:
 
 def test_replication_factor_is_lowered_before_removing_a_voter() -> None:
     group = replica(1, voters=members("1:n1 2:n2 3:n3"), learners=members("4:n4"), promote=(4,))
-    wishes = ReplicationFactors(3, {2: 5})
+    factors = ReplicationFactors(3, {2: 5})
 
-    assert factors_before_change(MemberChange(1, (), ("n3",)), group, wishes) == ReplicationFactors(
-        3, {2: 5, 1: 2}
-    )
-    assert factors_before_change(MemberChange(1, (), ("n7",)), group, wishes) == wishes, (
+    assert factors_before_change(
+        MemberChange(1, (), ("n3",)), group, factors
+    ) == ReplicationFactors(3, {2: 5, 1: 2})
+    assert factors_before_change(MemberChange(1, (), ("n7",)), group, factors) == factors, (
         "n7 has no replica"
     )
-    assert factors_before_change(MemberChange(1, ("n7",), ("n3",)), group, wishes) == wishes, (
+    assert factors_before_change(MemberChange(1, ("n7",), ("n3",)), group, factors) == factors, (
         "the number of voters is unchanged"
     )
-    assert factors_before_change(MemberChange(2, (), ("n4",)), group, wishes) == ReplicationFactors(
-        3
-    ), "n4 was about to be promoted"
+    assert factors_before_change(
+        MemberChange(2, (), ("n4",)), group, factors
+    ) == ReplicationFactors(3), "n4 was about to be promoted"
     assert factors_before_change(
         MemberChange(1, (), ("n3",)), group, ReplicationFactors(2)
     ) == ReplicationFactors(2), "the factor is already two"
@@ -147,22 +147,22 @@ def test_adding_a_voter_back_restores_replication_factor() -> None:
 
 
 def test_unset_replication_factor_becomes_three_as_cluster_grows() -> None:
-    def wished(
-        wishes: ReplicationFactors, nodes: str, *, by_itself: bool = True
+    def desired(
+        factors: ReplicationFactors, nodes: str, *, by_itself: bool = True
     ) -> ReplicationFactors:
-        there = view(wishes, {1: "n1"}, nodes)
+        there = view(factors, {1: "n1"}, nodes)
         change = set_auto_grow_command(there, by_itself)
         return desired_replication(there.directory if change is None else change.view.directory)
 
-    assert wished(ReplicationFactors(), "n1 n2") == ReplicationFactors(3)
-    assert wished(ReplicationFactors(), "n1") == ReplicationFactors(), (
+    assert desired(ReplicationFactors(), "n1 n2") == ReplicationFactors(3)
+    assert desired(ReplicationFactors(), "n1") == ReplicationFactors(), (
         "a single node is intentional"
     )
-    assert wished(ReplicationFactors(), "n1 n2 n3", by_itself=False) == ReplicationFactors()
-    assert wished(ReplicationFactors(1), "n1 n2 n3") == ReplicationFactors(1), (
+    assert desired(ReplicationFactors(), "n1 n2 n3", by_itself=False) == ReplicationFactors()
+    assert desired(ReplicationFactors(1), "n1 n2 n3") == ReplicationFactors(1), (
         "an explicit factor is kept"
     )
-    assert wished(ReplicationFactors(0, {1: 1}), "n1 n2 n3").of(1) == 1, (
+    assert desired(ReplicationFactors(0, {1: 1}), "n1 n2 n3").of(1) == 1, (
         "an explicit factor for one group is kept"
     )
 

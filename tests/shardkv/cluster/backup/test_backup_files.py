@@ -40,9 +40,9 @@ def test_concurrent_backup_never_clears_the_first(
 
     def sync_directory(path: Path) -> None:
         synced(path)
-        with pytest.raises((DataInUse, files.BackupFailed)) as told:
+        with pytest.raises((DataInUse, files.BackupFailed)) as caught:
             BackupWriter(tmp_path / "backup")
-        refused.append(told.type)
+        refused.append(caught.type)
 
     writer = written(tmp_path / "backup")
     monkeypatch.setattr(files, "sync_directory", sync_directory)

@@ -142,8 +142,8 @@ def test_replicas_are_spread_only_while_cluster_is_healthy() -> None:
         "`shardkv ctl replace 1:n2 n4`",
     )
     assert plan(view(), HealPolicy(heal=False)).step is None
-    half_told = replace(view(), nodes=(*view().nodes[:3], node("n4")._replace(place=())))
-    assert plan(half_told, POLICY).step is None, "the location of n4 is unknown"
+    partly_labeled = replace(view(), nodes=(*view().nodes[:3], node("n4")._replace(place=())))
+    assert plan(partly_labeled, POLICY).step is None, "the location of n4 is unknown"
 
 
 def test_move_reason_names_the_shared_failure_domain() -> None:

@@ -197,9 +197,9 @@ def test_late_probe_round_resets_silence_timers() -> None:
             silent.append(watching.seen()["n2"].silent_ms)
         return silent
 
-    first, second, anew, again = run(main())
+    first, second, fresh, again = run(main())
     assert first < 1000 <= second < 4000
-    assert anew < 1000 <= again < 4000
+    assert fresh < 1000 <= again < 4000
 
 
 def test_starting_node_is_alive_and_foreign_node_is_suspect() -> None:

@@ -484,10 +484,10 @@ def test_disabled_healing_reports_problem_without_acting() -> None:
     )
 
 
-def alone(wished: int, *others: str, nodes: str = "n1", **more: Any) -> ClusterView:
+def alone(factor: int, *others: str, nodes: str = "n1", **more: Any) -> ClusterView:
     """Return a cluster with group 1 on `nodes` (by default only n1), and other, empty nodes."""
     names = dict.fromkeys([*nodes.split(), *others])
-    return cluster(*map(node, names), group(nodes=nodes, replication_factor=wished, **more))
+    return cluster(*map(node, names), group(nodes=nodes, replication_factor=factor, **more))
 
 
 @pytest.mark.parametrize(

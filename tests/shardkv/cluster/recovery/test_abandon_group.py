@@ -64,7 +64,7 @@ def test_recovery_is_safe_if_every_quorum_has_a_survivor(
     )
 
 
-def test_a_majority_or_a_leader_that_lives_needs_no_recovery() -> None:
+def test_a_majority_or_a_live_leader_needs_no_recovery() -> None:
     assert assess(1, [left("n1"), left("n2")], []).alive
     assert assess(1, [left("n1", leads=1)], []).alive
     assert not assess(1, [left("n1"), left("n2", stopped="damaged")], []).alive

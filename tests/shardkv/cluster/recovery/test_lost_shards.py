@@ -32,7 +32,7 @@ def history(*owners: tuple[int, ...]) -> list[ShardConfig]:
     return made.configs[1:]
 
 
-def told(
+def outcomes_of(
     survivor: ShardStates, configs: list[ShardConfig], **others: ShardStates | None
 ) -> ShardOutcomes:
     named = {"B": B, "C": C}
@@ -40,10 +40,10 @@ def told(
     return shard_outcomes(A, survivor, missed, {named[gid]: it for gid, it in others.items()})
 
 
-def anew(
+def recreated_shards(
     survivor: ShardStates, configs: list[ShardConfig], **others: ShardStates | None
 ) -> list[int]:
-    found = told(survivor, configs, **others)
+    found = outcomes_of(survivor, configs, **others)
     assert not found.unsure
     return [one.shard for one in found.emptied]
 
@@ -52,7 +52,7 @@ def test_up_to_date_survivor_loses_no_shards() -> None:
     configs = history((A, B), (A, A))
     survivor = stands(2, (0, SERVING, 1, 1, 0), (1, SERVING, 2, 2, 0))
 
-    found = told(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0)))
+    found = outcomes_of(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0)))
 
     assert found == ShardOutcomes("n1", 2, 2, (), ())
     assert describe_shard_outcomes(found) == []
@@ -62,18 +62,18 @@ def test_missed_shard_restarts_empty_once_source_dropped_it() -> None:
     configs = history((A, B), (A, A))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
 
-    assert anew(survivor, configs, B=stands(1, (1, SERVING, 1, 1, 0))) == []
-    assert anew(survivor, configs, B=stands(2, (1, MOVING, 2, 1, A))) == []
-    assert anew(survivor, configs, B=stands(2, (1, LEAVING, 2, 1, A))) == []
-    assert anew(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0))) == [1]
+    assert recreated_shards(survivor, configs, B=stands(1, (1, SERVING, 1, 1, 0))) == []
+    assert recreated_shards(survivor, configs, B=stands(2, (1, MOVING, 2, 1, A))) == []
+    assert recreated_shards(survivor, configs, B=stands(2, (1, LEAVING, 2, 1, A))) == []
+    assert recreated_shards(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0))) == [1]
 
 
 def test_arriving_shard_restarts_empty_once_source_dropped_it() -> None:
     configs = history((A, B), (A, A))
     survivor = stands(2, (0, SERVING, 1, 1, 0), (1, ARRIVING, 2, 0, B))
 
-    assert anew(survivor, configs, B=stands(2, (1, LEAVING, 2, 1, A))) == []
-    found = told(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0)))
+    assert recreated_shards(survivor, configs, B=stands(2, (1, LEAVING, 2, 1, A))) == []
+    found = outcomes_of(survivor, configs, B=stands(2, (1, ABSENT, 2, 1, 0)))
     assert found.emptied == (ForgottenShard(S1, N2, B),)
 
 
@@ -83,18 +83,20 @@ def test_shard_received_by_later_owner_is_not_lost() -> None:
     survivor = stands(1, (0, SERVING, 1, 1, 0))
     gone = stands(3, (1, ABSENT, 2, 1, 0))
 
-    assert anew(survivor, configs, B=gone, C=stands(3, (1, SERVING, 3, 3, 0))) == []
-    assert anew(survivor, configs, B=gone, C=stands(3, (1, ARRIVING, 3, 0, A))) == [1]
-    assert anew(survivor, configs, B=gone, C=stands(2)) == [1], "C would receive an empty shard"
+    assert recreated_shards(survivor, configs, B=gone, C=stands(3, (1, SERVING, 3, 3, 0))) == []
+    assert recreated_shards(survivor, configs, B=gone, C=stands(3, (1, ARRIVING, 3, 0, A))) == [1]
+    assert recreated_shards(survivor, configs, B=gone, C=stands(2)) == [1], (
+        "C would receive an empty shard"
+    )
 
 
 def test_returning_shard_is_assessed_by_its_last_migration() -> None:
     configs = history((A, B), (B, B), (A, B))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
 
-    assert anew(survivor, configs, B=stands(3, (0, LEAVING, 3, 2, A))) == []
-    assert anew(survivor, configs, B=stands(3, (0, ABSENT, 3, 2, 0))) == [0]
-    assert anew(survivor, configs, B=stands(2, (0, ARRIVING, 2, 0, A))) == [], (
+    assert recreated_shards(survivor, configs, B=stands(3, (0, LEAVING, 3, 2, A))) == []
+    assert recreated_shards(survivor, configs, B=stands(3, (0, ABSENT, 3, 2, 0))) == [0]
+    assert recreated_shards(survivor, configs, B=stands(2, (0, ARRIVING, 2, 0, A))) == [], (
         "the shard never left"
     )
 
@@ -106,33 +108,39 @@ def test_emptied_shard_stays_empty_through_later_migrations() -> None:
     survivor = stands(1, (0, SERVING, 1, 1, 0))
     gone = stands(4, (1, ABSENT, 2, 1, 0))
 
-    assert anew(survivor, configs, B=gone, C=stands(2)) == [1]
-    assert anew(survivor, configs, B=gone, C=stands(4, (1, LEAVING, 4, 3, A))) == []
+    assert recreated_shards(survivor, configs, B=gone, C=stands(2)) == [1]
+    assert recreated_shards(survivor, configs, B=gone, C=stands(4, (1, LEAVING, 4, 3, A))) == []
 
 
 def test_parked_shard_is_assessed_by_its_last_holder() -> None:
     configs = history((A, B), (A, NO_GROUP), (A, A))
     survivor = stands(2, (0, SERVING, 1, 1, 0))
 
-    assert anew(survivor, configs, B=stands(2, (1, PARKED, 2, 1, 0))) == []
-    assert anew(survivor, configs, B=stands(3, (1, ABSENT, 3, 1, 0))) == [1]
+    assert recreated_shards(survivor, configs, B=stands(2, (1, PARKED, 2, 1, 0))) == []
+    assert recreated_shards(survivor, configs, B=stands(3, (1, ABSENT, 3, 1, 0))) == [1]
 
 
 def test_unresponsive_group_makes_shard_outcome_uncertain() -> None:
     configs = history((A, B), (A, A), (A, C))
     survivor = stands(1, (0, SERVING, 1, 1, 0))
 
-    assert told(survivor, configs, B=None, C=stands(2)).unsure == ((ForgottenShard(S1, N2, B), B),)
+    assert outcomes_of(survivor, configs, B=None, C=stands(2)).unsure == (
+        (ForgottenShard(S1, N2, B), B),
+    )
     dropped = stands(3, (1, ABSENT, 2, 1, 0))
-    assert told(survivor, configs, B=dropped, C=None).unsure == ((ForgottenShard(S1, N2, B), C),)
+    assert outcomes_of(survivor, configs, B=dropped, C=None).unsure == (
+        (ForgottenShard(S1, N2, B), C),
+    )
     in_ = stands(3, (1, SERVING, 3, 3, 0))
-    assert anew(survivor, configs, B=None, C=in_) == [], "the current holder's report is conclusive"
+    assert recreated_shards(survivor, configs, B=None, C=in_) == [], (
+        "the current holder's report is conclusive"
+    )
 
 
 def test_shard_from_abandoned_group_restarts_empty() -> None:
     configs = history((A, B), (A, A))
 
-    assert anew(stands(1, (0, SERVING, 1, 1, 0)), configs, C=stands(1)) == [1]
+    assert recreated_shards(stands(1, (0, SERVING, 1, 1, 0)), configs, C=stands(1)) == [1]
 
 
 def test_report_names_each_emptied_or_uncertain_shard() -> None:
@@ -158,4 +166,4 @@ def test_every_shard_is_assessed(nshards: int) -> None:
     configs = history((B,) * nshards, (A,) * nshards)
     dropped = stands(2, *[(shard, ABSENT, 2, 1, 0) for shard in range(nshards)])
 
-    assert anew(stands(1), configs, B=dropped) == list(range(nshards))
+    assert recreated_shards(stands(1), configs, B=dropped) == list(range(nshards))

@@ -46,7 +46,7 @@ class Nodes:
     know of configuration `newest`. Any other request is recorded and rejected."""
 
     def __init__(self, *held: SurvivingReplica, newest: int = 1) -> None:
-        self.told: list[str] = []
+        self.sent: list[str] = []
         self._held = {one.node: one for one in held}
         self._newest = newest
 
@@ -59,7 +59,7 @@ class Nodes:
             return admin.encode(ShardStates(to, 0, self._held[to].uuid, 1, ()))
         if method == PAGE:
             return encode_page(Page(self._newest, None))
-        self.told.append(method)
+        self.sent.append(method)
         raise Refused("UNAVAILABLE", "not here")
 
 
@@ -133,11 +133,11 @@ def test_recovery_is_refused_while_two_incarnations_lead(
                 await step(recoverer)
 
     run(main())
-    assert nodes.told == []
+    assert nodes.sent == []
 
 
 @pytest.mark.parametrize(
-    ("newest", "error", "told"),
+    ("newest", "error", "sent"),
     [
         pytest.param(
             3, "has configuration 2, 3, .* nothing was changed", [], id="some are nowhere"
@@ -146,7 +146,7 @@ def test_recovery_is_refused_while_two_incarnations_lead(
     ],
 )
 def test_controller_recovery_requires_its_missed_history(
-    newest: int, error: str, told: list[str]
+    newest: int, error: str, sent: list[str]
 ) -> None:
     """Once recovered, the controller would assign the missed configuration numbers to new
     changes."""
@@ -158,7 +158,7 @@ def test_controller_recovery_requires_its_missed_history(
             await recoverer.apply(cast(Any, None), 0, deadline=60.0)
 
     run(main())
-    assert nodes.told == told
+    assert nodes.sent == sent
 
 
 def test_last_group_cannot_be_abandoned() -> None:

@@ -103,7 +103,7 @@ class World:
         self.done.append(f"reborn {self.host.replicas[gid].id}")
         self.host.replicas[gid] = Held(uuid, 1003)
 
-    async def told(self, method: str, command: tuple[object, ...]) -> bytes:
+    async def send_command(self, method: str, command: tuple[object, ...]) -> bytes:
         answer: bytes = await self._handlers[method](admin.encode(command))
         return answer
 
@@ -117,7 +117,7 @@ def test_request_aborts_if_replica_was_replaced_meanwhile(
 
     async def main() -> None:
         world = World()
-        asked = asyncio.ensure_future(world.told(method, command))
+        asked = asyncio.ensure_future(world.send_command(method, command))
         await asyncio.sleep(0.5)
         newcomer = world.host.replicas[G1] = Held(NEW, 5)
 
@@ -128,7 +128,7 @@ def test_request_aborts_if_replica_was_replaced_meanwhile(
         assert (world.done, newcomer.stop_reason) == ([], None)
 
         world = World()
-        await world.told(method, command)
+        await world.send_command(method, command)
         assert world.done == ["retired 2" if method == RETIRE else "reborn 2"]
 
     run(main())
@@ -173,15 +173,15 @@ def test_retiring_controller_replica_needs_a_newer_incarnation(
         world = World()
         world.elsewhere = elsewhere
         world.host.replicas = {CONTROLLER: Held(OLD, 1004, CONTROLLER)}
-        told = world.told(RETIRE, RetireReplica(0, BOOT, OLD, 1004))
+        retiring = world.send_command(RETIRE, RetireReplica(0, BOOT, OLD, 1004))
 
         if goes:
-            await told
+            await retiring
         else:
             with pytest.raises(
                 Refused, match="no responding node has a newer incarnation of group 0"
             ):
-                await told
+                await retiring
 
         assert ("retired 1004" in world.done) is goes
 

@@ -142,20 +142,20 @@ def test_divergence_is_cleared_on_losing_shard_or_leadership() -> None:
 def test_divergent_replica_is_notified_with_retries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    told: list[tuple[int, DivergentReplica]] = []
+    reported: list[tuple[int, DivergentReplica]] = []
 
     async def condemn(self: Verifier, found: Comparison, odd: DivergentReplica) -> None:
-        told.append((found.index, odd))
-        if len(told) == 1:
+        reported.append((found.index, odd))
+        if len(reported) == 1:
             raise Unreachable("no answer")
 
     monkeypatch.setattr(Verifier, "condemn", condemn)
 
     async def scenario(inspector: Days) -> None:
         inspector.wrong[9] = {"n1": b"a", "n2": b"b", "n3": b"a"}
-        while len(told) < 2:  # noqa: ASYNC110
+        while len(reported) < 2:  # noqa: ASYNC110
             await asyncio.sleep(RECHECK_SECONDS / 2)
-        assert told == [(7, DivergentReplica("n2", (9,)))] * 2
+        assert reported == [(7, DivergentReplica("n2", (9,)))] * 2
         first, *_, last = inspector.looked[1, (9,)]
         assert last - first < 2 * RECHECK_SECONDS
 

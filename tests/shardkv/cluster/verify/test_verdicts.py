@@ -152,15 +152,15 @@ def test_replica_is_condemned_only_after_two_unanimous_checks() -> None:
             wrong = [n for n in expected(VOTERS.voters, one)[0]
                      if n in expected(VOTERS.voters, two)[0]]  # fmt: skip
             undecided = len(set(two.values())) > 1 and not expected(VOTERS.voters, two)[0]
-            told = len(set(one.values())) > 1 and bool(wrong or undecided)
-            goes = heal and told and len(two) == 3 and len(wrong) == 1
+            is_reported = len(set(one.values())) > 1 and bool(wrong or undecided)
+            goes = heal and is_reported and len(two) == 3 and len(wrong) == 1
 
             inspector = await inspect(Watched(first, second, heal=heal))
 
             assert inspector.condemned == (wrong if goes else []), (one, two, heal)
-            assert bool(inspector.warnings) == told, (one, two)
-            assert inspector.counts == (not first.failure, told)
-            assert all(node in inspector.warnings[0] for node in wrong if told)
+            assert bool(inspector.warnings) == is_reported, (one, two)
+            assert inspector.counts == (not first.failure, is_reported)
+            assert all(node in inspector.warnings[0] for node in wrong if is_reported)
 
     asyncio.run(cases())
 
@@ -241,26 +241,37 @@ class Node:
     repeats, and None means no response."""
 
     begins: int | Refused | None = 1
-    tells: tuple[VerifyProgress | Refused | None, ...] = ()
+    progress_replies: tuple[VerifyProgress | Refused | None, ...] = ()
     outcome: str = "held"  # "held", "another" (mark), or the reason why it is not compared
 
 
-def told(state: str, index: int = 5, term: int = 2) -> VerifyProgress:
+def progress_reply(state: str, index: int = 5, term: int = 2) -> VerifyProgress:
     return VerifyProgress(state, index, term, 100, (ShardDigest(7, b"a"),) if state == DONE else ())
 
 
-FINE = Node(tells=(told(WAITING, 0, 0), told(READING), told(DONE)))
+FINE = Node(
+    progress_replies=(progress_reply(WAITING, 0, 0), progress_reply(READING), progress_reply(DONE))
+)
 REPLICAS = (
     FINE,
-    Node(tells=(*[None] * (comparison.TIMEOUTS_MAX - 1), told(DONE))),
-    Node(tells=(None, told(READING), *[None] * (comparison.TIMEOUTS_MAX - 1), told(DONE))),
-    Node(tells=(None,), outcome="stopped responding"),
-    Node(tells=(told(WAITING, 0, 0),), outcome="is lagging"),
-    Node(tells=(told(READING),), outcome="timed out after reading"),
-    Node(tells=(Refused("NOT_FOUND", "let go"),), outcome="let go"),
-    Node(tells=(told(DONE, index=6),), outcome="another"),
-    Node(tells=(told(DONE, term=3),), outcome="another"),
-    Node(tells=(told(READING, index=4), told(DONE)), outcome="another"),
+    Node(progress_replies=(*[None] * (comparison.TIMEOUTS_MAX - 1), progress_reply(DONE))),
+    Node(
+        progress_replies=(
+            None,
+            progress_reply(READING),
+            *[None] * (comparison.TIMEOUTS_MAX - 1),
+            progress_reply(DONE),
+        )
+    ),
+    Node(progress_replies=(None,), outcome="stopped responding"),
+    Node(progress_replies=(progress_reply(WAITING, 0, 0),), outcome="is lagging"),
+    Node(progress_replies=(progress_reply(READING),), outcome="timed out after reading"),
+    Node(progress_replies=(Refused("NOT_FOUND", "let go"),), outcome="let go"),
+    Node(progress_replies=(progress_reply(DONE, index=6),), outcome="another"),
+    Node(progress_replies=(progress_reply(DONE, term=3),), outcome="another"),
+    Node(
+        progress_replies=(progress_reply(READING, index=4), progress_reply(DONE)), outcome="another"
+    ),
     Node(None, outcome="the node is not responding"),
     Node(Refused("UNIMPLEMENTED", ""), outcome=comparison.UNSUPPORTED),
     Node(Refused("FAILED_PRECONDITION", "it has stopped"), outcome="it has stopped"),
@@ -284,7 +295,7 @@ class Replicas:
             answer = BeginDigestReply(node.begins, 1) if type(node.begins) is int else node.begins
         elif method == PROGRESS:
             assert admin.decode(ProgressQuery, body) == ProgressQuery(1)
-            answer = node.tells[min(self.asked[to], len(node.tells) - 1)]
+            answer = node.progress_replies[min(self.asked[to], len(node.progress_replies) - 1)]
             self.asked[to] += 1
         else:
             assert (method, to) == (MARK, "n1")

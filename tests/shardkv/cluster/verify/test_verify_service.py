@@ -119,9 +119,9 @@ def test_digest_is_reported_after_rate_limited_read_completes(
         assert await verify.progress(ProgressQuery(ticket)) == (READING, 9, 2, 500, ())
         assert not state.closed
 
-        while (told := await verify.progress(ProgressQuery(ticket))).state != DONE:  # noqa: ASYNC110
+        while (progress := await verify.progress(ProgressQuery(ticket))).state != DONE:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-        assert told == (DONE, 9, 2, 1_000, (ShardDigest(*whole),))
+        assert progress == (DONE, 9, 2, 1_000, (ShardDigest(*whole),))
         assert 9.9 < loop.time() - begun < 10.5, "reading takes one second per 100 bytes"
         assert state.closed == 1
 

@@ -232,7 +232,7 @@ def test_shard_is_not_dropped_until_a_takeover_is_confirmed() -> None:
 def test_query_moves_on_from_a_stopped_member() -> None:
     """A group that waits for an abandoned group queries the progress of the previous owner. One
     replica of that owner stopped while it led and still names itself, so the query must move on."""
-    stopped, lives = TakeoverReply(False, 1), TakeoverReply(False, 7, leader="3b")
-    giver = CopySource({"2a": IN, "3a": stopped, "3b": lives})
+    stopped, running = TakeoverReply(False, 1), TakeoverReply(False, 7, leader="3b")
+    giver = CopySource({"2a": IN, "3a": stopped, "3b": running})
 
     assert run(giver.stands_of(C, 4)) == [1, 7, 7, 7]

@@ -711,7 +711,9 @@ def test_hinted_writes_are_authorized_by_key() -> None:
     async def scenario(judged: AuthorizedCluster) -> None:
         node = judged.cluster.nodes["n1"]
         assert node.assembly is not None
-        keeper = node.assembly.start_hinted_handoff(node.drive.disk(HINTS), [""], wall_ms=lambda: 0)
+        hint_queue = node.assembly.start_hinted_handoff(
+            node.drive.disk(HINTS), [""], wall_ms=lambda: 0
+        )
         others = [one.address for one in judged.cluster.nodes.values() if one is not node]
         judged.cluster.network.isolate(node.address, others)
         await asyncio.sleep(3)
@@ -742,6 +744,6 @@ def test_hinted_writes_are_authorized_by_key() -> None:
         ):
             with pytest.raises(PermissionDenied):
                 await asked
-        assert keeper.counts["kept"] == 1
+        assert hint_queue.counts["kept"] == 1
 
     with_users(scenario)

@@ -124,11 +124,11 @@ def test_full_reply_ends_at_an_entry_boundary(monkeypatch: pytest.MonkeyPatch) -
     )
     question = ChangeFeedRequest(G, 7, 0, b"", False, ())
 
-    told, rows = change_feed.ChangeFeed._changed_rows(
+    reported, rows = change_feed.ChangeFeed._changed_rows(
         cast(Any, leader), memory, question, {S: Index(10)}
     )
 
-    assert (told, sorted(key for _, key in cast(Any, rows))) == (11, [b"a", b"b"])
+    assert (reported, sorted(key for _, key in cast(Any, rows))) == (11, [b"a", b"b"])
 
 
 def test_eviction_advances_the_start_of_the_history() -> None:

@@ -95,7 +95,7 @@ def test_renewal_keeps_the_version_and_reports_mismatched_keys() -> None:
     assert expire(group, 1_900) == 1
 
 
-def new_life(session: int, seq: int, *keys: tuple[bytes, int, int | None]) -> RenewTtls:
+def renew_ttls(session: int, seq: int, *keys: tuple[bytes, int, int | None]) -> RenewTtls:
     return RenewTtls(
         S0,
         tuple((key, KeyVersion(version)) for key, version, _ in keys),
@@ -112,7 +112,7 @@ def test_setting_a_ttl_keeps_value_and_version() -> None:
     group.apply(put(session, 1, b"plain", b"v"))
     for seq, key in enumerate((b"shorter", b"longer", b"stays", b"renewed"), 2):
         group.apply(at(0, write(session, seq, key, b"v", 5_000)))
-    given = new_life(
+    given = renew_ttls(
         session, 6, (b"plain", 1, 2_000), (b"shorter", 2, 1_000), (b"longer", 3, 9_000),
         (b"stays", 0, 0), (b"renewed", 0, None), (b"absent", 0, 0), (b"plain", 7, 0),
     )  # fmt: skip
@@ -133,10 +133,10 @@ def test_retried_ttl_change_does_not_undo_a_newer_one() -> None:
     group = serving()
     session = group.open()
     group.apply(put(session, 1, b"k", b"v"))
-    ends = new_life(session, 2, (b"k", 1, 1_000))
+    ends = renew_ttls(session, 2, (b"k", 1, 1_000))
 
     assert group.apply(at(0, ends)) == ok()
-    assert group.apply(at(0, new_life(session, 3, (b"k", 1, 0)))) == ok()
+    assert group.apply(at(0, renew_ttls(session, 3, (b"k", 1, 0)))) == ok()
     assert group.apply(at(0, ends)) == ok()
     assert expire(group, 5_000) == 0
     assert group.get(b"k") == row(b"v", 1)
@@ -197,8 +197,8 @@ def test_ttls_and_shard_clock_migrate_with_the_shard() -> None:
     assert list(target.machine.clocks_loaded) == [S0], (
         "the shard's clock must resume from the time in the log"
     )
-    lives = target.machine.ttl_table(S0)
-    assert lives is not None and (lives.time, lives.next_check) == (8_000, 8_500)
+    ttls = target.machine.ttl_table(S0)
+    assert ttls is not None and (ttls.time, ttls.next_check) == (8_000, 8_500)
     assert expire(target, 8_499) == 0
     assert expire(target, 8_500) == 1
 

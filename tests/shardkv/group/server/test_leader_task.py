@@ -79,24 +79,24 @@ def test_losing_and_regaining_leadership_at_once_restarts_the_task() -> None:
 
 def test_failed_task_is_reported_and_restarted() -> None:
     async def main() -> tuple[list[str], list[str]]:
-        told: list[str] = []
+        events: list[str] = []
         asyncio.get_running_loop().set_exception_handler(
-            lambda _, what: told.append(what["message"])
+            lambda _, what: events.append(what["message"])
         )
         work = Rounds(fails_at=2)
         work.rsm.on_leadership_change(True)
         task = work.begin()
         await asyncio.sleep(1.5 + BACKOFF_SECONDS)
         await task.close()
-        return work.lines, told
+        return work.lines, events
 
-    lines, told = run(main())
+    lines, events = run(main())
 
     assert lines == [
         *("task 1, round 0", "task 1, round 1", "task 1 is over"),
         *("task 2, round 0", "forgotten", "task 2 is over"),
     ]
-    assert told == ["nobody goes round; retrying in 1 s"]
+    assert events == ["nobody goes round; retrying in 1 s"]
 
 
 def test_task_stops_with_its_replica() -> None:

@@ -96,7 +96,7 @@ class Source:
         return await self.giver.pull(request)
 
 
-def told(scenario: Callable[[Source], Awaitable[T]]) -> T:
+def run_scenario(scenario: Callable[[Source], Awaitable[T]]) -> T:
     async def main() -> T:
         return await scenario(Source())
 
@@ -114,7 +114,7 @@ def test_source_freezes_when_little_is_left_and_sends_the_rest() -> None:
         assert (reply.end, changes_cursor(9)) == (9, reply.chunk.next_cursor)
         assert (reply.changes_left, reply.leader, source.looked) == (0, "a:1", 1)
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_source_does_not_freeze_unless_all_conditions_hold(why: str) -> None:
 
         assert source.phase is Phase.MOVING and source.proposed == []
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_source_sends_a_chunk_without_freezing_when_much_is_left() -> None:
@@ -146,7 +146,7 @@ def test_source_sends_a_chunk_without_freezing_when_much_is_left() -> None:
         assert source.phase is Phase.MOVING
         assert reply.chunk is not None and reply.end is None and reply.changes_left > 100
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_source_that_stops_during_freeze_reports_no_end() -> None:
@@ -161,7 +161,7 @@ def test_source_that_stops_during_freeze_reports_no_end() -> None:
         assert source.phase is Phase.LEAVING
         assert (reply.chunk, reply.end) == (None, None)
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 def test_failed_freeze_is_retried() -> None:
@@ -172,7 +172,7 @@ def test_failed_freeze_is_retried() -> None:
 
         assert (await source.pull(ROWS_DONE)).end == 0
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 async def rounds_until_frozen(source: Source) -> int:
@@ -190,7 +190,7 @@ def test_stalled_transfer_is_eventually_frozen(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(transfer_source, "FREEZE_BYTES", 1)
     monkeypatch.setattr(transfer_source, "CHUNK_BYTES_MAX", 1)
 
-    assert told(rounds_until_frozen) == 1 + STALLED_ROUNDS_MAX
+    assert run_scenario(rounds_until_frozen) == 1 + STALLED_ROUNDS_MAX
 
 
 def test_stalled_backlog_that_fits_one_chunk_is_frozen(
@@ -198,7 +198,7 @@ def test_stalled_backlog_that_fits_one_chunk_is_frozen(
 ) -> None:
     monkeypatch.setattr(transfer_source, "FREEZE_BYTES", 1)
 
-    assert told(rounds_until_frozen) == 1 + ROUNDS_UNTIL_SLOWER
+    assert run_scenario(rounds_until_frozen) == 1 + ROUNDS_UNTIL_SLOWER
 
 
 def test_too_many_change_records_wake_the_driver_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,7 +212,7 @@ def test_too_many_change_records_wake_the_driver_at_once(monkeypatch: pytest.Mon
         await source.pull(b"", freeze=False)
         assert source.looked == 1
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 # Throttling writers
@@ -294,7 +294,7 @@ def test_only_writers_of_the_migrating_shard_are_delayed() -> None:
         assert source.giver.delay([(S1, 10**6), (S0, 10**6)]) == HOLD_SECONDS
         assert WRITE_OVERHEAD_BYTES > 0
 
-    told(scenario)
+    run_scenario(scenario)
 
 
 # Requests that wait for an incoming shard
@@ -313,7 +313,7 @@ def test_requests_wait_until_the_shard_is_installed() -> None:
         assert not holds and holds.requests == 1
         return loop.time()
 
-    assert told(scenario) == pytest.approx(0.02)
+    assert run_scenario(scenario) == pytest.approx(0.02)
 
 
 def test_waiting_for_an_incoming_shard_times_out() -> None:
@@ -325,7 +325,7 @@ def test_waiting_for_an_incoming_shard_times_out() -> None:
 
         return asyncio.get_running_loop().time()
 
-    assert told(scenario) == pytest.approx(HOLD_SECONDS)
+    assert run_scenario(scenario) == pytest.approx(HOLD_SECONDS)
 
 
 def test_end_all_releases_all_waiting_requests() -> None:
@@ -339,7 +339,7 @@ def test_end_all_releases_all_waiting_requests() -> None:
 
         return asyncio.get_running_loop().time()
 
-    assert told(scenario) == pytest.approx(0.01)
+    assert run_scenario(scenario) == pytest.approx(0.01)
 
 
 # Progress reporting
@@ -362,4 +362,4 @@ def test_progress_meter_reports_transfer_phase_and_rate() -> None:
         assert meter.progress(ROWS_DONE, 12.0) == Progress("changes", 200, 900)
         assert meter.progress(ROWS_DONE, 100.0).bytes_per_second == 20, "the transfer has stalled"
 
-    told(scenario)
+    run_scenario(scenario)

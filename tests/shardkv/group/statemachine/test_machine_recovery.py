@@ -412,8 +412,8 @@ def test_ttls_are_announced_only_once_the_shard_is_served() -> None:
 
     to.apply(configure(config_with_new_uuid(history.configs[-1])))
 
-    lives = to.machine.ttl_table(S0)
-    assert lives is not None and lives.next_check == 1_005
+    ttls = to.machine.ttl_table(S0)
+    assert ttls is not None and ttls.next_check == 1_005
     assert list(to.machine.clocks_loaded) == [S0]
 
 
@@ -572,9 +572,9 @@ def test_two_restores_start_from_different_versions() -> None:
     group.apply(configure(history.then(A, A, B, B)))
     session = group.open(S0)
     of_today = config_with_new_uuid(history.configs[-1])
-    for born in (NEW, GroupUuid(b"m" * 16)):
+    for new_uuid in (NEW, GroupUuid(b"m" * 16)):
         restored, overlay = Group(A), Overlay(group.rows)
-        groups = {**of_today.groups, A: GroupInfo(born, ())}
+        groups = {**of_today.groups, A: GroupInfo(new_uuid, ())}
         rewrite_group(overlay, replace(of_today, groups=groups))
         restored.rows.write([*group.rows.range(b"", b"\xff" * 9), *overlay.writes()])
         restored.machine.reload(restored.rows)

@@ -21,7 +21,7 @@ class Store:
         self.rng = Random(seed)
         self.make = make
         self.rows = MemoryRows()
-        self.lives = make(PREFIX, DATA)
+        self.ttls = make(PREFIX, DATA)
         self.now = self.highest = 0
         self.ends: dict[bytes, int | None] = {}  # the expiry time of each existing key
         self.locked: set[bytes] = set()
@@ -31,8 +31,8 @@ class Store:
         self.rows.put(DATA + key, encode_row(self.highest, b"value"))
         self.ends[key] = None
         if ttl is not None:
-            self.lives.advance_clock(self.rows, self.now)
-            self.lives.set_ttl(self.rows, key, self.highest, ttl)
+            self.ttls.advance_clock(self.rows, self.now)
+            self.ttls.set_ttl(self.rows, key, self.highest, ttl)
             self.ends[key] = self.now + ttl
         return self.highest
 
@@ -43,11 +43,11 @@ class Store:
     def renew(self, key: bytes, ttl: int) -> None:
         row = self.rows.get(DATA + key)
         version = int.from_bytes(row[1:9]) if row is not None else 1
-        self.lives.advance_clock(self.rows, self.now)
-        if self.lives.renew(self.rows, key, version):
-            life = self.lives.lookup(self.rows, key, version)
-            assert life is not None and self.ends[key] is not None
-            self.ends[key] = self.now + life.ttl
+        self.ttls.advance_clock(self.rows, self.now)
+        if self.ttls.renew(self.rows, key, version):
+            ttl_record = self.ttls.lookup(self.rows, key, version)
+            assert ttl_record is not None and self.ends[key] is not None
+            self.ends[key] = self.now + ttl_record.ttl
         else:
             assert self.ends.get(key) is None
 
@@ -57,17 +57,17 @@ class Store:
             assert end is not None and end <= self.now, f"{key!r} expired too early"
             self.rows.delete(DATA + key)
 
-        self.lives.advance_clock(self.rows, self.now)
-        return self.lives.expire(self.rows, most, named, self.locked.__contains__, delete)
+        self.ttls.advance_clock(self.rows, self.now)
+        return self.ttls.expire(self.rows, most, named, self.locked.__contains__, delete)
 
     def check(self) -> None:
         """K3: each key with a TTL has exactly one row in the expiry index, and no other key has
         any."""
         places = [key[10:] for key in self.rows.map if key.startswith(PREFIX + b"x")]
-        lives = [key[2:] for key in self.rows.map if key.startswith(PREFIX + b"l")]
-        assert sorted(places) == sorted(lives)
+        ttls = [key[2:] for key in self.rows.map if key.startswith(PREFIX + b"l")]
+        assert sorted(places) == sorted(ttls)
         filed = [int.from_bytes(key[2:10]) for key in self.rows.map if key[1:2] == b"x"]
-        assert self.lives.next_check <= min(filed, default=NEVER)
+        assert self.ttls.next_check <= min(filed, default=NEVER)
 
 
 def run_seed(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> int:
@@ -85,13 +85,13 @@ def run_seed(seed: int, make: Callable[[bytes, bytes], TtlTable] = TtlTable) -> 
         elif what < 0.8:
             store.renew(key, 500)
         elif what < 0.82:
-            store.lives = make(PREFIX, DATA)  # the replica restarts
-            store.lives.load(store.rows)
+            store.ttls = make(PREFIX, DATA)  # the replica restarts
+            store.ttls.load(store.rows)
         else:
             most = store.rng.choice((1, 2, 256))
             ended += store.expire(most, (key,) if store.rng.random() < 0.3 else ())
             if most == 256:
-                while store.lives.next_check <= store.now:  # each call has a read budget
+                while store.ttls.next_check <= store.now:  # each call has a read budget
                     ended += store.expire()
                 late = [end for end in store.ends.values() if end is not None and end <= store.now]
                 assert not late, "every due key must expire"
@@ -129,7 +129,7 @@ def test_lock_claim_cache_evicts_the_least_recently_renewed(
     store.put(b"{a}/lock/4", 10_000)
     store.put(b"no claim", 10_000)
 
-    assert [*store.lives.claims] == [b"{a}/lock/3", b"{a}/lock/1", b"{a}/lock/4"]
+    assert [*store.ttls.claims] == [b"{a}/lock/3", b"{a}/lock/1", b"{a}/lock/4"]
 
 
 def test_released_lock_claims_are_evicted_at_their_expiry_time() -> None:
@@ -142,15 +142,15 @@ def test_released_lock_claims_are_evicted_at_their_expiry_time() -> None:
     store.now += 15_000
     store.expire()
 
-    assert [*store.lives.claims] == [b"{a}/lock/held"]
+    assert [*store.ttls.claims] == [b"{a}/lock/held"]
 
 
 class BlindToVersions(TtlTable):
-    def _expire_key(self, rows, key, life, is_locked, delete):  # type: ignore[no-untyped-def]
+    def _expire_key(self, rows, key, ttl_record, is_locked, delete):  # type: ignore[no-untyped-def]
         row = rows.get(DATA + key)
         if row is not None:
-            life = life._replace(version=int.from_bytes(row[1:9]))
-        return super()._expire_key(rows, key, life, is_locked, delete)
+            ttl_record = ttl_record._replace(version=int.from_bytes(row[1:9]))
+        return super()._expire_key(rows, key, ttl_record, is_locked, delete)
 
 
 class KeepsItsPlace(TtlTable):
@@ -189,7 +189,7 @@ def test_expiry_of_a_locked_key_is_retried_later() -> None:
     store.locked.add(b"k")
     store.now = 20
     assert store.expire() == 0
-    assert store.lives.next_check == 20 + LOCKED_RETRY_MS
+    assert store.ttls.next_check == 20 + LOCKED_RETRY_MS
 
     store.locked.clear()
     store.now = 20 + LOCKED_RETRY_MS
@@ -211,14 +211,14 @@ def test_listed_due_key_expires_ahead_of_the_index_order() -> None:
 
 
 def test_shard_clock_never_goes_back() -> None:
-    lives, rows = TtlTable(PREFIX, DATA), MemoryRows()
-    lives.load(rows)
-    assert not lives.has_clock
+    ttls, rows = TtlTable(PREFIX, DATA), MemoryRows()
+    ttls.load(rows)
+    assert not ttls.has_clock
 
-    lives.advance_clock(rows, 0, 17)
-    assert lives.has_clock
-    lives.advance_clock(rows, 100, 18)
-    lives.advance_clock(rows, 50, 19)
+    ttls.advance_clock(rows, 0, 17)
+    assert ttls.has_clock
+    ttls.advance_clock(rows, 100, 18)
+    ttls.advance_clock(rows, 50, 19)
 
     again = TtlTable(PREFIX, DATA)
     again.load(rows)
@@ -230,7 +230,7 @@ def test_keep_ttl_write_does_not_restore_a_removed_ttl() -> None:
     store.put(b"k", ttl=10)
     stays = store.put(b"k")
 
-    store.lives.keep_ttl(store.rows, b"k", stays, store.put(b"k"))
+    store.ttls.keep_ttl(store.rows, b"k", stays, store.put(b"k"))
 
     store.now = 1_000
     assert store.expire() == 0

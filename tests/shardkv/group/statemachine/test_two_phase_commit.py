@@ -106,12 +106,12 @@ def test_renewing_a_key_with_a_prepared_write_returns_locked(
     renewal = RenewTtls(S0, ((b"k", KeyVersion(2)),))
     if has_number:
         renewal = renewal._replace(ttls=(9000,), session=bank.in_a, seq=10, floor=1)
-    told = WithShardTimes(((S0, 20),), 0, encode(renewal))
+    timed_renewal = WithShardTimes(((S0, 20),), 0, encode(renewal))
 
-    assert bank.a.apply(told) == LOCKED
+    assert bank.a.apply(timed_renewal) == LOCKED
 
     assert bank.a.apply(Finish(S0, bank.id(1), True)) == DONE
-    assert bank.a.apply(told) == ok()
+    assert bank.a.apply(timed_renewal) == ok()
 
 
 def test_locked_key_does_not_block_renewal_of_other_keys() -> None:

@@ -126,7 +126,7 @@ class Trade:
 
     commit: Commit
     prepares: tuple[Prepare, ...]
-    told: Answer | None = None
+    reported: Answer | None = None
     finishing: bool = False
     asked: set[Command] = field(default_factory=set)
 
@@ -205,24 +205,24 @@ class Bank(TransactionWorld):
             self.saw("a client died")
             return
         commit, heard = trade.commit, self.heard
-        if trade.told is None:
+        if trade.reported is None:
             answers = [heard.get(prepare) for prepare in trade.prepares]
             refused = [each for each in answers if each is not None and each.code is not Code.OK]
             if refused:
-                trade.told = refused[0]
+                trade.reported = refused[0]
             elif None in answers:
                 waits = [p for p, a in zip(trade.prepares, answers, strict=True) if a is None]
                 self.send(*waits)
                 return
             elif commit in heard:
-                trade.told = heard[commit]
-                if trade.told.code in (Code.SEQUENCE_STALE, Code.SESSION_EXPIRED):
+                trade.reported = heard[commit]
+                if trade.reported.code in (Code.SEQUENCE_STALE, Code.SESSION_EXPIRED):
                     self.trades.remove(trade)  # only the home shard knows the outcome
                     return
             else:
                 self.send(commit)
                 return
-        done = trade.told.code is Code.OK
+        done = trade.reported.code is Code.OK
         finishes = [Finish(prepare.shard, commit.id, done) for prepare in trade.prepares]
         if all(each in heard for each in finishes):
             self.send(ForgetOutcomes(commit.shard, (commit.id,)))
@@ -414,7 +414,7 @@ class Bank(TransactionWorld):
 
 def run(seed: int, events: int = 2500) -> Bank:
     bank = Bank(f"parts {seed}")
-    happenings = {
+    event_weights = {
         bank.ask: 15,
         bank.begin: 6,
         bank.drive: 30,
@@ -429,7 +429,7 @@ def run(seed: int, events: int = 2500) -> Bank:
         bank.restart: 3,
         bank.clean: 3,
     }
-    return run_random_events(bank, happenings, events)
+    return run_random_events(bank, event_weights, events)
 
 
 SEEN = (

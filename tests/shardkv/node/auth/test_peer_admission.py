@@ -175,15 +175,15 @@ def test_node_registers_only_itself_at_certified_addresses(tmp_path: Path) -> No
 
 def test_name_of_responding_node_cannot_be_taken_over(tmp_path: Path) -> None:
     """Otherwise a client with a certificate for its own host could divert that node's traffic."""
-    living: list[str] = ["n2"]
+    live_nodes: list[str] = ["n2"]
     nodes = known(tmp_path)
     nodes.update_registered([("n2", ("10.0.0.2:7400",))])
-    nodes.is_responding = lambda node: node in living
+    nodes.is_responding = lambda node: node in live_nodes
     moves = change(RegisterNode(NodeId("n2"), NodeAddresses("10.0.0.9:7400", "10.0.0.9:7401")))
 
     assert NodeGuard("n2", ["10.0.0.9", "n2"], nodes)(ctrl.CHANGE, moves) is None
     assert NodeGuard("n2", ["10.0.0.9", "10.0.0.2"], nodes)(ctrl.CHANGE, moves) is None
     other = NodeGuard("n2", ["10.0.0.9"], nodes)
     assert "responding at its registered address (10.0.0.2" in str(other(ctrl.CHANGE, moves))
-    living.clear()
+    live_nodes.clear()
     assert other(ctrl.CHANGE, moves) is None, "an unresponsive node may have moved"

@@ -699,7 +699,7 @@ def run_matrix(directory, requests, users, select):
     with_matrix(directory, scenario)
 
 
-def telling_selections(one, request):
+def revealing_selections(one, request):
     """Return the selections that the user is denied, and the spans that could reach too far.
 
     Of the single keys, these are a readable one, an unreadable one, and one at a prefix's edge.
@@ -723,7 +723,7 @@ def telling_selections(one, request):
     ],
 )
 def test_no_request_reaches_beyond_the_users_prefixes(endpoint, name, tmp_path):
-    run_matrix(tmp_path, ENDPOINTS[endpoint], [name], telling_selections)
+    run_matrix(tmp_path, ENDPOINTS[endpoint], [name], revealing_selections)
 
 
 @pytest.mark.release
