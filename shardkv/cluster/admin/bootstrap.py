@@ -103,6 +103,12 @@ def next_step(spec: GroupSpec, seen: Statuses) -> BootstrapStep:
     reachable = tuple(node for node in missing if node in answered)
     if not reachable:
         return Wait(with_verb(missing, "is not responding", "are not responding"))
+    for node in reachable:
+        # Until it has deleted a removed replica that participated, a node refuses a new one. The
+        # failed change would leave removed replicas on the other nodes, and so repeat forever.
+        held = answered[node].replica(spec.gid)
+        if held is not None and held.uuid == group.uuid and held.term > 0:
+            return Wait(f"{node} has not deleted its previous replica of group {spec.gid} yet")
     return AddMembers(spec.gid, leader, reachable)
 
 

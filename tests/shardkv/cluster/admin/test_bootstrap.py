@@ -81,6 +81,16 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
             id="a silent node is left for later",
         ),
         pytest.param(
+            BLANK | {"n1": node("n1", INITIAL), "n2": node("n2", replica(2))},
+            Wait("n2 has not deleted its previous replica of group 1 yet"),
+            id="a removed replica would make its node refuse the new one",
+        ),
+        pytest.param(
+            BLANK | {"n1": node("n1", INITIAL), "n2": node("n2", replica(2, term=0))},
+            AddMembers(1, "n1", ("n2", "n3")),
+            id="a removed replica that never participated is replaced",
+        ),
+        pytest.param(
             BLANK | {"n1": node("n1", INITIAL._replace(role="candidate"))},
             Wait("group 1 has no leader"),
             id="no leader, no step",
