@@ -102,7 +102,16 @@ class StatusReporter:
         )
         transport.serve(backups.SETTINGS, _handler(lambda: backup_settings))
         transport.serve(access_protocol.VERSION, _handler(self._auth_status))
-        transport.serve(admin.STATUS, _handler(self.node_status))
+        transport.serve(admin.STATUS, _handler(self._startup_status))
+
+    def _startup_status(self) -> NodeStatus:
+        """Answer a call that arrived during startup, which may have ended since.
+
+        A running node that reports no replicas would be diagnosed as having lost its data.
+        """
+        if self.state.phase == "running":
+            return self.full_status()
+        return self.node_status()
 
     def node_status(self) -> NodeStatus:
         """Return the node's status without its replicas."""
