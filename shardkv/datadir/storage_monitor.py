@@ -13,7 +13,7 @@ store has taken the whole directory's place, the storage fails, because LevelDB 
 delete files there.
 
 The event loop only compares the status of a few files. If that has changed, a thread inspects them
-all. `docs/operations.md` lists how soon each kind of damage is noticed.
+all. `docs/design/storage.md` lists how soon each kind of damage is noticed.
 """
 
 import asyncio

@@ -3,7 +3,8 @@
 The procedure must stop and say why. An operator who overlooks that must not get to stop the next
 node, and after a repair, the failed command must succeed. Every shard stays writable throughout.
 
-The commands come from the manual. Only the timeout of `ctl` is shortened.
+The commands come from the manual, with its substitutions for a cluster from `shardkv up`. The
+timeout of `ctl` is shortened.
 """
 
 import re
@@ -25,6 +26,14 @@ Steps = dict[str, Command]
 Action = str | Callable[[OperatorShell], object]
 """A command line or a function that breaks or repairs something."""
 OLD = "env PYTHONPATH=old "
+SECRET_EDITS = {
+    "accept": "umask 077 && openssl rand -hex 32 > new.secret && cp data/n1/node.secret old.secret"
+    " && for n in data/n*/; do cp new.secret $n/node.secret.accepted; done",
+    "swap": "for n in data/n*/; do"
+    " cp old.secret $n/node.secret.accepted && cp new.secret $n/node.secret; done",
+    "revoke": "rm data/n*/node.secret.accepted old.secret new.secret",
+}
+"""What each step of the manual's rotation does to the files, on one machine."""
 
 
 def blocks(page: str, heading: str) -> list[list[Command]]:
@@ -32,9 +41,23 @@ def blocks(page: str, heading: str) -> list[list[Command]]:
     return [list(commands_of(text)) for text in re.findall(r"(?s)```console\n(.*?)```", section)]
 
 
+def on_one_machine(command: Command) -> list[Command]:
+    """Apply the table of substitutions at the top of the operations page."""
+    page = (ROOT / "docs" / "operations.md").read_text()
+    local = dict(re.findall(r"(?m)^\| `(.+?)` \| `(.+?)`", page))
+    if "add-node.sh" in command.line:
+        start = Command("ssh n4 systemctl start shardkv", ())
+        return [Command(local[command.line], command.prints), *on_one_machine(start)]
+    line = command.line.replace("disable --now", "stop")
+    if remote := re.search(r"ssh (n\d) (.*)", line):
+        line = line.replace(remote[0], local[f"ssh n1 {remote[2]}"].replace("n1", remote[1]))
+    return [Command(line, command.prints)]
+
+
 def operation(heading: str, *names: str) -> Steps:
     (commands,) = blocks("operations.md", heading)
-    return dict(zip(names, commands, strict=True))
+    steps = [step for command in commands for step in on_one_machine(command)]
+    return dict(zip(names, steps, strict=True))
 
 
 def restart() -> Steps:
@@ -58,10 +81,9 @@ def upgrade() -> Steps:
 def rotation() -> Steps:
     steps: Steps = {}
     found = blocks("security.md", "Rotating the node secret")
-    for phase, commands in zip(("accept", "swap", "revoke"), found, strict=True):
-        *edits, check = commands
-        steps |= {f"{phase} {number}": command for number, command in enumerate(edits)}
-        steps[f"{phase}: check"] = check
+    for (phase, edit), commands in zip(SECRET_EDITS.items(), found, strict=True):
+        steps[phase] = Command(edit, ())
+        steps[f"{phase}: check"] = commands[-1]
     return steps
 
 

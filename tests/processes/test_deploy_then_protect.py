@@ -35,8 +35,10 @@ def test_the_security_page_works_on_the_nodes_of_the_deployment_page(tmp_path: P
         reader.follow(Act(("soon",)))
         reader.follow(Command("shardkv ctl wait --timeout 50 > waited && echo ready", ("ready",)))
 
-        for line, prints in commands:  # the page says which directory to name for these nodes
-            reader.follow(Command(line.replace("data/n1", "kv-0/node"), prints))
+        for command in commands:
+            reader.follow(command)
+        reset = "echo 'another long password' | shardkv user password ops --as-node kv-0/node"
+        reader.follow(Command(reset, ("ops authenticates with a password", "logged in as ops")))
     finally:
         reader.close()
 

@@ -14,31 +14,39 @@ specified in comments:
 - `<!-- tried: directory needs=... -->` replaces `cluster` if the section starts its own.
 - `<!-- tried: growth off -->` keeps the layout that the section's output depends on.
 - `<!-- tried: lose n2 -->` simulates the loss of the node's machine and disk.
+- `<!-- tried: run COMMAND -->` creates the situation that the procedure starts from.
 - `<!-- tried: soon -->` retries the next command until it prints the expected output.
 - `<!-- tried: file app.py -->` saves the next program under that name instead of running it.
 - `<!-- tried: interrupt uvicorn -->` presses Ctrl-C in that background command.
+
+A section with `<!-- tried: production -->` runs on the systemd deployment instead, with TLS and
+users; see `tests/support/production.py`.
 
 A command that ends with `&` runs in the background, and `export` applies to all later commands. The
 pages use the default ports, and the tests substitute their own.
 """
 
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.support.console_blocks import Command, matches
 from tests.support.documented_procedures import Act, Program, Reader, sections, steps_of
+from tests.support.production import DATA_SURVIVED, PRODUCTION, Workstation
 
 
 @pytest.mark.release
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("heading", list(sections()))
 def test_documented_procedure_works_as_written(heading: str, tmp_path: Path) -> None:
-    reader = Reader(tmp_path)
+    reader = Workstation(tmp_path) if PRODUCTION in sections()[heading] else Reader(tmp_path)
     try:
         for step in sections()[heading]:
             reader.follow(step)
+        if isinstance(reader, Workstation):
+            reader.follow(DATA_SURVIVED)
     except BaseException:
         if reader.cluster is not None and reader.cluster.nodes:
             sys.stderr.write(reader.cluster.logs() + "\n")
@@ -47,12 +55,38 @@ def test_documented_procedure_works_as_written(heading: str, tmp_path: Path) -> 
         reader.close()
 
 
+@pytest.mark.release
+@pytest.mark.timeout(240)
+def test_a_continuous_backup_survives_a_rotation_of_the_ca(tmp_path: Path) -> None:
+    deploy, *rotation = sections()["Rotating certificates"]
+    with closing(Workstation(tmp_path)) as operator:
+        operator.follow(deploy)
+        operator.run("shardkv user add backups --backup --token backups.token")
+        backup = operator.start(
+            "shardkv backup history --follow --every 1 --token-file backups.token 2> follow.log"
+        )
+        operator.run("until grep -qs point follow.log; do sleep 1; done")
+
+        for step in rotation:
+            operator.follow(step)
+        # No connection that was opened under the old CA survives this.
+        operator.run(
+            "for n in n1 n2 n3; do ssh $n 'systemctl stop shardkv && systemctl start shardkv'; done"
+        )
+        operator.run("shardkv ctl wait --timeout 50 && shardkv put after rotation")
+        backup.terminate()
+
+        assert backup.wait(60) == 0, (tmp_path / "follow.log").read_text()
+        operator.run("shardkv backup extract history newest")
+        operator.run("shardkv export after - --from newest | grep rotation")
+
+
 def test_documented_procedures_are_found() -> None:
     """Each procedure has its expected output, and a `goes on` section joins the previous one."""
     procedures = sections()
 
     assert {"Replace a dead node", "Replication factor", "Rolling restart"} <= set(procedures)
-    assert {"Self-healing", "Read consistency"} <= set(procedures)
+    assert {"I lost the cluster", "Read consistency"} <= set(procedures)
     assert all(
         any(isinstance(step, Command | Program) for step in steps) for steps in procedures.values()
     )

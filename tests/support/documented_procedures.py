@@ -37,6 +37,8 @@ PAGES = (
 )
 PORT = re.compile(r"(127\.0\.0\.\d:|localhost:|--base-port |--port )74(\d\d)")
 COMMAND_SECONDS_MAX = 60.0
+CLUSTER_ID = "--cluster ID"
+FIND_CLUSTER_ID = "shardkv status 2>/dev/null | head -1 | grep -oE '[0-9a-f]{32}'"
 PYTHON_PROGRAMS = {"shardkv": "-m shardkv", "uvicorn": "-m uvicorn", "python": ""}
 
 
@@ -47,7 +49,7 @@ class Act(NamedTuple):
 
 
 class Program(NamedTuple):
-    """A Python program."""
+    """A Python program, or a shell script that the page tells the reader to save."""
 
     text: str
 
@@ -78,7 +80,7 @@ def steps_of(section: str) -> Iterator[Step]:
             yield Act(tuple(remark.split()))
         elif language == "console":
             yield from commands_of(text)
-        elif language == "python":
+        elif language in {"python", "sh"}:
             yield Program(text)
 
 
@@ -120,6 +122,8 @@ class Reader:
             case Act(("growth", "off")):
                 assert self.cluster is not None
                 self.cluster.disable_rebalancing()
+            case Act(("run", *words)):
+                self.run(" ".join(words), () if words[-1] == "&" else ("...",))
             case Act(("soon",)):
                 self.patient = True
             case Act(("goes", "on")):
@@ -139,6 +143,8 @@ class Reader:
                 self.next_file.write_text(self.exchanged(text))
                 self.next_file = None
             case Command(line, prints):
+                if CLUSTER_ID in line:
+                    line = line.replace(CLUSTER_ID, f"--cluster $({FIND_CLUSTER_ID})")
                 self.run(self.exchanged(line), tuple(map(self.exchanged, prints)))
                 self.patient = False
             case Program(text):
