@@ -155,13 +155,13 @@ async def run(
             print(f"\n{clients} clients")
             for name, rounds in seen.items():
                 rows.append({"load": name, "clients": clients, "rounds": rounds})
-                print(told(name, rounds, seen[PUT]), flush=True)
+                print(summarize(name, rounds, seen[PUT]), flush=True)
         sums = await kv.snapshot([f"account {number}" for number in range(ACCOUNTS)])
         assert sum(int(row.value or 0) for row in sums.values()) == ACCOUNTS * OPENING
     return rows
 
 
-def told(name: str, rounds: list[dict[str, Any]], puts: list[dict[str, Any]]) -> str:
+def summarize(name: str, rounds: list[dict[str, Any]], puts: list[dict[str, Any]]) -> str:
     """Format a result line. The ratios to plain puts are medians over the rounds."""
 
     def ratio(what: str) -> float:

@@ -124,12 +124,12 @@ async def soon(
                 seen.setdefault(etcd.NAME, []).append(found)
         for store, rounds in seen.items():
             rows.append({"share": share, "apart": apart, "store": store, "rounds": rounds})
-            p50, p99, told, busiest = (median(one[n] for one in rounds) for n in rounds[0])
+            p50, p99, events, busiest = (median(one[n] for one in rounds) for n in rounds[0])
             print(
                 f"{store:8} {options.watchers} watchers "
                 f"({'separate clients' if apart else 'shared client'}), "
                 f"{options.rate:g} writes/s, 1 in {share} watched: p50 {p50:.1f} ms, "
-                f"p99 {p99:.1f} ms; {told:.0f} events per watcher; the busiest node uses "
+                f"p99 {p99:.1f} ms; {events:.0f} events per watcher; the busiest node uses "
                 f"{busiest:.0%} of a core",
                 flush=True,
             )

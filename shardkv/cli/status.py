@@ -87,7 +87,7 @@ from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
 from shardkv.protocol.monitoring import DISK, Activity, NodeDisk
 from shardkv.protocol.self_check import SelfCheck
-from shardkv.util.text import shown
+from shardkv.util.text import plural, shown
 
 _CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
 
@@ -740,7 +740,7 @@ def _format_transfer(shard: ShardStatus) -> str:
 
 
 def _pluralize(count: int, what: str) -> str:
-    return f"{count:,} {what}" + ("" if count == 1 else "s")
+    return f"{count:,} {plural(what, count)}"
 
 
 def _format_duration(seconds: int) -> str:
