@@ -6,6 +6,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Callable, Coroutine
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ from labrpc.grpc.direct.missed_offers import HOSTS_MAX, RECENT_MISSES, MissedOff
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
+from tests.support.certs import Authority
 from tests.support.direct import HOST, PATIENCE, offered
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
@@ -58,6 +60,30 @@ def test_connection_without_a_valid_key_is_dropped(said: bytes) -> None:
             assert not offer.accepted.done()
 
     run(scenario())
+
+
+@pytest.mark.slow
+def test_a_tls_peer_that_does_not_read_cannot_keep_its_socket_open(go: Run, tmp_path: Path) -> None:
+    files = Authority(tmp_path).sign("n1", [f"IP:{HOST}"])
+
+    async def scenario() -> None:
+        port = DirectPort(files.server_context(ask=False))
+        await port.open(HOST, 1)
+        offer = await port.offer(f"{HOST}:1", HOST)
+        idle = await connect(HOST, offer.number, offer.key, files.context(), PATIENCE)
+        idle._connection.pause_reading()
+        accepted = await offer.connection()
+        offer.close()
+        await port.close()
+
+        await port.abort_lingering()
+
+        async with asyncio.timeout(SOON / 2):
+            assert await accepted.read() is None
+        idle.abort()
+        await idle.read()
+
+    go(scenario())
 
 
 def test_oversized_key_message_is_dropped_before_buffering(go: Run) -> None:

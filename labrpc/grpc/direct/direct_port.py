@@ -35,6 +35,7 @@ MISSED_SECONDS: Final = 0.25
 one that leaves earlier has probably just exited."""
 _HOSTS_SHOWN: Final = 3
 _ACCEPT_PAUSE_SECONDS: Final = 1.0
+_LINGER_SECONDS: Final = 0.1
 _PORT_TRIES: Final = 8
 _UNIX_PORT: Final = 1
 _PORT_MAX: Final = 65535
@@ -80,7 +81,7 @@ class DirectOffer:
         """Withdraw the offer, or close its connection. Call this exactly once."""
         self._port.release(self)
         if self.accepted.done() and not self.accepted.cancelled():
-            self.accepted.result().close()
+            self._port.close_connection(self.accepted.result())
         self.accepted.cancel()
 
 
@@ -113,6 +114,7 @@ class DirectPort:
         self._unauthenticated: dict[DirectConnection, asyncio.Task[None]] = {}
         self._fixed_misses = MissedOffers()
         self._ephemeral_misses = MissedOffers()
+        self._lingering: list[DirectConnection] = []  # see `abort_lingering`
         self._fixed_error = ""  # why the latest attempt to open the fixed port failed, if it did
         self._is_closed = False
         self.offers_missed = 0
@@ -221,6 +223,12 @@ class DirectPort:
                 offer.listener.misses.on_missed(offer.caller, offer.made_at)
         self._close_unused()
 
+    def close_connection(self, connection: DirectConnection) -> None:
+        """Start closing the connection of an offer."""
+        connection.close()
+        if self._tls is not None:
+            self._lingering = [one for one in (*self._lingering, connection) if not one.lost]
+
     async def close(self) -> None:
         """Stop accepting connections. Authenticated ones stay open until their streams close."""
         self._is_closed = True
@@ -234,6 +242,18 @@ class DirectPort:
             connection.abort()
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def abort_lingering(self) -> None:
+        """Abort the TLS connections that are still open. Call this after all streams have closed.
+
+        Closing one waits for the peer's `close_notify`. A blocking client does not read from an
+        idle connection, so it sends none, and the socket would outlive the event loop.
+        """
+        if all(connection.lost for connection in self._lingering):
+            return
+        await asyncio.sleep(_LINGER_SECONDS)  # The last responses may still be in a buffer.
+        for connection in self._lingering:
+            connection.abort()
 
     def _offer_fixed(self, dialed_port: int, caller: str) -> DirectOffer | None:
         number = dialed_port + self._offset

@@ -279,6 +279,8 @@ class GrpcServer:
         if self._server is not None:
             await self._server.stop(_STOP_GRACE_SECONDS)
             self._server = None
+        if self._wire.direct is not None:
+            await self._wire.direct.abort_lingering()
 
 
 class _NoBatching(Exception):
