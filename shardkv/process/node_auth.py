@@ -35,7 +35,7 @@ from shardkv.node.auth.node_tls import (
 from shardkv.node.auth.older_nodes import OldNodeFilter
 from shardkv.node.auth.peer_admission import NODES_FILE, KnownNodes
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
-from shardkv.node.auth.secret_reloader import SecretReloader
+from shardkv.node.auth.secret_reloader import CHECK_SECONDS, SecretReloader
 from shardkv.node.auth.token_monitor import TokenMonitor
 from shardkv.process import event_file, logs
 from shardkv.settings import tls_contexts
@@ -171,11 +171,21 @@ class NodeAuth:
         )
 
     def start(self) -> None:
-        """Start following the secret files and the expiry of tokens."""
+        """Start following the certificates, the secret files and the expiry of tokens."""
         self.token_monitor.start()
         self._reloading = start_supervised_task(
-            self._secrets.run, "reloading the node secret failed"
+            self._follow_files, "reloading the node's credentials failed"
         )
+
+    async def _follow_files(self) -> None:
+        while True:
+            await self._refresh_certificates()
+            await asyncio.sleep(CHECK_SECONDS)
+            await self._secrets.check()
+
+    async def _refresh_certificates(self) -> None:
+        if self.tls is not None:
+            await self.tls.refresh(run_in_thread)
 
     async def close(self) -> None:
         """Stop what `start` has started."""
@@ -200,7 +210,8 @@ class NodeAuth:
         return (*found, *self._secrets.problems)
 
     async def reload(self) -> None:
-        """Return once the secret files are in effect, or `warnings` says why they are not."""
+        """Return once the credential files are in effect, or `warnings` says why they are not."""
+        await self._refresh_certificates()
         await self._secrets.reload()
 
     def _proof(self, to: str) -> bytes:

@@ -197,6 +197,8 @@ class CertificateReloader:
         self._checked_at = self._validated_at = clock()
         self.rejection_reason = ""
         """The reason that the current files are not in use, or "" if they are."""
+        self.reloads_on_use = True
+        """Whether `current` checks the files. If not, the owner calls `reload_if_outdated`."""
 
     def current(self) -> TlsMaterial:
         """Return the active material, which is the same object until a reload.
@@ -204,14 +206,23 @@ class CertificateReloader:
         This is also called from gRPC's threads.
         """
         now = self._clock()
-        if now - self._checked_at >= RELOAD_CHECK_SECONDS:
+        if self.reloads_on_use and now - self._checked_at >= RELOAD_CHECK_SECONDS:
             self._checked_at = now
-            fingerprint = tuple(map(_fingerprint_of, self._files))
-            is_due = self.rejection_reason and now - self._validated_at >= REVALIDATE_SECONDS
-            if fingerprint != self._fingerprint or is_due:
-                self._fingerprint, self._validated_at = fingerprint, now
-                self._reload()
+            self.reload_if_outdated()
         return self._material
+
+    def is_outdated(self) -> bool:
+        """Return whether the files have changed, or rejected ones are due for another check."""
+        if self.rejection_reason and self._clock() - self._validated_at >= REVALIDATE_SECONDS:
+            return True
+        return tuple(map(_fingerprint_of, self._files)) != self._fingerprint
+
+    def reload_if_outdated(self) -> None:
+        """Load and validate the files if necessary, which takes several TLS handshakes."""
+        if self.is_outdated():
+            self._fingerprint = tuple(map(_fingerprint_of, self._files))
+            self._validated_at = self._clock()
+            self._reload()
 
     def context(self) -> ssl.SSLContext:
         """Return a client context for the active material."""

@@ -21,7 +21,10 @@ class Roles(NamedTuple):
 
         A role in which both fail does not count, or such a certificate could never be renewed.
         """
-        pairs = zip(self._problems(before), self._problems(after), strict=True)
+        problems = self._problems(after)
+        if not any(problems):
+            return ""
+        pairs = zip(self._problems(before), problems, strict=True)
         return next((new for old, new in pairs if new and not old), "")
 
     def _problems(self, material: TlsMaterial) -> list[str]:

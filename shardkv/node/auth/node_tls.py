@@ -10,7 +10,8 @@
 
 import logging
 import ssl
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Any, Final, NamedTuple
 
@@ -102,6 +103,7 @@ class NodeTls:
         self._known = known
         self._addresses = addresses
         self._clock = clock
+        self._refreshing = threading.Lock()
         self._reloader = reloader = CertificateReloader(files, clock, self._roles)
         self._validated = reloader.current()
         self._validated_at = clock()
@@ -135,31 +137,53 @@ class NodeTls:
                 log.warning("TLS: %s", problem)
         self._problems = problems
 
-    def _validate_if_changed(self) -> None:
-        material = self._reloader.current()
-        is_client = self._is_client()
-        now = self._clock()
+    def _needs_validation(self) -> bool:
         # A certificate that is not valid yet becomes valid without any change.
-        is_due = self._problems and now - self._validated_at >= REVALIDATE_SECONDS
-        if material is not self._validated or is_client != self._was_client or is_due:
-            self._validated = material
-            self._was_client = is_client
-            self._validated_at = now
+        if self._problems and self._clock() - self._validated_at >= REVALIDATE_SECONDS:
+            return True
+        is_replaced = self._reloader.current() is not self._validated
+        return is_replaced or self._is_client() != self._was_client
+
+    def _validate_if_changed(self) -> None:
+        if self._needs_validation():
+            self._validated = self._reloader.current()
+            self._validated_at = self._clock()
+            self._was_client = self._is_client()
             self._validate()
+
+    def _validate_on_use(self) -> None:
+        if self._reloader.reloads_on_use:
+            self._validate_if_changed()
+
+    async def refresh(self, run_in_thread: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
+        """Return once the files are in effect, or `warnings` says why they are not.
+
+        After the first call, nothing else loads or validates certificates, so keep calling this.
+        That work takes up to several tenths of a second of CPU time. On the event loop of a busy
+        leader, it would delay the heartbeats for long enough to cause an election.
+        """
+        self._reloader.reloads_on_use = False
+        if self._reloader.is_outdated() or self._needs_validation() or self._refreshing.locked():
+            await run_in_thread(self._reload_and_validate)
+
+    def _reload_and_validate(self) -> None:
+        with self._refreshing:
+            self._reloader.reload_if_outdated()
+            self._validate_if_changed()
 
     def not_after(self) -> float:
         """Return when the current certificates expire, in seconds since the epoch."""
-        self._validate_if_changed()
+        self._validate_on_use()
         return self._not_after
 
     def covers(self, address: str) -> bool:
         """Return whether the current certificate is valid for the host of an address."""
-        self._validate_if_changed()
+        self._validate_on_use()
         return any(tls_contexts.covers(name, host_of(address)) for name in self._names)
 
     def warnings(self, now: float, *, show_paths: bool = True) -> tuple[str, ...]:
         """Return the warnings for health reports. `now` is in seconds since the epoch."""
-        self._validate_if_changed()
+        self._validate_on_use()
         found = [problem for problem in self._problems if EXPIRED not in problem]
         if now >= self._warn_from:
             left = self._not_after - now

@@ -66,20 +66,15 @@ class SecretReloader:
         self.problems: tuple[str, ...] = ()
         """The reasons that the files are not in effect."""
 
-    async def run(self) -> None:
-        """Follow the files until canceled."""
-        while True:
-            await asyncio.sleep(CHECK_SECONDS)
-            await self._check()
-
     async def reload(self) -> None:
         """Return once the files are in effect, or `problems` says why they are not."""
-        await self._check()
+        await self.check()
         while self._previous not in (b"", self._main, self._second):
             await asyncio.sleep(SETTLE_SECONDS)
-            await self._check()
+            await self.check()
 
-    async def _check(self) -> None:
+    async def check(self) -> None:
+        """Apply any change of the files. The owner calls this every `CHECK_SECONDS`."""
         async with self._lock:
             found = self._read_files()
             if found != (self._main, self._second, self._file_problems):

@@ -2,6 +2,7 @@
 
 import asyncio
 import ssl
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.node.auth.node_tls import NodeTls
+from shardkv.settings import tls_contexts
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import RELOAD_CHECK_SECONDS, CertificateReloader, TlsFiles, of_environment
 from tests.support.certs import Authority
@@ -230,6 +232,35 @@ def test_reload_keeps_valid_certificate_over_out_of_date_one(
 
     assert node.peers.current().certificate == Path(str(used.certificate)).read_bytes()
     assert node.warnings(time.time()) == ()
+
+
+@pytest.mark.slow
+def test_a_running_node_validates_certificates_outside_its_event_loop(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The handshakes take long enough for a busy leader to lose its leadership."""
+    now = 0.0
+    ca = Authority(tmp_path)
+    node = NodeTls(ca.sign("n1", ("old",)), ask_clients=True, known=None, clock=lambda: now)
+    run(node.refresh(asyncio.to_thread))
+    threads, verify = set(), tls_contexts._verify_in_memory
+
+    def recording_verify(*arguments, **options):
+        threads.add(threading.current_thread())
+        return verify(*arguments, **options)
+
+    monkeypatch.setattr(tls_contexts, "_verify_in_memory", recording_verify)
+    for days, is_loaded in ((-1, False), (30, True)):
+        ca.sign("n1", ("new",), days=days)
+        now += RELOAD_CHECK_SECONDS
+        node.peers.current()
+        node.warnings(time.time())
+
+        run(node.refresh(asyncio.to_thread))
+
+        assert node.covers("new:7400") == is_loaded
+        assert (node.warnings(time.time()) == ()) == is_loaded
+    assert threads and threading.current_thread() not in threads
 
 
 def test_new_ca_takes_effect_immediately(tmp_path: Path) -> None:
