@@ -4,7 +4,7 @@ import asyncio
 import itertools
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
 
@@ -54,7 +54,7 @@ class OpenLoop:
         self._current = Tally([], [])
         self._number = 0
 
-    async def run(self, phases: Sequence[Phase]) -> list[Tally]:
+    async def run(self, phases: Iterable[Phase]) -> list[Tally]:
         """Run the phases without a pause between them, and wait for the last requests."""
         tallies, begin = [], self._loop.time()
         async with asyncio.TaskGroup() as requests:

@@ -4,7 +4,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,15 +12,14 @@ import pytest
 import shardkv
 from shardkv.datadir import node_directory
 from shardkv.node import promotion
-from tests.support.certs import Authority
 from tests.support.console_blocks import Command
-from tests.support.documented_procedures import Act, Reader, steps_of
-from tests.support.processes import PROGRAM, ROOT, SOON, Cluster, environment, wait_for
+from tests.support.documented_procedures import Reader
+from tests.support.processes import PROGRAM, SOON, Cluster, environment, wait_for
+from tests.support.promotion import follow_procedure, separate_machines
 from tests.support.versions import RELEASE_0_7, version_of
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
 
-HEADING = "\n## Growing an embedded store into a cluster\n"
 FILE = bytes(range(256)) * 6000
 HEALTHY = Command("shardkv ctl wait --redundant", ("...", "every group is healthy"))
 
@@ -65,21 +64,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def machines(cluster: Cluster) -> Iterator[dict[str, Reader]]:
-    """Shells with their own certificates, in directories too far apart to share a node secret."""
-    authority = Authority(cluster.directory / "ca")
-    hosts = {f"n{number}": f"IP:127.0.0.{number}" for number in (1, 2, 3)}
-    with ExitStack() as stack:
-        found = {}
-        for name, host in (hosts | {"client": "client"}).items():
-            home = cluster.directory / name / "home"
-            home.mkdir(parents=True)
-            files = authority.sign(name, [host])
-            shutil.copy(files.ca, home / "ca.crt")
-            shutil.copy(files.certificate, home / "tls.crt")
-            shutil.copy(files.key, home / "tls.key")
-            found[name] = stack.enter_context(closing(Reader(home)))
-            found[name].cluster = Cluster(home)
-            found[name].cluster.base_port = cluster.base_port
+    with separate_machines(cluster) as found:
         yield found
 
 
@@ -89,14 +74,7 @@ def test_the_documented_procedure_keeps_the_data_and_tolerates_losing_the_first_
     first, client = machines["n1"], machines["client"]
     version = fill(cluster.directory / "laptop")
     store = shutil.copytree(cluster.directory / "laptop", first.directory / "store")
-    section = (ROOT / "docs/deployment.md").read_text().split(HEADING)[1].split("\n## ")[0]
-    current: list[Reader] = []
-    for step in steps_of(section.replace("10.0.0.", "127.0.0.")):
-        if isinstance(step, Act) and step.words[0] == "on":
-            current = [machines[name] for name in step.words[1:]]
-        else:
-            for machine in current:
-                machine.follow(step)
+    follow_procedure(machines)
 
     endpoints = client.exported["SHARDKV_ENDPOINTS"].split(",")
     tls = shardkv.TlsFiles(*(client.directory / name for name in ("ca.crt", "tls.crt", "tls.key")))

@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from pathlib import Path
-from ssl import create_default_context
+from ssl import PEM_cert_to_DER_cert, create_default_context
 from typing import Any, Final
 
 from shardkv.settings.sources import variable
@@ -109,8 +109,10 @@ class SecureCluster:
         self, directory: Path, profile: Profile, settings: dict[str, object], stack: ExitStack
     ) -> None:
         self.directory, self.profile, self._settings = directory, profile, settings
+        self.program: tuple[str, ...] = PROGRAM
+        """The command with which nodes start from now on."""
         self._stack = stack
-        self._namespace = stack.enter_context(closing(Namespace()))
+        self.namespace = stack.enter_context(closing(Namespace()))
         self.authority = Authority(directory / "ca", days=900)
         secret = new_secret()
         self.nodes = [self._provision(number, secret) for number in (1, 2, 3)]
@@ -120,7 +122,7 @@ class SecureCluster:
         self._context = create_default_context(cafile=operator.ca)
         self._context.load_cert_chain(operator.certificate, operator.key)
         self._endpoints = ",".join(node.address("client") for node in self.nodes)
-        self._variables = variables(operator) | {
+        self.variables = variables(operator) | {
             "SHARDKV_ENDPOINTS": self._endpoints,
             "XDG_CONFIG_HOME": str(directory / "config"),
         }
@@ -153,6 +155,13 @@ class SecureCluster:
         """Issue a certificate for a node's host, without installing it."""
         return self.authority.sign(node.name, [f"IP:{node.host}"], days=days, **options)
 
+    def renew_certificate(self, node: Node) -> None:
+        """Install a new certificate, and wait until the running node presents it."""
+        files = self.issue(node)
+        node.install_certificate(files)
+        renewed = PEM_cert_to_DER_cert(files.certificate.read_text())
+        wait_for(lambda: self.presented_certificate(node) == renewed, "the renewal", pause=0.1)
+
     def bootstrap(self) -> None:
         self.start(*self.nodes)
         self.wait_until_ready(*self.nodes)
@@ -163,7 +172,7 @@ class SecureCluster:
             SHARDKV_PASSWORD=PASSWORD,
         )
         assert created.status == 0, created.err
-        self._variables["SHARDKV_TOKEN_FILE"] = str(token)
+        self.variables["SHARDKV_TOKEN_FILE"] = str(token)
         self._headers["Authorization"] = f"Bearer {token.read_text().strip()}"
         self.wait_until_healthy()
 
@@ -184,7 +193,7 @@ class SecureCluster:
             }
             with node.output.open("wb") as output:
                 node.process = subprocess.Popen(
-                    [*self._namespace.enter, *PROGRAM, "auto", "--data", str(node.data)],
+                    [*self.namespace.enter, *self.program, "auto", "--data", str(node.data)],
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=output,
@@ -223,11 +232,11 @@ class SecureCluster:
     def open_shell(self, name: str) -> ForkServer:
         """Return a runner of commands. Each thread needs its own."""
         (self.directory / name).mkdir()
-        shell = ForkServer(self.directory / name, prefix=self._namespace.enter)
+        shell = ForkServer(self.directory / name, prefix=self.namespace.enter)
         return self._stack.enter_context(closing(shell))
 
     def cli(self, *words: str, shell: ForkServer | None = None, **env: str) -> ProgramResult:
-        result = (shell or self._shell).run(*words, **self._variables, **env)
+        result = (shell or self._shell).run(*words, **self.variables, **env)
         if shell is None:
             print(f"$ shardkv {' '.join(words)}  # {result.seconds:.1f} s\n{result.err}", end="")
         return result
@@ -257,7 +266,7 @@ class SecureCluster:
             *("user", "list", "--endpoints", node.address("client")),
             SHARDKV_TLS_CA=str(self.authority.certificate),
             SHARDKV_NODE_SECRET_FILE=str(file),
-            XDG_CONFIG_HOME=self._variables["XDG_CONFIG_HOME"],
+            XDG_CONFIG_HOME=self.variables["XDG_CONFIG_HOME"],
         )
         return result.status == 0
 
@@ -268,7 +277,7 @@ class SecureCluster:
     ) -> tuple[int, bytes]:
         """Send a request on a new connection. The status is 0 if the connection fails."""
         address = (node.host, node.port("http"))
-        with self._namespace.socket() as plain, closing(HTTPConnection(*address)) as connection:
+        with self.namespace.socket() as plain, closing(HTTPConnection(*address)) as connection:
             try:
                 plain.settimeout(SOON)
                 plain.connect(address)
@@ -303,7 +312,7 @@ class SecureCluster:
 
     def presented_certificate(self, node: Node) -> bytes:
         """Return the certificate that a new HTTPS connection receives, in DER format."""
-        with self._namespace.socket() as plain:
+        with self.namespace.socket() as plain:
             plain.connect((node.host, node.port("http")))
             with self._context.wrap_socket(plain, server_hostname=node.host) as secure:
                 return secure.getpeercert(binary_form=True)
@@ -312,7 +321,7 @@ class SecureCluster:
 
     def served_ports(self, node: Node) -> set[int]:
         """Return the ports on which a node listens or has accepted a connection."""
-        listing = subprocess.check_output([*self._namespace.enter, "ss", "-Hatnp"], text=True)
+        listing = subprocess.check_output([*self.namespace.enter, "ss", "-Hatnp"], text=True)
         sockets = re.findall(rf"(?m)^(\S+) .*?:(\d+) .*pid={node.process.pid},", listing)
         return {
             int(port)
@@ -334,17 +343,18 @@ class SecureCluster:
 
     def _nft(self, *commands: str) -> None:
         script = "\n".join(commands) + "\n"
-        command = [*self._namespace.enter, "nft", "-f", "-"]
+        command = [*self.namespace.enter, "nft", "-f", "-"]
         subprocess.run(command, input=script, text=True, check=True)
 
 
 @contextmanager
 def secure_cluster(
-    directory: Path, profile: Profile, **settings: object
+    directory: Path, profile: Profile, program: tuple[str, ...] = PROGRAM, **settings: object
 ) -> Iterator[SecureCluster]:
     """Yield a healthy cluster, and stop its processes afterward."""
     require_tools("nft", "ss")
     with ExitStack() as stack:
         cluster = SecureCluster(directory, profile, settings, stack)
+        cluster.program = program
         cluster.bootstrap()
         yield cluster

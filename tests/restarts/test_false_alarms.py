@@ -6,7 +6,6 @@
 import json
 import os
 import re
-import ssl
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,31 +18,23 @@ import pytest
 
 from tests.restarts.cluster import (
     SERVER_TLS,
-    Node,
     SecureCluster,
     install,
     new_secret,
     secure_cluster,
 )
 from tests.restarts.ledger import Ledger
-from tests.support.processes import ForkServer, wait_for
+from tests.support.processes import ForkServer
 
 pytestmark = [pytest.mark.release, pytest.mark.retryable, pytest.mark.timing]
 
 SECONDS: Final = float(os.environ.get("FALSE_ALARM_SECONDS", "5"))
 
 
-def renew_certificate(cluster: SecureCluster, node: Node) -> None:
-    files = cluster.issue(node)
-    node.install_certificate(files)
-    renewed = ssl.PEM_cert_to_DER_cert(files.certificate.read_text())
-    wait_for(lambda: cluster.presented_certificate(node) == renewed, "the renewal", pause=0.1)
-
-
 def maintenance(cluster: SecureCluster) -> Iterator[None]:
     """Do one round of maintenance as the manual describes it, and yield after each step."""
     for node in cluster.nodes:
-        renew_certificate(cluster, node)
+        cluster.renew_certificate(node)
     yield
     cluster.run("ctl", "compact")
     yield
