@@ -107,6 +107,12 @@ SIGNAL_SEEDS ?= 1..2000
 signals: $(DEV_STAMP)  ## check the health signals under faults; options: SIGNAL_SEEDS=1..2000 JOBS=2
 	$(BIN)/python -m tests.signals --seeds $(SIGNAL_SEEDS) --jobs $(JOBS)
 
+# These tests run one at a time, because each keeps two cores busy.
+.PHONY: combined
+combined: $(DEV_STAMP)  ## grow, renew, upgrade and restore real clusters under load (as root); full size: COMBINED_MB=1000
+	COMBINED_MB=$(COMBINED_MB) $(call INTERRUPT_AFTER,$(REAL_SECONDS_MAX)) $(BIN)/python -m pytest -q -m real -raP \
+		-o cache_dir=$(VENV)/combined-cache --durations=4 tests/combined $(PYTEST_ARGS)
+
 CI_SIM_SEEDS ?= 1..120
 CAMPAIGN = $(call TERMINATE_AFTER,$(RELEASE_SECONDS_MAX)) $(BIN)/python -m simulator --jobs $(JOBS)
 
