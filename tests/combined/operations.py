@@ -49,7 +49,8 @@ def restart(
             # Startup would take most of the test's time with the limit. Catching up has it.
             wait_for(lambda: cluster.request(node, "GET", "/livez")[0] == 200, "startup", pause=0.1)
             limit_cpu(node.process.pid)
-        cluster.run("ctl", "wait")
+        # Under load, a leader of 0.7.0 discards its log and has to send a snapshot.
+        cluster.run("ctl", "wait", "--timeout", str(STEP_SECONDS))
 
 
 def compare_replicas(cluster: SecureCluster) -> None:
