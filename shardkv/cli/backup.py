@@ -453,4 +453,5 @@ def restore(
             f"in {data}\n"
         )
     click.echo(f"node directories: {', '.join(restored.nodes)}", err=True)
+    click.echo("for separate machines, see docs/disaster-recovery.md#i-lost-the-cluster", err=True)
     click.echo(f"start it with: shardkv up --data {data}", err=True)

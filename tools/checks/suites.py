@@ -103,7 +103,7 @@ RELEASE: Final = (
     Suite("signals", "make signals", 7),
     Suite("combined", "make combined", 5),
     Suite("chart", "make ci-chart", 7),
-    _release_tests("procedures", 12, _PROCEDURES),
+    _release_tests("procedures", 17, _PROCEDURES),
     _release_tests("release-real", 18, (_PROCESSES,), _PROCEDURES),
     _release_tests("long-sim", 12, _LONG_SIMULATIONS, scheduling=_SHARE_FILES),
     _release_tests("release-sim", 14, (_SIMULATION,), _LONG_SIMULATIONS, scheduling=_SHARE_FILES),
