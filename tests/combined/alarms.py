@@ -16,15 +16,15 @@ from typing import Any, Final
 from shardkv.protocol.admin import NO_USER_TABLE
 from tests.support.processes import ProgramResult
 
-LOAD_FINDINGS: Final = ("shedding_load", "pacing_writes", "disk_slow")
-"""Warnings that are true of any cluster whose nodes share one saturated machine."""
+LOAD_FINDINGS: Final = ("shedding_load", "pacing_writes", "disk_slow", "unconfirmed")
+"""Findings that are true of nodes that share one saturated machine. The last says that a restart
+rehearsal is still running. None of them makes `status` fail."""
 RESTART_FINDINGS: Final = (
     "node_down",
     "node_starting",
     "under_replicated",
     "replica_behind",
     "no_configuration",
-    "unconfirmed",
     "link_broken",
 )
 CLEAR_SECONDS: Final = 5
