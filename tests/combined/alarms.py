@@ -27,6 +27,8 @@ RESTART_FINDINGS: Final = (
     "no_configuration",
     "link_broken",
 )
+INTERRUPTED_CHECKS: Final = (("cannot_restart", "pending"), ("alarm", "warning"))
+"""The kind and severity of a rehearsal or query that failed because its target was stopped."""
 CLEAR_SECONDS: Final = 5
 """The time within which docs/monitoring.md says that a finding clears."""
 COMMON_WARNINGS: Final = (NO_USER_TABLE,)
@@ -72,7 +74,8 @@ class StatusMonitor:
             return True
         nodes = [one.node for one in self._restarts if began < one.ended + CLEAR_SECONDS]
         concerns_restart = any(node == finding["node"] or node in finding["text"] for node in nodes)
-        return concerns_restart and finding["kind"] in RESTART_FINDINGS
+        is_interrupted = (finding["kind"], finding["severity"]) in INTERRUPTED_CHECKS
+        return concerns_restart and (is_interrupted or finding["kind"] in RESTART_FINDINGS)
 
     def run(self, stop: Event) -> None:
         while not stop.wait(1):

@@ -101,7 +101,7 @@ RELEASE: Final = (
     Suite("programs", "make ci-programs", 6),
     Suite("simulate", "make ci-sim", 7),
     Suite("signals", "make signals", 7),
-    Suite("combined", "make combined", 5),
+    Suite("combined", "make combined", 6),
     Suite("chart", "make ci-chart", 7),
     _release_tests("procedures", 17, _PROCEDURES),
     _release_tests("release-real", 18, (_PROCESSES,), _PROCEDURES),
