@@ -27,8 +27,8 @@ RESTART_FINDINGS: Final = (
     "no_configuration",
     "link_broken",
 )
-INTERRUPTED_CHECKS: Final = (("cannot_restart", "pending"), ("alarm", "warning"))
-"""The kind and severity of a rehearsal or query that failed because its target was stopped."""
+INTERRUPTED_CHECKS: Final = (("alarm", "warning"),)
+"""The kind and severity of a query that failed because its target was stopped."""
 CLEAR_SECONDS: Final = 5
 """The time within which docs/monitoring.md says that a finding clears."""
 COMMON_WARNINGS: Final = (NO_USER_TABLE,)
