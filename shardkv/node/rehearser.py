@@ -97,7 +97,8 @@ class Rehearser:
         began_at = asyncio.get_running_loop().time()
         known = _failures(self.latest)
         result = await self._rehearse(nodes)
-        if _failures(result).keys() - known.keys():
+        newly_unreachable = _unreachable_nodes(result) - _unreachable_nodes(self.latest)
+        if newly_unreachable or _failures(result).keys() - known.keys():
             await asyncio.sleep(CONFIRM_SECONDS)
             result = await self._rehearse(nodes)
         self.latest = result
@@ -115,6 +116,10 @@ def _failures(result: Rehearsal) -> dict[str, str]:
     """Return a reason for each thing that failed."""
     ports = {f"{one.port} port of {one.node}": one.reason for one in result.failed_connections}
     return dict(result.problems) | ports
+
+
+def _unreachable_nodes(result: Rehearsal) -> set[str]:
+    return {one.node for one in result.unreachable}
 
 
 async def _wait(event: asyncio.Event, seconds: float) -> bool:

@@ -23,7 +23,7 @@ from raft.errors import DataUnusable
 from shardctrler.types import NodeAddresses
 from shardkv.cluster.backup.replication import pending_plan
 from shardkv.datadir import location_check, node_secret, shard_count
-from shardkv.diagnosis.ask_nodes import call_node, try_call
+from shardkv.diagnosis.ask_nodes import CALL_SECONDS, call_node, try_call
 from shardkv.node.auth.node_tls import advertised_addresses
 from shardkv.process import checks
 from shardkv.process.components import Components, ProcessState
@@ -73,7 +73,8 @@ class RestartChecks:
         problems: list[Problem] = []
         if (databases := self.components.databases) is not None:
             problems += [Problem(DATA_FILES, text) for text in await databases.restart_problems()]
-        is_restoring, failed = False, []
+        is_restoring = False
+        result = Rehearsal()
         with _reporting(SETTINGS, problems):
             config, is_restoring = await run_in_thread(self._check_directory)
             await self._check_new_ports(config)
@@ -83,10 +84,10 @@ class RestartChecks:
                 flaws = credentials.problems if has_peers else credentials.problems_without_peers
                 problems += [Problem(CREDENTIALS, text) for text in flaws]
                 if has_peers and not flaws:
-                    failed = await self._connect(credentials, nodes)
+                    result = await self._connect(credentials, nodes)
                 if not credentials.secret:
                     self._check_needs_no_secret(config)
-        return Rehearsal(tuple(problems), tuple(failed), int(is_restoring))
+        return result._replace(problems=tuple(problems), is_restoring=int(is_restoring))
 
     async def _load_credentials(self, config: NodeConfig) -> Credentials:
         tls = self.auth.tls
@@ -134,19 +135,26 @@ class RestartChecks:
             host, _, port = address.rpartition(":")
             await check_bindable(Address(f"{host}:0" if port in held_ports else address))
 
-    async def _connect(
-        self, credentials: Credentials, nodes: Collection[str] | None
-    ) -> list[FailedConnection]:
+    async def _connect(self, credentials: Credentials, nodes: Collection[str] | None) -> Rehearsal:
         """Open a new connection to both ports of the other nodes, and return the failures."""
         transport = credentials.transport(self.identity.cluster, self.identity.node)
+        failed: list[FailedConnection] = []
+        unreachable: list[FailedConnection] = []
 
-        async def connect(node: str, at: NodeAddresses) -> list[FailedConnection]:
+        async def connect(node: str, at: NodeAddresses) -> None:
             ports = {"peer": at.peer, "client": at.client}
             reasons = await asyncio.gather(*(_ping(transport, node, to) for to in ports.values()))
-            if any(reasons) and nodes is None and not await self._is_running(node, at):
-                return []
-            failures = zip(ports, reasons, strict=True)
-            return [FailedConnection(node, port, reason) for port, reason in failures if reason]
+            failures = [
+                FailedConnection(node, port, reason)
+                for port, reason in zip(ports, reasons, strict=True)
+                if reason
+            ]
+            if not failures:
+                return
+            if await self._is_running(node, at):
+                failed.extend(failures)
+            elif nodes is not None:
+                unreachable.extend(failures)
 
         attempts = [
             connect(node, at)
@@ -154,12 +162,15 @@ class RestartChecks:
             if node != self.identity.node and (nodes is None or node in nodes)
         ]
         try:
-            return [one for failures in await asyncio.gather(*attempts) for one in failures]
+            await asyncio.gather(*attempts)
         finally:
             await transport.close()
+        return Rehearsal(
+            failed_connections=tuple(sorted(failed)), unreachable=tuple(sorted(unreachable))
+        )
 
     async def _is_running(self, node: str, at: NodeAddresses) -> bool:
-        return await try_call(self.peers, at.peer, PING, Pong, seconds=CONNECT_SECONDS) == (node,)
+        return await try_call(self.peers, at.peer, PING, Pong, seconds=CALL_SECONDS) == (node,)
 
 
 async def _ping(transport: Transport, node: str, address: str) -> str:

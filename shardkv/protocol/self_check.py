@@ -41,6 +41,11 @@ class Rehearsal(NamedTuple):
     problems: tuple[Problem, ...] = ()
     failed_connections: tuple[FailedConnection, ...] = ()
     is_restoring: int = 0  # 1 while the node has a restore to complete
+    unreachable: tuple[FailedConnection, ...] = ()
+    """Failures to requested nodes that do not respond on an open connection either.
+
+    Only the caller can tell whether such a node is cut off or has just been stopped.
+    """
 
 
 class SelfCheck(NamedTuple):

@@ -5,7 +5,7 @@ from random import Random
 
 from labrpc.sim.loop import run
 from shardkv.node.rehearser import PAUSE_SECONDS, RETRY_SECONDS, SECONDS_PER_NODE, Rehearser
-from shardkv.protocol.self_check import Problem, Rehearsal, SelfCheckRequest
+from shardkv.protocol.self_check import FailedConnection, Problem, Rehearsal, SelfCheckRequest
 
 BROKEN = Rehearsal((Problem("settings", "node.yaml is missing"),))
 
@@ -101,3 +101,15 @@ async def test_a_fault_and_its_repair_are_found_without_a_request(node):
     node.state = Rehearsal()
     await asyncio.sleep(RETRY_SECONDS + 1)
     assert node.rehearser.latest == Rehearsal()
+
+
+def test_a_node_that_may_have_stopped_is_reported_only_to_the_caller(caplog):
+    @with_node
+    async def scenario(node):
+        node.state = Rehearsal(unreachable=(FailedConnection("n2", "peer", "refused"),))
+
+        assert await node.ask("n2") == node.state
+        assert len(node.runs) == 2, "a new failure is confirmed"
+
+    scenario()
+    assert not caplog.records
