@@ -33,8 +33,8 @@ class WhenFreed:
     _function: Callable[[], None] | None = None  # Ctrl-C may interrupt `__init__`.
 
     def __init__(self, function: Callable[[], None], *, is_last: bool = False) -> None:
-        self._function = function
         self._is_last = is_last
+        self._function = function  # This comes last, because it enables `__del__`.
 
     def __del__(self) -> None:
         if self._function is None:
