@@ -29,7 +29,8 @@ from shardkv.util.text import shown
 from shardkv.util.text_files import BOM
 
 NO_USERS: Final = (
-    "this cluster has no users; create one with `shardkv user add NAME --operate --password`"
+    "this cluster has no users; create one with `shardkv user add NAME --operate --password`. "
+    "If the cluster was just started with admin_password_file, try again in a few seconds"
 )
 
 

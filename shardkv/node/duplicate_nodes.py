@@ -58,7 +58,7 @@ def duplicate_node_error(other: NodeStatus) -> DataInUse:
         f"node {other.node} is already running at {other.client} (process {other.pid}): this "
         "directory is a copy of that node's directory or uses the same name, so both "
         "processes would vote as one node. Stop the other process first, or create a new node "
-        "with `shardkv init --join`"
+        "with `shardkv init --join`, or with `shardkv auto` on an empty directory"
     )
 
 

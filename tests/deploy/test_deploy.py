@@ -96,7 +96,7 @@ def test_compose_file_describes_a_cluster_that_can_bootstrap(nodes: int) -> None
     for name, service in services.items():
         settings, host = load(service["environment"]), hosts[name]
         assert (settings.node, settings.client) == (name, f"{host}:7400"), (
-            "names hold inside the network alone, and clients outside are told this address"
+            "names resolve only inside the network, but outside clients receive this address"
         )
         assert settings.peer == f"{host}:7401" and settings.http == f"{host}:7402"
         assert service["hostname"] == name

@@ -367,7 +367,7 @@ def test_leader_crash_at_each_step_of_membership_change(
 # A leader that is removed while it is partitioned
 
 
-@pytest.mark.parametrize("away", [2, 25], ids=["while it is still told", "long after"])
+@pytest.mark.parametrize("away", [2, 25], ids=["while the leader still notifies it", "long after"])
 def test_leader_removed_while_partitioned_does_not_disrupt(away: int) -> None:
     """G4: by its own log, the removed replica is still a voter and the leader. When it reconnects,
     it must neither depose the new leader nor lead. If the group is still sending to it, it learns

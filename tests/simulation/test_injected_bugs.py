@@ -254,7 +254,7 @@ def test_hung_operation_breaks_c7(monkeypatch: pytest.MonkeyPatch, kind: type[Wo
         await asyncio.sleep(100.0)
         assert not asking.done()
         cluster.oracle.observer.finish()
-        pytest.fail("nobody has told of it")
+        pytest.fail("no check reported the bug")
 
     monkeypatch.setattr(Clerk, "get_row", hang)
     monkeypatch.setattr(weaker_reads, "KINDS", {"stale": 1})

@@ -245,7 +245,7 @@ def test_change_that_would_lose_quorum_is_refused() -> None:
         await operators.change(MemberChange(2, (), ("n2",), few_copies=True))
         assert voters(cluster, 2) == ["n1", "n4"]
         await cluster.nodes["n3"].start()
-        await until(lambda: holds(cluster, "n3") == [], 20, "n3 is told")
+        await until(lambda: holds(cluster, "n3") == [], 20, "n3 deletes its replica")
 
     run_scenario("quorum", scenario)
 

@@ -263,8 +263,8 @@ def _no_target_refusal(
     uncordon = f"run `shardkv ctl uncordon {idle[0]}`, " if idle else ""
     return RejectChange(
         f"no node can take the replica of {title(gid)} on {source}: {why}. To proceed, "
-        f"{uncordon}add a node (`shardkv init --join`), or drop the replica (`shardkv ctl "
-        f"remove-replica {gid} {source} --few-copies`)"
+        f"{uncordon}add a node (`shardkv auto` or `shardkv init --join`), or drop the replica "
+        f"(`shardkv ctl remove-replica {gid} {source} --few-copies`)"
     )
 
 

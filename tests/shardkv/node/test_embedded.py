@@ -174,7 +174,7 @@ import resource, shardkv, signal, sys
 from pathlib import Path
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
 path = Path(sys.argv[1])
-told = []
+errors = []
 with shardkv.open(path, shards=1) as kv:
     kv.put("a", "1")
     written = max(len(log.read_bytes().rstrip(b"\\0")) for log in (path / "log").glob("*.log"))
@@ -183,10 +183,10 @@ with shardkv.open(path, shards=1) as kv:
         try:
             kv.put(f"b{number}", bytes(60_000))
         except shardkv.ShardKVError as error:
-            told.append(type(error).__name__)
+            errors.append(type(error).__name__)
 resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 with shardkv.open(path) as kv:
-    print(*told, kv.get("a") == b"1" and len(kv.get("b0")))
+    print(*errors, kv.get("a") == b"1" and len(kv.get("b0")))
 """
 
 

@@ -28,7 +28,7 @@ def test_restart_assigns_a_new_transfer_id() -> None:
 @pytest.mark.parametrize(
     ("record", "transfer_id"),
     [
-        pytest.param(FROZEN, 17, id="late: the copy is frozen, and its end is told"),
+        pytest.param(FROZEN, 17, id="late: the copy is frozen, and its end is reported"),
         pytest.param(MOVING, 16, id="of the copy before"),
         pytest.param(MOVING._replace(transfer_id=TransferId(30)), 30, id="twice in one entry"),
     ],
