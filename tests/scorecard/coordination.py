@@ -273,7 +273,7 @@ def report_loss_after_ttl(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_late_replies(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ttl_client.TtlLink, "_on_late_reply", lambda *_: None)
+    patch.setattr(ttl_client.TtlLink, "handle_late_reply", lambda *_: None)
 
 
 def unlimited_concurrent_deletes(patch: pytest.MonkeyPatch) -> None:
@@ -281,7 +281,7 @@ def unlimited_concurrent_deletes(patch: pytest.MonkeyPatch) -> None:
 
 
 def propagate_claim_errors(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(locks, "_UNKNOWN", ())
+    patch.setattr(locks, "UNKNOWN_OUTCOMES", ())
 
 
 def assume_still_inside_block(patch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,6 @@
 """Tests for the scorecard's machinery, so that it keeps working between full runs.
 
-CI runs all rows for each commit. These tests run both canaries, rows with each kind of trial, and
+The release check runs all rows. These tests run both canaries, rows with each kind of trial, and
 one row that must not be detected.
 """
 
@@ -12,6 +12,7 @@ import subprocess
 import symtable
 import sys
 from collections.abc import Iterator
+from inspect import isfunction
 from pathlib import Path
 
 import pytest
@@ -51,6 +52,20 @@ def test_every_mutation_still_matches_the_source() -> None:
             stale.append(str(error))
 
     assert edits
+    assert stale == []
+
+
+def test_every_patching_mutation_still_finds_its_target():
+    patching = [row for row in rows() if isfunction(row.breaks)]
+    stale = []
+    for row in patching:
+        try:
+            with run.SignatureCheckingPatch.context() as patch:
+                row.breaks(patch)
+        except (AttributeError, LookupError) as error:
+            stale.append(f"{row.id}: {error}")
+
+    assert patching
     assert stale == []
 
 

@@ -220,7 +220,7 @@ def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> 
 
 
 def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This includes more keys than a client may have in flight at once."""
+    """This includes more keys than a client may have in flight, and other calls still succeed."""
     monkeypatch.setattr(shared_state, "OPERATIONS_MAX", 300)
 
     async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
@@ -228,6 +228,10 @@ def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch
         async with one.lease(ttl=60) as lease:
             for first in range(0, 600, 100):
                 await asyncio.gather(*[lease.put(f"l/{first + n}", "x") for n in range(100)])
+            closing = asyncio.ensure_future(lease.close())
+            while not closing.done():
+                assert await one.get("unrelated") is None
+            await closing
         assert [row async for row in other.list("l/")] == []
 
     run_scenario(scenario)

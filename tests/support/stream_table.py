@@ -21,7 +21,7 @@ from labrpc.grpc import kv_pb2 as pb
 from shardkv import filesystem, sync
 from shardkv.cli import files as cli_files
 from shardkv.cli.main import _invoke
-from shardkv.client import blocking, listing, range_delete, watches
+from shardkv.client import blocking, blocking_lists, listing, range_delete, watches
 from shardkv.client.import_export import export_rows
 from shardkv.client.recipes import files
 from shardkv.cluster.backup import service as backup_service
@@ -54,9 +54,11 @@ CHANGED = "the change after the listing"
 def use_small_pages(patch: pytest.MonkeyPatch) -> None:
     """Shrink every page, batch and chunk, so that a few keys take several steps."""
     use_tiny_segments(patch)
+    fetchers = (listing.PageFetcher, *listing.PageFetcher.__subclasses__())
     for module, name, value in (
         (listing, "PAGE_ROWS_MAX", 2),
-        (listing, "LIST_ROWS_MAX", 2),
+        (blocking_lists, "LIST_ROWS_MAX", 2),
+        *((fetcher, "plain_rows_max", 2) for fetcher in fetchers),
         (blocking, "ROWS_PER_FETCH", 3),
         (ranges, "COUNT_KEYS_MAX", 2),
         (size_scan, "STEP_ROWS_MAX", 2),

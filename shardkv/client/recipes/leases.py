@@ -42,7 +42,7 @@ RENEWALS: Final = 4
 RELEASE_SECONDS: Final = 15.0
 """Maximum time to wait for a delete on release if the cluster is unresponsive, whatever the TTL."""
 CONCURRENT_DELETES_MAX: Final = 256
-"""Maximum number of concurrent deletes, because a client limits its operations in flight."""
+"""Maximum number of concurrent deletes, which leaves room for the client's other operations."""
 
 
 def lease_seconds(ttl: object) -> float:
