@@ -4,6 +4,7 @@ One login is saved per cluster, as the token derived from the password. The pass
 stored.
 """
 
+import asyncio
 import getpass
 import sys
 from collections.abc import Sequence
@@ -12,6 +13,9 @@ from typing import Final
 
 import click
 
+from labrpc.errors import RpcError
+from labrpc.grpc.client.discovery import fetch_cluster_info
+from labrpc.transport import Address
 from raft import file_checks
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, check_name, derive_credential, parse_token
@@ -30,8 +34,11 @@ from shardkv.util.text_files import BOM
 
 NO_USERS: Final = (
     "this cluster has no users; create one with `shardkv user add NAME --operate --password`. "
-    "If the cluster was just started with admin_password_file, try again in a few seconds"
+    "If the cluster was just started with admin_password_file, add `--timeout 60` to wait"
 )
+POLL_SECONDS: Final = 0.25
+NODE_SECONDS: Final = 2.0
+"""How long one node may take to report whether it has users."""
 
 
 class PasswordCommand(click.Command):
@@ -66,12 +73,18 @@ def login(request: Request, name: str | None) -> None:
     The login is saved as a token in ~/.config/shardkv/CLUSTER, which only you can read. The token
     is valid until the password changes. --token-file and credentials in the environment take
     precedence over it.
+
+    With --timeout, the command waits for a new cluster to create its first user.
     """
     if name is None and request.token_file is None:
         raise usage_error(
             "specify a user: `shardkv login NAME` or `shardkv login --token-file FILE`"
         )
     found = run(discover_cluster(request))
+    if not found.salt and request.retries_connect:
+        click.echo("shardkv login: waiting for the cluster to create its first user", err=True)
+        run(_wait_for_users(request))
+        found = run(discover_cluster(request))
     if not found.salt:
         raise refused(NO_USERS)
     if request.token_file is not None:
@@ -97,6 +110,29 @@ def login(request: Request, name: str | None) -> None:
         f"logged in as {identity.name}, who may {format_permissions(identity)}\n",
     )
     _warn_if_env_overrides()
+
+
+async def _wait_for_users(request: Request) -> None:
+    """Wait until every responding endpoint knows of a user, or until the timeout.
+
+    The nodes receive the first user at different times, and any of them may verify the login.
+    """
+    files = request.tls()
+    tls = files.dialling() if files else None
+
+    async def lacks_users(address: str) -> bool:
+        try:
+            found = await fetch_cluster_info(Address(address), timeout=NODE_SECONDS, tls=tls)
+        except RpcError:
+            return False  # The login does not need this node.
+        return not found.salt
+
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + request.timeout
+    while loop.time() < deadline:
+        if not any(await asyncio.gather(*map(lacks_users, request.addresses()))):
+            return
+        await asyncio.sleep(POLL_SECONDS)
 
 
 def _first_accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Identity]:

@@ -113,6 +113,25 @@ def test_lost_password_can_be_reset_on_a_node_host(cluster: Cluster) -> None:
         assert kv.get("nothing") is None
 
 
+def test_login_with_a_timeout_waits_for_the_first_user(tmp_path):
+    with running(tmp_path) as cluster:
+        for options in ((), ("--timeout", "1")):
+            ended = cluster.cli("login", "admin", *options, stdin=PASSWORD)
+            assert ended.status == 1 and "has no users" in ended.err
+            assert ("waiting for" in ended.err) == bool(options)
+
+        endpoints = ",".join(cluster.endpoints)
+        env = {"SHARDKV_ENDPOINTS": endpoints, "XDG_CONFIG_HOME": str(tmp_path / "logins")}
+        with Terminal(["login", "admin", "--timeout", "60"], columns=99, lines=9, **env) as login:
+            login.wait_for(b"waiting for the cluster to create its first user")
+            added = cluster.cli("user", "add", "admin", "--operate", "--password", stdin=PASSWORD)
+            assert added.status == 0, added
+            login.wait_for(b"Password for admin")
+            login.press(PASSWORD)
+
+            assert login.ends() == 0 and b"logged in as admin" in login.output
+
+
 def test_token_file_is_written_only_if_the_token_is_valid(cluster: Cluster) -> None:
     old, new = add_user(cluster, "job", "--write-all"), cluster.directory / "job.new"
     ops, before = {"SHARDKV_TOKEN_FILE": str(cluster.token)}, old.read_text()
