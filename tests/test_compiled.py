@@ -102,9 +102,39 @@ def generators_that_are_lists(source: str) -> list[int]:
     return found
 
 
+def _reads_before_assignment(attribute: str, statements: list[ast.stmt]) -> Iterator[int]:
+    for node in _walk_own_scope(statements):
+        if isinstance(node, ast.Attribute) and ast.unparse(node) == attribute:
+            if isinstance(node.ctx, ast.Store):
+                return
+            yield node.lineno
+
+
+def reads_of_cleared_attributes(source: str) -> list[int]:
+    """Find reads of an attribute that the same function has set to None or to an empty tuple.
+
+    mypyc assumes that it still has that value, and raises `TypeError` if a call has changed it.
+    """
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        blocks = [value for _, value in ast.iter_fields(node) if isinstance(value, list)]
+        for block in blocks:
+            for position, statement in enumerate(block, 1):
+                if not isinstance(statement, ast.Assign):
+                    continue
+                if ast.unparse(statement.value) in ("None", "()"):
+                    for target in statement.targets:
+                        found += _reads_before_assignment(ast.unparse(target), block[position:])
+    return found
+
+
 RULES: Final = (
-    awaits_in_handlers, reused_exception_names, none_checks_in_finally, generators_that_are_lists
-)  # fmt: skip
+    awaits_in_handlers,
+    reused_exception_names,
+    none_checks_in_finally,
+    generators_that_are_lists,
+    reads_of_cleared_attributes,
+)
 
 
 @pytest.mark.slow
@@ -279,6 +309,8 @@ def read():
     assert awaits_in_handlers(waits) == [6, 10]
     assert reused_exception_names(names) == [7]
     assert none_checks_in_finally(ends) == [7]
+    assert reads_of_cleared_attributes("self.shed = ()\nself.prepare()\nprint(self.shed)") == [3]
+    assert reads_of_cleared_attributes("self.shed = ()\nself.shed = [1]\nprint(self.shed)") == []
     assert generators_that_are_lists("def rows():\n  return (row for row in disk)") == [2]
     assert generators_that_are_lists("first = next(row for row in disk)") == [1]
 

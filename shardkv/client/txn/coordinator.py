@@ -270,7 +270,7 @@ class Coordinator:
         self._home = shares[0].part.shard
         self._home_part_only = False  # Whether the `Commit` may contain only the home shard's part.
         self._in_pieces = False  # Whether it may contain no part at all (`large.py`).
-        self._shed: Sequence[ShardPart] = ()  # The parts that this attempt never prepared (W11).
+        self._shed: list[ShardPart] = []  # The parts that this attempt never prepared (W11).
         self._attempts = 0
         self._failure = "no node responded"
         self._transfer_seconds = transfer_seconds(size)
@@ -330,7 +330,7 @@ class Coordinator:
             return self._abort_error(local, allocated)
         tally = WriteResults(self._writes)
         is_ready, error = True, None
-        self._shed = ()
+        self._shed = []
         if remote:
             is_ready, error = yield from self._prepare(allocated, remote, tally)
         if is_ready and self._clock() < self.deadline:
