@@ -16,6 +16,8 @@ from tests.support.seeds import some
 
 LAG_SECONDS = 1.5
 """How long after the new leader acknowledged a write a waiting client may learn of it."""
+WATCH_LAG_SECONDS = 2.0
+"""The same for a watch, which also waits up to `RELIST_JITTER_SECONDS` before it lists again."""
 
 
 def client(world: World) -> Clerk:
@@ -54,7 +56,7 @@ def test_watches_and_caches_follow_the_new_leader(how: str, seed: int) -> None:
 
         back = hang(world.cluster, b"config/a", how)
         await world.kv.put("config/a", "new", timeout=30)
-        async with asyncio.timeout(LAG_SECONDS):
+        async with asyncio.timeout(WATCH_LAG_SECONDS):
             assert [(await anext(watch)).value for watch in watches] == [b"new"] * 3
             while await cache.get("config/a") != b"new":  # noqa: ASYNC110 (virtual time)
                 await asyncio.sleep(0.05)
