@@ -86,7 +86,7 @@ from shardkv.protocol.events import EVENTS, Events
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
 from shardkv.protocol.monitoring import DISK, Activity, NodeDisk
-from shardkv.protocol.self_check import SelfCheck
+from shardkv.protocol.self_check import SelfCheck, has_data_file_problems
 from shardkv.util.text import plural, shown
 
 _CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
@@ -627,7 +627,11 @@ class StatusView:
         unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
         service = unusual.get(placement, placement.label)
         words = Text(liveness.state, style=STYLES[liveness.state])
-        found = [NODE_LABELS.get(one.kind) for one in self.findings if one.node == liveness.node]
+        labels = dict(NODE_LABELS)
+        check = self.observed.self_checks.get(liveness.node, SelfCheck())
+        if has_data_file_problems(check.rehearsal):
+            labels[Kind.DISK_FULL] = "rejects writes"
+        found = [labels.get(one.kind) for one in self.findings if one.node == liveness.node]
         notes = dict.fromkeys((state, service, *found))
         return words.append("".join(f", {note}" for note in notes if note))
 

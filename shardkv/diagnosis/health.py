@@ -41,7 +41,7 @@ from shardkv.protocol.admin import (
     leaders_of,
 )
 from shardkv.protocol.monitoring import DEBT_CAUSES, NodeProgress
-from shardkv.protocol.self_check import DATA_FILES, SelfCheck
+from shardkv.protocol.self_check import SelfCheck, has_data_file_problems
 from shardkv.util.text import group_name, shown
 
 STALL_SECONDS: Final = 10.0
@@ -203,8 +203,7 @@ def _node(status: NodeStatus, observed: Observation) -> Iterator[Finding]:
     disk = observed.progress.get(node) or health
     if disk is not None and not disk.has_disk_space:
         text = f"free disk space on {node} is below free_percent_min, in bytes or inodes"
-        problems = observed.self_checks.get(node, SelfCheck()).rehearsal.problems
-        if any(subject == DATA_FILES for subject, _ in problems):
+        if has_data_file_problems(observed.self_checks.get(node, SelfCheck()).rehearsal):
             text = f"{node} has damaged data files or a full disk"
         if all(replica.superseded for replica in status.replicas):
             yield Finding(Kind.DISK_FULL, WARNING, f"{text}, but it holds no replica", node)

@@ -48,6 +48,11 @@ class Rehearsal(NamedTuple):
     """
 
 
+def has_data_file_problems(rehearsal: Rehearsal) -> bool:
+    """Return whether data files are damaged, which a node's heartbeat reports like a full disk."""
+    return any(subject == DATA_FILES for subject, _ in rehearsal.problems)
+
+
 class SelfCheck(NamedTuple):
     """The reply to both RPCs."""
 

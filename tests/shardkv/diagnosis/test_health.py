@@ -26,7 +26,7 @@ from shardkv.diagnosis.write_quorum import write_quorum_mismatches
 from shardkv.protocol.admin import SUPERSEDED, HealthReport, ShardStatus
 from shardkv.protocol.backup import NodeSettings
 from shardkv.protocol.monitoring import DiskSpeed, NodeProgress
-from shardkv.protocol.self_check import FailedConnection, Rehearsal, SelfCheck
+from shardkv.protocol.self_check import DATA_FILES, FailedConnection, Problem, Rehearsal, SelfCheck
 from tests.support.node_reports import UUID, members, node, replica
 
 STALLED = NodeProgress(waiting_ms=((1, 11_000),))
@@ -228,3 +228,16 @@ def test_status_shows_credentials_and_merges_the_warnings_of_nodes():
     nodes = view.as_json()["nodes"]
     assert [one["accepts_two_secrets"] for one in nodes] == [True, False, None, None]
     assert nodes[0]["certificate_expires"] == "1970-01-02T00:00:00Z"
+
+
+def test_a_node_with_damaged_files_is_not_labelled_as_full():
+    progress = NodeProgress(has_disk_space=0)
+    check = SelfCheck(Rehearsal(problems=(Problem(DATA_FILES, "000007.ldb was deleted"),)))
+    observed = Observation(cluster(), {"n2": progress}, self_checks={"n2": check})
+    output = io.StringIO()
+
+    Console(file=output, width=160).print(StatusView(observed, [], at=datetime.now(UTC)).render())
+
+    assert "rejects writes" in output.getvalue()
+    assert "disk full" not in output.getvalue()
+    assert any("damaged data files" in text for text in texts(diagnose(observed), ERROR))
