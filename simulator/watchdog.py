@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar
 
 from labrpc.sim.chance import Seed
 from labrpc.sim.loop import SimulationError, VirtualLoop, run
+from shardkv.util.text import plural
 
 T = TypeVar("T")
 
@@ -113,7 +114,7 @@ def task_stacks() -> str:
     """Describe where the running loop's tasks are waiting. Equal stacks are listed once."""
     stacks = Counter("".join(_frames(task.get_coro())) for task in asyncio.all_tasks())
     ordered = sorted(stacks.items(), key=lambda pair: (pair[1], pair[0]))
-    return "".join(f"  {count} task{'s' * (count > 1)} in:\n{stack}" for stack, count in ordered)
+    return "".join(f"  {count} {plural('task', count)} in:\n{stack}" for stack, count in ordered)
 
 
 def _frames(awaited: Any) -> Iterator[str]:
