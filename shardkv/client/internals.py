@@ -200,7 +200,7 @@ class ClientInternals:
         assert routing is not None, "an earlier write must have set the routing"
         return routing(key)
 
-    def retry_policy(self, timeout: float | None) -> RetryPolicy:
+    def retry_policy(self, timeout: object) -> RetryPolicy:
         """Return the retry policy for an operation with this timeout. Thread-safe."""
         seconds = positive_seconds(self.engine.resolve_timeout(timeout))
         return RetryPolicy(self._loop.time, self._loop.time() + seconds, self.rng)

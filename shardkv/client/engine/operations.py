@@ -892,7 +892,7 @@ class Operations:
             raise self._wrong_loop_error()
         return await self._cluster_view.get_view(refresh, stale)
 
-    async def routing(self, timeout: float | None) -> Routing:
+    async def routing(self, timeout: object) -> Routing:
         """Return the key-to-shard routing, fetching the configuration first if necessary."""
         if self._cluster_view.routing is None and asyncio.get_running_loop() is not self._loop:
             raise self._wrong_loop_error()

@@ -43,7 +43,7 @@ class ReadSession:
 
     __slots__ = ("_positions", "cluster")
 
-    def __init__(self, cluster: bytes = b"", token: str | None = None) -> None:
+    def __init__(self, cluster: bytes = b"", token: object = None) -> None:
         """Create a session, or resume the one that `token` describes.
 
         Args:
@@ -98,7 +98,7 @@ def bind_session(session: ReadSession, cluster: bytes) -> bool:
     return cluster in (session.cluster, UNKNOWN_CLUSTER)
 
 
-def _decode(token: str) -> tuple[bytes, dict[ShardId, ShardPosition]]:
+def _decode(token: object) -> tuple[bytes, dict[ShardId, ShardPosition]]:
     fields = unseal_token(token, "session token")
     if len(fields) != 3 or fields[0] != _FORMAT or type(fields[2]) is not list:
         raise InvalidArgument("this session token has an unsupported format version")

@@ -81,7 +81,7 @@ async def snapshot(
     operations: Operations,
     read_locked: Callable[[Sequence[bytes], Sequence[Row], Read, float], Awaitable[Sequence[Row]]],
     keys: Sequence[bytes],
-    timeout: float | None,
+    timeout: object,
 ) -> Sequence[Row]:
     """Implement `Clerk.snapshot`. `read_locked` is `Transactions.snapshot`."""
     retry_policy, conflicts = clerk._internals.retry_policy(timeout), 0

@@ -4,8 +4,9 @@ A caller lists checks and writes over any keys in a single order. Groups receive
 respond only about those they received. `split_by_shard` partitions them, and `WriteResults`
 restores the caller's order.
 
-The caller's arguments are validated at run time. Their fields are read as `Any`, because in
-compiled code a typed read of a mistyped field would raise `TypeError` instead of `InvalidArgument`.
+The caller's arguments are validated at run time. They are declared as `object` and their fields are
+read as `Any`, because compiled code checks a narrower type first, and would raise `TypeError`
+instead of `InvalidArgument`.
 """
 
 import asyncio
@@ -53,7 +54,7 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.kv import KV_2, KV_3, KV_4, OPERATION_OVERHEAD_BYTES
 from shardkv.routing import Routing
-from shardkv.transactions import Add, AtLeast, TxnCheck, TxnResult, TxnWrite, Value, Version
+from shardkv.transactions import Add, AtLeast, TxnResult, Value, Version
 from shardkv.types import LOCKED, Answer, Append, Code, Delete, Put
 
 T = TypeVar("T")
@@ -445,7 +446,7 @@ def to_operations(given: Iterable[T], what: str) -> tuple[T, ...]:
     return collection_items(given, what, "[Version(...)]" if what == "checks" else "[Put(...)]")
 
 
-def to_wire_check(at: int, check: TxnCheck) -> Check:
+def to_wire_check(at: int, check: object) -> Check:
     """Convert the check at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = check
     match check:
@@ -464,7 +465,7 @@ def to_wire_check(at: int, check: TxnCheck) -> Check:
             )
 
 
-def to_wire_write(at: int, write: TxnWrite) -> Write:
+def to_wire_write(at: int, write: object) -> Write:
     """Convert the write at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = write
     try:
