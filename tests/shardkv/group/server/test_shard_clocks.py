@@ -204,7 +204,9 @@ def test_no_key_expires_early(seed: int) -> None:
 @pytest.mark.parametrize(
     ("make", "mistake"),
     [
-        pytest.param(Careless, "", id="a reading that the log does not set back"),
+        pytest.param(
+            Careless, "", id="a reading that the log does not set back", marks=pytest.mark.patches
+        ),
         pytest.param(ShardClocks, "before its barrier", id="a leader that tells the time too soon"),
         pytest.param(ShardClocks, "a renewal says no time", id="a renewal that says no time"),
     ],
@@ -216,6 +218,7 @@ def test_model_detects_injected_bugs(
 
 
 @pytest.mark.slow
+@pytest.mark.patches
 def test_reanchoring_the_clock_at_each_command_delays_expiry() -> None:
     """Each command loses its commit latency, which is up to several seconds here."""
 
