@@ -111,6 +111,8 @@ class Load:
             await self.kv.put(key, VALUE)
         except Exception as error:
             self.failures.append(f"{type(error).__name__}: {error}")
+            # After Ctrl-C, the closed client fails at once, and the loop must still get its turn.
+            await asyncio.sleep(TICK_SECONDS)
             return
         self.spans.append((began, time.perf_counter()))
 
