@@ -28,7 +28,7 @@ PROGRAM: Final = (sys.executable, "-P", "-m", "shardkv")
 STARTED_SECONDS_MAX: Final = 120.0
 PEER_PORTS: Final = (1, 5)
 """Distances from a node's client port to its peer port and to the port for direct connections that
-accompanies it. The latter is open too briefly for the delay proxy to find it."""
+accompanies it."""
 CLUSTERS_MAX: Final = 100
 RESERVATION_PORT: Final = 98
 """Distance from a cluster's base port to the port whose socket reserves the block."""
@@ -201,7 +201,7 @@ def delayed_cluster(
         running = Running(endpoints, tuple(process.pid for process in processes), data, program)
         peer_ports = [port + distance for port in ports for distance in PEER_PORTS]
         if seconds is not None:
-            stack.enter_context(delay_proxy(running.pids, peer_ports, seconds))
+            stack.enter_context(delay_proxy(peer_ports, seconds))
         until = time.monotonic() + STARTED_SECONDS_MAX
         while not _has_all_voters(running):
             if time.monotonic() > until or any(p.poll() is not None for p in processes):

@@ -303,7 +303,7 @@ class Etcd(Cluster):
                 stack.callback(store.kill, node)
             if delay:
                 peer_ports = [store.grpc_port(node) + 1 for node in range(NODES)]
-                stack.enter_context(delay_proxy((), peer_ports, delay))
+                stack.enter_context(delay_proxy(peer_ports, delay))
             for node in range(NODES):
                 store.wait_until_serving(node)
             if tls:

@@ -13,15 +13,14 @@ import pytest
 
 from bench import cpu_quota as quotas
 from bench.cpu_quota import QuotaUnavailable, cpu_quota
-from bench.delay_proxy import NODE_HOST, PROXY_HOST, delay_proxy, listening_ports
+from bench.delay_proxy import NODE_HOST, PROXY_HOST, delay_proxy
 from bench.generators import blocking_worker
 from bench.measuring import cpu_seconds
 
 ECHO_SERVER = f"""
 import socket
 server = socket.create_server(({NODE_HOST!r}, 0))
-ephemeral = socket.create_server(({NODE_HOST!r}, 0))
-print(server.getsockname()[1], ephemeral.getsockname()[1], flush=True)
+print(server.getsockname()[1], flush=True)
 connection, _ = server.accept()
 while (data := connection.recv(100)) != b"quit":
     connection.sendall(data)
@@ -112,16 +111,14 @@ def test_the_kernel_enforces_the_quota() -> None:
 
 @pytest.mark.slow
 @pytest.mark.retryable
-def test_the_proxy_finds_an_ephemeral_port_and_delays_both_directions() -> None:
+def test_the_proxy_delays_both_directions() -> None:
     with python(ECHO_SERVER) as server:
-        port, ephemeral = map(int, server.stdout.readline().split())
-        assert listening_ports(server.pid) == {port, ephemeral}
-        with delay_proxy([server.pid], [port], 0.05), connect_when_listening(port) as connection:
+        port = int(server.stdout.readline())
+        with delay_proxy([port], 0.05), connect_when_listening(port) as connection:
             began = time.monotonic()
             connection.sendall(b"ping")
             assert connection.recv(100) == b"ping"
             assert time.monotonic() - began >= 0.1
-            socket.create_connection((PROXY_HOST, ephemeral)).close()
 
             connection.sendall(b"quit")
             assert connection.recv(100) == b""

@@ -1,5 +1,6 @@
 """Tests that the benchmark harness runs on real clusters and counts no failure as a success."""
 
+import contextlib
 import json
 import shutil
 import sys
@@ -12,7 +13,6 @@ from bench import cluster, cpu_quota, elections, network, report
 from bench.__main__ import main
 from bench.builds import Build
 from bench.clients import ROWS
-from bench.delay_proxy import listening_ports
 from bench.generators.grpc_calls import grpc
 from bench.generators.wrk import http
 from bench.stores import Etcd, Network, Shardkv, make_certificates
@@ -22,6 +22,23 @@ from tests.support.ports import free_base_port
 pytestmark = [pytest.mark.retryable, pytest.mark.timing]
 
 BUILD_VENV: Final = Path(sys.prefix)
+TCP_LISTEN: Final = "0A"
+
+
+def listening_ports(pid: int) -> set[int]:
+    """Return the TCP ports on which a process listens."""
+    sockets = set()
+    with contextlib.suppress(FileNotFoundError):  # The process has exited.
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with contextlib.suppress(FileNotFoundError):  # The descriptor has been closed.
+                sockets.add(str(descriptor.readlink()))
+    tables = (table for table in map(Path, ("/proc/net/tcp", "/proc/net/tcp6")) if table.exists())
+    rows = (line.split() for table in tables for line in table.read_text().splitlines()[1:])
+    return {
+        int(row[1].rpartition(":")[2], 16)
+        for row in rows
+        if row[3] == TCP_LISTEN and f"socket:[{row[9]}]" in sockets
+    }
 
 
 def needs(*programs: str) -> pytest.MarkDecorator:
