@@ -2,7 +2,7 @@
 
 With no options, this measures every row in about 35 minutes, stores the results in bench/results,
 and regenerates docs/performance.md and the README's table. With any option, the results go to
---out instead, unless you pass --publish.
+--out instead, unless you pass --publish. With --publish and --rows, they replace only those rows.
 
 examples:
   python -m bench --rows p32 http32 --operations put --rounds 2
@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from bench import clients, failover, report
+from bench import clients, failover, report, reruns
 from bench.builds import ETCD_PROGRAM, ROOT, BenchmarkError, Build
 from bench.measuring import RESULTS, about, save
 from bench.pages import headline
@@ -43,6 +43,8 @@ def main(arguments: Sequence[str]) -> int:
         return 2
     print(f"\nfinished in {(time.monotonic() - began) / 60:.1f} minutes")
     if options.publish:
+        if _is_partial(options):
+            results["clients"] = reruns.merged(report.published()["clients"], results["clients"])
         for name, result in results.items():
             save(str(RESULTS / name), {}, **result)
         report.main()
@@ -131,14 +133,22 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     options.operations = [name for name in clients.OPERATIONS if name in options.operations]
     options.publish |= not arguments
     options.runs = options.runs or (PUBLISHED_RUNS if options.publish else 1)
-    loads = set(options.rows) - {FAILOVER}
-    is_partial = loads and (loads != set(clients.ROWS) or len(options.operations) == 1)
-    if options.publish and (is_partial or options.venv or options.no_etcd):
+    if options.publish and (len(options.operations) == 1 or options.venv or options.no_etcd):
         parser.error(
             "--publish needs complete results of this virtualenv beside etcd: omit --venv, "
-            "--no-etcd and --operations, and select all rows or only failover"
+            "--no-etcd and --operations"
         )
+    if options.publish and _is_partial(options):
+        problem = reruns.problem(report.published()["clients"], options)
+        if problem is not None:
+            parser.error(f"--publish cannot replace only these rows: {problem}")
     return options
+
+
+def _is_partial(options: argparse.Namespace) -> bool:
+    """Return whether some of the loads are selected, but not all."""
+    loads = set(options.rows) - {FAILOVER}
+    return bool(loads) and loads != set(clients.ROWS)
 
 
 def _positive(text: str) -> int:

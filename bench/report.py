@@ -62,10 +62,10 @@ Debian 12 ships etcd 3.4. To compare with 3.5, unpack Debian 13's `etcd-server` 
     mkdir -p build && dpkg-deb --extract etcd-server_3.5.16-*.deb build/etcd
     make bench BENCH_ETCD=build/etcd/usr/bin/etcd
 
-To repeat another section, run its command with `.venv/bin/python`, and then
-`python -m bench.report`. Transactions, locks and watches include etcd if `golang-go` and
-`golang-etcd-server-dev` are installed. The gateway benchmark needs `redis-server`,
-and the embedded and shared ones need `make dev`.
+To repeat some rows of the first section, add `--rows` to its command. To repeat another section,
+run its command with `.venv/bin/python`, and then `python -m bench.report`. Transactions, locks and
+watches include etcd if `golang-go` and `golang-etcd-server-dev` are installed. The gateway
+benchmark needs `redis-server`, and the embedded and shared ones need `make dev`.
 
 `bench.single_client` takes about five minutes, and its compiled columns need `make fast`. To
 compare a change with another checkout, select the rows that it affects:
@@ -154,6 +154,8 @@ def _sections(results: Results) -> Iterator[str]:
             yield from map(wrap, section(results[name]))
             for run in results[name]["runs"] if name in MERGED else [results[name]]:
                 yield _provenance(module, run, results["clients"]["about"])
+            for rerun in results[name].get("reruns", ()):
+                yield _provenance(module, rerun, results["clients"]["about"])
 
 
 def _provenance(module: str, found: Found, usual: Found) -> str:

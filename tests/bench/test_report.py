@@ -195,7 +195,7 @@ def test_options_keep_a_run_from_publishing(arguments: str, publishes: bool) -> 
     assert parse(arguments.split()).publish is publishes
 
 
-@pytest.mark.parametrize("arguments", ["--venv x", "--rows p8", "--no-etcd", "--operations get"])
+@pytest.mark.parametrize("arguments", ["--venv x", "--no-etcd", "--operations get"])
 def test_incomplete_results_cannot_be_published(
     arguments: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
