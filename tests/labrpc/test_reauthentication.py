@@ -1,10 +1,11 @@
 """Tests that a transport's connections move to renewed certificates."""
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from random import Random
 
 import pytest
 import uvloop
@@ -13,6 +14,7 @@ from labrpc.grpc import transport
 from labrpc.grpc.client import diagnosis
 from labrpc.grpc.transport import GrpcTransport
 from tests.support.certs import Authority, tls
+from tests.support.proxy import Link
 from tests.support.wire import (
     CLUSTER,
     LOOPBACK,
@@ -39,12 +41,14 @@ class Pair:
         self.presented: list[str] = []
         self.rejected = ""
         self.frames: list[bytes] = []
+        self.on_handshake: Callable[[], None] = lambda: None
 
     def renew(self, name: str, days: int = 30) -> None:
         self.material = self.ca.sign(name, (name,), days=days).read()
 
     def _admit(self, _sender: str, names: Sequence[str]) -> str | None:
         self.presented += names
+        self.on_handshake()
         return "not yet" if self.rejected in names else None
 
     @asynccontextmanager
@@ -111,6 +115,42 @@ def test_open_streams_move_without_losing_a_call_or_frame(
             assert pair.frames == sent
 
     run(scenario(), loop)
+
+
+@pytest.mark.parametrize("broken_attempts", [1, 2])
+@pytest.mark.parametrize("direct", [True, False])
+def test_no_frame_is_lost_if_the_connection_closes_while_the_new_stream_opens(
+    pair: Pair, direct: bool, broken_attempts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A peer closes a connection that has no stream, which can coincide with the next stream."""
+    monkeypatch.setattr("labrpc.grpc.client.channel.DIAL_SECONDS", SOON)
+
+    async def scenario() -> None:
+        async with pair.connected(direct) as (me, peer):
+            link = Link("me", "server", peer.address, Random(1))
+            channel, sent = me.channel(await link.start()), [b"first"]
+
+            def break_the_attempt() -> None:
+                attempt = pair.presented.count("new") - 1  # the first handshake is the probe
+                if 1 <= attempt <= broken_attempts:
+                    link.reset()
+                if attempt >= 1:
+                    sent.append(b"during attempt %d" % attempt)
+                    channel.send(sent[-1])
+
+            try:
+                channel.send(sent[0])
+                await until(lambda: pair.frames)
+                pair.on_handshake = break_the_attempt
+                pair.renew("new")
+                me.reauthenticate()
+                await until(lambda: len(sent) == broken_attempts + 2)
+                assert channel.frames_dropped == 0
+                await until(lambda: pair.frames == sent)
+            finally:
+                await link.close()
+
+    run(scenario())
 
 
 def test_open_streams_stay_until_the_peer_accepts_the_renewal(pair: Pair) -> None:

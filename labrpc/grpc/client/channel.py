@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import wire_pb2 as wire
-from labrpc.grpc.client.dialer import Stream, StreamKind, StreamLost, StreamOpener
+from labrpc.grpc.client.dialer import REDIAL_SECONDS, Stream, StreamKind, StreamLost, StreamOpener
 from labrpc.grpc.companion_task import run_then_cancel
 from labrpc.grpc.direct.direct import LARGE_BYTES
 from labrpc.grpc.handshake import ProtocolViolation
@@ -192,10 +192,18 @@ class PeerChannel:
 
         If the gRPC stream itself were canceled while waiting for its connection, the task awaiting
         it would never wake up.
+
+        A channel that is still `connected` is replacing its stream. It retries, so that the queued
+        frames are kept, until `DIAL_SECONDS` have passed.
         """
         attempt = self._dial_task = asyncio.create_task(self._opener.open(wait_for_ready=True))
         try:
             return await attempt
+        except StreamLost as lost:
+            # The connection had no stream for a moment, so the peer may have closed it as idle.
+            if not (self.connected and isinstance(lost.error, Unreachable)):
+                raise
+            log.debug("retrying the new stream to %s: %s", self._address, lost)
         except asyncio.CancelledError:
             if (task := asyncio.current_task()) is None or task.cancelling():
                 raise
@@ -204,7 +212,8 @@ class PeerChannel:
         finally:
             self._dial_task = None
             del attempt  # its error refers to this frame, and that cycle would keep a socket open
-        return await self._dial()  # `redial` must not drop the frames that `replace_stream` queued
+        await asyncio.sleep(REDIAL_SECONDS)
+        return await self._dial()
 
     async def _run_stream(self, stream: Stream) -> None:
         """Send frames until the stream is lost, which raises, or until it can be replaced."""
