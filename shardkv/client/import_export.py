@@ -309,6 +309,11 @@ def _check_absent(place: str | Path) -> None:
         raise FileExistsError(errno.EEXIST, "already exists; choose another name", str(place))
 
 
+def _check_text(name: str, value: object) -> None:
+    if value is not None and not isinstance(value, str):
+        raise InvalidArgument(f"{name} must be a str, not {type(value).__name__}")
+
+
 async def export_file(
     store: ExportSource,
     path: str | os.PathLike[str],
@@ -319,6 +324,7 @@ async def export_file(
     overwrite: bool,
 ) -> ExportResult:
     """Implement `Clerk.export_file`."""
+    _check_text("format", format)
     place = Path(path)
     format = format or FORMAT_OF_SUFFIX.get(place.suffix.lower())
     if format is None:
@@ -337,6 +343,8 @@ async def import_file(
     store: BulkStore, path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
 ) -> ImportResult:
     """Implement `Clerk.import_file`."""
+    for option in ("format", "encoding", "separator", "key_field", "value_field", "ttl_field"):
+        _check_text(option, getattr(options, option))
     name = os.fspath(path)
     options = replace(options, spell=as_keyword)
     assumptions: list[str] = []

@@ -6,7 +6,8 @@ build, where a function raises `TypeError` if its annotation is narrower than wh
 
 import inspect
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
 
 import pytest
 
@@ -22,13 +23,14 @@ VALID_ARGUMENTS = {
     "key": "key",
     "keys": ["key", "other"],
     "operations": [Put("key", "1")],
+    "overwrite": True,
+    "path": "rows.csv",
     "prefix": "prefix/",
     "start": "a",
     "ttl": 60,
     "value": "1",
 }
 """A value for each required parameter, and for those without which a call would do nothing."""
-LONG_RUNNING = {"close", "compact", "export_file", "import_file", "lease", "lock", "watch"}
 
 
 def parameters(method: str) -> list[inspect.Parameter]:
@@ -39,7 +41,7 @@ def parameters(method: str) -> list[inspect.Parameter]:
 METHODS = [
     name
     for name, _ in inspect.getmembers(Store, inspect.isfunction)
-    if not name.startswith("_") and name not in LONG_RUNNING
+    if not name.startswith("_") and name != "close"
 ]
 
 
@@ -49,20 +51,30 @@ def kv() -> Iterator[Store]:
         yield store
 
 
+@pytest.mark.filterwarnings("ignore:rows.csv:UserWarning")
 @pytest.mark.parametrize("method", METHODS)
-def test_a_wrong_type_raises_only_the_errors_of_the_store(kv: Store, method: str) -> None:
+def test_a_wrong_type_raises_only_the_errors_of_the_store(
+    kv: Store, method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "rows.csv").write_text("key,value\na,1\n")
     valid = {
         one.name: VALID_ARGUMENTS.get(one.name, "name")
         for one in parameters(method)
         if one.default is one.empty or one.name in VALID_ARGUMENTS
     }
+    if method == "watch":
+        del valid["key"]  # It takes either a key or a prefix.
     for parameter in parameters(method):
-        if parameter.name == "function":  # Calling it raises Python's usual `TypeError`.
+        if parameter.name in ("function", "path"):  # These raise Python's usual `TypeError`.
             continue
         for value in WRONG_VALUES:
             with suppress(ShardKVError):
                 result = getattr(kv, method)(**valid | {parameter.name: value})
-                if isinstance(result, Iterator):
+                if isinstance(result, AbstractContextManager):  # a lock, lease, watch or batch
+                    with result:
+                        pass
+                elif isinstance(result, Iterator):
                     list(result)
 
 
@@ -73,3 +85,9 @@ def test_a_transaction_rejects_other_objects_as_checks_and_writes(kv: Store, wro
     with pytest.raises(InvalidArgument, match="must be a Put") as raised:
         kv.txn([], [Put("key", "1"), wrong])
     assert raised.value.operation == 1
+
+
+def test_an_import_names_the_option_that_is_not_text(kv: Store, tmp_path: Path) -> None:
+    (tmp_path / "rows.csv").write_text("a,1\n")
+    with pytest.raises(InvalidArgument, match="key_field must be a str, not int"):
+        kv.import_file(tmp_path / "rows.csv", key_field=1)
