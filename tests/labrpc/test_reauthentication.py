@@ -153,6 +153,38 @@ def test_no_frame_is_lost_if_the_connection_closes_while_the_new_stream_opens(
     run(scenario())
 
 
+def test_a_channel_stops_queueing_if_every_new_stream_breaks(pair: Pair) -> None:
+    async def scenario() -> None:
+        async with pair.connected() as (me, peer):
+            link = Link("me", "server", peer.address, Random(1))
+            channel = me.channel(await link.start())
+
+            def break_the_attempt() -> None:
+                if pair.presented.count("new") > 1:  # the first handshake is the probe
+                    link.reset()
+                    channel.send(b"stale")
+
+            try:
+                channel.send(b"first")
+                await until(lambda: pair.frames)
+                pair.on_handshake = break_the_attempt
+                pair.renew("new")
+                me.reauthenticate()
+                await until(lambda: channel.frames_dropped)
+                assert not channel.connected
+                assert channel.queued_bytes == 0
+
+                pair.on_handshake = lambda: None
+                await until(lambda: channel.connected)
+                channel.send(b"last")
+                await until(lambda: b"last" in pair.frames)
+                assert pair.frames == [b"first", b"last"]
+            finally:
+                await link.close()
+
+    run(scenario())
+
+
 def test_open_streams_stay_until_the_peer_accepts_the_renewal(pair: Pair) -> None:
     async def scenario() -> None:
         async with pair.connected() as (me, peer):

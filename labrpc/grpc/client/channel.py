@@ -193,8 +193,9 @@ class PeerChannel:
         If the gRPC stream itself were canceled while waiting for its connection, the task awaiting
         it would never wake up.
 
-        A channel that is still `connected` is replacing its stream. It retries, so that the queued
-        frames are kept, until `DIAL_SECONDS` have passed.
+        A channel that is still `connected` is replacing its stream, and raising would drop its
+        queued frames. It therefore retries if the peer is unreachable or `redial` cancels the
+        attempt. The timer in `_run` ends the retries: it clears `connected` after `DIAL_SECONDS`.
         """
         attempt = self._dial_task = asyncio.create_task(self._opener.open(wait_for_ready=True))
         try:
