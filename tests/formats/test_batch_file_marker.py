@@ -14,6 +14,7 @@ from tests.support.batch_files import batch_files, settle
 from tests.support.seeds import some
 from tests.support.versions import RELEASES, version_of
 
+BEFORE_BATCH_FILES = [*RELEASES][: [*RELEASES].index("0.8.0")]
 DOCUMENTS = {b"document/%03d" % number: b"%04d" % number * 1000 for number in range(500)}
 
 
@@ -71,7 +72,7 @@ def write_batch_files(store: Path) -> set[Path]:
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-@pytest.mark.parametrize("release", some(reversed(RELEASES)))
+@pytest.mark.parametrize("release", some(reversed(BEFORE_BATCH_FILES)))
 def test_older_release_refuses_batch_files_and_loses_nothing(tmp_path: Path, release: str) -> None:
     source, store = tmp_path / "source", tmp_path / "store"
     version_of(RELEASES[release], source)

@@ -47,6 +47,8 @@ RELEASE_0_6 = "65d81908dc81bdb55fef16f2550a19decc708c4f"
 """0.6.0, the first release with continuous backups, read leases and write quorums."""
 RELEASE_0_7 = "c55e926eae7398af4bf11e4ab0abd1543209b105"
 """0.7.0, the first release whose backups record their ancestry."""
+RELEASE_0_8 = "c1c4538137adcb211f592481883cefcf19b6aa3a"
+"""0.8.0, the first release with batch files, and the last whose views are LevelDB snapshots."""
 RELEASES = {
     "0.1.0": FIRST,
     "0.2.0": BEFORE_USERS,
@@ -56,6 +58,7 @@ RELEASES = {
     "0.5.0": RELEASE_0_5,
     "0.6.0": RELEASE_0_6,
     "0.7.0": RELEASE_0_7,
+    "0.8.0": RELEASE_0_8,
 }
 """The commit of each released version. A `+` suffix tells commits of one version apart."""
 
