@@ -12,6 +12,7 @@ RaftError
 ├── Compacted           the entry is covered by a snapshot and no longer in the log
 ├── BadMessage          a peer sent an invalid message
 ├── BadChunk            a snapshot chunk is invalid
+├── SnapshotRevoked     the disk has taken back a point-in-time view; take a new one
 ├── StopReplica         the state machine found data that it cannot safely interpret
 ├── DataUnusable        the data is corrupt, truncated, too new or another node's; do not start
 ├── DataInUse           another process, or another handle in this one, has the directory open
@@ -99,6 +100,12 @@ class BadMessage(RaftError):
 
 class BadChunk(RaftError):
     """A snapshot chunk is corrupt, out of order, or belongs to another snapshot."""
+
+
+class SnapshotRevoked(RaftError):
+    """A point-in-time view cannot be read any further. The message gives the reason."""
+
+    retriable = True
 
 
 class StopReplica(RaftError):

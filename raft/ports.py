@@ -41,7 +41,10 @@ class SizeEstimator(Protocol):
 
 
 class DiskSnapshot(Reader, Protocol):
-    """A read-only, point-in-time view of a `Disk`."""
+    """A read-only, point-in-time view of a `Disk`.
+
+    The disk may revoke it, for example to free space. Reads then raise `SnapshotRevoked`.
+    """
 
     def close(self) -> None: ...
 
@@ -220,7 +223,10 @@ class StagedSnapshot(Protocol):
 
 
 class Capture(Protocol):
-    """An outgoing snapshot: a consistent view of the state, read in size-limited chunks."""
+    """An outgoing snapshot: a consistent view of the state, read in size-limited chunks.
+
+    Any read may raise `SnapshotRevoked`.
+    """
 
     @property
     def meta(self) -> SnapshotMeta: ...

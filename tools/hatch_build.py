@@ -69,6 +69,7 @@ COMPILED = (
     "raft/disk/leveldb_batches.py",
     "raft/disk/leveldb_reclaim.py",
     "raft/disk/leveldb_rows.py",
+    "raft/disk/leveldb_views.py",
     "raft/disk/log_store.py",
     "raft/disk/overlay.py",
     "raft/disk/preallocation.py",

@@ -7,6 +7,7 @@ Data loss:
 
 - Without `paranoid_checks`, a flipped bit silently drops acknowledged records. Without
   `verify_checksums`, a read can return a wrong value. Both are always enabled.
+- A LevelDB snapshot can make deleted keys return, so views are iterators (`leveldb_views.py`).
 - Only an explicit `create` creates a database, and never over an existing one.
 - After a failed append, LevelDB continues with a hole in its WAL. After a failed fsync, the page
   cache shows data that is not on disk. Any storage exception therefore terminates the process
@@ -85,12 +86,12 @@ from raft.disk.leveldb_options import (
 from raft.disk.leveldb_reclaim import Reclaimer
 from raft.disk.leveldb_rows import (
     KEYSPACE_END,
-    LevelDBSnapshot,
     read_head,
     rows_between,
     rows_from,
 )
 from raft.disk.leveldb_space import DatabaseParts, DatabaseSpace
+from raft.disk.leveldb_views import IteratorView, OpenViews, ViewParts
 from raft.disk.preallocation import WalPreallocator, newest_wal
 from raft.disk.process import (
     OnFailure,
@@ -101,6 +102,7 @@ from raft.disk.process import (
     to_storage_error,
 )
 from raft.disk.range_heads import Range, RangeHead, first_rows
+from raft.disk.splits import repairing_splits
 from raft.disk.worker import Worker, resolve_future
 from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merge_writes
 from raft.errors import StorageFailed, Unavailable
@@ -198,9 +200,9 @@ class LevelDB:
         self.debt_gauge: Final = DebtMeter(
             path, self._db, self._worker, options.write_buffer_bytes, self._queue_share
         )
-        self._reclaimer = Reclaimer(
-            path, self._db, self._worker, self._submit_buffer, self._guard, self._is_usable
-        )
+        self.views: Final = self._make_views()
+        """The open results of `snapshot`."""
+        self._reclaimer = self._make_reclaimer()
         self._rewriter = self._make_rewriter()
         self._uses_sync = False  # whether the database uses `sync` instead of `write`
         self.space: Final = self._make_space(options)
@@ -224,6 +226,29 @@ class LevelDB:
         self.buffer_reads = self.table_reads = 0
         """The numbers of point reads served from the write buffer and from LevelDB."""
 
+    def _make_views(self) -> OpenViews:
+        return OpenViews(
+            ViewParts(
+                self.path,
+                self._large,
+                live_tables=self.live_tables,
+                spare_bytes=lambda: self.space.spare_bytes(),
+                delete_old_tables=self._delete_old_tables,
+                fail=self._fail,
+            )
+        )
+
+    def _make_reclaimer(self) -> Reclaimer:
+        return Reclaimer(
+            self.path,
+            self._db,
+            self._worker,
+            submit_buffer=self._submit_buffer,
+            guarded=self._guard,
+            can_create_files=self._is_usable,
+            has_views=lambda: len(self.views) > 0,
+        )
+
     def _make_rewriter(self) -> FileRewriter:
         return FileRewriter(
             RewriterParts(
@@ -232,7 +257,7 @@ class LevelDB:
                 spare_bytes=lambda: self.space.spare_bytes(),
                 submit=lambda job, done: self._worker.submit(lambda: self._guard(job), done),
                 can_run=lambda: not self._reclaimer.is_closing and self.can_create_files(),
-                has_snapshots=lambda: self._reclaimer.snapshots > 0,
+                has_snapshots=self._reclaimer.has_views,
                 release_files=self._release_files,
             )
         )
@@ -320,7 +345,8 @@ class LevelDB:
         with locking(path) as locks:
             if not trust_log:
                 set_wal_aside(path)
-                opened = cls(path, options, locks, on_failure, create, source, sink)
+                with repairing_splits(path):
+                    opened = cls(path, options, locks, on_failure, create, source, sink)
                 opened._large.remove_orphans()
                 return opened
             try:
@@ -449,9 +475,7 @@ class LevelDB:
     ) -> Iterator[tuple[bytes, bytes]]:
         self._prepare_scan()
         writes = self._buffer.writes_in(lo, hi)
-        rows = rows_between(
-            self._db, lo, hi, reverse=reverse, fill_cache=True, fail=self._fail, large=large
-        )
+        rows = rows_between(self._db, lo, hi, reverse=reverse, fail=self._fail, large=large)
         if self.space.on_slow_scan is not None:
             rows = self.space.time_seek(rows, lo, hi, reverse)
         if not writes:
@@ -512,17 +536,19 @@ class LevelDB:
         if len(self._buffer) > (RANGE_ROWS if is_keeping_up else RANGE_ROWS_BUSY):
             self._submit_buffer()
 
-    def snapshot(self) -> "LevelDBSnapshot":
+    def snapshot(self) -> IteratorView:
+        """Return a point-in-time view. It retains disk space until it is closed or revoked."""
         self._submit_buffer()
-        self._reclaimer.snapshots += 1
-        snapshot = self._db.snapshot()
-        view = self._large.open_view()
+        cursor = self._db.raw_iterator(verify_checksums=True, fill_cache=False)
+        return self.views.open(cursor, self._buffer.batches)
 
-        def on_close() -> None:
-            self._reclaimer.snapshots -= 1
-            self._large.close_view(view)
-
-        return LevelDBSnapshot(snapshot, self._buffer.batches, self._fail, on_close, self._large)
+    def _delete_old_tables(self) -> bool:
+        """Start a flush, after which LevelDB deletes unused tables. Return whether it fits."""
+        if not self.can_create_files() or self.space.is_exhausted():
+            return False
+        self._close_reader()
+        self._reclaimer.start_compaction(KEYSPACE_END, KEYSPACE_END)
+        return True
 
     # Writing
 
@@ -615,6 +641,7 @@ class LevelDB:
             return
         if self._dead_timer is not None:
             self._dead_timer.cancel()
+        self.views.close()
         if not self._is_closing:  # see `get_from_any_thread`
             self._is_closing = True
             in_use = weakref.ref(self._shared_get)

@@ -182,7 +182,7 @@ SECTOR_BYTES: Final = 512
 PART_BYTES_MIN: Final = 4
 """Fewer zeros than this at a sector boundary or at the end of a record may be genuine data."""
 _HEAD: Final = Struct("<IHB")
-_FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
+FULL, FIRST, MIDDLE, LAST = 1, 2, 3, 4  # the types of fragments
 
 
 def torn_tail_offset(log: bytes) -> int | None:
@@ -200,13 +200,13 @@ def torn_tail_offset(log: bytes) -> int | None:
         if kind == length == 0:  # unwritten space: LevelDB skips to the next block
             at = block_end
             continue
-        if kind > _LAST or end > block_end:
+        if kind > LAST or end > block_end:
             return None
-        if kind == _FULL:
+        if kind == FULL:
             last, record_start = (at, end), None
-        elif kind == _FIRST:
+        elif kind == FIRST:
             record_start = at
-        elif kind == _LAST and record_start is not None:
+        elif kind == LAST and record_start is not None:
             last, record_start = (record_start, end), None
         at = end
     if record_start is not None:

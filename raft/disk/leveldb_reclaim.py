@@ -52,6 +52,7 @@ class Reclaimer:
         submit_buffer: Submits the write buffer to `writer`.
         guarded: Runs a job on a thread, and fails the database if the job fails.
         can_create_files: Returns whether the database's directory is usable.
+        has_views: Returns whether a view is open, which would retain the old tables.
     """
 
     def __init__(
@@ -59,11 +60,14 @@ class Reclaimer:
         path: Path,
         db: "DB",
         writer: Worker,
+        *,
         submit_buffer: Callable[[], None],
         guarded: Callable[[Job], None],
         can_create_files: Callable[[], bool],
+        has_views: Callable[[], bool],
     ) -> None:
         self.can_create_files = can_create_files
+        self.has_views = has_views
         self._path = path
         self._db = db
         self._writer = writer
@@ -79,8 +83,6 @@ class Reclaimer:
         self._reclaimed = 0  # the value of `deletes` when `reclaim` last started
         self.deletes = 1
         """The number of deletes written. It starts at 1 to account for earlier processes."""
-        self.snapshots = 0
-        """The number of open snapshots."""
 
     def size(self, lo: bytes, hi: bytes) -> int:
         """Return the approximate size of a key range in the tables, excluding recent writes."""
@@ -114,9 +116,10 @@ class Reclaimer:
     def _schedule_compaction(self, lo: bytes, hi: bytes) -> None:
         """Compact a range to free its deleted rows, once the deletes have reached LevelDB."""
         self._submit_buffer()
-        self._writer.submit(lambda: None, lambda _: self._start_compaction(lo, hi))
+        self._writer.submit(lambda: None, lambda _: self.start_compaction(lo, hi))
 
-    def _start_compaction(self, lo: bytes, hi: bytes) -> None:
+    def start_compaction(self, lo: bytes, hi: bytes) -> None:
+        """Queue a flush of the memtable and a compaction of a range."""
         if not self.is_closing:
             compact = partial(self._compact_piece, lo, hi)
             self.compaction_worker().submit(lambda: self._run_guarded(compact), _ignore_result)
@@ -185,7 +188,7 @@ class Reclaimer:
         if not self.can_create_files():
             return False
         needed = min(RECLAIM_FREE_BYTES, self.size(b"", KEY_MAX) * 5 // 4)
-        return not self.snapshots and shutil.disk_usage(self._path).free >= needed
+        return not self.has_views() and shutil.disk_usage(self._path).free >= needed
 
     def _compact_all(self) -> None:
         for lo, hi in split_range(b"", KEY_MAX, self.size, PIECE_BYTES):

@@ -1,4 +1,4 @@
-"""Range scans and snapshots on LevelDB."""
+"""Range scans on LevelDB."""
 
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -8,7 +8,6 @@ from raft.disk.large_values.references import (
     BATCH_INDEX_PREFIX,
     INDEX_PREFIX,
     REFERENCE_PREFIX,
-    ValueDamaged,
     references_prefix,
 )
 from raft.disk.large_values.store import LargeValues
@@ -16,11 +15,10 @@ from raft.disk.leveldb_binding import binding
 from raft.disk.process import error_text
 from raft.disk.range_heads import RangeHead
 from raft.disk.records import REJOIN_ADVICE
-from raft.disk.write_buffer import MISSING, Batch, find_in_batches, merge_writes, writes_in_batches
 from raft.errors import DataUnusable
 
 if TYPE_CHECKING:
-    from raft.disk.leveldb_binding import DB, RawIterator, RowIterator, Snapshot
+    from raft.disk.leveldb_binding import DB, RawIterator, RowIterator
 
 OnError = Callable[[BaseException], NoReturn]
 KEYSPACE_END: Final = INDEX_PREFIX + b"\xff" * 16
@@ -28,12 +26,11 @@ KEYSPACE_END: Final = INDEX_PREFIX + b"\xff" * 16
 
 
 def rows_between(
-    db: "DB | Snapshot",
+    db: "DB",
     lo: bytes,
     hi: bytes,
     *,
     reverse: bool,
-    fill_cache: bool,
     fail: OnError,
     large: LargeValues | None,
 ) -> Iterator[tuple[bytes, bytes]]:
@@ -43,11 +40,11 @@ def rows_between(
         large: Resolves references. With None, they are returned as they are stored.
     """
     try:
-        raw = db.raw_iterator(verify_checksums=True, fill_cache=fill_cache)
+        raw = db.raw_iterator(verify_checksums=True, fill_cache=True)
         if reverse:
             scan = _scan_backward(raw, lo, hi, fail)
         else:
-            rows = db.iterator(start=lo, verify_checksums=True, fill_cache=fill_cache)
+            rows = db.iterator(start=lo, verify_checksums=True, fill_cache=True)
             scan = _scan_forward(rows, raw, lo, hi, fail)
         return scan if large is None else large.resolve_rows(scan, fail)
     except binding().Error as error:
@@ -182,54 +179,3 @@ def _scan_backward(
         fail(error)
     finally:
         raw.close()
-
-
-class LevelDBSnapshot:
-    """A point-in-time view of a `LevelDB`. Implements `raft.ports.DiskSnapshot`."""
-
-    def __init__(
-        self,
-        snapshot: "Snapshot",
-        batches: Sequence[Batch],
-        fail: OnError,
-        on_close: Callable[[], None],
-        large: LargeValues,
-    ) -> None:
-        self._snapshot = snapshot
-        self._batches = batches
-        self._fail = fail
-        self._large = large
-        self._on_close: Callable[[], None] | None = on_close
-
-    def get(self, key: bytes) -> bytes | None:
-        value = find_in_batches(self._batches, key)
-        if value is not MISSING:
-            return value
-        try:
-            stored: bytes | None = self._snapshot.get(key, None, verify_checksums=True)
-            return stored if stored is None else self._large.read(stored)
-        except (binding().Error, ValueDamaged) as error:
-            self._fail(error)
-
-    def range(
-        self, lo: bytes, hi: bytes, *, reverse: bool = False
-    ) -> Iterator[tuple[bytes, bytes]]:
-        writes = sorted(writes_in_batches(self._batches, lo, hi).items())
-        rows = rows_between(
-            self._snapshot,
-            lo,
-            hi,
-            reverse=reverse,
-            fill_cache=False,
-            fail=self._fail,
-            large=self._large,
-        )
-        if not writes:
-            return rows
-        return merge_writes(rows, writes[::-1] if reverse else writes, reverse)
-
-    def close(self) -> None:
-        self._snapshot.close()
-        on_close, self._on_close = self._on_close, None
-        if on_close is not None:
-            on_close()

@@ -131,7 +131,7 @@ class DatabaseSpace:
         _defer_if_missing(-await self._run(self._parts.writer, self.spare_bytes))
 
     def _check_snapshots(self) -> None:
-        if self._parts.reclaimer.snapshots:
+        if self._parts.reclaimer.has_views():
             raise CompactionDeferred(
                 "a backup, snapshot transfer or replica check still reads the old data; retry "
                 "when it has finished"

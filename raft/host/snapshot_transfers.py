@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from raft.core.messages import InstallSnapshot
-from raft.errors import BadChunk
+from raft.errors import BadChunk, SnapshotRevoked
 from raft.host.pacing import Pacer, is_optional_move
 from raft.host.quiescence import QuiescentRaft
 from raft.host.snapshot_stream import (
@@ -140,10 +140,17 @@ class SnapshotTransfers:
         capture = self._store.capture()
         last = capture.meta.last
         self.stream_number += 1
-        complete = await stream.sender.run(
-            capture, self.stream_number, self._id, follower, stream.term, self._post,
-            partial(self._pace, follower, stream),
-        )  # fmt: skip
+        try:
+            complete = await stream.sender.run(
+                capture, self.stream_number, self._id, follower, stream.term, self._post,
+                partial(self._pace, follower, stream),
+            )  # fmt: skip
+        except SnapshotRevoked as error:
+            complete = False
+            log.warning(
+                "group %d: the snapshot to replica %d will start over: %s",
+                self._gid, follower, error,
+            )  # fmt: skip
         log.info(
             "group %d: snapshot %d to replica %d %s", self._gid, last.index, follower,
             "sent" if complete else "aborted",

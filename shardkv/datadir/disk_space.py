@@ -113,6 +113,10 @@ class DiskSpace:
             await asyncio.sleep(CHECK_SECONDS)
             self.check()
 
+    def watermark_bytes(self) -> int:
+        """Return the free space below which client writes are rejected."""
+        return int(self.space.total * self._percent_min / 100)
+
     @property
     def reserved_bytes(self) -> int:
         """The free space at which client writes resume."""

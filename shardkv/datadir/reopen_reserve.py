@@ -70,6 +70,10 @@ class ReopenReserve:
             self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check_again)
         return self._has_disk_space
 
+    def watermark_bytes(self) -> int:
+        """Return the free space below which writes are rejected, or 0 if that is far away."""
+        return 0 if self._read_usage().free >= AMPLE_BYTES else self._needed()
+
     def close(self) -> None:
         """Stop calling `on_low_space`."""
         self._on_low_space = None

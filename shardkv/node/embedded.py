@@ -252,6 +252,7 @@ async def _open_locked(
                 directory, lambda: disk_usage(directory), clock, databases.data_disk.reclaim_files
             )
             closing.callback(has_disk_space.close)
+            databases.data_disk.views.watermark = has_disk_space.watermark_bytes
             storage = _Storage(
                 identity,
                 databases.log_store,

@@ -272,11 +272,9 @@ _ROWS = (
         Edit("raft.disk.leveldb", "self._close_reader()  # It has no view", "pass  #"),
     ),
     (
-        "N47", "a snapshot's view is opened first, and misses a file that is written meanwhile",
+        "N47", "a snapshot does not keep the value files that it refers to",
         RECLAIM + "snapshot_keeps_a_file_that_is_written_while_it_is_taken",
-        Edit("raft.disk.leveldb",
-             "snapshot = self._db.snapshot()\n        view = self._large.open_view()",
-             "view = self._large.open_view()\n        snapshot = self._db.snapshot()"),
+        Edit("raft.disk.leveldb_views", "self._large.open_view()", "0"),
     ),
 )  # fmt: skip
 

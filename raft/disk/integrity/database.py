@@ -8,6 +8,7 @@ from typing import Final
 from labrpc.system.durability import sync_directory
 from labrpc.system.files import inode_usage
 from raft import file_checks
+from raft.disk.file_formats.manifest import table_name
 from raft.disk.integrity.damage import (
     MISSING,
     REPLACED,
@@ -19,7 +20,7 @@ from raft.disk.integrity.damage import (
 )
 from raft.disk.integrity.locks import LockFile
 from raft.disk.integrity.manifest import Manifest
-from raft.disk.integrity.tables import Tables, table_name
+from raft.disk.integrity.tables import Tables
 from raft.disk.integrity.value_files import ValueFiles
 from raft.disk.large_values import references
 from raft.disk.leveldb import LevelDB

@@ -15,6 +15,12 @@ from typing import Final
 from zlib import crc32
 
 from labrpc.system.descriptors import writer_of
+from raft.disk.file_formats.log_format import (
+    VerifiedPrefix,
+    are_valid_fragments,
+    has_trailing_garbage,
+    write_offset,
+)
 from raft.disk.integrity.damage import (
     MISSING,
     MODIFIED,
@@ -24,12 +30,6 @@ from raft.disk.integrity.damage import (
     restoring,
     stat_or_none,
     unlinked_cause,
-)
-from raft.disk.integrity.log_format import (
-    VerifiedPrefix,
-    are_valid_fragments,
-    has_trailing_garbage,
-    write_offset,
 )
 from raft.file_checks import fingerprint
 

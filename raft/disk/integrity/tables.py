@@ -14,6 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from labrpc.system.mappings import read_mapped_file
+from raft.disk.file_formats.manifest import manifest_for_table, table_name
+from raft.disk.file_formats.table import MAGIC
 from raft.disk.integrity.damage import (
     MISSING,
     MODIFIED,
@@ -24,20 +26,12 @@ from raft.disk.integrity.damage import (
     restore,
     stat_or_none,
 )
-from raft.disk.integrity.log_format import encode_record
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_binding import binding
 from raft.disk.process import error_text
 from raft.file_checks import Fingerprint, fingerprint
 
-MAGIC: Final = (0xDB4775248B80FB57).to_bytes(8, "little")
-"""The last bytes of every table."""
 SCRATCH_DIRECTORY: Final = ".shardkv-verify"
-_LOG_NUMBER, _NEXT_FILE, _LAST_SEQUENCE, _NEW_FILE = 2, 3, 4, 7  # tags in a MANIFEST record
-
-
-def table_name(number: int) -> str:
-    return f"{number:06d}.ldb"
 
 
 class Tables:
@@ -123,7 +117,7 @@ def _is_readable(table: Path, size: int) -> bool:
     scratch.mkdir(mode=0o700)
     try:
         shutil.copyfile(table, scratch / "000002.ldb")
-        (scratch / "MANIFEST-000001").write_bytes(_manifest_for_table(2, size))
+        (scratch / "MANIFEST-000001").write_bytes(manifest_for_table(2, size))
         (scratch / "CURRENT").write_bytes(b"MANIFEST-000001\n")
         with (
             closing(binding().open_database(str(scratch), paranoid_checks=True)) as database,
@@ -138,17 +132,3 @@ def _is_readable(table: Path, size: int) -> bool:
     finally:
         shutil.rmtree(scratch)
     return True
-
-
-def _manifest_for_table(number: int, size: int) -> bytes:
-    level = 0  # A scan reads a table of this level whatever its key range is.
-    fields = (_LOG_NUMBER, 0, _NEXT_FILE, number + 1, _LAST_SEQUENCE, 0)
-    table = (_NEW_FILE, level, number, size)
-    empty_key = _varint(8) + bytes(8)
-    return encode_record(b"".join(map(_varint, fields + table)) + empty_key + empty_key)
-
-
-def _varint(number: int) -> bytes:
-    if number < 0x80:
-        return bytes([number])
-    return bytes([number & 0x7F | 0x80]) + _varint(number >> 7)

@@ -10,8 +10,8 @@ from functools import partial
 from typing import Final
 
 from labrpc.system.descriptors import writer_of
+from raft.disk.file_formats.log_format import VerifiedPrefix, has_trailing_garbage, write_offset
 from raft.disk.integrity.damage import MISSING, MODIFIED, REPLACED, Damage, check_access, set_aside
-from raft.disk.integrity.log_format import VerifiedPrefix, has_trailing_garbage, write_offset
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_files import BLOCK_BYTES
 from raft.disk.preallocation import newest_wal

@@ -20,8 +20,7 @@ immutable files in the database's directory, and LevelDB stores a short *referen
   missing files, and to delete those that a crash has left.
 - A file is deleted only when no crash can restore its index row, that is, once the delete is synced
   or flushed (`mark_durable`). Deletion also waits for readers that may have seen a reference. A
-  *view* is open from the moment a reader takes its snapshot of LevelDB until it has read the last
-  value.
+  *view* is open from the moment a reader creates its iterator until it has read the last value.
 
 Every read verifies a checksum of the content, which gives the same protection as LevelDB's block
 checksums.

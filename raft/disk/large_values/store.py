@@ -350,8 +350,8 @@ class LargeValues:
     def open_view(self) -> int:
         """Open a view, which keeps the files of all current rows until it is closed.
 
-        Call this after taking LevelDB's snapshot or iterator, in the same event loop callback. The
-        view does not keep later files, so overwrites during a long backup cannot fill the disk.
+        Call this after creating LevelDB's iterator, in the same event loop callback. The view does
+        not keep later files, so it retains at most one copy of the data.
         """
         self._last_view += 1
         self._views[self._last_view] = self._next
@@ -375,6 +375,10 @@ class LargeValues:
             self._loop = asyncio.get_running_loop()
             self._waiting[self._last_view + 1] = files  # No open view has this number.
             self._remove_unneeded()
+
+    def retained_files(self) -> list[Path]:
+        """Return the obsolete files that are kept only because a view may need them."""
+        return [self.file_path(number) for files in self._waiting.values() for number in files]
 
     @property
     def is_removing(self) -> bool:

@@ -266,7 +266,8 @@ class BackupCreator:
                     self.bytes += len(chunk)
         except (RpcError, BackupDamaged) as error:
             self._progress(f"group {gid}: {opened.node} failed: {error}")
-            raise TryAgain(f"{opened.node} failed while its snapshot was being read") from None
+            reason = f"{opened.node} failed while its snapshot was being read: {error}"
+            raise TryAgain(reason) from None
         sink.end(gid)
         contents = reader.contents
         self._progress(

@@ -2,7 +2,7 @@
 
 Pinning a snapshot copies nothing, but it costs disk space because the database must retain old
 rows. A snapshot is therefore released after `IDLE_SECONDS` without a read, and a node pins at most
-`STREAMS_MAX`.
+`STREAMS_MAX`. If space runs short, the disk revokes it, and the next read fails with the reason.
 
 A snapshot contains every write acknowledged before the call, on any replica, because `OpenSnapshot`
 first passes a read barrier (`ReplicatedStateMachine.read`). It contains only committed writes,
@@ -19,6 +19,7 @@ import msgpack
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
+from raft.errors import SnapshotRevoked
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import Capture
@@ -186,7 +187,11 @@ class BackupService:
                 "NOT_FOUND", "unknown stream: it was closed or expired, or the node restarted"
             )
         if request.number == stream.number + 1:
-            chunk = next(stream.chunks, None)
+            try:
+                chunk = next(stream.chunks, None)
+            except SnapshotRevoked as error:
+                self._release_stream(request.stream)
+                raise Refused("ABORTED", str(error)) from error
             if chunk is None:
                 raise Refused("OUT_OF_RANGE", "the last chunk was already sent")
             stream.number, stream.chunk = request.number, chunk

@@ -29,7 +29,7 @@ from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
-from raft.errors import Overloaded
+from raft.errors import Overloaded, SnapshotRevoked
 from raft.host.background import start_background_task
 from raft.host.host import Host
 from raft.host.replica import Replica
@@ -83,6 +83,7 @@ class _DigestJob:
         self.wanted = frozenset(request.shards)
         self.rate = max(1, request.bytes_per_second)
         self.state = WAITING
+        self.failure = ""  # why the snapshot could not be read to its end
         self.capture: Capture | None = None
         self.index = self.term = self.bytes_read = 0
         self.digests: dict[int, bytes] = {}
@@ -105,6 +106,8 @@ class _DigestJob:
                     self.bytes_read += found
                     await asyncio.sleep(max(found / self.rate, SLICE_PAUSE_SECONDS))
             self.state = DONE
+        except SnapshotRevoked as error:
+            self.failure = str(error)
         finally:
             self.release_snapshot()
 
@@ -185,6 +188,8 @@ class VerifyService:
     async def progress(self, request: ProgressQuery) -> VerifyProgress:
         """Return the progress of a comparison."""
         job = self._get_job(request.ticket)
+        if job.failure:
+            raise Refused("ABORTED", job.failure)
         if job.state == WAITING:
             _check_running(job.replica)
         self._reset_idle_timer(request.ticket)

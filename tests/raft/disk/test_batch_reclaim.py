@@ -293,13 +293,14 @@ def test_growth_is_announced_at_intervals_that_include_the_files(tmp_path, monke
 def test_snapshot_keeps_a_file_that_is_written_while_it_is_taken(tmp_path):
     async def main():
         async with database(tmp_path) as disk:
-            take_snapshot = disk._db.snapshot
+            take_snapshot = disk._db.raw_iterator
 
-            def write_and_take_snapshot():
+            def write_and_take_snapshot(**options):
                 disk._write_unsynced(rows([0, 1]).items())
-                return take_snapshot()
+                return take_snapshot(**options)
 
-            with patch.object(disk, "_db", Mock(wraps=disk._db, snapshot=write_and_take_snapshot)):
+            racing = Mock(wraps=disk._db, raw_iterator=write_and_take_snapshot)
+            with patch.object(disk, "_db", racing):
                 snapshot = disk.snapshot()
             await store(disk, deletes([0, 1]))
             await disk.space.flush()

@@ -83,6 +83,7 @@ def test_a_manual_compaction_waits_for_a_pending_flush(tmp_path: Path, monkeypat
     monkeypatch.setattr(leveldb_reclaim, "sleep", lambda _: unflushed.unlink())
     db = SimpleNamespace(compact_range=lambda **_: was_pending.append(unflushed.exists()))
 
-    leveldb_reclaim.Reclaimer(tmp_path, db, None, None, None, None).compact_range(b"a", b"b")
+    unused = dict.fromkeys(["submit_buffer", "guarded", "can_create_files", "has_views"])
+    leveldb_reclaim.Reclaimer(tmp_path, db, None, **unused).compact_range(b"a", b"b")
 
     assert was_pending == [False]

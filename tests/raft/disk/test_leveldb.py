@@ -152,7 +152,7 @@ def test_reclamation_starts_after_deletes_reach_leveldb(
     async def main() -> None:
         disk = LevelDB.create(tmp_path)
         reclaimer = disk._reclaimer
-        write_unsynced, tidy = disk._write_unsynced, reclaimer._start_compaction
+        write_unsynced, tidy = disk._write_unsynced, reclaimer.start_compaction
 
         def recording_write(rows: Iterable[Write]) -> None:
             write_unsynced(rows)
@@ -162,7 +162,7 @@ def test_reclamation_starts_after_deletes_reach_leveldb(
             order.append("compacts")
             tidy(lo, hi)
 
-        disk._write_unsynced, reclaimer._start_compaction = recording_write, tidying  # type: ignore[method-assign]
+        disk._write_unsynced, reclaimer.start_compaction = recording_write, tidying  # type: ignore[method-assign]
         disk.write([(key_of(1, n), None) for n in range(500)])
         end_runs(disk)
         await idle(disk._worker)

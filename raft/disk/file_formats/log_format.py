@@ -1,42 +1,55 @@
-"""Verifies files in LevelDB's log format, which the WAL and the MANIFEST share.
+"""Reads, writes and verifies files in LevelDB's log format, which the WAL and the MANIFEST share.
 
 `leveldb_files.py` describes the format. Its checksum, CRC-32C, takes 0.1 s per MB in Python. Each
 record is therefore verified only once, and zlib's CRC-32 detects later changes.
 """
 
 import os
-from functools import cache
+from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 from zlib import crc32
 
-from raft.disk.leveldb_files import BLOCK_BYTES
+from raft.disk.file_formats.encoding import BadFormat, masked_crc32c
+from raft.disk.leveldb_files import BLOCK_BYTES, FIRST, FULL, LAST, MIDDLE
 
 _HEADER: Final = Struct("<IH")  # the checksum and the length; a byte for the type follows
-_FULL_RECORD: Final = b"\x01"
+_PAYLOAD_BYTES_MAX: Final = BLOCK_BYTES - _HEADER.size - 1
 _CHUNK_BYTES: Final = 1024 * 1024
 
 
-@cache
-def _crc_table() -> list[int]:
-    table = list(range(256))
-    for _ in range(8):
-        table = [crc >> 1 ^ (0x82F63B78 if crc & 1 else 0) for crc in table]
-    return table
-
-
-def _masked_crc32c(data: bytes) -> int:
-    table, crc = _crc_table(), 0xFFFFFFFF
-    for byte in data:
-        crc = table[crc & 0xFF ^ byte] ^ crc >> 8
-    crc ^= 0xFFFFFFFF
-    return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
-
-
 def encode_record(payload: bytes) -> bytes:
-    """Return a file that consists of one short record."""
-    body = _FULL_RECORD + payload
-    return _HEADER.pack(_masked_crc32c(body), len(payload)) + body
+    """Return a file that consists of one record."""
+    starts = range(0, len(payload), _PAYLOAD_BYTES_MAX)
+    kinds = [FULL] if len(starts) == 1 else [FIRST, *[MIDDLE] * (len(starts) - 2), LAST]
+    fragments = []
+    for start, kind in zip(starts, kinds, strict=True):
+        body = bytes([kind]) + payload[start : start + _PAYLOAD_BYTES_MAX]
+        fragments.append(_HEADER.pack(masked_crc32c(body), len(body) - 1) + body)
+    return b"".join(fragments)
+
+
+def decode_records(content: bytes) -> Iterator[bytes]:
+    """Yield a file's records without verifying their checksums, or raise `BadFormat`.
+
+    Like LevelDB, this skips unwritten space, and ignores a last record that a crash has cut short.
+    """
+    fragments: list[bytes] = []
+    for start in range(0, len(content), BLOCK_BYTES):
+        block, at = content[start : start + BLOCK_BYTES], 0
+        while len(block) - at > _HEADER.size:
+            _, length = _HEADER.unpack_from(block, at)
+            kind = block[at + _HEADER.size]
+            at += _HEADER.size + 1 + length
+            if kind == length == 0 or (at > len(block) and len(block) < BLOCK_BYTES):
+                break
+            if at > len(block) or kind not in (FULL, FIRST, MIDDLE, LAST):
+                raise BadFormat("a record has an invalid header")
+            if kind in (FULL, FIRST):
+                fragments.clear()
+            fragments.append(block[at - length : at])
+            if kind in (FULL, LAST):
+                yield b"".join(fragments)
 
 
 def are_valid_fragments(data: bytes, offset: int) -> bool:
@@ -52,7 +65,7 @@ def are_valid_fragments(data: bytes, offset: int) -> bool:
         checksum, length = _HEADER.unpack_from(data, at)
         start = at + _HEADER.size
         at = start + 1 + length
-        if _masked_crc32c(data[start:at]) != checksum:
+        if masked_crc32c(data[start:at]) != checksum:
             return False
     return True
 

@@ -1,0 +1,93 @@
+"""Reads and writes a MANIFEST, the log of changes to a database's set of tables."""
+
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from raft.disk.file_formats.encoding import (
+    TRAILER_BYTES,
+    BadFormat,
+    Decoder,
+    InternalKey,
+    decode_internal_key,
+    encode_string,
+    encode_varint,
+)
+from raft.disk.file_formats.log_format import decode_records, encode_record
+
+# The tags of a record's fields
+_COMPARATOR: Final = 1
+_LOG_NUMBER: Final = 2
+_NEXT_FILE: Final = 3
+_LAST_SEQUENCE: Final = 4
+_COMPACT_POINTER: Final = 5
+_DELETED_FILE: Final = 6
+_NEW_FILE: Final = 7
+_PREVIOUS_LOG_NUMBER: Final = 9
+
+
+class TableEntry(NamedTuple):
+    """What the MANIFEST records about a table."""
+
+    level: int
+    number: int
+    size: int
+    first: InternalKey
+    last: InternalKey
+
+
+@dataclass(slots=True)
+class Version:
+    """The state that results from all records of a MANIFEST."""
+
+    tables: dict[tuple[int, int], TableEntry] = field(default_factory=dict)
+    """The tables by level and number."""
+    log_number: int = 0
+    """The number of the oldest WAL file that LevelDB replays."""
+    last_sequence: int = 0
+    """No row in a table has a higher sequence number."""
+
+
+def table_name(number: int) -> str:
+    return f"{number:06d}.ldb"
+
+
+def decode_manifest(content: bytes) -> Version:
+    """Replay a MANIFEST, or raise `BadFormat`. This leaves the checksums to LevelDB."""
+    version = Version()
+    for record in decode_records(content):
+        _apply_record(version, Decoder(record))
+    return version
+
+
+def _apply_record(version: Version, fields: Decoder) -> None:
+    while fields.has_more:
+        tag = fields.varint()
+        if tag == _NEW_FILE:
+            level, number, size = fields.varint(), fields.varint(), fields.varint()
+            first = decode_internal_key(fields.string())
+            last = decode_internal_key(fields.string())
+            version.tables[level, number] = TableEntry(level, number, size, first, last)
+        elif tag == _DELETED_FILE:
+            version.tables.pop((fields.varint(), fields.varint()), None)
+        elif tag == _LOG_NUMBER:
+            version.log_number = fields.varint()
+        elif tag == _LAST_SEQUENCE:
+            version.last_sequence = fields.varint()
+        elif tag in (_NEXT_FILE, _PREVIOUS_LOG_NUMBER):
+            fields.varint()
+        elif tag == _COMPARATOR:
+            fields.string()
+        elif tag == _COMPACT_POINTER:
+            fields.varint()
+            fields.string()
+        else:
+            raise BadFormat(f"a record has the unknown tag {tag}")
+
+
+def manifest_for_table(number: int, size: int) -> bytes:
+    """Return the MANIFEST of a database that has one table, and is older than all of its rows."""
+    level = 0  # A scan reads a table of this level whatever its key range is.
+    fields = (_LOG_NUMBER, 0, _NEXT_FILE, number + 1, _LAST_SEQUENCE, 0)
+    table = (_NEW_FILE, level, number, size)
+    empty_key = encode_string(bytes(TRAILER_BYTES))
+    return encode_record(b"".join(map(encode_varint, fields + table)) + empty_key + empty_key)
