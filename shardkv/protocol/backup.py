@@ -39,6 +39,8 @@ CLOCK: Final = "backup.clock"
 LOG: Final = "backup.log"
 RETAIN: Final = "backup.retain"
 
+REVOKED: Final = "ABORTED"
+"""The code with which `NEXT` reports that the node has revoked the snapshot."""
 CHUNK_BYTES_MAX: Final = 128 * 1024
 """Maximum total size of the rows in a chunk, although a chunk always has at least one row.
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import aclosing
 from typing import Final, NamedTuple, Protocol
 
-from labrpc.errors import RpcError
+from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
 from raft.disk.state_snapshots import encode_chunks
 from raft.host.background import cancel_and_wait
@@ -33,12 +33,16 @@ from shardkv.cluster.backup.settling import ALL_ROWS, settle
 from shardkv.cluster.backup.staggered import pin_staggered
 from shardkv.errors import ShardKVError
 from shardkv.group.statemachine.phases import Phase
-from shardkv.protocol.backup import CHUNK_BYTES_MAX
+from shardkv.protocol.backup import CHUNK_BYTES_MAX, REVOKED
 from shardkv.util.backoff import RateLimit
 
 PAUSE_SECONDS: Final = 0.1
 CUTS_MAX: Final = 3
 """The number of cuts after which a failed read no longer resets the wait deadline."""
+REVOCATIONS_MAX: Final = 1
+"""How often the backup starts over after a node has revoked its snapshot. That helps if the replica
+was damaged, but a node that is short of space would revoke the next snapshot too.
+"""
 MISSES_MAX: Final = 5
 """The number of holds that may end too early before the backup also tries the fallback."""
 
@@ -157,7 +161,7 @@ class BackupCreator:
         self._points = PointMaker(self._cluster)
         self._progress = progress
         self._on_pinned = on_pinned
-        self._misses = 0
+        self._misses = self._revocations = 0
         self.bytes = 0  # bytes read for the current cut
 
     async def read_cut(self, sink: ChunkSink, *, settle_seconds: float) -> ConsistentCut:
@@ -173,7 +177,7 @@ class BackupCreator:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + settle_seconds
-        cuts, reported = 0, ""
+        cuts, reported, self._revocations = 0, "", 0
         while True:
             is_reading = False
             sources: dict[GroupId, SnapshotSource] = {}
@@ -267,6 +271,9 @@ class BackupCreator:
         except (RpcError, BackupDamaged) as error:
             self._progress(f"group {gid}: {opened.node} failed: {error}")
             reason = f"{opened.node} failed while its snapshot was being read: {error}"
+            self._revocations += isinstance(error, Refused) and error.code == REVOKED
+            if self._revocations > REVOCATIONS_MAX:
+                raise BackupFailed(f"{reason}. Nothing was written") from None
             raise TryAgain(reason) from None
         sink.end(gid)
         contents = reader.contents

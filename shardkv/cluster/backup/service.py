@@ -36,6 +36,7 @@ from shardkv.protocol.backup import (
     PAUSE_TRANSACTIONS,
     RELEASE,
     RETAIN,
+    REVOKED,
     CloseSnapshot,
     HoldGroups,
     LeaderState,
@@ -191,7 +192,7 @@ class BackupService:
                 chunk = next(stream.chunks, None)
             except SnapshotRevoked as error:
                 self._release_stream(request.stream)
-                raise Refused("ABORTED", str(error)) from error
+                raise Refused(REVOKED, str(error)) from error
             if chunk is None:
                 raise Refused("OUT_OF_RANGE", "the last chunk was already sent")
             stream.number, stream.chunk = request.number, chunk

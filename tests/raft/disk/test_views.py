@@ -125,7 +125,7 @@ def test_view_is_revoked_once_it_retains_space_that_writes_need(tmp_path, monkey
             await check_views(disk)
 
             for read in (lambda: list(scan), lambda: view.get(b"0000")):
-                with pytest.raises(SnapshotRevoked, match="retained 0.7 MiB .* free space"):
+                with pytest.raises(SnapshotRevoked, match=r"retained 0\.7 MiB .* free space"):
                     read()
             assert not disk.views.old_tables() and not batch_files(disk.path)
             view.close()
