@@ -13,6 +13,7 @@ RaftError
 ├── BadMessage          a peer sent an invalid message
 ├── BadChunk            a snapshot chunk is invalid
 ├── SnapshotRevoked     the disk has taken back a point-in-time view; take a new one
+├── UnreadableValue     one value is damaged; its replica stops, and the database stays usable
 ├── StopReplica         the state machine found data that it cannot safely interpret
 ├── DataUnusable        the data is corrupt, truncated, too new or another node's; do not start
 ├── DataInUse           another process, or another handle in this one, has the directory open
@@ -26,6 +27,11 @@ from raft.types import Index, Member
 # Wire format: other nodes and the CLI compare a replica's stop reason with this text.
 LOST_DATA: Final = "it lost acknowledged log entries, as when an old copy of its disk is restored"
 """The stop reason of a fenced replica (rule 5 in `raft/host/replica.py`)."""
+# Wire format: other nodes and the CLI compare a replica's stop reason with this text.
+UNREADABLE_DATA: Final = "a value in its data is unreadable; the node's log names the file"
+"""The stop reason of a replica that has met an `UnreadableValue` (rule 6 in the same file)."""
+NEEDS_REPLACEMENT: Final = (LOST_DATA, UNREADABLE_DATA)
+"""The stop reasons of replicas that are deleted and re-created from the others."""
 
 
 class RaftError(Exception):
@@ -106,6 +112,14 @@ class SnapshotRevoked(RaftError):
     """A point-in-time view cannot be read any further. The message gives the reason."""
 
     retriable = True
+
+
+class UnreadableValue(RaftError):
+    """The file that holds a row's value is missing or corrupt. `key` is the row's stored key."""
+
+    def __init__(self, key: bytes, cause: str) -> None:
+        super().__init__(f"a value is unreadable: {cause}")
+        self.key = key
 
 
 class StopReplica(RaftError):

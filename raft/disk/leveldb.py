@@ -11,7 +11,7 @@ Data loss:
 - Only an explicit `create` creates a database, and never over an existing one.
 - After a failed append, LevelDB continues with a hole in its WAL. After a failed fsync, the page
   cache shows data that is not on disk. Any storage exception therefore terminates the process
-  (`on_failure`), and `repair_db` is never called.
+  (`on_failure`), and `repair_db` is never called. A damaged value file is not such an exception.
 
 Crashes:
 
@@ -98,6 +98,7 @@ from raft.disk.process import (
     abort_process,
     error_text,
     lower_thread_priority,
+    open_files_hint,
     release_lock,
     to_storage_error,
 )
@@ -105,7 +106,7 @@ from raft.disk.range_heads import Range, RangeHead, first_rows
 from raft.disk.splits import repairing_splits
 from raft.disk.worker import Worker, resolve_future
 from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merge_writes
-from raft.errors import StorageFailed, Unavailable
+from raft.errors import StorageFailed, Unavailable, UnreadableValue
 from raft.histogram import Histogram
 from raft.ports import LazyWrite, Write
 
@@ -167,8 +168,8 @@ class LevelDB:
         locks: list[int],
         on_failure: OnFailure,
         create: bool,
-        source: RecentValueFiles | None = None,
-        sink: RecentValueFiles | None = None,
+        trust_log: bool,
+        written: RecentValueFiles | None,
     ) -> None:
         """Use `open` or `create`, which check the directory and lock it first."""
         self.path = path
@@ -181,7 +182,10 @@ class LevelDB:
         self.can_create_files: Callable[[], bool] = lambda: True
         """While this returns False, flushes wait and manual compactions are skipped."""
         self._db = open_database(path, options, create)
-        self._large = finish_opening(path, self._db, options, source, sink)
+        source, sink = (None, written) if trust_log else (written, None)
+        self._large = finish_opening(path, self._db, options, source, sink, not trust_log)
+        self.on_unreadable: Callable[[UnreadableValue], None] | None = None
+        """Called on the event loop before a read raises `UnreadableValue`."""
         self._is_closing = False
         self._shared_get: Callable[[bytes], bytes | None]
         self._shared_get = partial(self._db.get, verify_checksums=True)
@@ -234,6 +238,7 @@ class LevelDB:
                 live_tables=self.live_tables,
                 spare_bytes=lambda: self.space.spare_bytes(),
                 delete_old_tables=self._delete_old_tables,
+                get_current=self.get,
                 fail=self._fail,
             )
         )
@@ -318,6 +323,8 @@ class LevelDB:
         Args:
             trust_log: Whether all writes were synced. If not, only the tables are used. The WAL
                 files are moved to a subdirectory until `space.discard_old_wal` or the next startup.
+                Such a database holds state that other replicas can restore, so a damaged value
+                file does not fail it. Only the reads of its values raise `UnreadableValue`.
             written: The large-value files written by the database with the trusted WAL, which the
                 other database links instead of rewriting.
 
@@ -341,21 +348,20 @@ class LevelDB:
         trust_log: bool = True,
         written: RecentValueFiles | None = None,
     ) -> "LevelDB":
-        source, sink = (None, written) if trust_log else (written, None)
         with locking(path) as locks:
             if not trust_log:
                 set_wal_aside(path)
                 with repairing_splits(path):
-                    opened = cls(path, options, locks, on_failure, create, source, sink)
+                    opened = cls(path, options, locks, on_failure, create, trust_log, written)
                 opened._large.remove_orphans()
                 return opened
             try:
-                opened = cls(path, options, locks, on_failure, create, source, sink)
+                opened = cls(path, options, locks, on_failure, create, trust_log, written)
             except binding().CorruptionError as damage:
                 if create:
                     raise
                 with truncate_torn_tail(path, damage):
-                    opened = cls(path, options, locks, on_failure, create, source, sink)
+                    opened = cls(path, options, locks, on_failure, create, trust_log, written)
             opened._uses_sync = not create
             return opened
 
@@ -401,9 +407,26 @@ class LevelDB:
                 return self._large.read(value) if value >= REFERENCE_PREFIX else value
             if perf_counter() - started > SLOW_MISS_SECONDS:
                 self._check_slow_miss(rows, key)
-        except (binding().Error, ValueDamaged) as error:
+        except ValueDamaged as damage:
+            damage.key = key
+            self._fail_read(damage)
+        except binding().Error as error:
             self._fail(error)
         return None
+
+    def verify_value(self, key: bytes, stored: bytes) -> None:
+        """Read the value of a row from `stored_rows`, and fail as `get` would. Write nothing first.
+
+        A reference to a file without an index row fails too, because that file is being deleted.
+        """
+        large, number = self._large, self._large.file_of(stored)
+        try:
+            large.read(stored)
+            if number and number not in large.needed and number not in large.unlisted_files:
+                raise ValueDamaged(f"{large.file_name(number)}: its space was already freed")
+        except ValueDamaged as damage:
+            damage.key = key
+            self._fail_read(damage)
 
     def get_from_any_thread(self, key: bytes) -> bytes | None:
         """Like `get`, but thread-safe. Raise `Unavailable` if only `get` can answer.
@@ -475,7 +498,7 @@ class LevelDB:
     ) -> Iterator[tuple[bytes, bytes]]:
         self._prepare_scan()
         writes = self._buffer.writes_in(lo, hi)
-        rows = rows_between(self._db, lo, hi, reverse=reverse, fail=self._fail, large=large)
+        rows = rows_between(self._db, lo, hi, reverse=reverse, fail=self._fail_read, large=large)
         if self.space.on_slow_scan is not None:
             rows = self.space.time_seek(rows, lo, hi, reverse)
         if not writes:
@@ -508,7 +531,7 @@ class LevelDB:
                     for batch, keys in layers:  # A page reads only the first of their rows.
                         if newer := keys[bisect_left(keys, lo) : bisect_left(keys, hi)]:
                             rows = rows or self._large.resolve_rows(
-                                rows_from(raw, lo, hi), self._fail
+                                rows_from(raw, lo, hi), self._fail_read
                             )
                             rows = merge_writes(rows, batch.writes(newer), reverse=False)
                     if rows is not None:
@@ -520,7 +543,7 @@ class LevelDB:
             finally:
                 raw.close()
         except (binding().Error, ValueDamaged) as error:
-            self._fail(error)
+            self._fail_read(error)
         self.space.record_scan(started, ranges, found, skip)
         self._prepare_scan()  # only now, or the writer thread would take the GIL after every row
         return found
@@ -897,6 +920,16 @@ class LevelDB:
     def _raise_if_failed(self) -> None:
         if self._failed is not None:
             raise StorageFailed(f"{self.path}: unusable after an earlier failure: {self._failed}")
+
+    def _fail_read(self, error: BaseException) -> NoReturn:
+        """Raise `UnreadableValue` if only one value is affected, or else fail the database."""
+        is_isolated = self._large.allows_damage and not open_files_hint(error)
+        if not (is_isolated and isinstance(error, ValueDamaged)):
+            self._fail(error)
+        unreadable = UnreadableValue(error.key, str(error))
+        if self.on_unreadable is not None:
+            self.on_unreadable(unreadable)
+        raise unreadable from error
 
     def _fail(self, error: BaseException) -> NoReturn:
         self._failed = error

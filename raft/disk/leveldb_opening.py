@@ -125,13 +125,17 @@ def finish_opening(
     options: LevelDBOptions,
     source: RecentValueFiles | None,
     sink: RecentValueFiles | None,
+    allows_damage: bool,
 ) -> LargeValues:
     """Return the value files of a database that has just been opened, or close it and raise."""
     try:
         sync_directory(path)  # LevelDB does not do this after renaming CURRENT
         allow_info_log_rotation(path / INFO_LOG)
         find = partial(find_references, db)
-        return LargeValues(path, index_rows(db, path), find, options, source=source, sink=sink)
+        index = index_rows(db, path)
+        return LargeValues(
+            path, index, find, options, source=source, sink=sink, allows_damage=allows_damage
+        )
     except BaseException:
         db.close()  # a retained exception would keep LevelDB's lock alive
         raise

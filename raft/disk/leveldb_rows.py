@@ -148,7 +148,7 @@ def read_head(
         if key >= hi:
             break
         if value >= REFERENCE_PREFIX:
-            value = large.read(value)
+            value = large.read_row(key, value)
         rows.append((key[skip:], value))
         size += len(value)
         if len(rows) >= rows_max or size >= bytes_max:

@@ -13,6 +13,7 @@ revokes the views before they can fill the disk, or make the node reject writes.
 import asyncio
 import logging
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from threading import Lock
 from time import perf_counter
@@ -26,7 +27,7 @@ from raft.disk.leveldb_options import MIB
 from raft.disk.leveldb_rows import OnError
 from raft.disk.process import error_text
 from raft.disk.write_buffer import MISSING, Batch, find_in_batches, merge_writes, writes_in_batches
-from raft.errors import SnapshotRevoked
+from raft.errors import SnapshotRevoked, UnreadableValue
 
 if TYPE_CHECKING:
     from raft.disk.leveldb_binding import RawIterator
@@ -66,6 +67,7 @@ class ViewParts(NamedTuple):
     """Returns the free space that would be left after a flush."""
     delete_old_tables: Callable[[], bool]
     """Makes LevelDB delete the tables that nothing uses. Returns False if it cannot do so now."""
+    get_current: Callable[[bytes], bytes | None]
     fail: OnError
 
 
@@ -207,7 +209,12 @@ class IteratorView:
                 if self._close_reason:
                     raise SnapshotRevoked(self._close_reason)
                 return self._read_rows(lo, hi, reverse, rows_max)
-        except (binding().Error, ValueDamaged) as error:
+        except ValueDamaged as damage:
+            # The row may have changed since. If not, this reports it like any other failed read.
+            with suppress(UnreadableValue):
+                self._views.parts.get_current(damage.key)
+            self._abort(f"a value is unreadable: {damage}", damage)
+        except binding().Error as error:
             self._fail(error)
 
     def _read_rows(
@@ -227,7 +234,7 @@ class IteratorView:
             if not lo <= key < hi:
                 break
             if value >= REFERENCE_PREFIX:
-                value = self._large.read(value)
+                value = self._large.read_row(key, value)
                 row = key, value
             rows.append(row)
             size += len(value)
@@ -243,6 +250,9 @@ class IteratorView:
         name = Path(text.partition(": ")[2].rpartition(": ")[0])  # "IO error: PATH: CAUSE"
         is_table = name.suffix == ".ldb" and name.stem.isdecimal()
         if is_table and int(name.stem) not in parts.live_tables():
-            self.revoke(f"a file that only the snapshot still needed cannot be read: {text}")
-            raise SnapshotRevoked(self._close_reason) from error
+            self._abort(f"a file that only the snapshot still needed is lost: {text}", error)
         parts.fail(error)
+
+    def _abort(self, reason: str, cause: BaseException) -> NoReturn:
+        self.revoke(reason)
+        raise SnapshotRevoked(reason) from cause

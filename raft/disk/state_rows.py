@@ -42,6 +42,12 @@ def rows_prefix(gid: GroupId, install: int) -> bytes:
     return _ROWS_KEY.pack(ROWS, gid, install)
 
 
+def split_row_key(key: bytes) -> tuple[GroupId, int, bytes]:
+    """Return the group, the install number and the state machine's key of a stored row."""
+    _, gid, install = _ROWS_KEY.unpack_from(key)
+    return GroupId(gid), install, key[_ROWS_KEY.size :]
+
+
 def decode_progress(gid: GroupId, key: bytes, raw: bytes) -> ApplyProgress:
     what = f"data database, group {gid}, progress"
     body = unseal(what, key, raw)

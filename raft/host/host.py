@@ -29,7 +29,8 @@ from raft.disk.data_store import OrphanSweep, ReplicaData, reconcile
 from raft.disk.leveldb_options import LARGE_BYTES
 from raft.disk.log_store import LogStore, ReplicaRecord
 from raft.disk.records import REJOIN_ADVICE
-from raft.errors import BadMessage, DataUnusable
+from raft.disk.state_rows import ROWS, split_row_key
+from raft.errors import BadMessage, DataUnusable, UnreadableValue
 from raft.host.background import start_supervised_task
 from raft.host.catch_up_guard import CatchUpGuard
 from raft.host.deadlines import NEVER, DeadlineQueue
@@ -350,6 +351,15 @@ class Host:
         self.replicas[gid] = replica
         self._wake(replica)
         return replica
+
+    def on_unreadable_value(self, damage: UnreadableValue) -> None:
+        """Stop the replica whose current state has a damaged value. The others keep running."""
+        if damage.key.startswith(ROWS):
+            gid, install, _ = split_row_key(damage.key)
+            replica = self.replicas.get(gid)
+            store = None if replica is None else replica.store
+            if isinstance(store, ReplicaData) and store.install == install:
+                self.replicas[gid].stop_as_unreadable(damage)
 
     def _entry_reader(self, gid: GroupId) -> Callable[[Index, Index, int], Sequence[Entry]]:
         return lambda lo, hi, bytes_max: self._log_store.read(gid, lo, hi, bytes_max)

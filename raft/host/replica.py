@@ -18,6 +18,9 @@ These ordering rules keep the replica safe wherever the process crashes:
    proof is a heartbeat whose commit index is past the end of the log, because a leader caps that
    index at what this replica has acknowledged, and committed entries are never truncated. If the
    process crashes before the fence is durable, that leader's next heartbeat repeats the proof.
+6. A replica that cannot read one of its values stops too, because it could neither apply an entry
+   that depends on the value nor send a snapshot. Its log and votes are intact, so this needs no
+   durable fence. After a restart, it either finds the damage again or may continue.
 
 The core keeps running while saves are in flight. The driver uses event loop callbacks and creates
 no task per operation.
@@ -47,7 +50,14 @@ from raft.core.messages import (
 )
 from raft.core.ready import EMPTY_READY, Ready
 from raft.disk.log_store import LogStore, ReplicaRecord
-from raft.errors import LOST_DATA, NotLeader, ReplicaStopped, StopReplica
+from raft.errors import (
+    LOST_DATA,
+    UNREADABLE_DATA,
+    NotLeader,
+    ReplicaStopped,
+    StopReplica,
+    UnreadableValue,
+)
 from raft.host.envelope import Envelope
 from raft.host.quiescence import QuiescentRaft
 from raft.host.read_barriers import ReadBarriers
@@ -198,7 +208,7 @@ class Replica:
         )  # fmt: skip
         try:
             machine.reload(store.reader)
-        except StopReplica as error:  # this version cannot use the stored state
+        except (StopReplica, UnreadableValue) as error:  # the stored state cannot be used
             self._stop_on_error(error)
         if log_store.is_fenced(self.gid):
             self.stop(LOST_DATA)
@@ -576,6 +586,12 @@ class Replica:
         self.core.release_cache()
         self._machine.on_stop()
 
+    def stop_as_unreadable(self, damage: UnreadableValue) -> None:
+        """Stop the replica because one of its values is damaged (rule 6)."""
+        if self.stop_reason is None:
+            log.error("group %d: stopping replica %d: %s", self.gid, self.id, damage)
+            self.stop(UNREADABLE_DATA)
+
     # Executing effects
 
     def _run_guarded(self, action: Callable[[], object]) -> None:
@@ -586,8 +602,11 @@ class Replica:
         except Exception as error:
             self._stop_on_error(error)
 
-    def _stop_on_error(self, error: Exception) -> None:
+    def _stop_on_error(self, error: BaseException) -> None:
         """Stop this replica after an error, leaving the node's other replicas running."""
+        if isinstance(error, UnreadableValue):
+            self.stop_as_unreadable(error)
+            return
         log.error("group %d: replica %d stopped", self.gid, self.id, exc_info=error)
         self.stop(f"{type(error).__name__}: {error}")
 
@@ -823,5 +842,4 @@ class Replica:
     def _on_task_done(self, task: "asyncio.Task[None]") -> None:
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("group %d: replica %d stopped", self.gid, self.id, exc_info=error)
-            self.stop(f"{type(error).__name__}: {error}")
+            self._stop_on_error(error)

@@ -59,7 +59,7 @@ from raft.disk.records import (
 )
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
-from raft.errors import DataInUse, DataUnusable
+from raft.errors import DataInUse, DataUnusable, UnreadableValue
 from raft.types import NodeId
 from shardkv.datadir import LOG_DATABASE as LOG_DATABASE
 from shardkv.datadir import (
@@ -72,6 +72,7 @@ from shardkv.datadir import (
 )
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.datadir.disk_space import directory_bytes
+from shardkv.datadir.row_check import verify_all_rows
 from shardkv.datadir.storage_inspector import StorageInspector
 from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.stored_level import check_levels
@@ -96,17 +97,12 @@ RESTARTS_SECONDS: Final = 3600.0
 BOOTSTRAP_NODE_FILE: Final = "founder"
 NEW_FILE: Final = "new"
 DATA_DATABASE: Final = "data"
-LAST_KEY: Final = b"\xff" * 32
-"""A key above all stored keys, which start with an ASCII letter."""
 NEW_NODE_HINT: Final = f"replace the node. {REJOIN_ADVICE}"
 TEMP_SUFFIX: Final = ".shardkv-making"
 """The name suffix of a directory that is still being created."""
 READY_DIRECTORY: Final = ".shardkv-ready"
 """The subdirectory from which a new embedded store's files move into place (`in_place.py`)."""
 CREATE_LOCK_SECONDS: Final = 30.0
-ROWS_PER_CHECK: Final = 16
-YIELD_SECONDS: Final = 0.02
-PROGRESS_SECONDS: Final = 5.0
 PROMISES: Final = ("promise-a", "promise-b")
 
 
@@ -511,6 +507,8 @@ class NodeDatabases:
     log_store: LogStore
     promises: PromiseFiles
     monitor: StorageMonitor
+    unreadable: Sequence[UnreadableValue]
+    """One damaged value of each group that had any at startup."""
 
     @property
     def alarms(self) -> tuple[str, ...]:
@@ -544,28 +542,6 @@ class NodeDatabases:
             self.promises.close()
             await self.data_disk.close()
             await self.log_disk.close()
-
-
-async def verify_all_rows(disk: LevelDB) -> None:
-    """Read every row once, so that a damaged table is detected at startup.
-
-    LevelDB verifies each block as it is read, and a bad block terminates the process. The scan
-    reads about 300 MB per second and yields to the event loop, so a starting node still responds to
-    RPCs.
-    """
-    loop = asyncio.get_running_loop()
-    reported_at = began = loop.time()
-    yield_at = began + YIELD_SECONDS
-    rows = 0
-    for _ in disk.range(b"", LAST_KEY):
-        rows += 1
-        if rows % ROWS_PER_CHECK == 0 and (now := loop.time()) > yield_at:
-            if now - reported_at > PROGRESS_SECONDS:
-                reported_at = now
-                log.info("verifying the data", extra={"rows": rows})
-            await asyncio.sleep(0)
-            yield_at = loop.time() + YIELD_SECONDS
-    log.info("data verified", extra={"rows": rows, "seconds": f"{loop.time() - began:.2f}"})
 
 
 def _allow_batch_files_once_marked(
@@ -646,7 +622,8 @@ async def open_databases(
             await log_store.raise_format_marker(MARKER_LARGE)
         data_disk.on_large_value = log_store.mark_large_values
         _allow_batch_files_once_marked(log_store, log_disk, data_disk)
-        await verify_all_rows(data_disk)
+        gids = [record.gid for record in log_store.replicas()]
+        unreadable = await verify_all_rows(data_disk, gids)
         await check_levels(log_store, data_disk)
         with location_check.as_data_unusable(directory):
             inspector = StorageInspector(directory / LOCK_FILE, log_disk, data_disk, promises.slots)
@@ -657,4 +634,4 @@ async def open_databases(
         await log_disk.close()
         promises.close()
         raise
-    return NodeDatabases(log_disk, data_disk, log_store, promises, monitor)
+    return NodeDatabases(log_disk, data_disk, log_store, promises, monitor, unreadable)

@@ -27,7 +27,7 @@ from zlib import crc32
 
 from raft.disk.data_store import ReplicaData
 from raft.disk.log_store import LogStore
-from raft.errors import DataUnusable, StopReplica
+from raft.errors import DataUnusable, StopReplica, UnreadableValue
 from raft.ports import Disk
 from raft.types import GroupId
 from shardctrler.codec import BadConfig, decode_config
@@ -176,11 +176,10 @@ async def _count_from_replicas(
     gids = [record.gid for record in log_store.replicas()]
     groups = [gid for gid in gids if gid != CONTROLLER]
     for gid in groups:
-        row = ReplicaData(data_disk, gid).get(CONFIG_KEY)
         try:
-            if row is not None:
+            if (row := ReplicaData(data_disk, gid).get(CONFIG_KEY)) is not None:
                 return len(decode_config(decode_config_row(row)).shards)
-        except (BadConfig, RowDamaged) as error:  # the replica will stop and report it
+        except (BadConfig, RowDamaged, UnreadableValue) as error:  # The replica will stop.
             log.warning("group %d: failed to read its configuration: %s", gid, error)
     if not logs_too:
         return None

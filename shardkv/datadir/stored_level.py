@@ -14,7 +14,7 @@ from typing import Final
 from raft.disk.data_store import ReplicaData
 from raft.disk.log_store import LogStore
 from raft.disk.records import UPGRADE_ADVICE
-from raft.errors import DataUnusable, StopReplica
+from raft.errors import DataUnusable, StopReplica, UnreadableValue
 from raft.host.rsm import decode_entry
 from raft.ports import Disk
 from raft.types import EntryKind, GroupId, Index
@@ -35,8 +35,9 @@ async def check_levels(log_store: LogStore, data_disk: Disk) -> None:
         data = ReplicaData(data_disk, gid)
         level = 0
         applied = 0
-        if data.incarnation == incarnation and (row := data.get(CONFIG_KEY)):
-            level, applied = row[0], data.applied.index
+        with suppress(UnreadableValue):  # the replica will stop and report it
+            if data.incarnation == incarnation and (row := data.get(CONFIG_KEY)):
+                level, applied = row[0], data.applied.index
         with suppress(StopReplica):  # the replica will stop at that entry and report it
             async for commands in logged_commands(log_store, gid, applied):
                 level = max([level, *(_NEWER[one] for one in commands if one in _NEWER)])

@@ -21,7 +21,7 @@ from enum import StrEnum, auto
 from typing import Final, NamedTuple
 
 from labrpc.errors import Refused
-from raft.errors import LOST_DATA
+from raft.errors import LOST_DATA, UNREADABLE_DATA
 from raft.types import GroupId
 from shardctrler.node_states import state_of
 from shardctrler.types import CONTROLLER, RETIRED
@@ -298,6 +298,12 @@ def _replica(
         text = (
             f"{name} lost acknowledged log entries, as when an old copy of a disk is restored; "
             f"leave {node} running, so that the replica can be re-created from the others"
+        )
+    elif replica.stopped == UNREADABLE_DATA:
+        kind = Kind.REPLICA_MISSING
+        text = (
+            f"{name} has an unreadable value; leave {node} running, so that the replica can be "
+            "re-created from the others"
         )
     elif replica.stopped:
         kind = Kind.REPLICA_STOPPED

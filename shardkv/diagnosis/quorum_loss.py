@@ -22,7 +22,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from labrpc.errors import Refused, RpcError
-from raft.errors import LOST_DATA
+from raft.errors import LOST_DATA, UNREADABLE_DATA
 from shardctrler.types import CONTROLLER
 from shardkv.protocol.admin import NO_USER_TABLE, MemberStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.util.text import group_name, shown
@@ -39,6 +39,7 @@ class VoterState(Enum):
     STARTING = "starts"  # its node reports that it is starting
     STOPPED = "stopped"  # its node responds, but the replica has stopped
     LOST = "lost"  # its node responds, but the replica is missing or was rolled back
+    DAMAGED = "damaged"  # its node responds, but the replica has an unreadable value
     NO_USERS = "no users"  # its node admits no client, as after a start with an empty directory
     REJECTING = "rejects"  # its node rejects this client for another reason
     UNRESPONSIVE = "silent"  # its node was queried and did not respond
@@ -66,8 +67,15 @@ class Outage(NamedTuple):
     @property
     def needs_recovery(self) -> bool:
         """Whether so many voters have lost their data that the others cannot form a quorum."""
-        lost = self.nodes(VoterState.LOST, VoterState.NO_USERS)
+        lost = self.nodes(VoterState.LOST, VoterState.DAMAGED, VoterState.NO_USERS)
         return bool(lost) and not self.leader and len(self.voters) - len(lost) < self.quorum
+
+    @property
+    def needs_rescue(self) -> bool:
+        """Whether no replica is left to recover from, but damaged ones still have readable keys."""
+        unusable = self.nodes(VoterState.LOST, VoterState.DAMAGED, VoterState.NO_USERS)
+        is_complete = len(unusable) == len(self.voters) and not self.leader
+        return is_complete and bool(self.nodes(VoterState.DAMAGED))
 
 
 def find_outages(
@@ -171,6 +179,8 @@ def _state_from_node(node: str, gid: int, seen: Statuses) -> VoterState:
     replica = status.replica(gid)
     if status.state == "running" and (replica is None or replica.stopped == LOST_DATA):
         return VoterState.LOST
+    if replica is not None and replica.stopped == UNREADABLE_DATA:
+        return VoterState.DAMAGED
     return VoterState.STOPPED
 
 
@@ -190,15 +200,35 @@ def describe_outages(
         causes = next(iter(by_message))
     else:
         causes = "; ".join(f"{_group_names(gids)}: {text}" for text, gids in by_message.items())
-    if lost := [outage for outage in found if outage.needs_recovery]:
-        return f"{causes}; {_recovery_advice(lost)}"
-    return causes
+    advice = []
+    if lost := [outage for outage in found if outage.needs_recovery and not outage.needs_rescue]:
+        advice.append(_recovery_advice(lost))
+    if damaged := [outage for outage in found if outage.needs_rescue]:
+        advice.append(_rescue_advice(damaged[0]))
+    return "; ".join([causes, *advice])
+
+
+def _rescue_advice(outage: Outage) -> str:
+    """Return the last resort for a group of which every remaining replica is damaged."""
+    advice = f"{group_name(outage.gid)} has no intact replica, so restore a backup"
+    node = shown(outage.nodes(VoterState.DAMAGED)[0])
+    rescue = f"stop {node} and run `shardkv rescue NODE_DIRECTORY --to rescued"
+    if outage.gid == CONTROLLER:
+        return f"{advice}, or save the keys of a node: {rescue}`"
+    return (
+        f"{advice}, or keep its readable keys: {rescue} --group {outage.gid}`, start {node} again, "
+        f"and run `shardkv ctl abandon {outage.gid} --cluster {outage.cluster.hex()} "
+        "--although-held`, `shardkv export '' keys --keep-ttl --endpoints ./rescued` and "
+        "`shardkv import keys/keys.jsonl`"
+    )
 
 
 def _recovery_advice(outages: Sequence[Outage]) -> str:
     """Return the commands that recover these groups. The controller, if lost, comes first."""
     first = outages[0]
     advice = "if the current data directories still exist, restart the nodes with them; otherwise, "
+    if first.nodes(VoterState.DAMAGED):
+        advice = ""
     if first.absent:
         advice += f"bring back {join_names(first.absent, 'and')} if possible, and then "
     steps = []
@@ -295,6 +325,7 @@ def _describe_running_nodes(outage: Outage) -> list[str]:
     """Describe the voters whose node runs, but has lost their data or does not report on them."""
     conditions = {
         VoterState.LOST: "with missing or rolled-back data",
+        VoterState.DAMAGED: "with an unreadable value",
         VoterState.NO_USERS: "without the user table, as after the loss of a data directory",
         VoterState.REJECTING: "but rejecting this client",
     }

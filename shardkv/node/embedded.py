@@ -10,6 +10,7 @@ import asyncio
 import logging
 import os
 import secrets
+import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
@@ -75,7 +76,8 @@ Any remaining keys are deleted soon afterward.
 LEVEL_POLL_SECONDS: Final = 0.002
 COPY_OUT_ADVICE: Final = "copy the keys to a new store before you close this one"
 RESTORE_ADVICE: Final = (
-    "The store is unusable: restore its whole directory from a copy, or open a new store."
+    "The store is unusable: restore its whole directory from a copy, or run `shardkv rescue "
+    "{directory} --to NEW_DIRECTORY`, which copies the keys that are still readable."
 )
 
 
@@ -142,7 +144,7 @@ async def open_node(
         async with opening as node:
             yield node
     except (raft.errors.DataUnusable, table.ConfigError) as error:
-        raise DataUnusable(_storage_error_message(error)) from error
+        raise DataUnusable(_storage_error_message(error, path)) from error
     except BindingMissing as error:
         raise ImportError(str(error)) from error
 
@@ -161,17 +163,18 @@ async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[E
             shards or SHARDS_DEFAULT,
             compaction=MEMORY_COMPACTION,
         )
-        node = await _start_node(storage, timeout, _StorageFailureHandler(), closing)
+        node = await _start_node(storage, timeout, _StorageFailureHandler(None), closing)
         internals_of(node.clerk).set_compactor(partial(compact_embedded, None))
         yield node
     finally:
         await run_shielded(closing.aclose())
 
 
-def _storage_error_message(error: BaseException) -> str:
+def _storage_error_message(error: BaseException, path: str | PathLike[str] | None) -> str:
     """Return a storage error's message with its advice adapted to an embedded store."""
     text = str(error).replace(node_directory.NEW_NODE_HINT, "open a new store")
-    return text.replace(REJOIN_ADVICE, RESTORE_ADVICE)
+    advice = RESTORE_ADVICE.format(directory=shlex.quote(os.fspath(path or "")))
+    return text.replace(REJOIN_ADVICE, advice)
 
 
 @asynccontextmanager
@@ -232,10 +235,10 @@ async def _open_locked(
     file = directory / node_directory.SETTINGS_FILE
     settings = sources.load(flags={"insecure_listen": "true"}, file=file)
     check_shards(directory, shards, shard_count.read_saved(directory))
-    failures = _StorageFailureHandler()
+    failures = _StorageFailureHandler(directory)
     closing = AsyncExitStack()  # closes in reverse order
     try:
-        with _reporting_damage():
+        with _reporting_damage(directory):
             databases = await node_directory.open_databases(
                 directory,
                 identity,
@@ -244,6 +247,9 @@ async def _open_locked(
                 on_failure=failures.on_failure,
             )
             closing.push_async_callback(databases.close)
+            if databases.unreadable:  # There is no other replica from which to repair it.
+                raise raft.errors.DataUnusable(f"{databases.unreadable[0]}. {REJOIN_ADVICE}")
+            databases.data_disk.on_unreadable = databases.data_disk.abort
             databases.monitor.last_resort = COPY_OUT_ADVICE
             promotion.check_sole_member(directory, databases.log_store)
             nshards = await _count_shards(directory, settings, databases, shards)
@@ -358,7 +364,8 @@ class _StorageFailureHandler:
     outcome, and later ones report that the store is closed. Both name the cause.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, directory: Path | None) -> None:
+        self._directory = directory
         self.host: Host | None = None
         self.clerk: Clerk | None = None
         self._loop = asyncio.get_running_loop()
@@ -369,7 +376,7 @@ class _StorageFailureHandler:
         self._loop.call_soon_threadsafe(self._stop, failure)
 
     def _stop(self, failure: BaseException) -> None:
-        cause = _storage_error_message(failure)
+        cause = _storage_error_message(failure, self._directory)
         log.critical("the store is closed: %s", cause)
         if self.host is not None:
             self.host.stop("the storage failed")
@@ -386,12 +393,12 @@ class _StorageFailureHandler:
 
 
 @contextmanager
-def _reporting_damage() -> Iterator[None]:
+def _reporting_damage(directory: Path) -> Iterator[None]:
     """Report all damage found while opening as `DataUnusable`, however late it is detected."""
     try:
         yield
     except StorageFailed as error:
-        raise DataUnusable(_storage_error_message(error)) from error
+        raise DataUnusable(_storage_error_message(error, directory)) from error
 
 
 async def _count_shards(

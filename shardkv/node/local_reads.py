@@ -18,6 +18,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final
 
+from raft.errors import UnreadableValue
 from raft.types import GroupId
 from shardctrler.types import View
 from shardkv.client.clerk import Clerk, reject_file_head
@@ -127,7 +128,7 @@ class LocalReads:
         try:
             async with asyncio.timeout(FRAME_SECONDS):
                 return (await self._service.handle_frame(frame)).results
-        except TimeoutError:
+        except (TimeoutError, UnreadableValue):
             return ()
 
 

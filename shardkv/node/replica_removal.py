@@ -18,6 +18,7 @@ A replica that was fenced because it lost data (`raft/host/replica.py`) is still
 votes or acknowledges again. It is deleted once the other voters have committed a new entry, which
 proves that a quorum of them has every committed entry (`cluster/verify/replica_eviction.py`). From
 then on, it is a missing replica like any other. Without that proof, it is kept for `ctl recover`.
+The same applies to a replica that has stopped because one of its values is unreadable.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from labrpc.transport import Transport
-from raft.errors import LOST_DATA
+from raft.errors import NEEDS_REPLACEMENT
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
@@ -99,7 +100,7 @@ class ReplicaRemoval:
                     self._removed_since.pop(gid, None)
                     self._leaderless_since.pop(gid, None)
             replicas = self._host.replicas.values()
-            if fenced := [replica for replica in replicas if replica.stop_reason == LOST_DATA]:
+            if fenced := [one for one in replicas if one.stop_reason in NEEDS_REPLACEMENT]:
                 await asyncio.gather(*map(self._delete_fenced, fenced))
 
     async def _delete_fenced(self, replica: Replica) -> None:

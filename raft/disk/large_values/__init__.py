@@ -23,5 +23,5 @@ immutable files in the database's directory, and LevelDB stores a short *referen
   *view* is open from the moment a reader creates its iterator until it has read the last value.
 
 Every read verifies a checksum of the content, which gives the same protection as LevelDB's block
-checksums.
+checksums. In the data database, a failed read affects only the row's replica (`UnreadableValue`).
 """

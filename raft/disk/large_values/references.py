@@ -73,6 +73,9 @@ def decode_reference(raw: bytes) -> Reference:
 class ValueDamaged(Exception):
     """A value's file is missing or corrupt."""
 
+    key = b""
+    """The key of the row that was being read, if any."""
+
 
 def read_content(file: Path, reference: Reference) -> bytes:
     """Return the part of a file that a reference points to, or raise `ValueDamaged`."""

@@ -88,9 +88,11 @@ class LargeValues:
         index: All index rows.
         source: Files that this database may link.
         sink: Records the files that this database writes.
+        allows_damage: Whether to accept lost files, so that only reads of their values fail.
 
     Raises:
-        DataUnusable: A file is missing, or the catalog of a batch file is damaged.
+        DataUnusable: A file is missing, or the catalog of a batch file is damaged, and
+            `allows_damage` is false.
     """
 
     def __init__(
@@ -102,7 +104,9 @@ class LargeValues:
         *,
         source: RecentValueFiles | None,
         sink: RecentValueFiles | None,
+        allows_damage: bool = False,
     ) -> None:
+        self.allows_damage: Final = allows_damage
         self._directory = path / DIRECTORY
         self._source = source
         self._sink = sink
@@ -141,6 +145,8 @@ class LargeValues:
         """The total size of the values in obsolete files."""
         self.needed: dict[int, file_checks.Fingerprint] = {}
         """The files that a restart may need: live ones, and obsolete ones until `mark_durable`."""
+        self.unlisted_files: set[int] = set()
+        """The batch files whose catalog could not be read at startup. They are never rewritten."""
         indexed = {number for number, _ in self.files_by_key.values()}
         self._next = 1 + self._scan_files(indexed | {catalog.file for catalog in catalogs})
         for catalog in catalogs:
@@ -307,6 +313,14 @@ class LargeValues:
         if orphans:
             self._queue_removal(orphans)
 
+    def forget_unlisted(self, numbers: set[int]) -> list[tuple[bytes, None]]:
+        """Return the deletes of these files' index rows. No row may refer to the files any longer.
+
+        Once the deletes are durable, the next startup removes the files as orphans.
+        """
+        self.unlisted_files -= numbers
+        return [(BATCH_INDEX_PREFIX + _NUMBER.pack(number), None) for number in sorted(numbers)]
+
     def mark_durable(self) -> None:
         """Record that all overwrites and deletes so far are durable."""
         self.unflushed_bytes = 0
@@ -332,10 +346,10 @@ class LargeValues:
         fail: Callable[[BaseException], NoReturn],
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the resolved rows. The generator keeps `view` open until it ends or is dropped."""
-        read = self.read
+        read = self.read_row
         try:
             for row in rows:
-                yield row if row[1] < REFERENCE_PREFIX else (row[0], read(row[1]))
+                yield row if row[1] < REFERENCE_PREFIX else (row[0], read(*row))
         except ValueDamaged as error:
             fail(error)
 
@@ -452,6 +466,21 @@ class LargeValues:
             self._sink.add(describe_file(self.file_path(number), content))
         return value[HEAD_AT:] + content
 
+    def read_row(self, key: bytes, stored: bytes) -> bytes:
+        """Like `read`, but the error names the row."""
+        try:
+            return self.read(stored)
+        except ValueDamaged as damage:
+            damage.key = key
+            raise
+
+    def file_of(self, stored: bytes) -> int:
+        """Return the number of the file that a stored row refers to, or 0 for an inline value."""
+        if not stored.startswith(REFERENCE_PREFIX):
+            return 0
+        number: int = _unpack_location(stored, LOCATION_AT)[0]
+        return number
+
     def file_path(self, number: int) -> Path:
         return self._directory / name_of(number)
 
@@ -507,6 +536,11 @@ class LargeValues:
         try:
             catalog = read_catalog(self.file_path(location.file), location)
         except ValueDamaged as damage:
+            if self.allows_damage and not open_files_hint(damage):
+                log.warning("cannot read the catalog of a batch file: %s", damage)
+                self.unlisted_files.add(location.file)
+                self.needed.pop(location.file, None)
+                return
             advice = f"Restore the file if you have a copy. Otherwise: {REJOIN_ADVICE}"
             raise DataUnusable(f"{damage}. {open_files_hint(damage) or advice}") from damage
         samples = draw_samples(location.file, catalog)
@@ -531,20 +565,20 @@ class LargeValues:
         files.
 
         Raises:
-            DataUnusable: A referenced file is missing.
+            DataUnusable: A referenced file is missing, and damage is not allowed.
         """
         found = self.files_on_disk()
         self._dead += sorted(found - needed)
         self.dead_bytes = len(self._dead)  # a lower bound
-        if missing := needed - found:
+        if (missing := needed - found) and not self.allows_damage:
             raise DataUnusable(
                 f"{self.file_path(min(missing))}: large-value file is missing, along with "
                 f"{len(missing) - 1} others. Restore the files if you have them. Otherwise: "
                 f"{REJOIN_ADVICE}"
             )
-        for number in needed:
+        for number in needed & found:
             self.needed[number] = file_checks.fingerprint(self.file_path(number).stat())
-        return max((number % BATCH_FLAG for number in found), default=0)
+        return max((number % BATCH_FLAG for number in found | needed), default=0)
 
 
 class _View:

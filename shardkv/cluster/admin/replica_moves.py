@@ -20,7 +20,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple, TypeAlias
 
 from raft.core.membership import VOTERS_MAX
-from raft.errors import LOST_DATA
+from raft.errors import NEEDS_REPLACEMENT
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.admin.bootstrap import Complete, RemoveLearners, Wait, too_few_voters_warning
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Statuses, leader_of
@@ -332,7 +332,7 @@ def _is_orphan(member: MemberStatus, group: ReplicaStatus, seen: Statuses) -> bo
     if seen.get(member.node) is None:
         return False
     held = _replica_on(member.node, group.gid, seen)
-    if held is None or held.stopped == LOST_DATA:
+    if held is None or held.stopped in NEEDS_REPLACEMENT:
         return True
     return (held.replica, held.uuid) != (member.replica, group.uuid)
 

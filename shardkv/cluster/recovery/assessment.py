@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from raft.errors import LOST_DATA
+from raft.errors import LOST_DATA, UNREADABLE_DATA
 from shardctrler.types import GroupRecord
 from shardkv.errors import ShardKVError
 from shardkv.protocol.recovery import SurvivingReplica, Voter
@@ -27,8 +27,16 @@ class Assessment(NamedTuple):
 
     @property
     def longer_replica(self) -> SurvivingReplica | None:
-        """A replica with a longer log than `choice` that is not running and should be started."""
+        """A replica with a longer log than `choice` that is not running."""
         best = self.survivors[0] if self.survivors else None
+        if best is None or self.choice is None or best.log_position == self.choice.log_position:
+            return None
+        return best
+
+    @property
+    def replica_to_start(self) -> SurvivingReplica | None:
+        """A replica with a longer log than `choice` that could serve as the source if it ran."""
+        best = next((one for one in self.survivors if one.stopped != UNREADABLE_DATA), None)
         if best is None or self.choice is None or best.log_position == self.choice.log_position:
             return None
         return best
@@ -126,13 +134,21 @@ def describe_assessment(found: Assessment) -> list[str]:
     if found.alive:
         return [*lines, f"group {gid}: has a quorum or a leader; nothing to recover"]
     choice = found.choice
+    if all(one.stopped == UNREADABLE_DATA for one in found.survivors):
+        return [*lines, f"group {gid}: every replica is damaged; run `shardkv status` for advice"]
     if choice is None:
         return [*lines, f"group {gid}: no running node holds a replica; start one of these nodes"]
     longer = found.longer_replica
     if longer is not None:
+        advice = "start that node first, or those entries will be lost"
+        if longer.stopped == UNREADABLE_DATA:
+            advice = (
+                "that replica is damaged, so those entries will be lost unless you first save its "
+                f"keys with `shardkv rescue NODE_DIRECTORY --to rescued --group {gid}`"
+            )
         lines.append(
             f"{longer.node} has a longer log, up to entry {longer.last_index} of term "
-            f"{longer.last_term}; start that node first, or those entries will be lost"
+            f"{longer.last_term}; {advice}"
         )
     lines.append(
         f"committed: entries up to {found.certain} are known to be committed and will be kept"
@@ -229,7 +245,7 @@ def choose_survivor(found: Assessment, *, although_former: bool = False) -> Surv
             f"no running node holds group {found.gid}; start a node that does. If the group is "
             f"permanently lost, {total_loss_advice(found.gid)}"
         )
-    longer = found.longer_replica
+    longer = found.replica_to_start
     if longer is not None:
         raise RecoveryRefused(
             f"{longer.node} has a longer log of group {found.gid} than {found.choice.node}, up "

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from labrpc.errors import Refused
 from labrpc.transport import Address, Transport
-from raft.errors import LOST_DATA, StopReplica
+from raft.errors import LOST_DATA, NEEDS_REPLACEMENT, StopReplica
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
@@ -345,11 +345,11 @@ class RecoveryService:
 
 
 def _can_be_superseded(replica: Replica) -> bool:
-    return replica.stop_reason in (None, LOST_DATA)
+    return replica.stop_reason in (None, *NEEDS_REPLACEMENT)
 
 
 def _stop_replica(replica: Replica) -> None:
     log.warning("group %d: stopping replica %d: %s", replica.gid, replica.id, SUPERSEDED)
     replica.stop(SUPERSEDED)
-    if replica.stop_reason == LOST_DATA:  # No group is waiting for its repair any longer.
+    if replica.stop_reason in NEEDS_REPLACEMENT:  # No group waits for its repair any longer.
         replica.stop_reason = SUPERSEDED

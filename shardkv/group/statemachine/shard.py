@@ -31,6 +31,7 @@ with the rows, so a group that takes over the shard waits as well.
 from collections.abc import Collection, Iterator
 from typing import Final
 
+from raft.disk.stored_rows import stored_rows
 from raft.host.sessions import SessionTable
 from raft.ports import Reader, Rows
 from shardctrler.types import ConfigNumber, ShardId
@@ -41,6 +42,7 @@ from shardkv.group.statemachine.idempotency import ExpiryCursor
 from shardkv.group.statemachine.key_history import KeyHistory
 from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.group.statemachine.rows import (
+    ABSENT_RECORD,
     CHANGES,
     DATA,
     GENERATIONS,
@@ -49,11 +51,13 @@ from shardkv.group.statemachine.rows import (
     ShardRecord,
     after_prefix,
     changes_prefix,
+    decode_record,
     decode_versions,
     encode_versions,
     end_of_rows,
     generation_prefix,
     parse_prefix,
+    record_key,
 )
 from shardkv.group.statemachine.transaction_table import TransactionTable
 from shardkv.group.statemachine.ttl import TtlTable
@@ -247,10 +251,20 @@ def live_prefixes(shard: ShardId, record: ShardRecord) -> tuple[bytes, ...]:
     return rows + changes
 
 
+def is_garbage(rows: Reader, key: bytes) -> bool:
+    """Return whether a row belongs to a shard copy or a transfer that no record references."""
+    if not key.startswith((CHANGES[0], GENERATIONS[0])):
+        return False
+    shard, _ = parse_prefix(key)
+    row = rows.get(record_key(shard))
+    record = ABSENT_RECORD if row is None else decode_record(record_key(shard), row)
+    return not key.startswith(live_prefixes(shard, record))
+
+
 def find_garbage(rows: Reader, alive: Collection[bytes]) -> Iterator[bytes]:
     """Yield the prefixes that have rows but are not in `alive`, using one seek per prefix."""
     for cursor, end in (CHANGES, GENERATIONS):
-        while (found := next(iter(rows.range(cursor, end)), None)) is not None:
+        while (found := next(stored_rows(rows, cursor, end), None)) is not None:
             shard, number = parse_prefix(found[0])
             if found[0] < CHANGES[1]:
                 prefix = changes_prefix(shard, TransferId(number))

@@ -192,13 +192,13 @@ def test_damaged_value_is_never_returned(tmp_path):
     [os.unlink, lambda file: os.truncate(file, 100), lambda file: flip_bit(file, -1)],
     ids=["deleted", "truncated", "catalog"],
 )
-def test_startup_names_a_damaged_file(tmp_path, damage):
+def test_startup_names_a_damaged_file_of_the_log(tmp_path, damage):
     async def main():
         async with database(tmp_path, rows(range(8))) as disk:
             (file,) = batch_files(disk.path)
         damage(file)
         with pytest.raises(DataUnusable, match=f"{file}: .*Restore the file"):
-            open_disk(disk.path)
+            open_disk(disk.path, is_log=True)
 
     asyncio.run(main())
 

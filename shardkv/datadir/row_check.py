@@ -1,0 +1,90 @@
+"""The check of all rows of the data database at startup."""
+
+import asyncio
+import logging
+from collections.abc import Collection
+from typing import Final
+
+from raft.disk.data_store import ReplicaData
+from raft.disk.large_values.references import REFERENCE_PREFIX
+from raft.disk.leveldb import LevelDB
+from raft.disk.records import REJOIN_ADVICE
+from raft.disk.state_rows import ROWS, split_row_key
+from raft.errors import DataUnusable, UnreadableValue
+from raft.types import GroupId
+from shardctrler.types import CONTROLLER
+from shardkv.group.statemachine.shard import is_garbage
+
+log = logging.getLogger("shardkv.nodedir")
+
+LAST_KEY: Final = b"\xff" * 32
+"""A key above all stored keys, which start with an ASCII letter."""
+ROWS_PER_CHECK: Final = 16
+YIELD_SECONDS: Final = 0.02
+PROGRESS_SECONDS: Final = 5.0
+
+
+async def verify_all_rows(disk: LevelDB, gids: Collection[GroupId]) -> list[UnreadableValue]:
+    """Read every row once, and return the first unreadable value of each group in `gids`.
+
+    LevelDB verifies each block as it is read, and a bad block terminates the process. The scan
+    reads about 300 MB per second and yields to the event loop, so a starting node still responds to
+    RPCs.
+
+    Raises:
+        DataUnusable: A replica's progress record is unreadable.
+    """
+    loop = asyncio.get_running_loop()
+    reported_at = began = loop.time()
+    yield_at = began + YIELD_SECONDS
+    values = _ValueCheck(disk, gids)
+    rows = 0
+    for key, stored in disk.stored_rows(b"", LAST_KEY):
+        if stored >= REFERENCE_PREFIX:
+            values.check(key, stored)
+        rows += 1
+        if rows % ROWS_PER_CHECK == 0 and (now := loop.time()) > yield_at:
+            if now - reported_at > PROGRESS_SECONDS:
+                reported_at = now
+                log.info("verifying the data", extra={"rows": rows})
+            await asyncio.sleep(0)
+            yield_at = loop.time() + YIELD_SECONDS
+    values.forget_unused_files()
+    log.info("data verified", extra={"rows": rows, "seconds": f"{loop.time() - began:.2f}"})
+    return list(values.unreadable.values())
+
+
+class _ValueCheck:
+    """Reads the values that are stored in files."""
+
+    def __init__(self, disk: LevelDB, gids: Collection[GroupId]) -> None:
+        self._disk = disk
+        self._gids = gids
+        self._unused_files = set(disk.large_values.unlisted_files)
+        self.unreadable: dict[GroupId, UnreadableValue] = {}
+
+    def check(self, key: bytes, stored: bytes) -> None:
+        self._unused_files.discard(self._disk.large_values.file_of(stored))
+        try:
+            self._disk.verify_value(key, stored)
+        except UnreadableValue as damage:
+            if not key.startswith(ROWS):
+                raise DataUnusable(f"{damage}. {REJOIN_ADVICE}") from damage
+            gid, install, row_key = split_row_key(key)
+            if gid not in self.unreadable and self._is_live(gid, install, row_key):
+                self.unreadable[gid] = damage
+
+    def _is_live(self, gid: GroupId, install: int, key: bytes) -> bool:
+        """Return whether a row matters. Garbage is deleted without reading its values."""
+        if gid not in self._gids:
+            return False
+        data = ReplicaData(self._disk, gid)
+        try:
+            return data.install == install and (gid == CONTROLLER or not is_garbage(data, key))
+        except UnreadableValue:  # The shard's record is damaged too.
+            return True
+
+    def forget_unused_files(self) -> None:
+        """Give up the damaged batch files to which, as the whole scan has shown, no row refers."""
+        if self._unused_files:
+            self._disk.write(self._disk.large_values.forget_unlisted(self._unused_files))
