@@ -139,6 +139,7 @@ def dial(
         return dial_with(address, tls, tls.current(), options)
     if not can_use_grpcio() or (calls_only and not address.startswith(UNIX)):
         return cast("grpc.aio.Channel", http2.Channel(address, None))
+    _prepare_grpcio()
     import grpc.aio
 
     return grpc.aio.insecure_channel(address, options=options)
@@ -151,12 +152,19 @@ def dial_with(
     if not can_use_grpcio():
         assert tls.context is not None, "a client-only process must have an SSL context"
         return cast("grpc.aio.Channel", http2.Channel(address, tls.context))
+    _prepare_grpcio()
     import grpc.aio
 
     credentials = grpc.ssl_channel_credentials(
         material.ca, material.key or None, material.certificate or None
     )
     return grpc.aio.secure_channel(address, credentials, options=options)
+
+
+def _prepare_grpcio() -> None:
+    from labrpc.grpc.aio_logger import avoid_logging_lock  # most clients never load the library
+
+    avoid_logging_lock()
 
 
 def certificate_names(authenticated: Mapping[str, Iterable[bytes]]) -> list[str]:
