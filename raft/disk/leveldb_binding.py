@@ -23,6 +23,10 @@ log = logging.getLogger("raft.disk.leveldb")
 
 MODULES: Final = {"plyvel": "plyvel", "plyvel-next": "plyvel_next"}
 """The module of each distribution, in order of preference."""
+LEVELDB_VERSION_MIN: Final = (1, 21)
+"""The oldest LevelDB that plyvel supports, although it can be compiled against an older one. Before
+1.21, a synced write on macOS may not survive a power failure. See docs/design/dependencies.md.
+"""
 
 
 class Binding(NamedTuple):
@@ -41,10 +45,10 @@ class Binding(NamedTuple):
 
 @cache
 def binding() -> Binding:
-    """Return the first binding that can be imported.
+    """Return the first binding that can be imported and whose LevelDB is recent enough.
 
     Raises:
-        BindingMissing: Neither can be imported.
+        BindingMissing: Neither is usable.
     """
     broken: list[str] = []
     for name, module_name in MODULES.items():
@@ -54,12 +58,20 @@ def binding() -> Binding:
             if not (isinstance(error, ModuleNotFoundError) and error.name == module_name):
                 broken.append(f"{name} cannot be imported ({error})")
             continue
+        leveldb_version = module.__leveldb_version__
+        if tuple(map(int, leveldb_version.split("."))) < LEVELDB_VERSION_MIN:
+            required = ".".join(map(str, LEVELDB_VERSION_MIN))
+            broken.append(
+                f"{name} uses LevelDB {leveldb_version}, which can lose data (upgrade LevelDB to "
+                f"{required} or later)"
+            )
+            continue
         for problem in broken:
             log.warning("%s; using %s instead", problem, name)
         return Binding(
             name=name,
             version=module.__version__,
-            leveldb_version=module.__leveldb_version__,
+            leveldb_version=leveldb_version,
             open_database=module.DB,
             Error=module.Error,
             CorruptionError=module.CorruptionError,
