@@ -82,6 +82,7 @@ nav:
       - design/interfaces.md
       - design/deletions.md
       - design/compatible-encodings.md
+      - design/dependencies.md
       - optimizations.md
       - testing.md
   - MIT 6.5840 labs:
