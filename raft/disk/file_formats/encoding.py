@@ -27,6 +27,10 @@ def decode_internal_key(raw: bytes) -> InternalKey:
     return InternalKey(raw[:-TRAILER_BYTES], sequence, kind)
 
 
+def encode_internal_key(version: InternalKey) -> bytes:
+    return version.key + (version.sequence * 256 + version.kind).to_bytes(TRAILER_BYTES, "little")
+
+
 def encode_varint(number: int) -> bytes:
     if number < 0x80:
         return bytes([number])

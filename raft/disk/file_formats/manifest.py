@@ -9,6 +9,7 @@ from raft.disk.file_formats.encoding import (
     Decoder,
     InternalKey,
     decode_internal_key,
+    encode_internal_key,
     encode_string,
     encode_varint,
 )
@@ -82,6 +83,20 @@ def _apply_record(version: Version, fields: Decoder) -> None:
             fields.string()
         else:
             raise BadFormat(f"a record has the unknown tag {tag}")
+
+
+def encode_manifest(version: Version, next_file: int) -> bytes:
+    """Return a MANIFEST of one record. No file may have the number `next_file` or a higher one."""
+    numbers = (
+        *(_LOG_NUMBER, version.log_number),
+        *(_NEXT_FILE, next_file),
+        *(_LAST_SEQUENCE, version.last_sequence),
+    )
+    fields = list(map(encode_varint, numbers))
+    for table in version.tables.values():
+        fields += map(encode_varint, (_NEW_FILE, table.level, table.number, table.size))
+        fields += [encode_string(encode_internal_key(key)) for key in (table.first, table.last)]
+    return encode_record(b"".join(fields))
 
 
 def manifest_for_table(number: int, size: int) -> bytes:

@@ -6,7 +6,7 @@ it. Each row of the index locates one block, under a key that is at least the bl
 
 import os
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import BinaryIO, Final
 
 from raft.disk.file_formats.encoding import (
@@ -14,6 +14,8 @@ from raft.disk.file_formats.encoding import (
     Decoder,
     InternalKey,
     decode_internal_key,
+    encode_internal_key,
+    encode_varint,
     masked_crc32c,
 )
 
@@ -29,7 +31,7 @@ TableRow = tuple[InternalKey, bytes]
 
 
 class TableReader:
-    """An open table. The constructor and `newest` raise `BadFormat` if it is damaged."""
+    """An open table. The constructor and the methods raise `BadFormat` if it is damaged."""
 
     def __init__(self, file: BinaryIO, size: int) -> None:
         self._file = file
@@ -40,12 +42,17 @@ class TableReader:
         fields = Decoder(footer)
         fields.varint()  # the offset and size of the filters' index
         fields.varint()
-        self._index = list(self._rows(fields))
+        self.index: Final = list(self._rows(fields))
+        """The upper bound and the location of each block."""
+
+    def block(self, number: int) -> list[TableRow]:
+        """Return the rows of the block at this position of `index`."""
+        return list(self._rows(Decoder(self.index[number][1])))
 
     def newest(self, key: bytes) -> TableRow | None:
         """Return the table's newest version of a key, which may be a tombstone."""
-        first = bisect_left(self._index, key, key=lambda row: row[0].key)
-        for _, location in self._index[first:]:
+        first = bisect_left(self.index, key, key=lambda row: row[0].key)
+        for _, location in self.index[first:]:
             for version, value in self._rows(Decoder(location)):
                 if version.key >= key:
                     return (version, value) if version.key == key else None
@@ -75,6 +82,30 @@ class TableReader:
             shared, unshared, value_bytes = fields.varint(), fields.varint(), fields.varint()
             key = key[:shared] + fields.take(unshared)
             yield decode_internal_key(key), fields.take(value_bytes)
+
+
+def encode_ending(index: Sequence[TableRow], offset: int) -> bytes:
+    """Return the index and the footer of a table without filters, to be stored at `offset`."""
+    filters, blocks = _encode_block(()), _encode_block(index)
+    locations = (
+        *(offset, len(filters) - BLOCK_TRAILER_BYTES),
+        *(offset + len(filters), len(blocks) - BLOCK_TRAILER_BYTES),
+    )
+    footer = b"".join(map(encode_varint, locations)).ljust(FOOTER_BYTES - len(MAGIC), b"\0")
+    return filters + blocks + footer + MAGIC
+
+
+def _encode_block(rows: Sequence[TableRow]) -> bytes:
+    """Return an uncompressed block and its trailer. No key shares a prefix with the one before."""
+    body, restarts = bytearray(), []
+    for version, value in rows:
+        key = encode_internal_key(version)
+        restarts.append(len(body))
+        body += b"".join(map(encode_varint, (0, len(key), len(value)))) + key + value
+    restarts = restarts or [0]
+    body += b"".join(number.to_bytes(4, "little") for number in (*restarts, len(restarts)))
+    block = bytes(body) + bytes([_UNCOMPRESSED])
+    return block + masked_crc32c(block).to_bytes(4, "little")
 
 
 def decompress(data: bytes) -> bytes:
