@@ -100,6 +100,7 @@ NOT_SIMULATED: Final = (
     "shardkv/util/lazy_import.py",
     "shardkv/util/output_files.py",
     "shardkv/process/*",
+    "shardkv/rescue/*",
     "shardkv/cli/*",
     "shardkv/cluster/admin/cluster_init.py",
     "shardkv/cluster/backup/files.py",

@@ -6,6 +6,7 @@
     3 timeout; the message says whether the outcome is unknown or the cluster is unavailable
     4 this node's data or identity is unusable
     5 a resource (a lock or a port) is already in use
+    6 `rescue` created a store, but it lacks some data
 
 Tracebacks are not printed by default. For an unexpected error, the message says how to get one.
 """
@@ -43,6 +44,7 @@ class Exit(IntEnum):
     UNKNOWN = 3
     UNUSABLE = 4
     IN_USE = 5
+    PARTIAL = 6
 
 
 class Failure(Exception):

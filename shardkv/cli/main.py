@@ -103,6 +103,7 @@ COMMANDS: Final = {
         "Back up a cluster once or continuously, or check backups.",
     ),
     "restore": ("shardkv.cli.backup:restore", "Restore a backup to a new cluster."),
+    "rescue": ("shardkv.cli.rescue:rescue", "Copy the readable keys out of a damaged store."),
     "user": ("shardkv.cli.users:user", "Manage users and their permissions."),
     "access": ("shardkv.cli.users:access", "Enable or disable authentication."),
     "login": ("shardkv.cli.login:login", "Log in and save the credentials."),
@@ -128,7 +129,7 @@ SECTIONS: Final = {
         *("batch", "txn", "snapshot", "merge"),
         *("list", "count", "watch", "lock", "lease", "files", "import", "export"),
     ),
-    "Clusters": ("status", "top", "du", "hot", "ctl", "backup", "restore", "bench"),
+    "Clusters": ("status", "top", "du", "hot", "ctl", "backup", "restore", "rescue", "bench"),
     "Users": ("user", "access", "login", "logout", "whoami"),
     "Nodes": ("up", "node", "auto", "server", "redis", "probe", "init"),
     "About": ("demo", "version", "help"),
@@ -137,7 +138,7 @@ SECTIONS: Final = {
 SERVER_COMMANDS: Final = ("up", "node", "auto", "server", "redis")
 """Commands that use standard error as a log, so gRPC may also write to it."""
 
-CREATING_COMMANDS: Final = (*SERVER_COMMANDS, "init", "export", "backup", "restore")
+CREATING_COMMANDS: Final = (*SERVER_COMMANDS, "init", "export", "backup", "restore", "rescue")
 """Commands that create something on this machine, and whose output only reports that."""
 
 HELP: Final = """A sharded, replicated key/value store with linearizable reads and exactly-once
@@ -155,7 +156,7 @@ SHARDKV_ENDPOINTS, ./data/cluster.yaml, SHARDKV_SEEDS, or node directories under
 directory.
 
 Exit status: 0 success, 1 rejected or not found, 2 usage or configuration error, 3 timeout (the
-outcome of a write is unknown), 4 data unusable, 5 resource in use.
+outcome of a write is unknown), 4 data unusable, 5 resource in use, 6 partial rescue.
 
 Shell completion: eval "$(_SHARDKV_COMPLETE=bash_source shardkv)" (or zsh_source, fish_source).
 """

@@ -75,11 +75,11 @@ def test_a_restore_clears_its_temporary_directory_only_if_it_has_the_marker(tmp_
     notes = notes_in(partial)
 
     with pytest.raises(BackupFailed, match="not an unfinished restore"):
-        os.close(restore._prepare_staging(partial))
+        os.close(restore.prepare_staging(partial))
     assert notes.read_text() == NOTES
 
     (partial / restore.RESTORE_LOCK).touch()
-    os.close(restore._prepare_staging(partial))
+    os.close(restore.prepare_staging(partial))
     assert not notes.exists()
 
 

@@ -34,7 +34,7 @@ LAYERS: Final = (
         "cluster/verify",
     ),
     ("node",),
-    ("http", "redis", "api"),  # "api" is `shardkv`, `shardkv.aio`, `shardkv.sync` and the like
+    ("http", "redis", "rescue", "api"),  # "api" is `shardkv`, `shardkv.aio` and the like
     ("process",),
     ("cli",),
 )

@@ -159,7 +159,7 @@ def restore_to(
     file = _plan_cluster(manifest, data, options, old)
     settings = _restored_settings(manifest, progress)
     staging = data.with_name(data.name + files.PARTIAL)
-    lock = _prepare_staging(staging)
+    lock = prepare_staging(staging)
     try:
         _populate_nodes(directory, manifest, file, staging, settings, options, progress)
         plan = RestorePlan(group_specs(file), file.replication_factor, auto_grow_enabled(old))
@@ -287,13 +287,14 @@ def _choose_node_names(
     return names
 
 
-def _prepare_staging(staging: Path) -> int:
+def prepare_staging(staging: Path) -> int:
     """Create or empty the temporary directory, lock it, and return the lock's file descriptor."""
     if file_checks.is_symlink(staging) or (
         file_checks.exists(staging) and not file_checks.exists(staging / RESTORE_LOCK)
     ):
         raise BackupFailed(
-            f"{quoted(staging)} already exists and is not an unfinished restore; remove it"
+            f"{quoted(staging)} already exists and is not an unfinished restore or rescue; "
+            "remove it"
         )
     staging.mkdir(mode=0o700, exist_ok=True)
     lock = files.lock_staging(staging / RESTORE_LOCK, "restoring")

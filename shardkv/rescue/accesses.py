@@ -1,0 +1,80 @@
+"""Which keys a logged command writes, and what its outcome depends on."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from shardctrler.types import ShardId
+from shardkv.protocol.commands import (
+    KEEP_TTL_MS,
+    Addition,
+    Batch,
+    BatchWrite,
+    Check,
+    CheckKind,
+    Command,
+    Commit,
+    HintedWrite,
+    Mutation,
+    Op,
+    Prepare,
+)
+
+
+class Access(NamedTuple):
+    """One check or write of a command."""
+
+    shard: ShardId
+    key: bytes
+    is_write: bool
+    is_delete: bool = False
+    needs_value: bool = False
+    needs_version: bool = False
+    """Whether it matters which version the key has, or that it has none."""
+    compares_version: bool = False
+    """Whether it names a version other than 0."""
+
+    @property
+    def is_blind_put(self) -> bool:
+        """Whether the new version comes from the shard's counter instead of the key's row."""
+        return self.is_write and not (self.is_delete or self.needs_value or self.needs_version)
+
+
+def accesses_of(command: Command) -> Iterator[Access]:
+    """Yield the checks and writes that name their keys. A range delete, for example, has none."""
+    match command:
+        case Mutation():
+            yield _write(
+                command.shard, BatchWrite(command.op, command.key, b"", command.if_version)
+            )
+        case HintedWrite():
+            version = None if command.base is None else command.base.version
+            yield _write(command.shard, BatchWrite(command.op, command.key, b"", version))
+        case Batch():
+            yield from (_write(command.shard, write) for write in command.writes)
+        case Prepare():
+            yield from (_check(command.shard, check) for check in command.checks)
+            yield from (_write(command.shard, write) for write in command.writes)
+        case Commit():
+            for shard, checks, writes in command.parts:
+                yield from (_check(shard, check) for check in checks)
+                yield from (_write(shard, write) for write in writes)
+
+
+def _check(shard: ShardId, check: Check) -> Access:
+    if check.kind is CheckKind.VERSION:
+        compares = bool(check.operand)
+        return Access(shard, check.key, False, needs_version=True, compares_version=compares)
+    return Access(shard, check.key, False, needs_value=True)
+
+
+def _write(shard: ShardId, write: BatchWrite | Addition) -> Access:
+    op = None if isinstance(write, Addition) else write.op
+    return Access(
+        shard,
+        write.key,
+        is_write=True,
+        is_delete=op is Op.DELETE,
+        needs_value=op in (None, Op.APPEND),
+        needs_version=write.if_version is not None or write.ttl_ms == KEEP_TTL_MS,
+        compares_version=bool(write.if_version),
+    )

@@ -1,0 +1,116 @@
+"""Opens the directory to be rescued, without writing to it."""
+
+import asyncio
+import fcntl
+import logging
+import os
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from labrpc.system.processes import describe_lock_holder
+from raft import file_checks
+from raft.disk import records
+from raft.disk.leveldb import LevelDB
+from raft.disk.promise import decode_promise
+from raft.disk.scratch_copy import copy_database
+from raft.disk.table_gaps import TableGaps
+from raft.errors import DataInUse, DataUnusable
+from shardkv.datadir import node_directory, shared_files
+from shardkv.datadir.node_directory import DATA_DATABASE, LOCK_FILE, LOG_DATABASE, PROMISES
+from shardkv.rescue.report import Report
+from shardkv.rescue.stopped_log import StoppedLog
+from shardkv.util.text import shown
+
+log = logging.getLogger("shardkv.rescue")
+
+POLL_SECONDS: Final = 0.005
+
+
+class Source(NamedTuple):
+    """The scratch copies of a directory's databases."""
+
+    directory: Path
+    log: StoppedLog
+    data: LevelDB
+    gaps: TableGaps
+    """The gaps of `data`."""
+
+
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Keep nodes out of a directory. Shared locks need no write access, unlike `NodeLock`.
+
+    Raises:
+        DataUnusable: The directory contains no store.
+        DataInUse: It is open. The node of a shared store without clients is stopped instead.
+    """
+    if not node_directory.exists(directory):
+        raise DataUnusable(
+            f"{shown(directory)}: does not contain a store or a node. Name the directory that has "
+            f"the subdirectories {DATA_DATABASE} and {LOG_DATABASE}"
+        )
+    if not shared_files.stop_idle_node(directory):
+        raise DataInUse(
+            f"{shown(directory)}: in use as a shared store; stop the programs that have it open"
+        )
+    with ExitStack() as locks:
+        for name in (LOCK_FILE, LOG_DATABASE, DATA_DATABASE):
+            if not file_checks.exists(directory / name):
+                continue
+            handle = os.open(directory / name, os.O_RDONLY | os.O_CLOEXEC)
+            locks.callback(os.close, handle)
+            try:
+                fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError as error:
+                raise DataInUse(
+                    f"{shown(directory)}: in use by {describe_lock_holder(handle)}; stop that "
+                    "process first"
+                ) from error
+            except OSError as error:  # Some network file systems lock only regular files.
+                if name == LOCK_FILE:
+                    raise
+                log.debug("cannot lock %s: %s", directory / name, error)
+        yield
+
+
+@asynccontextmanager
+async def open_source(directory: Path, scratch: Path, report: Report) -> AsyncIterator[Source]:
+    """Open copies of a locked directory's databases in `scratch`, and report losses of the log."""
+    async with AsyncExitStack() as stack:
+        original, copy = directory / LOG_DATABASE, scratch / LOG_DATABASE
+        log_gaps = stack.enter_context(closing(copy_database(original, copy, with_wal=True)))
+        stopped_log = stack.enter_context(closing(StoppedLog(copy, original, log_gaps)))
+        _check_log(directory, stopped_log, report)
+
+        original, copy = directory / DATA_DATABASE, scratch / DATA_DATABASE
+        gaps = stack.enter_context(closing(copy_database(original, copy, with_wal=False)))
+        data = LevelDB.open(copy, trust_log=False, on_failure=lambda _: None)
+        stack.push_async_callback(data.close)
+        data.can_create_files = lambda: False  # The copy is not worth flushing or reclaiming.
+        # A revived row must not be readable merely because its freed file was not deleted yet.
+        while data.large_values.is_removing:  # noqa: ASYNC110 - the thread gives no signal
+            await asyncio.sleep(POLL_SECONDS)
+        yield Source(directory, stopped_log, data, gaps)
+
+
+def _check_log(directory: Path, stopped_log: StoppedLog, report: Report) -> None:
+    """Report whether the end of the log may be missing. Raise if it has a newer format."""
+    identity = stopped_log.get(records.IDENTITY_KEY)
+    if identity is not None:
+        records.decode_identity(identity)
+    key = records.WRITE_NUMBER_KEY
+    written = records.decode_number("log database, write number", key, stopped_log.get(key))
+    files = [directory / name for name in PROMISES if file_checks.exists(directory / name)]
+    promises = [promise for file in files if (promise := decode_promise(file.read_bytes()))]
+    is_behind = any(written < promise.write_number for promise in promises)
+    if is_behind or stopped_log.has_damaged_wal or stopped_log.gaps.is_in_doubt(key):
+        report.add_loss(
+            "the log is damaged or truncated, so the newest writes may be missing. Their keys are "
+            "unknown, and may have an older value or be back after a delete"
+        )
+    elif not promises:
+        report.add_loss(
+            "both promise files are damaged or missing, so lost writes cannot be ruled out"
+        )
