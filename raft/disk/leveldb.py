@@ -715,7 +715,7 @@ class LevelDB:
         self._reclaimer.deletes += deletes
         self.space.written += size
         self._preallocator.reserve(size)
-        combined.write()
+        self._reclaimer.write_batch(combined)
         large.mark_durable()
         self.syncs.observe(perf_counter() - started)
 
@@ -767,7 +767,7 @@ class LevelDB:
             combined.put, combined.delete, rows, retired, self._large, yields=True
         )
         self._reclaimer.deletes += deletes
-        combined.write()
+        self._reclaimer.write_batch(combined)
         self._check_priority()
 
     def _check_priority(self) -> None:

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raft.errors import BindingMissing
 
 if TYPE_CHECKING:
-    from plyvel import DB, RawIterator
+    from plyvel import DB, RawIterator, WriteBatch
     from plyvel import Iterator as RowIterator
 
-    __all__ = ["Binding", "binding", "DB", "RawIterator", "RowIterator"]
+    __all__ = ["Binding", "binding", "DB", "RawIterator", "RowIterator", "WriteBatch"]
 
 log = logging.getLogger("raft.disk.leveldb")
 

@@ -5,6 +5,16 @@ every seek has to skip their tombstones. After a long run of deletes, such as fo
 a thread therefore compacts the range piece by piece. If the disk is nearly full, all ranges are
 compacted (`reclaim`), because clients cannot write then, and without writes LevelDB would never
 compact again.
+
+**A flush during a manual compaction can lose rows.** LevelDB puts a flushed table directly into
+level 1 or 2 if it overlaps no table there, but ignores the output of the running compaction. The
+inputs of a manual compaction can have a gap between them, which its output covers. A table flushed
+into that gap then overlaps the output in the same level, and lookups miss rows of both. The inputs
+of an automatic compaction have no gap.
+
+Every batch that is written during a manual compaction therefore also deletes `ANCHOR_KEY`. A table
+that starts at the smallest possible key cannot lie between two others. Earlier batches need no
+anchor, because LevelDB flushes them before it compacts the range.
 """
 
 import asyncio
@@ -13,6 +23,7 @@ import shutil
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from threading import Lock
 from time import perf_counter, sleep
 from typing import TYPE_CHECKING, Final
 
@@ -24,7 +35,7 @@ from raft.disk.worker import Job, Worker
 from raft.ports import LazyWrite
 
 if TYPE_CHECKING:
-    from raft.disk.leveldb_binding import DB
+    from raft.disk.leveldb_binding import DB, WriteBatch
 
 log = logging.getLogger("raft.disk.leveldb")
 
@@ -42,6 +53,8 @@ FLUSH_WAIT_SECONDS_MAX: Final = 60.0
 """Bounds the wait for a flush that has failed."""
 KEY_MAX: Final = b"\xff" * 32
 """An upper bound on all keys except the index rows of large values, which are small."""
+ANCHOR_KEY: Final = b""
+"""The smallest possible key. No row may have it."""
 
 
 class Reclaimer:
@@ -78,6 +91,8 @@ class Reclaimer:
         self._worker: Worker | None = None
         self.is_closing = False
         """Whether `close` was called, after which long jobs should end early."""
+        self._is_compacting = False
+        self._write_lock = Lock()  # no compaction starts between the test of that flag and a write
         self._reclaiming = False
         self._reclaim_from = 0.0  # the earliest time for the next `reclaim`
         self._reclaimed = 0  # the value of `deletes` when `reclaim` last started
@@ -88,6 +103,13 @@ class Reclaimer:
         """Return the approximate size of a key range in the tables, excluding recent writes."""
         size: int = self._db.approximate_size(lo, hi)
         return size
+
+    def write_batch(self, batch: "WriteBatch") -> None:
+        """Write a batch on the writer thread, so that it is safe to flush during a compaction."""
+        with self._write_lock:
+            if self._is_compacting:
+                batch.delete(ANCHOR_KEY)
+            batch.write()
 
     def track_deletes(self, batch: Sequence[LazyWrite]) -> None:
         """Check a written batch for runs of deletes."""
@@ -143,7 +165,12 @@ class Reclaimer:
         until = perf_counter() + FLUSH_WAIT_SECONDS_MAX
         while not self.is_closing and perf_counter() < until and self._is_flush_pending():
             sleep(FLUSH_POLL_SECONDS)
-        self._db.compact_range(start=lo, stop=hi)
+        with self._write_lock:
+            self._is_compacting = True
+        try:
+            self._db.compact_range(start=lo, stop=hi)
+        finally:
+            self._is_compacting = False
 
     def _is_flush_pending(self) -> bool:
         try:

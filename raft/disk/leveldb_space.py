@@ -299,7 +299,7 @@ class DatabaseSpace:
             else:
                 batch.put(key, value)
         self.rewrites += 1
-        batch.write()
+        self._parts.reclaimer.write_batch(batch)
         self.rewrites += 1
 
     def _tables(self) -> list[Table]:
