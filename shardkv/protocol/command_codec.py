@@ -101,7 +101,24 @@ _ROW_KEY_BYTES_MAX: Final = KEY_BYTES_MAX + 16  # a row key within a shard: a ki
 _ROW_BYTES_MAX: Final = VALUE_BYTES_MAX + 64  # a value and its header (`statemachine/rows.py`)
 _PIECE_ROW_BYTES_MAX: Final = FENCED_KEY_BYTES_MAX + 32 * KIB  # a prepared piece of format 7
 
-_pack: Final[Callable[[Any], bytes]] = msgpack.Packer(use_bin_type=True).pack
+_idle_packers: Final[list[msgpack.Packer]] = []
+
+
+def pack(value: object) -> bytes:
+    """Encode a value like `msgpack.packb`, but without allocating a packer for each message.
+
+    A packer must not be shared, even with the GIL. On Python 3.11, iterating over a named tuple can
+    start the garbage collector, whose finalizers let another thread run in the middle of a message.
+    The pure-Python packer can be interrupted anywhere. Each call therefore takes a packer for
+    itself.
+    """
+    try:
+        packer = _idle_packers.pop()
+    except IndexError:
+        packer = msgpack.Packer()
+    data: bytes = packer.pack(value)
+    _idle_packers.append(packer)
+    return data
 
 
 _BATCH: Final = 4  # follows the kinds in `Op`
@@ -147,13 +164,13 @@ def encode(command: Command) -> bytes:
         shard, session, seq, floor, writes, digest = command
         assert all(write.ttl_ms is None for write in writes), "a Batch cannot encode a TTL"
         rows = [write[:4] for write in writes]
-        return _pack((FORMAT, _BATCH, shard, session, seq, floor, rows, digest))
+        return pack((FORMAT, _BATCH, shard, session, seq, floor, rows, digest))
     if type(command) is Chunk:
-        return _pack((command.level, _CHUNK, *command[:-1]))
+        return pack((command.level, _CHUNK, *command[:-1]))
     fields = _FIELDS.get(type(command))
     if fields is not None:
-        return _pack(fields(command))
-    return _pack((*_HEADS[type(command)], *command))
+        return pack(fields(command))
+    return pack((*_HEADS[type(command)], *command))
 
 
 def encode_mutation(
@@ -169,8 +186,8 @@ def encode_mutation(
 ) -> bytes:
     """Encode a `Mutation` with these fields, as `encode` does."""
     if idempotency_key is None:
-        return _pack((FORMAT, op, shard, session, seq, floor, key, value, if_version))
-    return _pack((FORMAT, op, shard, session, seq, floor, key, value, if_version, idempotency_key))
+        return pack((FORMAT, op, shard, session, seq, floor, key, value, if_version))
+    return pack((FORMAT, op, shard, session, seq, floor, key, value, if_version, idempotency_key))
 
 
 def decode(data: bytes) -> Command:

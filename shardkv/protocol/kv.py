@@ -54,6 +54,7 @@ from shardkv.limits import (
 )
 from shardkv.protocol import commands
 from shardkv.protocol.command_codec import decode
+from shardkv.protocol.command_codec import pack as pack
 from shardkv.protocol.commands import (
     Batch,
     ClientRequest,
@@ -259,8 +260,8 @@ def encode_frame(
     """
     fields = (FORMAT, gid, config_number, list(operations))
     if traces:
-        return _pack_frame((*fields, wants_epochs, traces))
-    return _pack_frame((*fields, True) if wants_epochs else fields)
+        return pack((*fields, wants_epochs, traces))
+    return pack((*fields, True) if wants_epochs else fields)
 
 
 def decode_frame(body: bytes, method: str = KV) -> Frame:
@@ -427,7 +428,6 @@ _CLIENT_COMMANDS: Final = (Mutation, Batch, OpenSession, HintedWrite, DeleteRang
 _TRANSACTION_COMMANDS: Final = (*get_args(commands.Transaction), RenewTtls)
 _STATUSES: Final = tuple(Status)
 _OK: Final = Code.OK
-_pack_frame: Final[Callable[[Any], bytes]] = msgpack.Packer().pack  # `packb` creates one per call
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 _CODES: Final = {int(code): code for code in Code}
 _FAILURE_REASONS: Final = {int(failure): failure for failure in FailureReason}
@@ -511,13 +511,6 @@ def message(
             raise BadFrame(str(error)) from None
 
     return decode
-
-
-pack: Final[Callable[[object], bytes]] = msgpack.Packer().pack
-"""A shared msgpack encoder, because `msgpack.packb` creates a packer for each message.
-
-It is thread-safe, because it holds the GIL throughout a call.
-"""
 
 
 def unpack(body: bytes, count: int, *, count_max: int = 0) -> list[Any]:

@@ -14,7 +14,7 @@ slot, so that deleted rows do not build up a long range of tombstones:
 """
 
 from bisect import insort
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +24,7 @@ from raft.ports import Reader, Rows
 from shardctrler.types import ShardId
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.limits import OUTCOMES_MAX, PARTS_MAX
+from shardkv.protocol.command_codec import pack
 from shardkv.protocol.commands import Addition, BatchWrite, Check, Op, TransactionId
 from shardkv.types import SessionId
 
@@ -37,7 +38,6 @@ CACHED_BYTES_MAX: Final = 1024
 """Maximum total size of the keys and values of a part that is cached in memory."""
 CACHED_KEYS_MAX: Final = 32
 """Maximum number of keys in a cached part. Each takes far more memory than a short key's bytes."""
-_pack: Final[Callable[[Any], bytes]] = msgpack.Packer().pack
 
 
 KEEP_TTL: Final = -1
@@ -292,7 +292,7 @@ def decode_part(key: bytes, row: bytes) -> PreparedPart:
 
 
 def encode_commit_record(id_: TransactionId, participants: tuple[ShardId, ...]) -> bytes:
-    return _pack((_FORMAT, id_, participants))
+    return pack((_FORMAT, id_, participants))
 
 
 def decode_commit_record(key: bytes, row: bytes) -> tuple[TransactionId, tuple[ShardId, ...]]:
