@@ -8,7 +8,6 @@ from raft import file_checks
 from raft.core.membership import members
 from raft.disk import records
 from raft.disk.data_store import ReplicaData
-from raft.disk.records import ReplicaRecord
 from raft.disk.state_rows import PROGRESS, rows_prefix
 from raft.disk.table_gaps import TableGaps
 from raft.errors import DataUnusable
@@ -73,33 +72,47 @@ async def replay_groups(
         ConfigError: The directory has no replica of the group.
         DataUnusable: Its logs or its number of shards cannot be determined.
     """
-    replicas = source.log.replicas()
-    replicas.pop(CONTROLLER, None)
+    replicas = _find_replicas(source, report)
     if gid is not None and gid not in replicas:
         raise ConfigError(
             f"{shown(source.directory)} has no replica of a data group {gid}; its groups are: "
             f"{', '.join(map(str, replicas)) or 'none'}"
         )
     if not replicas:
-        raise DataUnusable(f"{shown(source.directory)}: no log of a data group was found")
-    if gid is None and source.log.gaps.overlaps(records.REPLICA, records.START):
-        report.add_loss("a damaged table of the log may hide whole groups")
+        raise DataUnusable(
+            f"{shown(source.directory)}: neither the log nor the rows of a data group remain"
+        )
     if any(True for _ in source.log.rows(records.APPLICATION)):
         report.warnings.append(
             "undelivered hinted writes are not copied; `shardkv ctl salvage` delivers them"
         )
     return [
-        await _replay_group(source, record, report, keeps_uncertain)
-        for record in replicas.values()
-        if gid in (None, record.gid)
+        await _replay_group(source, each, incarnation, report, keeps_uncertain)
+        for each, incarnation in replicas.items()
+        if gid in (None, each)
     ]
 
 
+def _find_replicas(source: Source, report: Report) -> dict[GroupId, int]:
+    """Return the incarnation of each data group's replica, from the log or else from the rows."""
+    found = {gid: record.incarnation for gid, record in source.log.replicas().items()}
+    is_log_damaged = bool(source.log.gaps.gaps) or source.log.has_damaged_wal or not found
+    for key, _ in source.data.stored_rows(PROGRESS, layout.after_prefix(PROGRESS)):
+        gid = records.group_of(key)
+        if is_log_damaged and gid != CONTROLLER and gid not in found:
+            found[gid] = ReplicaData(source.data, gid).incarnation
+            report.add_loss(
+                f"group {gid}: the log has no record of this replica, so its rows may be those of "
+                "one that was removed"
+            )
+    found.pop(CONTROLLER, None)
+    return found
+
+
 async def _replay_group(
-    source: Source, record: ReplicaRecord, report: Report, keeps_uncertain: bool
+    source: Source, gid: GroupId, incarnation: int, report: Report, keeps_uncertain: bool
 ) -> Replay:
-    gid = record.gid
-    state = _find_state(source, record)
+    state = _find_state(source, gid, incarnation)
     if state == _State():  # The rows start empty, so no damaged table concerns them.
         source = source._replace(gaps=TableGaps(source.directory, (), ()))
     rows = SalvagedRows(source, rows_prefix(gid, state.install), keeps_uncertain=keeps_uncertain)
@@ -109,7 +122,7 @@ async def _replay_group(
     inexact_shards = repair_metadata(rows, gid, nshards, report, is_embedded=is_embedded)
     replay = Replay(gid, nshards, rows, inexact_shards, report)
     entries = source.log.entries(gid, state.applied)
-    if not state.is_certain or state.applied < start.last.index:
+    if not state.is_certain or state.applied < start.last.index or not source.log.has_end(gid):
         replay.has_lost_entries = True
         report.add_loss(
             f"group {gid}: the stored rows cannot be matched with the log, so any key may be "
@@ -142,10 +155,9 @@ def _is_only_member(source: Source, gid: GroupId) -> bool:
     )
 
 
-def _find_state(source: Source, record: ReplicaRecord) -> _State:
-    gid = record.gid
+def _find_state(source: Source, gid: GroupId, incarnation: int) -> _State:
     data = ReplicaData(source.data, gid)
-    is_current = data.incarnation == record.incarnation
+    is_current = data.incarnation == incarnation
     lo, hi = rows_prefix(gid, 0), rows_prefix(GroupId(gid + 1), 0)
     is_certain = not source.gaps.is_in_doubt(records.group_key(PROGRESS, gid))
     if (not is_certain or source.gaps.overlaps(lo, hi)) and _has_whole_history(source, gid):
@@ -164,7 +176,7 @@ def _find_state(source: Source, record: ReplicaRecord) -> _State:
 
 def _has_whole_history(source: Source, gid: GroupId) -> bool:
     """Return whether the log alone can rebuild the rows."""
-    is_untrimmed = source.log.start(gid).meta.last.index == 0
+    is_untrimmed = source.log.start(gid).meta.last.index == 0 and source.log.has_end(gid)
     return is_untrimmed and all(isinstance(entry, Entry) for entry in source.log.entries(gid, 0))
 
 

@@ -4,6 +4,7 @@ import asyncio
 import fcntl
 import logging
 import os
+import shutil
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager
 from pathlib import Path
@@ -13,8 +14,10 @@ from labrpc.system.processes import describe_lock_holder
 from raft import file_checks
 from raft.disk import records
 from raft.disk.leveldb import LevelDB
+from raft.disk.leveldb_opening import open_database
+from raft.disk.leveldb_options import LOG_OPTIONS
 from raft.disk.promise import decode_promise
-from raft.disk.scratch_copy import copy_database
+from raft.disk.scratch_copy import copy_database, is_damage
 from raft.disk.table_gaps import TableGaps
 from raft.errors import DataInUse, DataUnusable
 from shardkv.datadir import node_directory, shared_files
@@ -80,7 +83,7 @@ async def open_source(directory: Path, scratch: Path, report: Report) -> AsyncIt
     """Open copies of a locked directory's databases in `scratch`, and report losses of the log."""
     async with AsyncExitStack() as stack:
         original, copy = directory / LOG_DATABASE, scratch / LOG_DATABASE
-        log_gaps = stack.enter_context(closing(copy_database(original, copy, with_wal=True)))
+        log_gaps = stack.enter_context(closing(_copy_log(original, copy, report)))
         stopped_log = stack.enter_context(closing(StoppedLog(copy, original, log_gaps)))
         _check_log(directory, stopped_log, report)
 
@@ -95,16 +98,32 @@ async def open_source(directory: Path, scratch: Path, report: Report) -> AsyncIt
         yield Source(directory, stopped_log, data, gaps)
 
 
+def _copy_log(original: Path, copy: Path, report: Report) -> TableGaps:
+    """Copy the log database. If it cannot be read at all, create an empty one instead."""
+    try:
+        return copy_database(original, copy, with_wal=True)
+    except DataUnusable as error:
+        if not is_damage(error.__cause__):
+            raise
+        report.add_loss(f"the log cannot be opened: {str(error).partition('. ')[0]}")
+    if file_checks.exists(copy):
+        shutil.rmtree(copy)
+    copy.mkdir(parents=True)
+    open_database(copy, LOG_OPTIONS, create=True).close()
+    return TableGaps(original, (), ())
+
+
 def _check_log(directory: Path, stopped_log: StoppedLog, report: Report) -> None:
     """Report whether the end of the log may be missing. Raise if it has a newer format."""
     identity = stopped_log.get(records.IDENTITY_KEY)
     if identity is not None:
         records.decode_identity(identity)
     key = records.WRITE_NUMBER_KEY
-    written = records.decode_number("log database, write number", key, stopped_log.get(key))
+    raw = stopped_log.get(key)
+    written = 0 if raw is None else records.decode_number("log database, write number", key, raw)
     files = [directory / name for name in PROMISES if file_checks.exists(directory / name)]
     promises = [promise for file in files if (promise := decode_promise(file.read_bytes()))]
-    is_behind = any(written < promise.write_number for promise in promises)
+    is_behind = not written or any(written < promise.write_number for promise in promises)
     if is_behind or stopped_log.has_damaged_wal or stopped_log.gaps.is_in_doubt(key):
         report.add_loss(
             "the log is damaged or truncated, so the newest writes may be missing. Their keys are "

@@ -27,7 +27,7 @@ from raft.disk.records import LogStart, ReplicaRecord, entry_key, group_key
 from raft.disk.scratch_copy import is_damage
 from raft.disk.table_gaps import TableGaps
 from raft.errors import DataUnusable
-from raft.types import Entry, EntryId, EntryKind, GroupId, Index, Term
+from raft.types import ZERO, Entry, EntryId, EntryKind, GroupId, Index, SnapshotMeta, Term
 from shardkv.group.statemachine.rows import after_prefix
 
 if TYPE_CHECKING:
@@ -84,16 +84,24 @@ class StoppedLog:
         return {record.gid: record for record in found}
 
     def start(self, gid: GroupId) -> LogStart:
-        return records.decode_start(gid, self.get(group_key(records.START, gid)))
+        """Return where a log starts. If that is lost, `entries` looks for every index."""
+        raw = self.get(group_key(records.START, gid))
+        return LogStart(SnapshotMeta(ZERO), b"") if raw is None else records.decode_start(gid, raw)
 
     def last(self, gid: GroupId) -> EntryId:
-        return records.decode_tail(gid, self.get(group_key(records.TAIL, gid))).last
+        raw = self.get(group_key(records.TAIL, gid))
+        return ZERO if raw is None else records.decode_tail(gid, raw).last
+
+    def has_end(self, gid: GroupId) -> bool:
+        """Return whether `last` is known to be the end of the log."""
+        key = group_key(records.TAIL, gid)
+        return self.get(key) is not None and not self.gaps.is_in_doubt(key)
 
     def entries(self, gid: GroupId, after: int) -> Iterator[Entry | LostEntry]:
         """Yield every entry from index `after + 1`, or from the start of the log, to its end."""
         start = self.start(gid)
         first = start.meta.last.index + 1
-        chain = start.chain if after < first else None
+        chain = start.chain if start.chain and after < first else None
         for index in map(Index, range(max(after + 1, first), self.last(gid).index + 1)):
             entry, chain = self._read(gid, index, chain)
             yield entry

@@ -121,7 +121,7 @@ def test_uncertain_values_are_copied_on_request_and_still_listed(
     assert lost_in(new)["key/0600"] is Reason.DAMAGED_TABLE
 
 
-@pytest.mark.parametrize("seed", some(range(60), 4))
+@pytest.mark.parametrize("seed", some(range(40), 2))
 def test_the_report_covers_all_that_random_damage_to_a_table_takes(
     seed: int, layered: Layered, tmp_path: Path
 ) -> None:

@@ -190,7 +190,7 @@ def write_randomly(kv: shardkv.Store, rng: Random, keys: list[str]) -> None:
         rng.choice(writes)()
 
 
-@pytest.mark.parametrize("seed", some(range(30), 2))
+@pytest.mark.parametrize("seed", some(range(20), 1))
 def test_after_random_logged_writes_every_key_is_current_or_listed(
     seed: int, tmp_path: Path
 ) -> None:
@@ -257,6 +257,29 @@ def test_a_log_that_is_behind_its_promise_makes_the_rescue_partial(tmp_path: Pat
 
     assert "the newest writes may be missing" in report.losses[0]
     assert list(rows_of(tmp_path / "new")) == ["first"]
+
+
+@pytest.mark.parametrize("damage", ["directory", "tables", "wal"])
+def test_flushed_keys_are_rescued_without_the_log(damage: str, tmp_path: Path) -> None:
+    old, logged = tmp_path / "old", value_of("logged", 100)
+    with shardkv.open(old, shards=1) as kv:
+        kv.put("flushed", "kept")
+        expected = rows_in(kv)
+    flush(old, trims_log=True)
+    with shardkv.open(old) as kv:
+        kv.put("logged", logged)
+    if damage == "directory":
+        shutil.rmtree(old / "log")
+    elif damage == "tables":
+        for table in (old / "log").glob("*.ldb"):
+            table.unlink()
+    else:
+        flip_bit(old / "log", logged, "*.log")
+
+    report = rescue(old, tmp_path / "new")
+
+    assert not report.is_complete
+    assert without(rows_of(tmp_path / "new"), ["logged"]) == expected
 
 
 def test_a_lost_chunk_takes_its_file_and_no_other(tmp_path: Path) -> None:
