@@ -12,8 +12,7 @@ from raft.types import GroupId
 from shardkv.cluster.backup.create import BackupCreator, BackupFailed
 from shardkv.util.backoff import RateLimit
 from simulator.replica_comparison import run_verifier
-from tests.simulation.test_verify import inspecting
-from tests.support.healing_cluster import run_scenario, until
+from tests.support.healing_cluster import run_scenario, start_scrubbers, until
 from tests.support.memory_backups import MemorySink
 
 ONE = GroupId(1)
@@ -64,7 +63,7 @@ def test_backup_fails_with_the_reason_and_can_be_repeated(revocations):
 @pytest.mark.slow
 def test_comparison_and_scrub_give_no_verdict(revocations):
     async def scenario(cluster, clerk, admin):
-        scrubbers = inspecting(cluster, round_seconds=4.0)
+        scrubbers = start_scrubbers(cluster, round_seconds=4.0)
 
         found = await run_verifier(cluster, ONE)
         await asyncio.sleep(10)

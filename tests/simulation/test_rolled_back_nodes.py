@@ -13,13 +13,20 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
-from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replica_moves import MemberChange, next_step
 from shardkv.cluster.recovery.recover_group import RecoveryProcedure
 from shardkv.protocol.admin import SUPERSEDED
 from simulator.cluster import SimCluster, SimNode
 from tests.support import healing_cluster
-from tests.support.healing_cluster import Clients, assert_holds_for, run_scenario, until, voters
+from tests.support.healing_cluster import (
+    Clients,
+    assert_holds_for,
+    deadline,
+    operator_on,
+    run_scenario,
+    until,
+    voters,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -60,16 +67,6 @@ def is_repaired(cluster: SimCluster) -> bool:
         and not any(member.id in cluster.watchers[gid].lost for member in cluster.voters(gid))
         for gid in GROUPS
     )
-
-
-def operator_on(node: SimNode, cluster: SimCluster) -> Operator:
-    assert node.assembly is not None
-    addresses = {name: str(one.address) for name, one in cluster.nodes.items()}
-    return Operator(node.assembly.transport, addresses)
-
-
-def deadline() -> float:
-    return asyncio.get_running_loop().time() + 30
 
 
 @pytest.mark.parametrize(("nodes", "victims"), [(3, 1), (5, 2)])

@@ -10,8 +10,15 @@ from raft.errors import UNREADABLE_DATA, UnreadableValue
 from raft.types import GroupId
 from shardkv.cluster.recovery.assessment import describe_assessment
 from shardkv.cluster.recovery.recover_group import RecoveryProcedure
-from tests.simulation.test_rolled_back_nodes import deadline, operator_on
-from tests.support.healing_cluster import Clients, assert_holds_for, run_scenario, until, voters
+from tests.support.healing_cluster import (
+    Clients,
+    assert_holds_for,
+    deadline,
+    operator_on,
+    run_scenario,
+    until,
+    voters,
+)
 
 ONE = GroupId(1)
 

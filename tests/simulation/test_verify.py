@@ -16,15 +16,15 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.verify.comparison import UNSUPPORTED, DivergentReplica
-from shardkv.cluster.verify.scrubber import RECHECK_SECONDS, Scrubber
+from shardkv.cluster.verify.scrubber import RECHECK_SECONDS
 from shardkv.cluster.verify.service import DIVERGED_REASON, DROP_SECONDS
 from shardkv.errors import Unavailable
 from shardkv.group.statemachine.rows import DATA, encode_row, generation_prefix
-from shardkv.node.assembly import GroupServices
 from shardkv.protocol.verify import METHODS
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
 from simulator.replica_comparison import compare_replicas, run_verifier
+from tests.support.healing_cluster import start_scrubbers
 from tests.support.seeds import some
 
 BY_HAND = HealPolicy(heal=False)
@@ -95,31 +95,6 @@ async def writing(clerk: Clerk, pause: float = 0.0) -> AsyncIterator[list[int]]:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def inspecting(
-    cluster: SimCluster, *, heal: bool = True, round_seconds: float = 20.0
-) -> list[Scrubber]:
-    """Make every node verify the groups that it leads, one shard every few seconds."""
-    inspectors = []
-    for name, node in cluster.nodes.items():
-        assert node.host is not None and node.transport is not None and node.assembly is not None
-
-        def shards(gid: GroupId, assembly: GroupServices = node.assembly) -> list[int]:
-            return [one.shard for one in assembly.shards(gid)]
-
-        inspector = Scrubber(
-            node.host,
-            node.transport,
-            cluster.chance.rng(f"inspector/{name}"),
-            addresses=lambda: {str(one.name): str(one.address) for one in cluster.nodes.values()},
-            shards=shards,
-            heal=heal,
-            round_seconds=round_seconds,
-        )
-        inspector.start()
-        inspectors.append(inspector)
-    return inspectors
-
-
 async def until(condition: Callable[[], object], seconds: float, what: str) -> None:
     ends = asyncio.get_running_loop().time() + seconds
     while not condition():
@@ -133,7 +108,7 @@ def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
     """With only three nodes, the new replica is on the same node and is filled by the others."""
 
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
-        inspectors = inspecting(cluster)
+        inspectors = start_scrubbers(cluster)
         node, replica = held(cluster, G1, leads=leads)
 
         def renewed() -> bool:
@@ -165,7 +140,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
 
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         await asyncio.sleep(5)  # The flush of the feature level must not persist the corruption.
-        inspectors = inspecting(cluster)
+        inspectors = start_scrubbers(cluster)
         node, replica = held(cluster, G1)
         (lost,) = [
             one for one, other in cluster.replicas()
@@ -197,7 +172,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
 )
 def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, heal: bool) -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
-        inspectors = inspecting(cluster, heal=heal)
+        inspectors = start_scrubbers(cluster, heal=heal)
         _, replica = held(cluster, G1)
 
         corrupt_replica(replica, b"k", 3)
@@ -271,7 +246,7 @@ def test_warning_clears_soon_after_divergence_is_repaired() -> None:
     async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         corrupt_replica(replica, b"k", 3)
-        inspectors = inspecting(cluster, heal=False, round_seconds=24 * 3600.0)
+        inspectors = start_scrubbers(cluster, heal=False, round_seconds=24 * 3600.0)
         leader, leading = held(cluster, G1, leads=True)
         inspector = inspectors[list(cluster.nodes).index(leader)]
         await inspector._scrub(G1, leading, (3,))

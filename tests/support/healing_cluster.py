@@ -11,8 +11,11 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
+from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
+from shardkv.cluster.verify.scrubber import Scrubber
+from shardkv.node.assembly import GroupServices
 from simulator.cluster import SimCluster, SimNode
 from simulator.history import History, Kind
 from simulator.linearizability import check_list, check_register
@@ -110,6 +113,41 @@ def controller(cluster: SimCluster) -> SimNode:
     node = cluster.leader(CONTROLLER)
     assert node is not None
     return node
+
+
+def operator_on(node: SimNode, cluster: SimCluster) -> Operator:
+    assert node.assembly is not None
+    addresses = {name: str(one.address) for name, one in cluster.nodes.items()}
+    return Operator(node.assembly.transport, addresses)
+
+
+def deadline() -> float:
+    return asyncio.get_running_loop().time() + 30
+
+
+def start_scrubbers(
+    cluster: SimCluster, *, heal: bool = True, round_seconds: float = 20.0
+) -> list[Scrubber]:
+    """Make every node verify the groups that it leads, one shard every few seconds."""
+    scrubbers = []
+    for name, node in cluster.nodes.items():
+        assert node.host is not None and node.transport is not None and node.assembly is not None
+
+        def shards(gid: GroupId, assembly: GroupServices = node.assembly) -> list[int]:
+            return [one.shard for one in assembly.shards(gid)]
+
+        scrubber = Scrubber(
+            node.host,
+            node.transport,
+            cluster.chance.rng(f"inspector/{name}"),
+            addresses=lambda: {str(one.name): str(one.address) for one in cluster.nodes.values()},
+            shards=shards,
+            heal=heal,
+            round_seconds=round_seconds,
+        )
+        scrubber.start()
+        scrubbers.append(scrubber)
+    return scrubbers
 
 
 class Clients:
