@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import signal
+from functools import partial
 
 import pytest
 
@@ -16,12 +17,12 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
 
 VALUES = {f"{{{number}}}": os.urandom(1100) for number in range(600)}
 KEY = "{7}"
+RELATIVE_PATH = re.compile(r" (?:\./)?(rescued|keys)\b")
 
 
 @pytest.fixture
-def cluster(tmp_path, monkeypatch):
+def cluster(tmp_path):
     """Three nodes with two groups, whose values are in batch files."""
-    monkeypatch.chdir(tmp_path)
     with running(tmp_path, groups=2) as started:
         started.disable_rebalancing()
         with shardkv.connect(started.endpoints) as kv:
@@ -47,15 +48,15 @@ def assert_healthy_with(cluster, expected):
 
 
 def advice_of_status(cluster, word):
-    """Return the words of the commands in the line of `status` that has this word."""
+    """Return the words of the commands that `status` prints, once it mentions this word."""
 
-    def line():
+    def error():
         ended = cluster.cli("status")
-        lines = (ended.out.decode() + ended.err).splitlines()
-        return ended.status and next((line for line in lines if word in line), None)
+        return ended.status and word in ended.err and ended.err
 
-    commands = re.findall(r"`shardkv ([^`]+)`", wait_for(line, f"status mentions {word}"))
-    return [shlex.split(command) for command in commands]
+    commands = re.findall(r"`shardkv ([^`]+)`", wait_for(error, f"status mentions {word}"))
+    in_directory = partial(RELATIVE_PATH.sub, rf" {cluster.directory}/\1")
+    return [shlex.split(in_directory(command)) for command in commands]
 
 
 def assert_other_group_serves(cluster, key):
@@ -131,6 +132,7 @@ def test_status_prints_the_rescue_of_a_group_without_an_intact_replica(cluster):
     other = damage_while_stopped(cluster, dict.fromkeys(cluster.nodes, revive_neighbor))
 
     rescue, *commands = advice_of_status(cluster, "shardkv rescue")
+    assert len(commands) == 3
 
     assert_other_group_serves(cluster, other)
     rescue[rescue.index("NODE_DIRECTORY")] = str(stop(cluster, "n1"))
