@@ -75,7 +75,7 @@ def assert_no_key_returns(store: SplitStore) -> None:
 @pytest.mark.parametrize(
     ("version", "value_bytes", "compression"),
     [
-        pytest.param("0.7.0", 20, None, marks=pytest.mark.gate),
+        ("0.7.0", 20, None),
         ("0.7.0", BATCH_FILE_VALUE_BYTES, "snappy"),
         ("0.8.0", 20, None),
         ("0.8.0", 20, "snappy"),
