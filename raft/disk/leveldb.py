@@ -97,8 +97,8 @@ from raft.disk.process import (
     OnFailure,
     abort_process,
     error_text,
+    is_damage,
     lower_thread_priority,
-    open_files_hint,
     release_lock,
     to_storage_error,
 )
@@ -923,13 +923,23 @@ class LevelDB:
 
     def _fail_read(self, error: BaseException) -> NoReturn:
         """Raise `UnreadableValue` if only one value is affected, or else fail the database."""
-        is_isolated = self._large.allows_damage and not open_files_hint(error)
-        if not (is_isolated and isinstance(error, ValueDamaged)):
+        if not (isinstance(error, ValueDamaged) and self._is_value_lost(error)):
             self._fail(error)
         unreadable = UnreadableValue(error.key, str(error))
         if self.on_unreadable is not None:
             self.on_unreadable(unreadable)
         raise unreadable from error
+
+    def _is_value_lost(self, damage: ValueDamaged) -> bool:
+        """Return whether a replica may be given up for this failure.
+
+        It may not if the file is intact, as after a wrong permission or a move of the directory.
+        """
+        try:
+            is_in_place = os.path.samestat(os.fstat(self.directory_fd), self.path.stat())
+        except OSError:
+            return False
+        return is_in_place and self._large.allows_damage and is_damage(damage.__cause__)
 
     def _fail(self, error: BaseException) -> NoReturn:
         self._failed = error

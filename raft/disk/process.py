@@ -92,6 +92,14 @@ def open_files_hint(error: BaseException) -> str:
     return ""
 
 
+_DAMAGE: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EIO)
+
+
+def is_damage(error: BaseException | None) -> bool:
+    """Return False if a read failed for a reason that can be removed, such as a permission."""
+    return not isinstance(error, OSError) or error.errno in _DAMAGE
+
+
 _lock_fds: Final[set[int]] = set()
 
 

@@ -10,12 +10,10 @@ A damaged table is replaced by one whose index omits the damaged blocks. This un
 versions of their keys in other tables, so every read of the copy must consult `TableGaps`.
 """
 
-import errno
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from typing import Final
 
 from raft import file_checks
 from raft.disk.file_formats.encoding import BadFormat
@@ -31,17 +29,10 @@ from raft.disk.file_formats.table import TableReader, encode_ending
 from raft.disk.large_values.references import DIRECTORY
 from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_opening import check_existing_directory
-from raft.disk.process import error_text
+from raft.disk.process import error_text, is_damage
 from raft.disk.splits import read_version
 from raft.disk.table_gaps import Gap, TableGaps
 from raft.errors import DataUnusable
-
-_DAMAGE: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EIO)
-
-
-def is_damage(error: BaseException | None) -> bool:
-    """Return False if a read failed for a reason that can be removed, such as a permission."""
-    return not isinstance(error, OSError) or error.errno in _DAMAGE
 
 
 def copy_database(source: Path, copy: Path, *, with_wal: bool) -> TableGaps:

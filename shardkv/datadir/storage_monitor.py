@@ -25,7 +25,13 @@ from math import inf
 from pathlib import Path
 from typing import Final, TypeVar
 
-from raft.disk.integrity.damage import MISSING, REPLACE_NODE_ADVICE, Damage, probe_directory
+from raft.disk.integrity.damage import (
+    MISSING,
+    REPLACE_NODE_ADVICE,
+    RESTART_ADVICE,
+    Damage,
+    probe_directory,
+)
 from raft.disk.integrity.database import DatabaseFiles
 from raft.disk.integrity.wal import WalStatus
 from raft.disk.leveldb_space import CompactionDeferred
@@ -71,12 +77,13 @@ class StorageMonitor:
 
     Attributes:
         alarms: The damage that the last check found and could not repair.
-        last_resort: What an alarm advises if a file is permanently lost.
+        last_resort: What an alarm advises if a file is permanently lost, instead of a remedy that
+            needs other nodes.
     """
 
     def __init__(self, inspector: StorageInspector) -> None:
         self.alarms: tuple[str, ...] = ()
-        self.last_resort: str = REPLACE_NODE_ADVICE
+        self.last_resort = ""
         self._inspector = inspector
         self._log_disk = inspector.log.disk
         self._wal = WalStatus(self._log_disk)
@@ -341,7 +348,9 @@ class StorageMonitor:
 def _alarm(summary: str, damage: Damage, last_resort: str) -> str:
     rejected = "client writes are rejected and " if damage.blocks_writes else ""
     advice = FLUSH_ADVICE if damage.needs_flush else damage.advice
-    advice = advice.replace(REPLACE_NODE_ADVICE, last_resort)
+    if last_resort:
+        advice = advice.replace(REPLACE_NODE_ADVICE, last_resort)
+        advice = advice.replace(RESTART_ADVICE, last_resort)
     return f"{summary}, so {rejected}a restart is not safe. {advice}"
 
 

@@ -55,6 +55,7 @@ class Outage(NamedTuple):
     voters: tuple[tuple[str, VoterState], ...]
     cluster: bytes = b""
     absent: tuple[str, ...] = ()  # the cluster's nodes whose replicas are unknown
+    rescue_from: str = ""  # the node of the damaged replica with the most recent log, if any
 
     @property
     def quorum(self) -> int:
@@ -74,8 +75,7 @@ class Outage(NamedTuple):
     def needs_rescue(self) -> bool:
         """Whether no replica is left to recover from, but damaged ones still have readable keys."""
         unusable = self.nodes(VoterState.LOST, VoterState.DAMAGED, VoterState.NO_USERS)
-        is_complete = len(unusable) == len(self.voters) and not self.leader
-        return is_complete and bool(self.nodes(VoterState.DAMAGED))
+        return len(unusable) == len(self.voters) and not self.leader and bool(self.rescue_from)
 
 
 def find_outages(
@@ -143,7 +143,18 @@ def _outage(
     sets = [_voter_states(some, newest, seen) for some in both]
     # Report the voter set that is furthest from its quorum.
     worst = min(sets, key=_quorum_margin, default=())
-    return Outage(gid, follower.leader if follower is not None else "", worst)
+    leader = follower.leader if follower is not None else ""
+    return Outage(gid, leader, worst, rescue_from=_newest_damaged_replica(gid, seen))
+
+
+def _newest_damaged_replica(gid: int, seen: Statuses) -> str:
+    """Return the node of the damaged replica that has the most of a group's writes, or ""."""
+    positions = {
+        node: (replica.last, replica.term)
+        for node, status in sorted(seen.items())
+        if status and (replica := status.replica(gid)) and replica.stopped == UNREADABLE_DATA
+    }
+    return max(positions, key=positions.__getitem__, default="")
 
 
 def _quorum_margin(voters: tuple[tuple[str, VoterState], ...]) -> int:
@@ -210,8 +221,11 @@ def describe_outages(
 
 def _rescue_advice(outage: Outage) -> str:
     """Return the last resort for a group of which every remaining replica is damaged."""
-    advice = f"{group_name(outage.gid)} has no intact replica, so restore a backup"
-    node = shown(outage.nodes(VoterState.DAMAGED)[0])
+    advice = (
+        f"{group_name(outage.gid)} has no intact replica, so put back the files that the logs name "
+        "and restart the nodes, or restore a backup"
+    )
+    node = shown(outage.rescue_from)
     rescue = f"stop {node} and run `shardkv rescue NODE_DIRECTORY --to rescued"
     if outage.gid == CONTROLLER:
         return f"{advice}, or save the keys of a node: {rescue}`"

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from raft.disk.large_values import references
 from raft.disk.large_values.references import REFERENCE_PREFIX, ValueDamaged
-from raft.disk.scratch_copy import is_damage
+from raft.disk.process import is_damage
 from raft.disk.stored_rows import stored_rows
 from raft.errors import DataUnusable, UnreadableValue
 from raft.host.background import wait_shielded

@@ -16,8 +16,9 @@ from raft.disk import records
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_opening import open_database
 from raft.disk.leveldb_options import LOG_OPTIONS
+from raft.disk.process import is_damage
 from raft.disk.promise import decode_promise
-from raft.disk.scratch_copy import copy_database, is_damage
+from raft.disk.scratch_copy import copy_database
 from raft.disk.table_gaps import TableGaps
 from raft.errors import DataInUse, DataUnusable
 from shardkv.datadir import node_directory, shared_files

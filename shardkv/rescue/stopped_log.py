@@ -23,8 +23,8 @@ from raft.disk.leveldb_files import truncate_torn_tail
 from raft.disk.leveldb_opening import open_database
 from raft.disk.leveldb_options import LOG_OPTIONS
 from raft.disk.leveldb_rows import rows_from
+from raft.disk.process import is_damage
 from raft.disk.records import LogStart, ReplicaRecord, entry_key, group_key
-from raft.disk.scratch_copy import is_damage
 from raft.disk.table_gaps import TableGaps
 from raft.errors import DataUnusable
 from raft.types import ZERO, Entry, EntryId, EntryKind, GroupId, Index, SnapshotMeta, Term

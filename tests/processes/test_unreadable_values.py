@@ -115,6 +115,20 @@ def test_leader_that_reads_a_damaged_value_fails_over_and_is_repaired(cluster):
     assert_healthy_with(cluster, VALUES)
 
 
+def test_status_advises_a_restart_after_a_file_was_truncated_under_a_node(cluster):
+    file, _ = location_of(stop(cluster, "n2"), KEY)
+    cluster.restart("n2")
+    assert cluster.cli("ctl", "wait").status == 0
+
+    os.truncate(file, 100)
+
+    advice = "restart this node anyway"
+    wait_for(lambda: advice in cluster.cli("status").err, "status advises a restart", 90)
+    stop(cluster, "n2")
+    cluster.restart("n2")
+    assert_healthy_with(cluster, VALUES)
+
+
 @pytest.mark.gate
 def test_status_prints_the_recovery_of_a_damaged_majority(cluster):
     other = damage_while_stopped(cluster, {"n1": revive_neighbor, "n3": revive_neighbor})

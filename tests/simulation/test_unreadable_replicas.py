@@ -10,6 +10,7 @@ from raft.errors import UNREADABLE_DATA, UnreadableValue
 from raft.types import GroupId
 from shardkv.cluster.recovery.assessment import describe_assessment
 from shardkv.cluster.recovery.recover_group import RecoveryProcedure
+from shardkv.node.hinted_handoff.replicas import Replicas
 from tests.support.healing_cluster import (
     Clients,
     assert_holds_for,
@@ -60,6 +61,20 @@ def test_damaged_replica_is_re_created_while_the_others_keep_serving(gid, leads)
         await clients.stop_and_check()
 
     run_scenario(scenario, f"unreadable/{gid}/{leads}", nodes=3, groups=2)
+
+
+def test_hinted_handoff_ignores_the_frozen_state_of_a_damaged_replica():
+    async def scenario(cluster, clerk, admin):
+        await clerk.put("key", "value")
+        leader = cluster.leader(ONE)
+        replicas = Replicas(leader.assembly.service.groups)
+        assert replicas.key_state(b"key").value == b"value"
+
+        report_damage(leader, ONE)
+
+        assert replicas.key_state(b"key") is None and replicas.may_have_leader(b"key")
+
+    run_scenario(scenario, "hints", nodes=3, groups=1, nshards=2)
 
 
 def test_damage_in_another_install_stops_nothing():

@@ -20,6 +20,11 @@ REPLACE_NODE_ADVICE: Final = (
     "auto` or `shardkv up`, or use `shardkv init --join`). If they are not, restore the backup"
 )
 LOST_ADVICE: Final = f"Put it back if you have an exact copy. Otherwise, {REPLACE_NODE_ADVICE}"
+RESTART_ADVICE: Final = (
+    "restart this node anyway if the other nodes are healthy. The cluster then re-creates the "
+    "replicas that have values in that file"
+)
+LOST_VALUES_ADVICE: Final = f"Put it back if you have an exact copy. Otherwise, {RESTART_ADVICE}"
 TEMP_NAME: Final = ".shardkv-repair"
 
 

@@ -12,6 +12,8 @@ from pathlib import Path
 
 from labrpc.system.durability import sync_directory
 from raft.disk.integrity.damage import (
+    LOST_ADVICE,
+    LOST_VALUES_ADVICE,
     MISSING,
     MODIFIED,
     Damage,
@@ -35,6 +37,7 @@ class ValueFiles:
         self._disk = disk
         self._large = disk.large_values
         self._other = other.large_values
+        self._advice = LOST_VALUES_ADVICE if self._large.allows_damage else LOST_ADVICE
         self._verdicts: dict[int, tuple[Fingerprint, bool]] = {}  # for files that have changed
         self.has_unverified_files = False
         """Whether the last inspection found a changed obsolete file, whose checksum is unknown."""
@@ -84,7 +87,7 @@ class ValueFiles:
                     source = self._other.file_path(links[needed[number]])
                     repair = partial(_link, source, path, needed[number])
                 cause = MISSING if status is None else MODIFIED
-                yield Damage(path, cause, repair, needs_flush=key is None)
+                yield Damage(path, cause, repair, needs_flush=key is None, advice=self._advice)
 
     def _inspect_batch_file(self, file: BatchFile, status: os.stat_result | None) -> list[Damage]:
         number, path = file.number, self._large.file_path(file.number)
@@ -104,7 +107,7 @@ class ValueFiles:
         if number not in self._large.needed:
             return []
         cause = MISSING if status is None else MODIFIED
-        return [Damage(path, cause, partial(self._restore_batch_file, file))]
+        return [Damage(path, cause, partial(self._restore_batch_file, file), advice=self._advice)]
 
     def _reopen(self, number: int) -> None:
         """Replace a cached descriptor, which may belong to a file that was damaged or deleted."""

@@ -38,7 +38,7 @@ from raft.disk.large_values.references import (
     read_range,
 )
 from raft.disk.leveldb_options import MIB, LevelDBOptions
-from raft.disk.process import open_files_hint
+from raft.disk.process import is_damage, open_files_hint
 from raft.disk.records import REJOIN_ADVICE
 from raft.errors import DataUnusable
 
@@ -536,7 +536,7 @@ class LargeValues:
         try:
             catalog = read_catalog(self.file_path(location.file), location)
         except ValueDamaged as damage:
-            if self.allows_damage and not open_files_hint(damage):
+            if self.allows_damage and is_damage(damage.__cause__):
                 log.warning("cannot read the catalog of a batch file: %s", damage)
                 self.unlisted_files.add(location.file)
                 self.needed.pop(location.file, None)

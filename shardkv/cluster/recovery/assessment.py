@@ -134,7 +134,7 @@ def describe_assessment(found: Assessment) -> list[str]:
     if found.alive:
         return [*lines, f"group {gid}: has a quorum or a leader; nothing to recover"]
     choice = found.choice
-    if all(one.stopped == UNREADABLE_DATA for one in found.survivors):
+    if not found.silent and all(one.stopped == UNREADABLE_DATA for one in found.survivors):
         return [*lines, f"group {gid}: every replica is damaged; run `shardkv status` for advice"]
     if choice is None:
         return [*lines, f"group {gid}: no running node holds a replica; start one of these nodes"]

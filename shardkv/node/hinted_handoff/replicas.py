@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from raft.errors import UnreadableValue
 from raft.host.replica import Replica
 from raft.types import NO_REPLICA, GroupId
 from shardkv.group.server.group import GroupServer
@@ -102,7 +103,13 @@ class Replicas:
 
     def _find_row(self, key: bytes) -> tuple[GroupServer, Row] | None:
         for server in self._groups.values():
-            row = server.machine.applied_row(server.replica.store.reader, server.routing(key), key)
+            if server.replica.stop_reason is not None:  # Its state and its leader are frozen.
+                continue
+            rows, shard = server.replica.store.reader, server.routing(key)
+            try:
+                row = server.machine.applied_row(rows, shard, key)
+            except UnreadableValue:  # The replica has stopped now.
+                continue
             if row is not None:
                 return server, row
         return None

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from raft.disk.large_values import store as large_store
-from raft.errors import OutOfFiles, SnapshotRevoked, UnreadableValue
+from raft.errors import SnapshotRevoked, StorageFailed, UnreadableValue
 from tests.support.batch_files import ALL, batch_files, database, deletes, flip_bit, rows, store
 
 OWN_FILE = {b"own": os.urandom(2000)}
@@ -105,16 +105,29 @@ def test_number_of_a_lost_file_is_not_used_again(tmp_path):
     asyncio.run(main())
 
 
-def test_lack_of_descriptors_is_not_mistaken_for_damage(tmp_path, monkeypatch):
+@pytest.mark.parametrize("number", [errno.EMFILE, errno.EACCES, errno.ENOMEM])
+def test_failure_to_open_an_intact_file_is_not_mistaken_for_damage(tmp_path, monkeypatch, number):
     def read_range(*_):
-        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        raise OSError(number, os.strerror(number))
 
     async def main():
         await create(tmp_path)
         async with database(tmp_path) as disk:
             disk.on_unreadable = pytest.fail
             monkeypatch.setattr(large_store, "read_range", read_range)
-            with pytest.raises(OutOfFiles):
+            with pytest.raises(StorageFailed, match=os.strerror(number)):
+                disk.get(b"own")
+
+    asyncio.run(main())
+
+
+def test_moved_directory_is_not_mistaken_for_damage(tmp_path):
+    async def main():
+        path = await create(tmp_path)
+        async with database(tmp_path) as disk:
+            disk.on_unreadable = pytest.fail
+            path.rename(tmp_path / "moved")
+            with pytest.raises(StorageFailed):
                 disk.get(b"own")
 
     asyncio.run(main())

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from labrpc.errors import Refused, RpcError, Unreachable
-from raft.errors import LOST_DATA
+from raft.errors import LOST_DATA, UNREADABLE_DATA
 from shardkv.cli.explain import explain_missing_plan
 from shardkv.diagnosis.quorum_loss import describe_no_response, describe_outages, find_outages
 from shardkv.diagnosis.survey import Survey, build_survey
@@ -234,3 +234,14 @@ def test_no_recovery_is_advised_while_a_quorum_may_have_its_data(
 def test_recovery_is_only_planned_while_a_node_that_may_hold_the_group_is_down() -> None:
     advice = advice_for(n3=node("n3"), n4=Unreachable("down"))
     assert "bring back n4" in advice and "recover apply" not in advice
+
+
+def test_rescue_is_advised_from_the_longest_log_and_only_without_an_intact_replica() -> None:
+    seen: dict[str, NodeStatus | None] = {
+        name: node(name, replica(1, name, stopped=UNREADABLE_DATA, last=last))
+        for name, last in (("n1", 5), ("n2", 9), ("n3", 7))
+    }
+
+    assert "stop n2 and run `shardkv rescue" in said(seen)
+    assert "rescue" not in said(seen | {"n3": None})
+    assert "ctl recover apply 1" in said(seen | {"n3": node("n3", replica(1, "n3"))})
