@@ -113,6 +113,17 @@ combined: $(DEV_STAMP)  ## grow, renew, upgrade and restore real clusters under 
 	COMBINED_MB=$(COMBINED_MB) $(call INTERRUPT_AFTER,$(REAL_SECONDS_MAX)) $(BIN)/python -m pytest -q -m real -raP \
 		-o cache_dir=$(VENV)/combined-cache --durations=4 tests/combined $(PYTEST_ARGS)
 
+DEPTH_SECONDS ?= 600
+DEPTH_SEED ?= 1
+.PHONY: depth depth-other-binding
+depth: $(DEV_STAMP)  ## check three real nodes with four LevelDB levels against a model; options: DEPTH_SECONDS=600 DEPTH_SEED=1
+	DEPTH_SECONDS=$(DEPTH_SECONDS) DEPTH_SEED=$(DEPTH_SEED) $(BIN)/python -m pytest -q -m real -raP \
+		-o cache_dir=$(VENV)/depth-cache tests/depth $(PYTEST_ARGS)
+
+# A line that mentions the variable MAKE would run even under --dry-run.
+depth-other-binding: $(DEV_STAMP)  ## like `depth`, with the LevelDB binding that .venv does not use
+	other=$$(.ci/other-binding) && make --no-print-directory VENV=$$other depth
+
 CI_SIM_SEEDS ?= 1..120
 CAMPAIGN = $(call TERMINATE_AFTER,$(RELEASE_SECONDS_MAX)) $(BIN)/python -m simulator --jobs $(JOBS)
 

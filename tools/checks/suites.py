@@ -102,6 +102,8 @@ RELEASE: Final = (
     Suite("simulate", "make ci-sim", 7),
     Suite("signals", "make signals", 7),
     Suite("combined", "make combined", 6),
+    Suite("depth", "make depth", 13),
+    Suite("depth-other", "make depth-other-binding", 14),
     Suite("chart", "make ci-chart", 7),
     _release_tests("procedures", 17, _PROCEDURES),
     _release_tests("release-real", 18, (_PROCESSES,), _PROCEDURES),
