@@ -13,6 +13,7 @@ RaftError
 ├── BadMessage          a peer sent an invalid message
 ├── BadChunk            a snapshot chunk is invalid
 ├── SnapshotRevoked     the disk has taken back a point-in-time view; take a new one
+│   └── SnapshotDamaged one of its files is lost or corrupt
 ├── UnreadableValue     one value is damaged; its replica stops, and the database stays usable
 ├── StopReplica         the state machine found data that it cannot safely interpret
 ├── DataUnusable        the data is corrupt, truncated, too new or another node's; do not start
@@ -112,6 +113,10 @@ class SnapshotRevoked(RaftError):
     """A point-in-time view cannot be read any further. The message gives the reason."""
 
     retriable = True
+
+
+class SnapshotDamaged(SnapshotRevoked):
+    """The view was revoked because one of its files is lost or corrupt, not to free space."""
 
 
 class UnreadableValue(RaftError):

@@ -27,7 +27,7 @@ from raft.disk.leveldb_options import MIB
 from raft.disk.leveldb_rows import OnError
 from raft.disk.process import error_text
 from raft.disk.write_buffer import MISSING, Batch, find_in_batches, merge_writes, writes_in_batches
-from raft.errors import SnapshotRevoked, UnreadableValue
+from raft.errors import SnapshotDamaged, SnapshotRevoked, UnreadableValue
 
 if TYPE_CHECKING:
     from raft.disk.leveldb_binding import RawIterator
@@ -255,4 +255,4 @@ class IteratorView:
 
     def _abort(self, reason: str, cause: BaseException) -> NoReturn:
         self.revoke(reason)
-        raise SnapshotRevoked(reason) from cause
+        raise SnapshotDamaged(reason) from cause

@@ -40,7 +40,7 @@ LOG: Final = "backup.log"
 RETAIN: Final = "backup.retain"
 
 REVOKED: Final = "ABORTED"
-"""The code with which `NEXT` reports that the node has revoked the snapshot."""
+"""The code with which `NEXT` reports that the node has revoked the snapshot to free space."""
 CHUNK_BYTES_MAX: Final = 128 * 1024
 """Maximum total size of the rows in a chunk, although a chunk always has at least one row.
 

@@ -19,6 +19,7 @@ from tests.support.timeouts import Stopwatch
 DIAGNOSIS_SECONDS: Final = 12
 FINDING_SEPARATOR: Final = re.compile(r"\n|; (?=do not restart |n\d cannot |group \d )")
 RECREATE_ADVICE: Final = re.compile(r"(?i)move .*directory aside")
+RESTART_ADVICE: Final = "restart this node anyway"
 UNDO_ADVICE: Final = re.compile(
     r"(?i)[.;:,] (so )?(restore|correct|install|put it back|allow new|check .*(secret|tls_ca))\b"
 )
@@ -125,13 +126,23 @@ class Oracle:
             report = last_output + node.output.read_text()
             print(f"{node.name} had exited, and was started again: {report}")
             assert re.search(damage.cause, report), f"{node.name} exited without naming the cause"
+        last_resort = None
         for line in FINDING_SEPARATOR.split(report):
             if re.search(rf"\b{node.name}\b", line) and re.search(damage.cause, line):
                 if damage.undo is not None and UNDO_ADVICE.search(line):
                     return damage.undo
                 if RECREATE_ADVICE.search(line):
                     return partial(self._recreate, node, with_backup="take a backup" in line)
-        return None
+                if RESTART_ADVICE in line:
+                    last_resort = partial(self._restart_or_recreate, node, report)
+        return last_resort
+
+    def _restart_or_recreate(self, node: Node, report: str) -> None:
+        """The log may share the damaged file through a hard link, and then has its own advice."""
+        if RECREATE_ADVICE.search(report):
+            self._recreate(node, with_backup="take a backup" in report)
+        else:
+            self.cluster.restart(node)
 
     def _recreate(self, node: Node, *, with_backup: bool) -> None:
         if with_backup:

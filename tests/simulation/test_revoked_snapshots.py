@@ -6,7 +6,7 @@ import pytest
 
 from labrpc.sim.disk import SimDiskSnapshot
 from labrpc.transport import Address
-from raft.errors import SnapshotRevoked
+from raft.errors import SnapshotDamaged, SnapshotRevoked
 from raft.host.host import CompactionConfig
 from raft.types import GroupId
 from shardkv.cluster.backup.create import BackupCreator, BackupFailed
@@ -25,13 +25,14 @@ class Revocations:
     def __init__(self):
         self.is_on = True
         self.count = 0
+        self.error = SnapshotRevoked
 
     def scan(self, rows):
         for row in rows:
             yield row
             if self.is_on:
                 self.count += 1
-                raise SnapshotRevoked(REASON)
+                raise self.error(REASON)
 
 
 @pytest.fixture
@@ -43,15 +44,21 @@ def revocations(monkeypatch):
     return found
 
 
-def test_backup_fails_with_the_reason_and_can_be_repeated(revocations):
+@pytest.mark.parametrize(
+    ("error", "is_retried"), [(SnapshotRevoked, False), (SnapshotDamaged, True)]
+)
+def test_backup_fails_with_the_reason_and_can_be_repeated(revocations, error, is_retried):
+    revocations.error = error
+
     async def scenario(cluster, clerk, admin):
         await clerk.put("key", "value")
         transport, sink = cluster.network.transport(Address("operator")), MemorySink()
         backup = BackupCreator(transport, admin, RateLimit(10**9), lambda _: None)
 
-        with pytest.raises(BackupFailed, match=REASON):
+        with pytest.raises(BackupFailed, match=REASON) as failure:
             await backup.read_cut(sink, settle_seconds=0.3)
 
+        assert ("no consistent cut within" in str(failure.value)) is is_retried
         assert not any(node.assembly.backups.streams for node in cluster.nodes.values())
         revocations.is_on = False
         cut = await backup.read_cut(sink, settle_seconds=5.0)

@@ -24,7 +24,7 @@ NO_FENCED_WRITES = {
     *("status", "top", "du", "hot", "version", "help", "probe"),
     # These manage a cluster, a process or a login.
     *("ctl", "backup", "restore", "user", "access", "login", "logout", "whoami"),
-    *("up", "node", "auto", "server", "redis", "init", "demo"),
+    *("up", "node", "auto", "server", "redis", "init", "demo", "rescue"),
     "lock",  # A nested lock is acquired like any other.
     "bench",  # It measures plain writes.
 }

@@ -40,8 +40,8 @@ PAUSE_SECONDS: Final = 0.1
 CUTS_MAX: Final = 3
 """The number of cuts after which a failed read no longer resets the wait deadline."""
 REVOCATIONS_MAX: Final = 1
-"""How often the backup starts over after a node has revoked its snapshot. That helps if the replica
-was damaged, but a node that is short of space would revoke the next snapshot too.
+"""How often the backup starts over after a node has revoked its snapshot to free space. The first
+revocation may have freed enough, but after that, every further snapshot would be revoked too.
 """
 MISSES_MAX: Final = 5
 """The number of holds that may end too early before the backup also tries the fallback."""

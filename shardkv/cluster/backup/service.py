@@ -19,7 +19,7 @@ import msgpack
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
-from raft.errors import SnapshotRevoked
+from raft.errors import SnapshotDamaged, SnapshotRevoked
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import Capture
@@ -192,7 +192,8 @@ class BackupService:
                 chunk = next(stream.chunks, None)
             except SnapshotRevoked as error:
                 self._release_stream(request.stream)
-                raise Refused(REVOKED, str(error)) from error
+                code = "UNAVAILABLE" if isinstance(error, SnapshotDamaged) else REVOKED
+                raise Refused(code, str(error)) from error
             if chunk is None:
                 raise Refused("OUT_OF_RANGE", "the last chunk was already sent")
             stream.number, stream.chunk = request.number, chunk

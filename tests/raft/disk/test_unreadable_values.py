@@ -7,7 +7,7 @@ import os
 import pytest
 
 from raft.disk.large_values import store as large_store
-from raft.errors import SnapshotRevoked, StorageFailed, UnreadableValue
+from raft.errors import SnapshotDamaged, StorageFailed, UnreadableValue
 from tests.support.batch_files import ALL, batch_files, database, deletes, flip_bit, rows, store
 
 OWN_FILE = {b"own": os.urandom(2000)}
@@ -56,7 +56,7 @@ def test_every_read_of_a_damaged_value_fails_and_nothing_else_does(tmp_path, key
             for read in reads:
                 with pytest.raises(UnreadableValue, match="/large/"):
                     read()
-            with pytest.raises(SnapshotRevoked, match="unreadable"):
+            with pytest.raises(SnapshotDamaged, match="unreadable"):
                 list(disk.snapshot().range(*ALL))
 
             assert [error.key for error in reported] == [key] * (len(reads) + 1)
@@ -77,7 +77,7 @@ def test_damage_that_only_a_view_can_see_is_not_reported(tmp_path):
             await store(disk, deletes(range(8)))
             flip_bit(batch_files(path)[0], 20)
 
-            with pytest.raises(SnapshotRevoked, match="wrong length or checksum"):
+            with pytest.raises(SnapshotDamaged, match="wrong length or checksum"):
                 view.get(b"0000")
 
     asyncio.run(main())
