@@ -118,9 +118,9 @@ unavailable 503 FAILED_PRECONDITION Refused
     BackupDamaged BackupFailed ChangeAborted ClusterMismatch Conflict DataUnusable DecodeError
     DeliveryCanceled FileError FileNotWritten FileReplaced GroupExistsElsewhere HistoryDiverged
     InconsistentShard InsufficientSpace LinkBroken LockLost LockTimeout MembersRefused NoSuchPoint
-    NodeCordoned OutcomeExpired RecoveryRefused SequenceStale SessionError SessionExpired
+    NodeCordoned OutcomeExpired RecoveryRefused RescueFailed SequenceStale SessionError
     ShardKVError StepRefused StoreInUse Superseded TooFewReplicas UnknownBackupFormat UnknownNode
-    Replan
+    Replan SessionExpired
 
 unavailable 503 UNAVAILABLE Refused
 | retry-after: 1
