@@ -24,6 +24,7 @@ from raft.disk.leveldb import LevelDB, LevelDBOptions
 from raft.disk.leveldb_space import CompactionDeferred
 from raft.ports import DiskSnapshot
 from tests.support.batch_files import ALL, open_disk, rewrite, settle
+from tests.support.processes import wait_for
 
 KIB = 1024
 KEY_BYTES = 2000
@@ -32,6 +33,7 @@ BATCH_VALUE_BYTES = 200
 BATCH_ROWS = 100
 VIEWS_MAX = 3
 SCANS_MAX = 3
+COMPACTION_SECONDS = 200
 
 DATA = b"data/"
 DEADLINES = b"deadline/"
@@ -57,6 +59,8 @@ class Scale:
     steps: int
     """The number of random operations in each phase of a round."""
     write_buffer_bytes: int = 512 * KIB
+    deepest_level: int = 2
+    """The level that `rows` reach once LevelDB has caught up with its compactions."""
 
 
 @dataclass
@@ -154,6 +158,12 @@ class EngineWorkload:
         while len(self._model) < self._scale.rows:
             await self._put_new_keys(0, POSITIONS)
         await self._flush()
+        await asyncio.to_thread(
+            wait_for,
+            lambda: max(levels_with_tables(self._disk)) >= self._scale.deepest_level,
+            f"a table in level {self._scale.deepest_level}",
+            COMPACTION_SECONDS,
+        )
 
     async def _delete_under_views(self) -> None:
         await self._open_view()

@@ -13,7 +13,7 @@ SCALES = {
     "short": Scale(rows=6000, rounds=1, steps=25),
     "long": Scale(rows=10_000, rounds=3, steps=50),
     # Level 2 holds 100 MiB, so only this much data reaches level 3.
-    "deep": Scale(rows=70_000, rounds=2, steps=50, write_buffer_bytes=4 * 1024 * 1024),
+    "deep": Scale(rows=70_000, rounds=2, steps=50, write_buffer_bytes=4 << 20, deepest_level=3),
 }
 CASES = [
     *(("short", None, seed) for seed in range(12)),
@@ -30,7 +30,7 @@ def test_deleted_keys_stay_deleted_and_views_do_not_change(tmp_path, size, compr
     scale = SCALES[size]
     coverage = run_workload(tmp_path / "db", seed, scale, compression)
 
-    assert len(coverage.levels) >= (4 if size == "deep" else 3)
+    assert len(coverage.levels) > scale.deepest_level
     assert coverage.file_suffixes == (set() if compression else {"", ".batch"})
     assert coverage.deletes_under_views > scale.rows // 3
     assert coverage.rows_read_from_views > scale.rows
