@@ -95,7 +95,7 @@ RELEASE: Final = (
     Suite("robustness", "make robustness ROBUSTNESS_SEEDS=1..300", 4),
     Suite("web", "make ci-web", 5),
     Suite("install", "make ci-install", 5),
-    Suite("bindings", ".ci/bindings", 10),
+    Suite("bindings", ".ci/bindings", 15),
     Suite("windows", ".ci/windows", 3),
     Suite("macos", "make ci-macos", 7),
     Suite("programs", "make ci-programs", 6),
@@ -106,14 +106,14 @@ RELEASE: Final = (
     Suite("depth-other", "make depth-other-binding", 14),
     Suite("chart", "make ci-chart", 7),
     _release_tests("procedures", 17, _PROCEDURES),
-    _release_tests("release-real", 18, (_PROCESSES,), _PROCEDURES),
+    _release_tests("release-real", 23, (_PROCESSES,), _PROCEDURES),
     _release_tests("long-sim", 12, _LONG_SIMULATIONS, scheduling=_SHARE_FILES),
     _release_tests("release-sim", 14, (_SIMULATION,), _LONG_SIMULATIONS, scheduling=_SHARE_FILES),
     _release_tests("restarts", 8, (_RESTARTS,), scheduling=_SHARE_FILES),
     _release_tests("labs", 6, (_LABS,)),
     _release_tests("bench-harness", 3, (_BENCH,), scheduling=_ONE_AT_A_TIME),
     _release_tests(
-        "release-rest", 10, ("tests/",), (_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH)
+        "release-rest", 13, ("tests/",), (_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH)
     ),
     Suite("real", "make ci-real", 30),
     Suite("pythons", "env PYTHONS=all .ci/pythons", 20),
