@@ -305,7 +305,8 @@ def test_all_writes_are_fenced_after_the_lock_is_lost(cluster: Cluster) -> None:
     assert cluster.cli("list", "late-").out == b"late-k\n"
     assert cluster.cli("get", "late-k").out == b"v"
     assert cluster.cli("expire", "late-k").out == b"stays\n"
-    assert cluster.cli("files", "ls").out == b"there-late-short\n"
+    assert cluster.cli("files", "ls", "there-").out == b"there-late-short\n"
+    assert cluster.cli("files", "ls", "late-").out == b""
 
 
 @pytest.mark.release
