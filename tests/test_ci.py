@@ -9,15 +9,15 @@ import pytest
 
 from tests.support import file_durations
 from tests.support.makefiles import ROOT, makefile_text
-from tools.checks import checkout, record
 from tools.checks.__main__ import main
+from tools.checks.runner import EXPLAINED_RETRIES
 from tools.checks.suites import GATE, RELEASE, Suite
 
 FILES = {
-    ".gitignore": "/ran\n/*.hook\n",
+    ".gitignore": "/ran\n/*.hook\n/.venv\n",
     ".ci/suite": "echo $1 >> ran; if [ -e $1.hook ]; then . ./$1.hook; fi\n",
     "shardkv/store.py": "",
-    "pyproject.toml": 'project.version = "1.0"',
+    EXPLAINED_RETRIES: "# The cause.\ntest_explained\n",
 }
 
 
@@ -70,11 +70,16 @@ def test_the_gate_continues_after_a_failure_and_never_repeats_a_suite(project, c
     assert "FAILED: lint" in capsys.readouterr().out.splitlines()[-1]
 
 
-def test_the_summary_names_a_retried_test(project, capsys) -> None:
+def test_a_retried_test_is_reported_and_blocks_only_the_release(project, capsys) -> None:
     project.write("lint.hook", 'echo test_up >> "$RETRY_LOG"')
 
     assert project.run() == (0, "lint test")
-    assert "retried after a timeout: test_up" in capsys.readouterr().out.splitlines()[-3]
+    assert "retried after a timeout: test_up" in capsys.readouterr().out.splitlines()[-4]
+    assert project.run("release") == (1, "lint a b")
+    assert project.run("release", "lint") == (1, "lint")
+
+    project.write("lint.hook", 'echo test_explained >> "$RETRY_LOG"')
+    assert project.run("release") == (0, "lint")
 
 
 def test_suites_are_strict_and_cannot_be_narrowed(project, monkeypatch) -> None:
@@ -93,65 +98,39 @@ def test_an_interrupted_release_check_resumes_and_says_what_is_left(project, cap
     capsys.readouterr()
 
     assert project.run("status") == (1, "")
-    assert re.search(r"a +passed on .*\nb +LEFT.*\n.*1 of 2, about 5 ", capsys.readouterr().out)
+    assert re.search(r"about 5 minutes: b$", capsys.readouterr().out)
     assert project.run("release") == (0, "b")
-    project.commit()
     assert project.run("release") == project.run("status") == (0, "")
     assert project.run("all") == (0, "lint test a b")
 
 
-def test_a_pass_outlasts_later_commits_and_is_shown_as_older(project, capsys) -> None:
-    first = checkout.head(project.root)
-    assert project.run("release", "a") == (0, "a")
-    project.write("shardkv/store.py", "pass")
+def test_no_pass_counts_for_another_commit(project) -> None:
+    project.run()
+    assert project.run("release") == (0, "a b")
+
     project.commit()
-    second = checkout.head(project.root)
-    assert project.run("release") == (0, "b")
-    project.commit()  # This commit changes only the record.
-    capsys.readouterr()
-
-    assert project.run("status") == (0, "")
-    passes = re.findall(r"passed on (.*)", capsys.readouterr().out)
-    assert passes == [f"{first} (older than HEAD)", second]
-
-
-@pytest.mark.slow
-def test_a_pass_on_a_commit_that_the_clone_lacks_is_shown_as_older(project, capsys) -> None:
-    record.Record(project.root).add("a", "01234567")
 
     assert project.run("status") == (1, "")
-    assert "01234567 (older than HEAD)" in capsys.readouterr().out
+    assert project.run("release") == (0, "lint test a b")
 
 
 @pytest.mark.slow
 def test_named_suites_run_again_in_the_usual_order(project) -> None:
     project.run("release")
-    project.commit()
 
     assert project.run("release", "b", "a") == (0, "a b")
-    assert record.Record(project.root).commit("a") == checkout.head(project.root)
-
-
-@pytest.mark.slow
-def test_a_new_version_starts_without_passes(project) -> None:
-    project.run("release")
-    project.write("pyproject.toml", 'project.version = "1.1"')
-    project.commit()
-
-    assert project.run("release", "a") == (0, "a")
-    assert project.run("release") == (0, "b")
 
 
 @pytest.mark.slow
 def test_a_failure_revokes_an_earlier_pass(project) -> None:
-    assert project.run("release", "a") == (0, "a")
+    assert project.run("release") == (0, "lint test a b")
     project.write("a.hook", "exit 1")
 
     assert project.run("release", "a") == (1, "a")
-    assert project.run("release") == (1, "a b")
+    assert project.run("release") == (1, "a")
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "during"),
     [
@@ -163,30 +142,29 @@ def test_a_failure_revokes_an_earlier_pass(project) -> None:
         ("", "git checkout HEAD~"),
     ],
 )
-def test_a_pass_is_recorded_only_if_it_tested_one_commit(project, capsys, before, during) -> None:
+def test_a_pass_is_recorded_only_if_it_tested_one_commit(project, before, during) -> None:
     project.write("shardkv/client.py", "")
     project.commit()
     subprocess.run(["sh", "-c", before], cwd=project.root, check=True)
     project.write("a.hook", during)
 
-    assert project.run("release", "a") == (1, "a")
-    assert "The pass of a is not recorded" in capsys.readouterr().out
-    assert record.Record(project.root).commit("a") is None
+    assert project.run("release", "a") == (0, "a")
+
+    assert not list(project.root.glob(".venv/passes/*/a"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("arguments", "text", "error"),
+    ("arguments", "error"),
     [
-        ("2", "{}", "invalid choice"),
-        ("release c", "{}", "a, b"),
-        ("gate a", "{}", "only `release`"),
-        ("release", "<<<<<<<", "is damaged"),
-        ("status", '{"a": {}}', "is damaged"),
+        ("2", "invalid choice"),
+        ("release c", "a, b"),
+        ("gate a", "only `release`"),
+        ("release", "commit or remove the changes"),
     ],
 )
-def test_bad_input_runs_nothing(project, capsys, arguments, text, error) -> None:
-    project.write(record.PATH, text)
+def test_bad_input_runs_nothing(project, capsys, arguments, error) -> None:
+    project.write("shardkv/store.py", "pass")
 
     with pytest.raises(SystemExit, match="2"):
         project.run(*arguments.split())
@@ -201,7 +179,8 @@ def test_every_ci_target_belongs_to_a_suite_and_every_suite_exists() -> None:
     used = {words[1] for words in commands if words[0] == "make"}
     paths = [path for suite in RELEASE for path in re.findall(r"tests/[\w/.]*", suite.command)]
 
-    assert {name for name in targets if re.fullmatch(r"ci-\w+|\w+-tests", name)} <= used <= targets
+    test_targets = {name for name in targets if re.fullmatch(r"ci-\w+|\w+-tests", name)}
+    assert test_targets - {"slow-tests"} <= used <= targets  # The gate and the rest share those.
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 

@@ -1,52 +1,32 @@
-"""The record of the commit on which each release suite last passed for this version."""
+"""The record of the suites that have passed on the current commit, in this clone.
 
-import json
-import tomllib
+It lets an interrupted release check continue. Any new commit starts without passes.
+"""
+
+import subprocess
 from pathlib import Path
 from typing import Final
 
-PATH: Final = ".ci/release-check.json"
+DIRECTORY: Final = ".venv/passes"
 
 
-class Record:
-    """A JSON file that is saved after every change, so an interruption loses only one suite.
+def tested_commit(root: Path) -> str | None:
+    """Return the hash of the current commit, or None if any file differs from it."""
+    status = ["git", "status", "--porcelain", "--untracked-files=normal"]
+    if subprocess.check_output(status, cwd=root):
+        return None
+    return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True).strip()
 
-    Attributes:
-        version: The version in `pyproject.toml`. The passes of any other version are ignored.
 
-    Raises:
-        ValueError: The file is damaged.
-    """
+def has_passed(root: Path, commit: str | None, suite: str) -> bool:
+    return commit is not None and (root / DIRECTORY / commit / suite).exists()
 
-    def __init__(self, root: Path) -> None:
-        self._path = root / PATH
-        project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
-        self.version: str = project["version"]
-        try:
-            saved = json.loads(self._path.read_text())
-            passes = saved["passes"] if saved["version"] == self.version else {}
-            self._passes = {name: str(commit) for name, commit in passes.items()}
-        except FileNotFoundError:
-            self._passes = {}
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ValueError(f"{PATH} is damaged ({error!r}); restore or delete it") from error
 
-    def commit(self, name: str) -> str | None:
-        """Return the commit on which a suite last passed, or None if it has no pass."""
-        return self._passes.get(name)
-
-    def add(self, name: str, commit: str) -> None:
-        """Record that a suite has passed on a commit."""
-        self._passes[name] = commit
-        self._save()
-
-    def remove(self, name: str) -> None:
-        """Forget a suite's last pass."""
-        if self._passes.pop(name, None):
-            self._save()
-
-    def _save(self) -> None:
-        draft = self._path.with_suffix(".new")
-        content = {"version": self.version, "passes": self._passes}
-        draft.write_text(json.dumps(content, indent=2, sort_keys=True) + "\n")
-        draft.replace(self._path)
+def save(root: Path, commit: str, suite: str, *, passed: bool) -> None:
+    """Record a suite's outcome. A failure revokes an earlier pass."""
+    file = root / DIRECTORY / commit / suite
+    if passed:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+    else:
+        file.unlink(missing_ok=True)

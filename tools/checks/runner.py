@@ -11,29 +11,57 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tools.checks import checkout
-from tools.checks.record import Record
+from tools.checks import record
 from tools.checks.suites import Suite
 
 _OVERRIDES: Final = re.compile(
     r"MAKEFLAGS|PYTEST_(ARGS|ADDOPTS)|(FAST|PYTHONS)_TESTS|(CI_)?SIM_\w+|TEST_(SEED|NODES)"
-    r"|(CHAOS|LAB|PROGRAMS|REDIS|UPDATE)_\w+|PYTHONOPTIMIZE|PYTHONS|MUTANTS"
+    r"|(CHAOS|LAB|PROGRAMS|REDIS|UPDATE)_\w+|PYTHONOPTIMIZE|PYTHONS|MUTANTS|DEPTH_\w+"
 )
 """Variables with which a suite could pass without running all of its checks."""
+EXPLAINED_RETRIES: Final = ".ci/explained-retries.txt"
 
 
 @dataclass(frozen=True)
 class Result:
-    """The outcome of one run of a suite. `retried` has the tests that timed out at first."""
+    """The outcome of one run of a suite.
+
+    Attributes:
+        retried: The tests that timed out at first.
+        unexplained: Those of them that are not in `EXPLAINED_RETRIES`.
+    """
 
     name: str
     passed: bool
     seconds: float
     retried: list[str]
+    unexplained: list[str]
+
+    @property
+    def is_releasable(self) -> bool:
+        """Whether the run counts for a release. A timeout may be a bug that a retry has hidden."""
+        return self.passed and not self.unexplained
 
     def __str__(self) -> str:
-        row = f"{self.name:<14} {'ok' if self.passed else 'FAILED':<7} {self.seconds:5.0f} s"
-        return "\n".join([row, *(f"    retried after a timeout: {test}" for test in self.retried)])
+        lines = [f"{self.name:<14} {'ok' if self.passed else 'FAILED':<7} {self.seconds:5.0f} s"]
+        lines += [f"    retried after a timeout: {test}" for test in self.retried]
+        if self.unexplained:
+            lines.append(f"    this blocks a release; see {EXPLAINED_RETRIES}")
+        return "\n".join(lines)
+
+
+def run_suites(root: Path, suites: Sequence[Suite]) -> list[Result]:
+    """Run the suites, and record the outcome of each that has tested exactly one commit."""
+    results = []
+    for suite in suites:
+        commit = record.tested_commit(root)
+        result = run_suite(root, suite)
+        if commit is not None:
+            passed = result.is_releasable and record.tested_commit(root) == commit
+            record.save(root, commit, suite.name, passed=passed)
+        results.append(result)
+    print_results(results)
+    return results
 
 
 def run_suite(root: Path, suite: Suite) -> Result:
@@ -44,27 +72,11 @@ def run_suite(root: Path, suite: Suite) -> Result:
     with tempfile.NamedTemporaryFile("r") as log:
         environment |= {"CI": "true", "STRICT_TESTS": "1", "RETRY_LOG": log.name}
         status = subprocess.call(shlex.split(suite.command), cwd=root, env=environment)
-        result = Result(suite.name, status == 0, time.monotonic() - start, log.read().splitlines())
+        retried = log.read().splitlines()
+    explained = (root / EXPLAINED_RETRIES).read_text().splitlines()
+    unexplained = [test for test in retried if test not in explained]
+    result = Result(suite.name, status == 0, time.monotonic() - start, retried, unexplained)
     print(f"---- {result}", flush=True)
-    return result
-
-
-def run_and_record(root: Path, suite: Suite) -> Result:
-    """Run a release suite, and record a pass if the suite tested exactly one commit."""
-    commit, changes = checkout.head(root), checkout.uncommitted_changes(root)
-    if changes:
-        print("\nWarning: there are uncommitted changes, so a pass will not be recorded.")
-    result = run_suite(root, suite)
-    changes = changes or checkout.uncommitted_changes(root)
-    if not result.passed:
-        Record(root).remove(suite.name)
-    elif changes:
-        print(f"The pass of {suite.name} is not recorded, because of uncommitted changes:")
-        print(changes, end="")
-    elif not checkout.matches_head(root, commit):
-        print(f"The pass of {suite.name} is not recorded, because HEAD changed while it ran.")
-    else:
-        Record(root).add(suite.name, commit)
     return result
 
 
@@ -77,22 +89,14 @@ def print_results(results: Sequence[Result]) -> None:
 
 
 def print_status(root: Path, suites: Sequence[Suite]) -> list[Suite]:
-    """Print the state of each release suite, and return those that are left."""
-    record, left = Record(root), []
-    print()
-    for suite in suites:
-        commit = record.commit(suite.name)
-        if commit is None:
-            left.append(suite)
-            state = f"LEFT: no pass is recorded for {record.version}"
-        elif checkout.matches_head(root, commit):
-            state = f"passed on {commit}"
-        else:
-            state = f"passed on {commit} (older than HEAD)"
-        print(f"{suite.name:<14} {state}")
-    if left:
-        minutes = sum(suite.minutes for suite in left)
-        print(f"Release suites left: {len(left)} of {len(suites)}, about {minutes} minutes.")
+    """Print the suites that have not passed on the current commit, and return them."""
+    commit = record.tested_commit(root)
+    left = [suite for suite in suites if not record.has_passed(root, commit, suite.name)]
+    if commit is None:
+        print("\nThe checkout has uncommitted changes, so no pass counts for it.")
+    elif left:
+        names, minutes = ", ".join(one.name for one in left), sum(one.minutes for one in left)
+        print(f"\nLeft on {commit[:8]}, about {minutes} minutes: {names}")
     else:
-        print(f"Every release suite has passed for {record.version}.")
+        print(f"\nEvery suite has passed on {commit[:8]}, so this commit can be released.")
     return left
