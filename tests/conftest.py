@@ -17,15 +17,10 @@ import raft.core.raft
 from labrpc.grpc import options as grpc_options
 from labrpc.sim.loop import GC_THRESHOLDS
 from pytest_shardkv import NO_FAULTS
-from tests.support import file_durations, strict
+from tests.support import case_costs, file_durations, strict
 from tests.support.platforms import adapt_test_process
 from tests.support.progress import install_progress
-from tests.support.tiers import (
-    mark_gate_cases,
-    mark_other_cases_slow,
-    mark_quick_cases,
-    may_have_quick_tests,
-)
+from tests.support.tiers import mark_cases, may_have_quick_tests
 
 if TYPE_CHECKING:
     from xdist.scheduler import LoadFileScheduling
@@ -85,6 +80,7 @@ def collect_old_garbage(pytestconfig: pytest.Config) -> None:
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(strict)
     pluginmanager.register(file_durations)
+    pluginmanager.register(case_costs)
 
 
 @pytest.hookimpl(trylast=True)  # The terminal reporter must exist first.
@@ -142,8 +138,7 @@ def pytest_collection(session: pytest.Session) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the tests of real processes `retryable` and `slow`.
 
-    Choose the cases of `make test` and of the gate. A `release` test of real processes joins the
-    gate only with its own `gate` marker.
+    Choose the cases of `make test` and of the gate.
 
     On the compiled build (`make fast`), skip tests that patch the product: compiled modules call
     each other directly and ignore the patch.
@@ -152,9 +147,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.nodeid.startswith(REAL):
             item.add_marker("retryable")
             item.add_marker("slow")
-    mark_other_cases_slow(items)
-    mark_quick_cases(items)
-    mark_gate_cases(item for item in items if not item.nodeid.startswith("tests/processes/"))
+    mark_cases(items, case_costs.read_costs())
     if str(raft.core.raft.__file__).endswith(".py"):
         return
     for item in items:

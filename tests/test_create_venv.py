@@ -207,7 +207,6 @@ def test_make_creates_the_environment_once_with_the_requested_interpreter(tmp_pa
     assert inspect(f"{tmp_path}/bin/python") == inspect(sys.executable)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("target", "flags"), [("all", ""), ("fast", " --headers")])
 def test_make_and_make_fast_use_the_script(tmp_path: Path, target: str, flags: str) -> None:
     commands = make("--dry-run", f"VENV={tmp_path}", "PYTHON=mine", target)

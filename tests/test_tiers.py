@@ -1,13 +1,15 @@
 """Tests for the selection of cases for `make test` and the gate."""
 
+import os
 import subprocess
 import sys
-from types import SimpleNamespace
+from pathlib import Path
 
 import pytest
 
 from tests.conftest import ROOT, lacks_quick_tests
-from tests.support.tiers import mark_gate_cases, mark_other_cases_slow
+from tests.support.case_costs import read_costs, write_costs
+from tests.support.tiers import mark_cases
 
 
 @pytest.mark.slow
@@ -23,82 +25,66 @@ def test_the_files_that_make_test_does_not_import_have_no_quick_tests() -> None:
 
 
 @pytest.mark.parametrize(
-    ("count", "quick"), [(1, [1]), (2, [1, 7]), (3, [1, 4, 7]), (9, [1, 2, 3, 4, 5, 6, 7])]
-)
-def test_evenly_spaced_cases_stay_quick_and_the_others_become_slow(
-    request: pytest.FixtureRequest, count: int, quick: list[int]
-) -> None:
-    cases = [
-        pytest.Function.from_parent(request.node.parent, name=f"test[{n}]", callobj=lambda: None)
-        for n in range(8)
-    ]
-    for case in cases:
-        case.add_marker(pytest.mark.quick_cases(count))
-    cases[0].add_marker("release")
-
-    mark_other_cases_slow(cases)
-
-    slow = [n for n, case in enumerate(cases) if case.get_closest_marker("slow")]
-    assert slow == [n for n in range(1, 8) if n not in quick]
-
-
-class Case:
-    """The part of a pytest item that `mark_gate_cases` uses."""
-
-    def __init__(self, nodeid: str, *markers: str, **parameters: object) -> None:
-        self.nodeid = nodeid
-        self.markers = set(markers)
-        self.callspec = SimpleNamespace(params=parameters)
-
-    def add_marker(self, name: str) -> None:
-        self.markers.add(name)
-
-    def get_closest_marker(self, name: str) -> bool:
-        return name in self.markers
-
-
-@pytest.mark.parametrize(
-    ("directory", "parameter", "quick", "gate"),
+    ("markers", "is_costly", "expected"),
     [
-        ("raft", "seed", "", "0a 0b"),
-        ("raft", "seed", "1a", "1b"),
-        ("raft", "first_seed", "0a 0b", ""),
-        ("raft", "size", "0a 0b", "1a 2a 1b 2b"),
-        ("raft", "exhaustive", "", "0a"),
-        ("raft", "exhaustive", "2b", ""),
-        ("simulation", "seed", "", "0a"),
-        ("simulation", "seed", "1a", ""),
-        ("simulation", "size", "", ""),
-        ("simulation", "exhaustive", "", "0a"),
+        ("", False, "quick"),
+        ("", True, "quick"),
+        ("slow", False, "gate"),
+        ("slow", True, ""),
+        ("slow gate", True, "gate"),
+        ("slow smoke", True, "quick"),
+        ("slow release", False, ""),
+        ("release gate", False, "gate"),
+        ("slow real", False, ""),
     ],
 )
-def test_the_gate_adds_release_cases_of_at_most_one_seed(
-    directory: str, parameter: str, quick: str, gate: str
-) -> None:
-    file = f"tests/{directory}/test_a.py"
-    cases = {}
-    for variant in "ab":
-        for number in range(3):
-            name = f"{number}{variant}"
-            tier = "quick" if name in quick.split() else "release"
-            cases[name] = Case(f"{file}::test[{name}]", tier, **{parameter: number})
-            if parameter == "exhaustive":
-                cases[name].add_marker("exhaustive")
+def test_markers_and_cost_decide_where_a_case_runs(request, markers, is_costly, expected) -> None:
+    case = pytest.Function.from_parent(request.node.parent, name="test", callobj=lambda: None)
+    for marker in markers.split():
+        case.add_marker(marker)
 
-    mark_gate_cases([Case(f"{file}::test_other", "slow"), *cases.values()])
+    mark_cases([case], [case.nodeid] if is_costly else [])
 
-    assert [name for name, case in cases.items() if "gate" in case.markers] == gate.split()
+    assert [name for name in ("quick", "gate") if case.get_closest_marker(name)] == expected.split()
 
 
-@pytest.mark.parametrize(
-    ("last", "gate"), [("release", [1]), ("release gate", [2]), ("release quick", []), ("slow", [])]
-)
-def test_every_file_keeps_a_case_in_the_gate(last: str, gate: list[int]) -> None:
-    cases = [
-        Case(f"tests/labs/test_a.py::test_{number}", *markers.split())
-        for number, markers in enumerate(["real", "release", last])
-    ]
+def test_every_costly_case_belongs_to_a_test_that_exists() -> None:
+    tests = {tuple(case.partition("[")[0].split("::")) for case in read_costs()}
 
-    mark_gate_cases(cases)
+    gone = [test for test in tests if f"def {test[-1]}(" not in (ROOT / test[0]).read_text()]
 
-    assert [number for number, case in enumerate(cases) if "gate" in case.markers] == gate
+    assert tests and not gone, "remove these lines from tests/costly_cases.txt"
+
+
+def test_cheapest_case_of_a_guarantee_stays_in_the_gate(tmp_path: Path) -> None:
+    test = "tests/simulation/test_ttl.py::test_keys_expire_eventually_and_never_early"
+    costs = {f"{test}[0]": 9.0, f"{test}[1]": 8.0, "a.py::costly[a b]": 0.6, "a.py::cheap": 0.5}
+
+    write_costs(costs, tmp_path / "costs.txt")
+
+    assert read_costs(tmp_path / "costs.txt") == {f"{test}[0]": 9.0, "a.py::costly[a b]": 0.6}
+
+
+COSTLY_AND_CHEAP = """
+import subprocess, sys, time
+
+def test_child_that_computes():
+    program = "import time\\nwhile time.process_time() < 0.6: pass"
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+def test_that_only_waits():
+    time.sleep(0.6)
+"""
+
+
+@pytest.mark.slow
+def test_only_cases_that_use_much_cpu_time_are_listed(tmp_path: Path) -> None:
+    (tmp_path / "test_example.py").write_text(COSTLY_AND_CHEAP)
+    options = ["-p", "tests.support.case_costs", "-n", "1", "--write-case-costs=costs.txt"]
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+
+    subprocess.run(
+        [sys.executable, "-m", "pytest", *options], cwd=tmp_path, env=environment, check=True
+    )
+
+    assert list(read_costs(tmp_path / "costs.txt")) == ["test_example.py::test_child_that_computes"]

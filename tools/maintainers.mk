@@ -8,7 +8,7 @@ WEB_SECONDS_MAX ?= 600
 .PHONY: test-again release-check release-tests release-real release-sim release-rest release-tests-again \
 	ci-programs ci-programs-again robustness allocation ci-sim ci-real ci-real-again ci-deploy ci-chart fresh-sim \
 	coverage traces scorecard scorecard-check config http-docs constraints lint-workflows web ci-web proto ci-fast \
-	ci-fast-again dist gate-tests timing-tests release-status signals drills lint-platforms ci-install ci-macos test-paused
+	ci-fast-again dist gate-tests timing-tests case-costs translate release-status signals drills lint-platforms ci-install ci-macos test-paused
 
 # The `*-again` targets make the retry that CI makes by itself (tests/support/strict.py). They fail without
 # running a test unless every failure of the last run was a timeout in a test of real processes.
@@ -16,10 +16,10 @@ RETRY := --retry-timeouts
 test-again: $(DEV_STAMP)  ## retry the process tests that timed out in the last run
 	$(TESTS) $(RETRY) $(PYTEST_ARGS)
 
-release-check:  ## run the suites beyond the CI gate that have not passed for this version; SUITES='web dist' chooses
+release-check:  ## run every suite that has not passed on this commit; SUITES='web dist' chooses
 	.ci/run release $(SUITES)
 
-release-status:  ## show the commit on which each release suite last passed; fails if a suite is left
+release-status:  ## list the suites that have not passed on this commit; fails if there are any
 	@.ci/run status
 
 RELEASE_TESTS := $(call INTERRUPT_AFTER,$(RELEASE_SECONDS_MAX)) $(BIN)/python -m pytest -q -m 'release and not real' --timeout 300 \
@@ -42,11 +42,14 @@ $(VENV)/.s3: $(DEV_STAMP)
 	@{ command -v minio > /dev/null || micromamba create -qy -p $(abspath $(VENV))/minio -c conda-forge minio-server; } \
 		&& touch $@ || echo 'MinIO is missing, so the tests of s3:// backups will be skipped' >&2
 
-gate-tests: $(VENV)/.frames $(VENV)/.proto  ## run the `release` tests that belong to the CI gate
+gate-tests: $(DEV_STAMP)  ## run the CI gate's tests beyond those of `make test`
 	$(RELEASE_TESTS) -m 'gate and not (quick or timing)' -n 3 --dist loadfile --durations=20 $(PYTEST_ARGS)
 
-timing-tests: $(DEV_STAMP)  ## run the gate's `release` tests that depend on real timing, one at a time
+timing-tests: $(DEV_STAMP)  ## run the gate's tests that depend on real timing, one at a time
 	$(RELEASE_TESTS) -m 'gate and timing and not quick' --durations=5 $(PYTEST_ARGS)
+
+case-costs:  ## run all `slow` tests, and list those that cost too much for the gate
+	make --no-print-directory slow-tests PYTEST_ARGS=--write-case-costs=tests/costly_cases.txt
 
 release-tests: $(VENV)/.frames $(VENV)/.proto $(VENV)/.queues $(VENV)/.s3  ## run the tests marked `release`
 	$(RELEASE_TESTS) -n 3 --dist loadfile --durations=20 $(PYTEST_ARGS)
@@ -244,6 +247,13 @@ $(VENV)/.proto: $(STAMP)
 
 proto: $(VENV)/.proto  ## regenerate the Python code for labrpc/grpc/*.proto
 	$(VENV)/proto/bin/python -m labrpc.grpc.generate
+
+# This is the real build, in pip's isolated environment, with a C compiler that does nothing. Compiling the C
+# code takes several minutes more, so the release check does that.
+translate: $(STAMP)  ## check that mypyc can translate the hot path to C
+	HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 CC=true LDSHARED=true \
+		$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(VENV)/translated .
+	rm -r $(VENV)/translated
 
 # PYTHONSAFEPATH keeps Python from importing the uncompiled sources in the current directory. The tests
 # still come from this checkout.

@@ -134,7 +134,6 @@ def test_a_short_run_writes_results_without_publishing_them(tmp_path: Path) -> N
 
 
 @pytest.mark.release
-@pytest.mark.exhaustive
 @pytest.mark.usefixtures("ports")
 @pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
 @pytest.mark.parametrize("row", ["grpc32", pytest.param("http32", marks=needs("wrk"))])

@@ -86,7 +86,6 @@ def test_lost_locks_and_leases_failed_probes_and_elections_are_noticed() -> None
 
 
 @pytest.mark.release
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("store", "http", "grpc"),
     [(Shardkv, "http", "grpc"), pytest.param(Etcd, "etcd-http", "etcd", marks=needs_etcd)],

@@ -70,7 +70,6 @@ def write_batch_files(store: Path) -> set[Path]:
     pytest.fail(f"a database has no batch file: {files}")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("release", some(reversed(BEFORE_BATCH_FILES)))
 def test_older_release_refuses_batch_files_and_loses_nothing(tmp_path: Path, release: str) -> None:

@@ -74,7 +74,8 @@ def test_every_command_and_message_type_has_a_golden_sample(
     assert set(get_args(union)) - set(sampled) == set()
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.slow
+@pytest.mark.smoke("store-1.tar.gz", "store-4.tar.gz", "store-9.tar.gz")
 @pytest.mark.parametrize("archive", sorted(HERE.glob("store-*.tar.gz")), ids=lambda path: path.name)
 def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path: Path) -> None:
     """Half of the data is in tables behind a compacted log, and half in the log.

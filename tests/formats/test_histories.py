@@ -38,7 +38,6 @@ def test_every_point_replays_to_the_recorded_digests(golden) -> None:
     assert asyncio.run(digests_of(History(directory))) == expected
 
 
-@pytest.mark.quick_cases(1)
 def test_a_point_can_be_extracted_and_restored(golden, tmp_path: Path) -> None:
     directory, expected = golden
     time = list(expected)[-3]

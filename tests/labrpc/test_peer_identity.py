@@ -157,7 +157,6 @@ def test_a_call_is_not_sent_to_the_wrong_node(
     assert NAME in logged and f"'{wrong}' answered" in logged
 
 
-@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("bulk", [False, True], ids=["raft", "snapshots"])
 @pytest.mark.parametrize("foreign", ["", "n2"], ids=["this cluster", "another cluster"])
 def test_frames_are_not_sent_to_the_wrong_node(

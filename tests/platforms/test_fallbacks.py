@@ -38,7 +38,8 @@ def limited(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
             monkeypatch.setattr(os, name, refused, raising=False)
 
 
-@pytest.mark.quick_cases(2)
+@pytest.mark.slow
+@pytest.mark.smoke("missing-nothing", "refused-_SHARED_MEMORY")
 @pytest.mark.parametrize("missing", ["nothing", "_DESCRIPTORS", "_SHARED_MEMORY"])
 @pytest.mark.usefixtures("limited")
 def test_certificates_load_and_leave_no_key_behind(

@@ -87,7 +87,6 @@ def test_an_idle_group_replaces_a_killed_leader_early(seed: int, voters: int) ->
     run(main())
 
 
-@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize(("voters", "behind"), [(3, 1), (5, 1), (5, 2)])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_voters_whose_logs_are_behind_do_not_delay_the_election(
@@ -136,7 +135,6 @@ def test_pre_votes_that_cross_on_a_slow_link_do_not_split_the_votes(seed: int) -
     run(main())
 
 
-@pytest.mark.quick_cases(5)
 @pytest.mark.parametrize("from_second", [0.001, 0.03, 0.06, 0.09, 0.12])
 @pytest.mark.parametrize("from_first", [0.001, 0.03, 0.06, 0.09, 0.12])
 def test_pre_votes_that_are_retried_before_their_replies_do_not_split_the_votes(
@@ -178,7 +176,6 @@ def test_learner_does_not_campaign_and_follows_new_leader() -> None:
     run(main())
 
 
-@pytest.mark.quick_cases(3)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_simultaneous_election_timeouts_do_not_split_the_votes(seed: int) -> None:
     async def main() -> None:
@@ -252,7 +249,8 @@ def test_early_pre_votes_stop_when_there_is_no_quorum() -> None:
 # A flapping connection cannot depose a healthy leader.
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
+@pytest.mark.smoke("False-3")
 @pytest.mark.parametrize("voters", [3, 5])
 @pytest.mark.parametrize("busy", [False, True])
 def test_false_reports_at_a_minority_never_depose_the_leader(voters: int, busy: bool) -> None:

@@ -90,7 +90,6 @@ def test_hashicorp_695_higher_term_heartbeat_cannot_race_with_append() -> None:
     assert old.role is Role.FOLLOWER and old.propose(b"late") is None
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_hashicorp_695_partitions_that_heal_while_clients_write(seed: int) -> None:
     """hashicorp/raft#695, as Antithesis found it: when a partition heals, the old leader receives

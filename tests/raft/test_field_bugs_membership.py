@@ -405,7 +405,6 @@ def test_leader_removed_while_partitioned_does_not_disrupt(away: int) -> None:
 # A transfer, a change and a crash
 
 
-@pytest.mark.quick_cases(8)
 @pytest.mark.parametrize("seed", range(24))
 def test_concurrent_transfer_membership_change_and_crash(seed: int) -> None:
     """G9: while n4 is replacing n2, leadership is transferred to 3, and the old or new leader

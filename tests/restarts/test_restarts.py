@@ -56,6 +56,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster]:
         yield shared
 
 
+@pytest.mark.gate
 def test_the_cases_cover_every_file_setting_and_port(shared: SharedCluster) -> None:
     shared.close()  # Repairs leave the damaged files behind.
     with shared.use(SERVER_TLS) as oracle:
@@ -80,13 +81,13 @@ def test_the_cases_cover_every_file_setting_and_port(shared: SharedCluster) -> N
         assert not unknown, "add these kinds of files to inventory.py"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("case", [CASES[name] for name in GATE_SAMPLE], ids=str)
 def test_common_damage_is_diagnosed_or_harmless(shared: SharedCluster, case: Case) -> None:
     with shared.use(case.profile) as oracle:
         oracle.check(case)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "case", [case for name, case in CASES.items() if name not in GATE_SAMPLE], ids=str
 )

@@ -22,7 +22,6 @@ TOO_RARE = {"a prefix restore fails on a collection that a gateway creates meanw
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", [name for name in BUGS if name not in TOO_RARE])
-@pytest.mark.exhaustive
 def test_the_workload_finds_the_bug(name: str) -> None:
     plans = (focused_plan(name, seed) for seed in SEEDS)
 

@@ -106,7 +106,6 @@ def _tier(interface, form):
     return [pytest.mark.slow] * (form is table.HOME)  # The segments' selections include most.
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("interface", "form"),
@@ -314,7 +313,8 @@ async def test_during_an_upgrade_an_older_clients_delete_waits_if_it_would_take_
 # Watches
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
+@pytest.mark.smoke("file chunks and records-False")
 @pytest.mark.parametrize("existing", [False, True])
 @each_form
 @in_virtual_time

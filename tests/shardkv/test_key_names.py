@@ -54,7 +54,6 @@ async def listed(kv, prefix=b"", **options):
     return [row.key async for row in kv.list(prefix, **options)]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @with_names
 @pytest.mark.parametrize("interface", [Python, pytest.param(DuringUpgrade, marks=pytest.mark.slow)])
@@ -77,7 +76,6 @@ async def test_a_range_delete_takes_the_rows_of_exactly_the_names_in_it(interfac
         assert await stored(kv) == {*claims}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @with_names
 @pytest.mark.parametrize("interface", [Python, Http, Grpc])
@@ -97,7 +95,6 @@ async def test_a_prefix_selects_exactly_the_keys_that_start_with_it(interface, n
         await api.close()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @with_names
 @pytest.mark.parametrize("reverse", [False, True])
@@ -137,7 +134,6 @@ async def test_a_view_can_read_every_key_that_it_lists():
         assert list(values.values()) == sorted(NAMES)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @with_names
 @in_virtual_time
@@ -171,7 +167,6 @@ async def test_an_export_and_import_preserves_every_key_and_value(kind, tmp_path
         assert await redis_large.stored(target.kv) == rows
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @with_names
 @in_virtual_time
@@ -188,7 +183,6 @@ async def test_an_import_under_a_prefix_renames_collections_and_siblings(names, 
         assert len(needed(rows)) == 3 * len(names)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @with_names
 @in_virtual_time
@@ -209,7 +203,6 @@ async def test_locks_leases_and_watches_accept_any_name(names):
         assert await stored(kv) == set()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @with_names
 @in_virtual_time
@@ -231,7 +224,6 @@ async def test_a_file_of_any_name_survives_an_export_and_import(names, tmp_path)
         await asyncio.gather(*map(check, names))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @with_names
 def test_the_gateway_lists_sweeps_and_flushes_collections_of_any_name(names, monkeypatch):

@@ -45,7 +45,6 @@ def test_dir_shows_only_the_public_asyncio_api() -> None:
     assert all(hasattr(shardkv.aio, name) for name in dir(shardkv.aio))
 
 
-@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     ("name", "meant"),
     [("set", "put"), ("incr", "add"), ("keys", "list"), ("get_rows", "get_row"), ("xyz", ""),

@@ -16,7 +16,6 @@ REUSE = ScenarioConfig(seconds=4.0, faults=("address-reuse",))
 SEEDS = range(1, 7)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     "stale",
     [

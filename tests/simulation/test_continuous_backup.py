@@ -163,7 +163,8 @@ async def test_a_restarted_backup_continues_without_a_new_snapshot(scene, histor
 
 @pytest.mark.smoke("1-disk", "1-time")
 @pytest.mark.parametrize("limit", ["bytes", "time", "disk"])
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
+@pytest.mark.smoke("1-bytes", "1-time", "1-disk")
 @pytest.mark.parametrize("nodes", CLUSTER_SIZES)
 def test_nodes_stop_retaining_the_log_for_a_dead_backup(
     limit, nodes, tmp_path, monkeypatch

@@ -46,7 +46,6 @@ its probes, replace it with one that hits them under the same flags.
 @pytest.mark.parametrize(
     "kept", some(reversed(KEPT)), ids=lambda kept: f"{kept.seed}-{kept.found[:24]}"
 )
-@pytest.mark.exhaustive
 def test_corpus_seeds_still_pass(kept: CorpusEntry) -> None:
     """Replay the newest seeds first. `make ci-sim` runs all of them."""
     result = run_seed(kept.seed, kept.config)

@@ -37,7 +37,6 @@ def test_writes_resume_within_a_fifth_of_a_second(seed: int, victim: str) -> Non
     run(main())
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("rejects", [False, True])
 def test_flapping_connections_change_no_term_in_any_group(rejects: bool) -> None:
     """Plain resets hit every link at once; resets with false reports hit one link at a time."""

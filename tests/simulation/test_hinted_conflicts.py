@@ -45,7 +45,8 @@ async def deliver_all(sides: Sides) -> None:
 # Requests that arrive late
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
+@pytest.mark.smoke("present-put")
 @pytest.mark.parametrize("value", [b"late", None], ids=["put", "delete"])
 @pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
 def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
@@ -204,7 +205,6 @@ def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) 
     run_scenario(scenario)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("consistency", ["one", "linearizable"])
 def test_client_does_not_supersede_own_write_that_its_read_missed(
     consistency: str,
@@ -268,7 +268,6 @@ DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("how", DELETES)
 def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
     async def scenario(sides: Sides) -> None:

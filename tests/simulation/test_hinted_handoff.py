@@ -154,7 +154,6 @@ def test_cancelled_write_is_not_delivered_later() -> None:
     run_scenario(body)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("key", [b"cart/7", b"cart/8"], ids=["there", "absent"])
 def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
     async def body(sides: Sides) -> None:

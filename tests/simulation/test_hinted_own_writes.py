@@ -210,7 +210,6 @@ async def read_through_n2_without_a_replica(
     return value
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("has_written", [False, True], ids=["new key", "cached write"])
 def test_a_node_without_a_replica_does_not_hide_a_clients_hinted_write(
     has_written: bool, monkeypatch: pytest.MonkeyPatch

@@ -80,7 +80,6 @@ def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None
     with_users(scenario)
 
 
-@pytest.mark.quick_cases(2)
 @pytest.mark.usefixtures("any_nodes")
 @pytest.mark.parametrize("version", [-1, 2**64 - 1, 2**70])
 def test_a_bad_renewal_fails_alone(version: int) -> None:

@@ -58,7 +58,6 @@ def ignores_snapshots(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "inject", [ignores_deletes, ignores_writes_during_a_scan, ignores_migrations, ignores_snapshots]
 )

@@ -191,7 +191,6 @@ def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("wait", [8.0, None])
 def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> None:
     """The cluster is unresponsive for two TTLs.

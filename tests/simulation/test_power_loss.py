@@ -89,7 +89,6 @@ def test_a_leader_that_loses_power_while_it_is_paused_is_replaced_early() -> Non
     run(main())
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("delay", [0.001, 0.1])
 @pytest.mark.parametrize("stalled", ["leader", "followers"])
 def test_stalls_shorter_than_the_election_timeout_change_no_term(stalled: str, delay: float):

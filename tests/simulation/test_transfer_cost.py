@@ -135,7 +135,8 @@ def test_validating_a_chunk_makes_no_python_call_per_row() -> None:
     assert calls(2_000) == calls(2)
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
+@pytest.mark.smoke("descending keys")
 @pytest.mark.usefixtures("batches")
 @pytest.mark.parametrize(
     "damage",

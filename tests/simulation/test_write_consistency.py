@@ -104,7 +104,6 @@ WRITES = {
 }
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("write", WRITES.values(), ids=list(WRITES))
 def test_write_waits_for_a_voter_with_a_slow_disk(write):
     async def scenario(world):

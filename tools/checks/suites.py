@@ -11,7 +11,7 @@ class Suite:
     Attributes:
         name: The name in the summary and in the record.
         command: The command line, which runs in the root of the checkout.
-        minutes: The approximate duration of a release suite on two idle cores.
+        minutes: The approximate duration on two idle cores.
     """
 
     name: str
@@ -20,16 +20,12 @@ class Suite:
 
 
 GATE: Final = (
-    Suite("lint", "make lint"),
-    Suite("lint-platforms", "make lint-platforms"),
-    Suite("docs", "make docs"),
-    Suite("test", "make test PYTEST_ARGS=--slowest-files=20"),
-    Suite("slow-tests", "make slow-tests PYTEST_ARGS=--slowest-files=60"),
-    Suite("gate-tests", "make gate-tests"),
-    Suite("timing-tests", "make timing-tests"),
-    Suite(
-        "demo", ".venv/bin/python -m pytest -q -m release tests/processes/test_readme.py -k demo"
-    ),
+    Suite("lint", "make lint", 1),
+    Suite("translate", "make translate", 1),
+    Suite("docs", "make docs", 1),
+    Suite("test", "make test PYTEST_ARGS=--slowest-files=20", 3),
+    Suite("gate-tests", "make gate-tests", 7),
+    Suite("timing-tests", "make timing-tests", 2),
 )
 
 _BENCH: Final = "tests/bench/"
@@ -75,9 +71,9 @@ def _release_tests(
     *,
     scheduling: str = "--dist loadfile",
 ) -> Suite:
-    """Return a suite of the `release` tests in `paths` that the gate does not run."""
+    """Return a suite of the `slow` and `release` tests in `paths` that the gate does not run."""
     selection = " ".join([*paths, *(f"--ignore={path}" for path in excludes)])
-    options = f"-m 'release and not (gate or real)' {scheduling} {selection}"
+    options = f"-m 'not (quick or gate or real)' {scheduling} {selection}"
     command = f'make release-tests PYTEST_ARGS="{options}"'
     return Suite(name, command, minutes)
 
@@ -85,8 +81,9 @@ def _release_tests(
 RELEASE: Final = (
     # The suites run in this order. The first two depend on details of the source, so a change that
     # passes the gate can easily break them.
-    Suite("scorecard", "make scorecard-check", 10),
     Suite("fast", "make ci-fast", 13),
+    Suite("scorecard", "make scorecard-check", 10),
+    Suite("lint-platforms", "make lint-platforms", 1),
     Suite("mutants", "make mutants", 8),
     Suite("deploy", "make ci-deploy", 2),
     Suite("oldest-grpcio", ".ci/oldest-grpcio", 2),

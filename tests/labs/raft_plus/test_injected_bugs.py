@@ -29,7 +29,6 @@ def test_a_mistake_is_found(
 @pytest.mark.parametrize(
     "test", [name for name in vars(test_extra_scenarios) if name.startswith("test_")]
 )
-@pytest.mark.exhaustive
 def test_a_right_design_passes(
     test: str,
     name: str,

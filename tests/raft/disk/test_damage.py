@@ -230,7 +230,6 @@ def test_damage_to_data_database_wal_is_harmless(node: Path, how: Damage) -> Non
     assert asyncio.run(start(node)) == FLUSHED
 
 
-@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize("how", HOW, ids=lambda how: how.__name__)
 @pytest.mark.parametrize("slot", ["promise.0", "promise.1"])
 def test_node_starts_with_one_damaged_promise_slot(node: Path, slot: str, how: Damage) -> None:

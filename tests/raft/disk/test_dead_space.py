@@ -63,7 +63,8 @@ def test_the_table_listing_is_parsed() -> None:
 
 
 @pytest.mark.smoke("0-snappy")
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
+@pytest.mark.smoke("0-None", "0-snappy")
 @pytest.mark.parametrize("compression", [None, "snappy"])
 @pytest.mark.parametrize("size", [0, 200, 1500])
 def test_live_rows_are_not_counted_as_dead_space(
@@ -186,7 +187,6 @@ def test_obsolete_large_values_and_the_old_wal_are_deleted(tmp_path: Path) -> No
     asyncio.run(main())
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("turns", range(4))
 def test_a_database_closes_during_a_compaction(tmp_path: Path, turns: int) -> None:
     async def main() -> None:

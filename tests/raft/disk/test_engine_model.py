@@ -23,7 +23,6 @@ CASES = [
 ]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("size", "compression", "seed"), some(CASES))
 def test_deleted_keys_stay_deleted_and_views_do_not_change(tmp_path, size, compression, seed):

@@ -457,7 +457,6 @@ def test_synced_rows_are_recovered_from_trusted_wal(tmp_path: Path) -> None:
 # Write buffering
 
 
-@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize("seed", range(4))
 def test_reads_are_consistent_across_buffers_and_leveldb(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
@@ -773,7 +772,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.patches
 @pytest.mark.parametrize("names", ["unnamed", "named"])
 @needs_linux("thread priorities")
@@ -1079,7 +1077,6 @@ print("went on")
 """
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("what", ["sync", "write", "flush", "slot"])
 def test_failed_write_exits_the_process(tmp_path: Path, what: str) -> None:
     """A file size limit makes the real write fail. LevelDB does not report a failed flush, so the

@@ -141,7 +141,6 @@ def test_a_listed_delete_is_undone_without_overwriting_newer_keys(cli: Simulated
     assert found == {b"user/1": b"old", b"user/2": b"new", b"x": None}
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("place", "count"), [("history", 1), ("file://history", 1), (URL, 2)])
 def test_a_restart_continues_a_series_only_under_a_lock(cli: SimulatedCli, place, count) -> None:
     follow(cli, place, asyncio.sleep(1))
@@ -241,7 +240,6 @@ def test_keep_leaves_the_newest_backups(cli: SimulatedCli) -> None:
         assert recorded_times(cli) == (pytest.approx(cli.now(), abs=2), 0)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("words", ["all --keep 1", f"{URL} --keep-days 1"])
 def test_a_backup_that_cannot_prune_succeeds_but_is_not_recorded(cli, monkeypatch, words) -> None:
     def refuse(*_, **__):
@@ -282,7 +280,6 @@ def test_a_backup_without_snapshots_fails_after_wait(cli: SimulatedCli, monkeypa
     cli.run(f"backup verify {place}", 1)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("damaged", [0, 1])
 def test_damage_to_one_series_fails_the_commands_that_read_it(cli: SimulatedCli, damaged) -> None:
     uploads = [cli.json(f"backup {URL}") for cli.clock_error in (0, DAY)]

@@ -359,7 +359,6 @@ def test_usage_error_prints_one_line_and_exits_2(
 
 
 @pytest.mark.smoke("append k v", "ctl wait")
-@pytest.mark.quick_cases(4)
 @pytest.mark.parametrize(
     "command",
     [
@@ -402,7 +401,6 @@ def test_unreachable_cluster_exits_3_and_lists_each_endpoint(
     "-server DEAD -timeout=0.5s -consistency quorum put k v",
     "-server DEAD -timeout=0.5s -consistency=one status",
 )
-@pytest.mark.quick_cases(2)
 @pytest.mark.parametrize(
     "arguments",
     [

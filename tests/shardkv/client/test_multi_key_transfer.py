@@ -239,7 +239,6 @@ async def test_a_damaged_collection_is_left_out_of_an_export(kv: aio.Store, tmp_
     assert [row.key async for row in kv.list("new/")] == [b"new/a"]
 
 
-@pytest.mark.quick_cases(1)
 @any_format
 @pytest.mark.parametrize("prefix", [b"", b"copy/"])
 @on_store
@@ -281,7 +280,6 @@ async def test_a_lock_is_neither_taken_from_its_holder_nor_restored(
     assert await kv.import_file(new) == (0, 0)
 
 
-@pytest.mark.quick_cases(1)
 @any_format
 @on_store
 async def test_siblings_stay_with_their_key(kv: aio.Store, tmp_path: Path, kind: str) -> None:

@@ -64,7 +64,6 @@ def test_data_and_headers_that_only_resemble_options_are_accepted(tmp_path: Path
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(
     ("body", "headers", "status"),
     [

@@ -145,7 +145,6 @@ class World:
             self.act(own)
 
 
-@pytest.mark.quick_cases(40)
 @pytest.mark.parametrize("seed", range(200))
 def test_no_second_cluster_forms_while_any_disk_survives(seed: int) -> None:
     world = World(Random(f"{seed}/forming"))

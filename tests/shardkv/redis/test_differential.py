@@ -309,7 +309,6 @@ def _is_unforeseen(words: Sequence[str]) -> bool:
 
 
 @pytest.mark.release
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("is_segmented", [False, True])
 def test_random_commands_match_real_redis(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_segmented: bool

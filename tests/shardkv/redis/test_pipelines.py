@@ -140,7 +140,6 @@ async def test_blocked_client_connection_is_still_read(world: World) -> None:
     assert [*client.heard] == [["q", "x"], *["PONG"] * 2 * len(MANY)]
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("first", ["RPUSH other x", "LRANGE l 0 -1"])
 def test_large_replies_are_computed_only_as_the_client_reads(
     first: str, monkeypatch: pytest.MonkeyPatch

@@ -128,7 +128,6 @@ ADD = {
 
 
 @pytest.mark.release
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("kind", ADD)
 def test_a_write_to_a_large_collection_reads_and_writes_little(kind: str) -> None:
     store = Keys()

@@ -52,7 +52,6 @@ RENAME k k|COPY k k REPLACE|EXPIRE k 100|PERSIST k|DEL k|SET k m
 """
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(4))
 def test_replaying_stored_effects_reproduces_the_value(seed: int) -> None:
     """After each transaction, `Keys` asserts that the stored bytes decode to the same value."""

@@ -326,7 +326,8 @@ def test_an_exit_waits_for_the_threads_of_the_process(shardkv_sim):
 # Pools and workers that processes share
 
 
-@pytest.mark.quick_cases(1)
+@pytest.mark.slow
+@pytest.mark.smoke("False")
 @few_seeds
 @pytest.mark.parametrize("is_global", [False, True])
 def test_the_test_shuts_a_pool_down_for_all_processes(shardkv_sim, global_pool, is_global):

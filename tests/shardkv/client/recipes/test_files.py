@@ -280,7 +280,6 @@ def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
     run_with_client(tmp_path, scenario)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.patches
 @pytest.mark.parametrize(

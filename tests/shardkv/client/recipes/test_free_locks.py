@@ -407,7 +407,6 @@ def test_an_interrupt_at_any_line_of_the_lock_leaves_no_claim(client: Client, pa
 
 
 @pytest.mark.release
-@pytest.mark.exhaustive
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("path", "files"),

@@ -214,7 +214,6 @@ class World:
                 self.voters[id] = self.learners.pop(id)
 
 
-@pytest.mark.quick_cases(25)
 @pytest.mark.parametrize("seed", range(200))
 def test_bootstrap_converges_after_interruption_at_any_step(seed: int) -> None:
     world = World(Random(seed))
@@ -230,7 +229,6 @@ def test_bootstrap_converges_after_interruption_at_any_step(seed: int) -> None:
     assert (world.founded, world.learners) == (1, {})
 
 
-@pytest.mark.quick_cases(25)
 @pytest.mark.parametrize("replicas", [1, 2, 3, 5])
 @pytest.mark.parametrize("groups", range(8))
 @pytest.mark.parametrize("nodes", range(1, 8))

@@ -412,7 +412,6 @@ class World:
                 del self.held[name]
 
 
-@pytest.mark.quick_cases(25)
 @pytest.mark.parametrize("seed", range(200))
 def test_replacement_converges_after_interruption_at_any_step(seed: int) -> None:
     rng = Random(seed)
@@ -427,7 +426,6 @@ def test_replacement_converges_after_interruption_at_any_step(seed: int) -> None
     assert sorted(world.voters.values()) == ["n1", "n3", "n7"]
 
 
-@pytest.mark.quick_cases(25)
 @pytest.mark.parametrize("seed", range(200))
 def test_only_one_of_two_conflicting_replacements_completes(seed: int) -> None:
     """One change replaces n2 with n7, and the other replaces n2 with n4. Only one may succeed."""

@@ -111,7 +111,6 @@ ZONES = {
 }
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("zone", ZONES)
 def test_every_spelling_of_an_instant_parses_to_that_instant(zone: str) -> None:
     rng = Random(zone)

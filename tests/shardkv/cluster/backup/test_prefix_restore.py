@@ -145,7 +145,6 @@ def test_an_export_from_a_backup_equals_one_from_the_store(seed: int, tmp_path: 
     asyncio.run(main())
 
 
-@pytest.mark.quick_cases(1)
 @both_importers
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_a_deleted_prefix_returns_and_existing_keys_stay(seed: int, run_import, tmp_path) -> None:

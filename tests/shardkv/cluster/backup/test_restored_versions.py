@@ -92,7 +92,8 @@ class Cluster:
             one.machine.reload(one.rows)
 
 
-@pytest.mark.quick_cases(3)
+@pytest.mark.slow
+@pytest.mark.smoke("0", "14", "29")
 @pytest.mark.parametrize("seed", range(30))
 def test_versions_rise_in_any_order_of_events(seed: int) -> None:
     cluster = Cluster(Random(seed))

@@ -736,7 +736,6 @@ class Working:
             self.groups[at] = group(before.gid, transfer.to, nodes, work=before.work)
 
 
-@pytest.mark.quick_cases(25)
 @pytest.mark.parametrize("seed", range(300))
 def test_leader_placement_converges_under_any_load(seed: int) -> None:
     """From any start, the steps never repeat a state. In the end, groups on the same nodes share a

@@ -564,7 +564,6 @@ def test_command_survives_a_move_at_every_position(group):
 
 
 @pytest.mark.release
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_every_command_survives_a_disturbed_move(scenario):
     """Run each case at every fourth position. All positions would take a quarter of an hour."""

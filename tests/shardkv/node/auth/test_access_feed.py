@@ -282,7 +282,6 @@ def test_an_update_is_retried_after_the_file_could_not_be_written(tmp_path: Path
     run(main())
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize("seed", range(6))
 def test_user_table_arrives_from_new_leader_if_old_one_hangs(seed: int, tmp_path: Path) -> None:
     async def main() -> None:

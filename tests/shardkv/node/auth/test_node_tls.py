@@ -173,7 +173,6 @@ def test_key_is_reloaded_after_its_permissions_are_fixed(
     assert watched.current() != first
 
 
-@pytest.mark.quick_cases(1)
 @pytest.mark.parametrize(("days", "expected"), [(-1, "has expired"), (1, "expires in 4 hours")])
 def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Path) -> None:
     """Established connections outlive the certificate, so the failure shows only when nodes

@@ -727,7 +727,6 @@ def test_no_request_reaches_beyond_the_users_prefixes(endpoint, name, tmp_path):
 
 
 @pytest.mark.release
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", USERS)
 @pytest.mark.parametrize("endpoint", ENDPOINTS)
 def test_every_request_is_allowed_exactly_within_the_users_prefixes(endpoint, name, tmp_path):
