@@ -58,7 +58,7 @@ def test_every_costly_case_belongs_to_a_test_that_exists() -> None:
 
 def test_cheapest_case_of_a_guarantee_stays_in_the_gate(tmp_path: Path) -> None:
     test = "tests/simulation/test_ttl.py::test_keys_expire_eventually_and_never_early"
-    costs = {f"{test}[0]": 9.0, f"{test}[1]": 8.0, "a.py::costly[a b]": 0.6, "a.py::cheap": 0.5}
+    costs = {f"{test}[0]": 9.0, f"{test}[1]": 8.0, "a.py::costly[a b]": 0.6, "a.py::cheap": 0.2}
 
     write_costs(costs, tmp_path / "costs.txt")
 

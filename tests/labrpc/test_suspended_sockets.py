@@ -50,6 +50,8 @@ def test_unread_calls_run_after_a_release_but_not_after_a_reset(host, reset):
             await asyncio.wait([unread])
 
             assert (unread.exception() is not None) == reset
+            if reset:  # gRPC fails the call before it takes the connection out of use.
+                await until(lambda: channel.get_state() != grpc.ChannelConnectivity.READY)
             await put(b"later")
             assert (b"unread" in shelf.rows) != reset
         await transport.close()

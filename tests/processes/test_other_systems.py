@@ -104,7 +104,6 @@ def test_the_fixtures_say_that_they_need_wsl_on_windows(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.gate
 def test_a_cluster_works_on_macos_through_a_restart(tmp_path: Path) -> None:
     with running(tmp_path, settings=imitating("darwin")) as cluster:
         assert cluster.cli("put", "kept", "1").status == 0

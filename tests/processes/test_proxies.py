@@ -119,7 +119,6 @@ def deployment(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Deplo
         yield Deployment(request.param, tmp_path, stack)
 
 
-@pytest.mark.gate
 def test_large_values_pass_and_a_restarted_node_catches_up(deployment: Deployment) -> None:
     deployment.start_all()
     values = {f"key{number}": Random(number).randbytes(MIB) for number in range(24)}

@@ -147,7 +147,6 @@ async def consume_async(call):
         if not (".aio." in name and name.endswith("Watch"))
     ],
 )
-@pytest.mark.gate
 @pytest.mark.release
 def test_no_public_method_reaches_the_real_cluster(name, caller, real, real_loop, tmp_path):
     is_async, observer = ".aio." in name, real.connect()

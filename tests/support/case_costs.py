@@ -16,7 +16,7 @@ import pytest
 
 FILE: Final = Path(__file__).parents[1] / "costly_cases.txt"
 GUARANTEES: Final = FILE.with_name("guarantees.md")
-CPU_SECONDS_MAX: Final = 0.5
+CPU_SECONDS_MAX: Final = 0.25
 HEADING: Final = (
     f"# The `slow` cases that took over {CPU_SECONDS_MAX} CPU seconds. They run in the release "
     "check instead of the gate,\n# unless they are marked `gate`. `make case-costs` writes this "
@@ -36,7 +36,7 @@ def write_costs(costs: Mapping[str, float], file: Path = FILE) -> None:
         cases = [case for case in costs if case.partition("[")[0] == test]
         if cases and (cheapest := min(cases, key=costs.__getitem__)) in costly:
             costly.remove(cheapest)
-    file.write_text(HEADING + "".join(f"{costs[case]:5.1f} {case}\n" for case in costly))
+    file.write_text(HEADING + "".join(f"{costs[case]:5.2f} {case}\n" for case in costly))
 
 
 def cpu_seconds() -> float:

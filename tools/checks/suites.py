@@ -20,10 +20,9 @@ class Suite:
 
 
 GATE: Final = (
-    Suite("lint", "make lint", 1),
-    Suite("translate", "make translate", 1),
+    Suite("static", "make translate lint --jobs=2", 1),
     Suite("docs", "make docs", 1),
-    Suite("test", "make test PYTEST_ARGS=--slowest-files=20", 3),
+    Suite("test", "make test PYTEST_ARGS=--slowest-files=20", 4),
     Suite("gate-tests", "make gate-tests", 7),
     Suite("timing-tests", "make timing-tests", 2),
 )
