@@ -138,6 +138,7 @@ RULES: Final = (
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 @pytest.mark.parametrize("rule", RULES)
 def test_compiled_modules_follow_each_mypyc_rule(rule: Callable[[str], list[int]]) -> None:
     files = compiled()
@@ -186,6 +187,7 @@ def forbidden_subclasses(sources: Mapping[str, str], compiled: Container[str]) -
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_interpreted_subclasses_of_compiled_classes_are_opted_in() -> None:
     """Such a subclass works in the default build, and fails only in the compiled one."""
     product = sources(*MAY_IMPORT)
@@ -220,6 +222,7 @@ def native_classes_with_interpreted_bases(source: str, compiled: Container[str])
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_no_native_class_has_an_interpreted_base() -> None:
     find = partial(native_classes_with_interpreted_bases, compiled=compiled_modules())
 
@@ -249,6 +252,7 @@ def dropped_defaults(source: str, protocols: Container[str]) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_no_compiled_class_loses_a_default_of_none() -> None:
     texts = [file.read_text() for file in compiled()]
     protocols = {
@@ -316,6 +320,7 @@ def read():
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_no_weak_container_is_declared_for_a_compiled_class() -> None:
     """The instances of a compiled class cannot be referenced weakly."""
     classes = {

@@ -28,7 +28,7 @@ from tests.support.wire import (
     until,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.gate]
 
 
 class Pair:

@@ -113,6 +113,7 @@ def test_lost_password_can_be_reset_on_a_node_host(cluster: Cluster) -> None:
         assert kv.get("nothing") is None
 
 
+@pytest.mark.gate
 def test_login_with_a_timeout_waits_for_the_first_user(tmp_path):
     with running(tmp_path) as cluster:
         for options in ((), ("--timeout", "1")):
