@@ -248,12 +248,13 @@ $(VENV)/.proto: $(STAMP)
 proto: $(VENV)/.proto  ## regenerate the Python code for labrpc/grpc/*.proto
 	$(VENV)/proto/bin/python -m labrpc.grpc.generate
 
-# This is the real build, in pip's isolated environment, with a C compiler that does nothing. Compiling the C
-# code takes several minutes more, so the release check does that.
+# This is the real build with a C compiler that does nothing; the release check compiles the C code. It needs
+# an empty virtualenv, because mypyc would find types there that a user's build does not have.
 translate: $(STAMP)  ## check that mypyc can translate the hot path to C
-	HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 CC=true LDSHARED=true \
-		$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(VENV)/translated .
-	rm -r $(VENV)/translated
+	$(BIN)/python -m venv --clear --without-pip $(VENV)/translate
+	HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 CC=true LDSHARED=true $(BIN)/python -m pip --python $(VENV)/translate/bin/python \
+		wheel --quiet --disable-pip-version-check --no-deps --wheel-dir $(VENV)/translate .
+	rm -r $(VENV)/translate
 
 # PYTHONSAFEPATH keeps Python from importing the uncompiled sources in the current directory. The tests
 # still come from this checkout.
