@@ -50,7 +50,7 @@ def rescue(
     Raises:
         ConfigError, BackupFailed: `target` or `gid` is invalid.
         DataInUse: The directory is open, or another process is writing to `target`.
-        DataUnusable: The directory is no store, is too new, or is too damaged to be read at all.
+        DataUnusable: The directory is not a store, is too new, or is too damaged to be read.
         RescueFailed, OSError: A disk is full or failing. Nothing is left behind.
     """
     database_error = binding().Error
@@ -101,7 +101,7 @@ async def _build(
         nshards, config = replays[0].machine.nshards, _new_config(replays)
         await settle(replays, shards, config)
         await asyncio.to_thread(new_store.create_directory, store, nshards)
-        # Without its settings, nobody can open what a killed rescue leaves.
+        # Without its settings, the output of a killed rescue cannot be opened.
         settings = (store / SETTINGS_FILE).rename(staging / f"{SETTINGS_FILE}.new")
         with (store / LOST_KEYS_FILE).open("w", encoding="ascii") as lost_keys:
             contents = Contents(shards, nshards, report, lost_keys, keeps_uncertain=keeps_uncertain)
