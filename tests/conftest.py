@@ -17,10 +17,9 @@ import raft.core.raft
 from labrpc.grpc import options as grpc_options
 from labrpc.sim.loop import GC_THRESHOLDS
 from pytest_shardkv import NO_FAULTS
-from tests.support import case_costs, file_durations, strict
+from tests.support import case_costs, file_durations, strict, tiers
 from tests.support.platforms import adapt_test_process
 from tests.support.progress import install_progress
-from tests.support.tiers import mark_cases, may_have_quick_tests
 
 if TYPE_CHECKING:
     from xdist.scheduler import LoadFileScheduling
@@ -81,6 +80,7 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(strict)
     pluginmanager.register(file_durations)
     pluginmanager.register(case_costs)
+    pluginmanager.register(tiers)
 
 
 @pytest.hookimpl(trylast=True)  # The terminal reporter must exist first.
@@ -107,7 +107,7 @@ def lacks_quick_tests(path: Path) -> bool:
     if not (path.match("test_*.py") and path.is_relative_to(ROOT)):
         return False
     is_slow = path.relative_to(ROOT).as_posix().startswith(REAL)
-    return not may_have_quick_tests(path.read_text(encoding="utf-8"), is_slow=is_slow)
+    return not tiers.may_have_quick_tests(path.read_text(encoding="utf-8"), is_slow=is_slow)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -147,7 +147,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.nodeid.startswith(REAL):
             item.add_marker("retryable")
             item.add_marker("slow")
-    mark_cases(items, case_costs.read_costs())
+    tiers.mark_cases(items, case_costs.read_costs())
     if str(raft.core.raft.__file__).endswith(".py"):
         return
     for item in items:

@@ -1,7 +1,10 @@
 """Tests for the gate and the release check, which run small suites in a temporary repository."""
 
+import os
 import re
 import subprocess
+from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,7 +14,7 @@ from tests.support import file_durations
 from tests.support.makefiles import ROOT, makefile_text
 from tools.checks.__main__ import main
 from tools.checks.runner import EXPLAINED_RETRIES
-from tools.checks.suites import GATE, RELEASE, Suite
+from tools.checks.suites import GATE, NIGHTLY, RELEASE, Suite
 
 FILES = {
     ".gitignore": "/ran\n/*.hook\n/.venv\n",
@@ -22,12 +25,13 @@ FILES = {
 
 
 class Project:
-    """A repository with the gate suites `lint` and `test`, and the release suites `a` and `b`."""
+    """A repository with suites `lint`, `test` (gate), `a`, `b` (release) and `long` (nightly)."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self.gate = [Suite(name, f"sh .ci/suite {name}") for name in ("lint", "test")]
         self.release = [Suite(n, f"sh .ci/suite {n}", 5) for n in "ab"]
+        self.nightly = [Suite("long", "sh .ci/suite long")]
         for path, text in FILES.items():
             self.write(path, text)
         self.git("init")
@@ -48,7 +52,7 @@ class Project:
     def run(self, *arguments: str) -> tuple[int, str]:
         """Return the exit status, and the names of the suites that ran."""
         self.write("ran", "")
-        status = main(arguments, self.root, self.gate, self.release)
+        status = main(arguments, self.root, self.gate, self.release, self.nightly)
         return status, " ".join((self.root / "ran").read_text().split())
 
 
@@ -101,7 +105,28 @@ def test_an_interrupted_release_check_resumes_and_says_what_is_left(project, cap
     assert re.search(r"about 5 minutes: b$", capsys.readouterr().out)
     assert project.run("release") == (0, "b")
     assert project.run("release") == project.run("status") == (0, "")
-    assert project.run("all") == (0, "lint test a b")
+    assert project.run("all") == (0, "lint test a b long")
+
+
+def test_a_release_does_not_need_the_nightly_suites(project) -> None:
+    project.write("long.hook", "exit 1")
+
+    assert project.run("nightly") == project.run("release", "long") == (1, "long")
+    assert project.run("release") == (0, "lint test a b")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [0, 1])
+def test_a_background_suite_runs_beside_the_next_at_a_low_priority(project, capfd, status) -> None:
+    project.release[0] = replace(project.release[0], background=True)
+    os.mkfifo(project.root / "fifo.hook")  # Neither suite can end before the other has started.
+    project.write("a.hook", f'read other < fifo.hook; [ "$(nice)" -gt "$other" ] && exit {status}')
+    project.write("b.hook", "nice > fifo.hook")
+
+    assert project.run("release")[0] == status
+
+    assert "==== a: sh .ci/suite a" in capfd.readouterr().out
+    assert project.run("status") == (status, "")
 
 
 def test_no_pass_counts_for_another_commit(project) -> None:
@@ -175,19 +200,25 @@ def test_bad_input_runs_nothing(project, capsys, arguments, error) -> None:
 
 def test_every_ci_target_belongs_to_a_suite_and_every_suite_exists() -> None:
     targets = set(re.findall(r"(?m)^([a-z-]+):", makefile_text()))
-    commands = [suite.command.split() for suite in (*GATE, *RELEASE)]
-    used = {words[1] for words in commands if words[0] == "make"}
-    paths = [path for suite in RELEASE for path in re.findall(r"tests/[\w/.]*", suite.command)]
+    commands = [suite.command.split() for suite in (*GATE, *RELEASE, *NIGHTLY)]
+    made = [words[1:] for words in commands if words[0] == "make"]
+    used = {word for words in made for word in takewhile(re.compile(r"\w[a-z-]+").fullmatch, words)}
+    paths = [path for words in commands for path in re.findall(r"tests/[\w/.]*", " ".join(words))]
 
     test_targets = {name for name in targets if re.fullmatch(r"ci-\w+|\w+-tests", name)}
     assert test_targets - {"slow-tests"} <= used <= targets  # The gate and the rest share those.
     assert [path for path in paths if not (ROOT / path).exists()] == []
 
 
-def test_exactly_one_suite_runs_the_release_tests_of_each_file() -> None:
+@pytest.mark.parametrize(
+    "suites",
+    [RELEASE, [suite for suite in (*RELEASE, *NIGHTLY) if "--sample" not in suite.command]],
+    ids=["release", "unsampled"],
+)
+def test_exactly_one_suite_runs_the_release_tests_of_each_file(suites) -> None:
     files = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("tests/**/test_*.py")]
     selected = []
-    for suite in RELEASE:
+    for suite in suites:
         if suite.command.startswith("make release-tests"):
             paths = tuple(re.findall(r" (tests/[\w/.]*)", suite.command))
             ignored = tuple(re.findall(r"--ignore=([\w/.]*)", suite.command))

@@ -4,12 +4,13 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from tests.conftest import ROOT, lacks_quick_tests
 from tests.support.case_costs import read_costs, write_costs
-from tests.support.tiers import mark_cases
+from tests.support.tiers import mark_cases, sample
 
 
 @pytest.mark.slow
@@ -46,6 +47,13 @@ def test_markers_and_cost_decide_where_a_case_runs(request, markers, is_costly, 
     mark_cases([case], [case.nodeid] if is_costly else [])
 
     assert [name for name in ("quick", "gate") if case.get_closest_marker(name)] == expected.split()
+
+
+def test_a_sample_has_the_first_case_of_every_file() -> None:
+    cases = [SimpleNamespace(path=file, number=number) for number, file in enumerate("aaaabccc")]
+
+    assert [case.number for case in sample(cases, 3)] == [0, 3, 4, 5]
+    assert sample(cases, 1) == cases
 
 
 def test_every_costly_case_belongs_to_a_test_that_exists() -> None:

@@ -8,7 +8,8 @@ WEB_SECONDS_MAX ?= 600
 .PHONY: test-again release-check release-tests release-real release-sim release-rest release-tests-again \
 	ci-programs ci-programs-again robustness allocation ci-sim ci-real ci-real-again ci-deploy ci-chart fresh-sim \
 	coverage traces scorecard scorecard-check config http-docs constraints lint-workflows web ci-web proto ci-fast \
-	ci-fast-again dist gate-tests timing-tests case-costs translate release-status signals drills lint-platforms ci-install ci-macos test-paused
+	ci-fast-again dist gate-tests timing-tests case-costs translate release-status signals drills lint-platforms ci-install ci-macos test-paused \
+	release-dependencies
 
 # The `*-again` targets make the retry that CI makes by itself (tests/support/strict.py). They fail without
 # running a test unless every failure of the last run was a timeout in a test of real processes.
@@ -16,7 +17,7 @@ RETRY := --retry-timeouts
 test-again: $(DEV_STAMP)  ## retry the process tests that timed out in the last run
 	$(TESTS) $(RETRY) $(PYTEST_ARGS)
 
-release-check:  ## run every suite that has not passed on this commit; SUITES='web dist' chooses
+release-check:  ## run every suite that has not passed on this commit; SUITES='web real' chooses
 	.ci/run release $(SUITES)
 
 release-status:  ## list the suites that have not passed on this commit; fails if there are any
@@ -51,7 +52,9 @@ timing-tests: $(DEV_STAMP)  ## run the gate's tests that depend on real timing, 
 case-costs:  ## run all `slow` tests, and list those that cost too much for the gate
 	make --no-print-directory slow-tests PYTEST_ARGS=--write-case-costs=tests/costly_cases.txt
 
-release-tests: $(VENV)/.frames $(VENV)/.proto $(VENV)/.queues $(VENV)/.s3  ## run the tests marked `release`
+release-dependencies: $(VENV)/.frames $(VENV)/.proto $(VENV)/.queues $(VENV)/.s3  ## install what the `release` tests need
+
+release-tests: release-dependencies  ## run the tests marked `release`
 	$(RELEASE_TESTS) -n 3 --dist loadfile --durations=20 $(PYTEST_ARGS)
 
 # A single file of simulations can take longer than all others together, so the workers share those files.
@@ -144,7 +147,7 @@ ci-sim: $(STAMP)  ## run the simulator's regression seeds, CI_SIM_SEEDS, and cam
 # These tests run one at a time. `make verify` and `make release-tests` run shorter versions of them.
 ci-real: $(DEV_STAMP)  ## run the long fault tests on real processes: kills, power cuts, partitions, disk faults, migrations
 	$(call INTERRUPT_AFTER,$(REAL_SECONDS_MAX)) \
-		$(BIN)/python -m pytest -q -m real --timeout 300 --durations=0 tests/processes tests/shardkv/process
+		$(BIN)/python -m pytest -q -m real --timeout 300 --durations=0 tests/processes tests/shardkv/process $(PYTEST_ARGS)
 
 ci-real-again: $(DEV_STAMP)  ## like `test-again`, after `ci-real`
 	$(call INTERRUPT_AFTER,$(REAL_SECONDS_MAX)) \
@@ -268,10 +271,10 @@ TESTED_FAST := PYTHONSAFEPATH=1 $(call TERMINATE_AFTER,$(TEST_SECONDS_MAX)) $(FA
 	--hypothesis-profile=ci -o pythonpath= -o cache_dir=$(FAST)/cache $(FAST_TESTS)
 SAME := -m simulator --as-built --seconds 8 --seeds 1..60 --jobs 2
 ci-fast: $(FAST_STAMP)  ## check that the compiled build behaves like the sources and passes their tests
-	$(BIN)/python $(SAME) > $(VENV)/as-written || { cat $(VENV)/as-written; exit 1; }
+	$(FAST)/bin/python $(SAME) > $(VENV)/as-written || { cat $(VENV)/as-written; exit 1; }
 	$(ON_FAST) $(SAME) > $(VENV)/as-compiled || { cat $(VENV)/as-compiled; exit 1; }
 	grep '^stories' $(VENV)/as-written > $(VENV)/stories && grep -Fxf $(VENV)/stories $(VENV)/as-compiled
-	$(TESTED_FAST) -n 3 --dist loadfile
+	$(TESTED_FAST) -n 3 --dist loadfile $(PYTEST_ARGS)
 
 ci-fast-again: $(FAST_STAMP)  ## like `test-again`, after `ci-fast`
 	$(TESTED_FAST) $(RETRY)

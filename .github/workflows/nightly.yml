@@ -12,7 +12,7 @@ concurrency:
   group: nightly-${{ github.ref }}
 
 jobs:
-  # The release check runs this suite too. It uses no pins, so a new release of a library can break it; a
+  # The nightly suites include this one. It uses no pins, so a new release of a library can break it; a
   # separate job shows that within minutes.
   install:
     strategy:
@@ -30,7 +30,11 @@ jobs:
           python-version: "3.14"
       - run: make ci-install PYTHON=python3.14
 
-  release-check:
+  suites:
+    strategy:
+      fail-fast: false
+      matrix:
+        mode: [release, nightly]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
@@ -56,10 +60,10 @@ jobs:
           echo "$RUNNER_TEMP/tools/bin" >> "$GITHUB_PATH"
       # The tests that use network namespaces and loop devices need root. As root, .ci/run also installs
       # the system packages that it needs.
-      - name: Run the gate and every release suite
+      - name: Run the suites
         run: >-
           sudo env PATH="$PATH" PYTHON=python3.11 CHROMIUM="$(command -v google-chrome)"
-          .ci/run all
+          .ci/run ${{ matrix.mode }}
       - name: Run new simulator seeds
-        if: ${{ !cancelled() }}
+        if: ${{ !cancelled() && matrix.mode == 'nightly' }}
         run: sudo env PATH="$PATH" make fresh-sim SIM_SECONDS=600

@@ -18,9 +18,8 @@ FILE: Final = Path(__file__).parents[1] / "costly_cases.txt"
 GUARANTEES: Final = FILE.with_name("guarantees.md")
 CPU_SECONDS_MAX: Final = 0.25
 HEADING: Final = (
-    f"# The `slow` cases that took over {CPU_SECONDS_MAX} CPU seconds. They run in the release "
-    "check instead of the gate,\n# unless they are marked `gate`. `make case-costs` writes this "
-    "file.\n"
+    f"# The `slow` cases that took over {CPU_SECONDS_MAX} CPU seconds. The gate omits them "
+    "unless they are marked `gate`.\n# `make case-costs` writes this file.\n"
 )
 
 

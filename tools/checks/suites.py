@@ -1,4 +1,4 @@
-"""The suites of the gate and of the release check."""
+"""The suites of the gate, of the release check and of the nightly run."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -12,11 +12,14 @@ class Suite:
         name: The name in the summary and in the record.
         command: The command line, which runs in the root of the checkout.
         minutes: The approximate duration on two idle cores.
+        background: Whether the suite runs at a low priority beside the suites that follow it. Such
+            a suite must not depend on real time.
     """
 
     name: str
     command: str
     minutes: int = 0
+    background: bool = False
 
 
 GATE: Final = (
@@ -43,75 +46,81 @@ _PROCEDURES: Final = tuple(
         "pytest_plugin",
     )
 )
-"""The process tests that follow the manual. With the others, they could exceed the time limit."""
-_LONG_SIMULATIONS: Final = tuple(
-    f"{_SIMULATION}test_{name}.py"
-    for name in (
-        "accounts",
-        "continuous_backup",
-        "corpus",
-        "fault_injection",
-        "growth",
-        "node_loss",
-        "spikes",
-        "transactions",
-    )
-)
-"""The files with the longest simulations, which have their own suite for the same reason."""
+"""The process tests that follow the manual."""
+
+
+def _release_tests(*options: str, without: tuple[str, ...] = ()) -> str:
+    """Return a command for the `slow` and `release` tests that the gate does not run."""
+    ignored = [f"--ignore={path}" for path in without]
+    arguments = " ".join(["-m 'not (quick or gate or real)'", *options, *ignored])
+    return f'make release-tests PYTEST_ARGS="{arguments}"'
+
+
 _SHARE_FILES: Final = "--dist worksteal"
-_ONE_AT_A_TIME: Final = "-n 0"
-
-
-def _release_tests(
-    name: str,
-    minutes: int,
-    paths: tuple[str, ...],
-    excludes: tuple[str, ...] = (),
-    *,
-    scheduling: str = "--dist loadfile",
-) -> Suite:
-    """Return a suite of the `slow` and `release` tests in `paths` that the gate does not run."""
-    selection = " ".join([*paths, *(f"--ignore={path}" for path in excludes)])
-    options = f"-m 'not (quick or gate or real)' {scheduling} {selection}"
-    command = f'make release-tests PYTEST_ARGS="{options}"'
-    return Suite(name, command, minutes)
-
+_STARVED: Final = "RELEASE_SECONDS_MAX=7200"
+"""A background suite gets only the CPU time that the other suites leave."""
+_SOME_SEEDS: Final = (
+    "ALLOCATION_SEEDS=1..100 DRILL_SEEDS=1..500 ROBUSTNESS_SEEDS=1..75 SIGNAL_SEEDS=1..500"
+)
 
 RELEASE: Final = (
-    # The suites run in this order. The first two depend on details of the source, so a change that
-    # passes the gate can easily break them.
+    Suite("scorecard", f"make scorecard-check {_STARVED}", 10, background=True),
+    Suite("lint-others", "make lint-platforms ci-deploy", 3, background=True),
+    Suite(
+        "models",
+        f"make allocation drills robustness signals {_SOME_SEEDS}",
+        5,
+        background=True,
+    ),
+    Suite("simulate", f"make ci-sim {_STARVED}", 7, background=True),
+    Suite(
+        "some-sim",
+        _release_tests("--sample=4 --timeout=3600", _SHARE_FILES, _SIMULATION) + f" {_STARVED}",
+        7,
+        background=True,
+    ),
+    Suite("newest", ".ci/newest", 18),
+    Suite("oldest", ".ci/oldest", 4),
+    Suite("windows", ".ci/windows", 3),
+    Suite("web", "make ci-web", 5),
+    Suite("combined", "make combined", 6),
+    Suite("procedures", _release_tests(*_PROCEDURES), 17),
+    Suite("some-processes", _release_tests("--sample=2", _PROCESSES, without=_PROCEDURES), 12),
+    Suite(
+        "some-rest", _release_tests("--sample=4", "tests/", without=(_PROCESSES, _SIMULATION)), 8
+    ),
+    Suite("some-real", "make ci-real PYTEST_ARGS=--sample=3", 10),
+    Suite("depth", "make depth depth-other-binding --jobs=2", 14),
+)
+"""The suites that a release must pass beside those of the gate, in the order in which they start.
+
+`newest` begins with the compiled build, which leaves a core to the background suites. `depth` is
+last, because it leaves them none.
+"""
+
+NIGHTLY: Final = (
     Suite("fast", "make ci-fast", 13),
-    Suite("scorecard", "make scorecard-check", 10),
-    Suite("lint-platforms", "make lint-platforms", 1),
+    Suite("install", "make ci-install", 5),
+    Suite("bindings", ".ci/bindings", 15),
+    Suite("macos", "make ci-macos", 7),
+    Suite("pythons", "env PYTHONS=all .ci/pythons", 20),
     Suite("mutants", "make mutants", 8),
-    Suite("deploy", "make ci-deploy", 2),
-    Suite("oldest-grpcio", ".ci/oldest-grpcio", 2),
     Suite("allocation", "make allocation ALLOCATION_SEEDS=1..200", 2),
     Suite("drills", "make drills", 4),
     Suite("robustness", "make robustness ROBUSTNESS_SEEDS=1..300", 4),
-    Suite("web", "make ci-web", 5),
-    Suite("install", "make ci-install", 5),
-    Suite("bindings", ".ci/bindings", 15),
-    Suite("windows", ".ci/windows", 3),
-    Suite("macos", "make ci-macos", 7),
-    Suite("programs", "make ci-programs", 6),
-    Suite("simulate", "make ci-sim", 7),
     Suite("signals", "make signals", 7),
-    Suite("combined", "make combined", 6),
-    Suite("depth", "make depth", 13),
-    Suite("depth-other", "make depth-other-binding", 14),
+    Suite("programs", "make ci-programs", 6),
     Suite("chart", "make ci-chart", 7),
-    _release_tests("procedures", 17, _PROCEDURES),
-    _release_tests("release-real", 23, (_PROCESSES,), _PROCEDURES),
-    _release_tests("long-sim", 12, _LONG_SIMULATIONS, scheduling=_SHARE_FILES),
-    _release_tests("release-sim", 14, (_SIMULATION,), _LONG_SIMULATIONS, scheduling=_SHARE_FILES),
-    _release_tests("restarts", 8, (_RESTARTS,), scheduling=_SHARE_FILES),
-    _release_tests("labs", 6, (_LABS,)),
-    _release_tests("bench-harness", 3, (_BENCH,), scheduling=_ONE_AT_A_TIME),
-    _release_tests(
-        "release-rest", 13, ("tests/",), (_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH)
+    Suite("processes", _release_tests(_PROCESSES, without=_PROCEDURES), 23),
+    Suite("simulations", _release_tests(_SHARE_FILES, _SIMULATION), 26),
+    Suite("restarts", _release_tests(_SHARE_FILES, _RESTARTS), 8),
+    Suite("labs", _release_tests(_LABS), 6),
+    Suite("bench-harness", _release_tests("-n 0", _BENCH), 3),
+    Suite(
+        "rest",
+        _release_tests("tests/", without=(_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH)),
+        13,
     ),
     Suite("real", "make ci-real", 30),
-    Suite("pythons", "env PYTHONS=all .ci/pythons", 20),
-    Suite("dist", "make dist DIST=.venv/dist-files", 9),
 )
+"""Everything that the release check samples or omits."""
