@@ -174,6 +174,7 @@ BUILT = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from os import cpu_count
+from pathlib import Path
 
 from setuptools import setup
 from distutils.ccompiler import CCompiler
@@ -193,6 +194,8 @@ options = ["--ignore-missing-imports", "--cache-dir", "cache", *sys.argv[1:]]
 extensions = mypycify(
     options, opt_level="2", debug_level="0", multi_file=True, target_dir="c", group_name="shardkv"
 )
+runtime = Path("c/misc_ops.c")
+runtime.write_text(runtime.read_text().replace("(_m, type, value, traceback, ", "(_m, value, "))
 script = ["build_ext", "--build-lib", "built", "--build-temp", "objects"]
 setup(name="shardkv", packages=[], ext_modules=extensions, script_args=script)
 """
@@ -200,6 +203,10 @@ setup(name="shardkv", packages=[], ext_modules=extensions, script_args=script)
 
 It compiles the C files in parallel. Setuptools alone compiles them sequentially, which takes 4
 minutes instead of 2 on two cores.
+
+It also makes mypyc's runtime call `throw` with one argument. The form with three is deprecated
+since Python 3.12, so every failed `await` would warn, and would raise that warning instead of its
+own error in a program that treats warnings as errors.
 """
 
 
