@@ -6,7 +6,7 @@ build, where a function raises `TypeError` if its annotation is narrower than wh
 
 import inspect
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, chdir, suppress
 from pathlib import Path
 
 import pytest
@@ -51,13 +51,18 @@ def kv() -> Iterator[Store]:
         yield store
 
 
-@pytest.mark.filterwarnings("ignore:rows.csv:UserWarning")
-@pytest.mark.parametrize("method", METHODS)
-def test_a_wrong_type_raises_only_the_errors_of_the_store(
-    kv: Store, method: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
+@pytest.fixture
+def directory_with_rows(tmp_path: Path) -> Iterator[None]:
+    """Avoids `monkeypatch`, whose tests are skipped on the compiled build."""
     (tmp_path / "rows.csv").write_text("key,value\na,1\n")
+    with chdir(tmp_path):
+        yield
+
+
+@pytest.mark.filterwarnings("ignore:rows.csv:UserWarning")
+@pytest.mark.usefixtures("directory_with_rows")
+@pytest.mark.parametrize("method", METHODS)
+def test_a_wrong_type_raises_only_the_errors_of_the_store(kv: Store, method: str) -> None:
     valid = {
         one.name: VALID_ARGUMENTS.get(one.name, "name")
         for one in parameters(method)

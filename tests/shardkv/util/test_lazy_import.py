@@ -30,6 +30,8 @@ def test_importing_the_package_loads_no_client() -> None:
         "shardkv.util.lazy_import",
         "shardkv.version",
     }
+    # Since Python 3.14, `logging` imports `dataclasses`.
+    modules -= set(output_of("import logging, sys; print(*sys.modules)").split())
     assert not modules & {"asyncio", "msgpack", "dataclasses", "importlib.resources"}
 
 
