@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.platforms import needs_linux
+
 pytestmark = [pytest.mark.slow, pytest.mark.retryable]
 
 ROOT = Path(__file__).parents[3]
@@ -47,6 +49,7 @@ def test_full_stderr_does_not_block_the_server(kind: str) -> None:
     assert done.stdout == b"went on\n"
 
 
+@needs_linux("/proc/self/fd, to reopen a pipe")
 def test_shared_pipe_stays_blocking_for_other_writers() -> None:
     """The parent process writes to the same pipe, and would lose lines if it were nonblocking."""
     reads, writes = os.pipe()
