@@ -18,7 +18,13 @@ from raft.ports import Write
 from shardctrler.types import ShardId
 from shardkv.group.server.key_index.budget import KeyIndexBudget, KeyIndexLimits
 from shardkv.group.server.key_index.demand import Query
-from shardkv.group.server.key_index.index import KeyIndex
+from shardkv.group.server.key_index.index import (
+    CREDIT_MAX,
+    LOOKUP_CREDIT,
+    QUEUE_LOOKUP_CREDIT,
+    UPDATE_COST,
+    KeyIndex,
+)
 from shardkv.group.server.key_index.pages import KEYS_END, KeyPages
 from shardkv.group.statemachine.rows import DATA, generation_prefix, record_key
 from shardkv.limits import KEY_BYTES_MAX
@@ -312,8 +318,9 @@ async def test_a_consumed_queue_leaves_no_empty_pages() -> None:
     assert 0 < rows.budget.size < 2000
 
 
+@pytest.mark.parametrize("reverse", [False, True])
 @in_virtual_time
-async def test_a_scan_yields_after_each_slow_read() -> None:
+async def test_a_scan_yields_after_each_slow_read(reverse: bool) -> None:
     reads: list[bytes] = []
     rows = IndexedRows(100, KeyIndexBudget(lambda: len(reads) * 0.01), nshards=16)
 
@@ -322,8 +329,159 @@ async def test_a_scan_yields_after_each_slow_read() -> None:
         return rows.disk.range(lo, hi, reverse=reverse)
 
     cast(Any, rows.disk).stored_rows = slow_rows
-    while rows.index.keys(*ten_keys(0)) is None:
+    while rows.index.keys(*ten_keys(0, reverse)) is None:
         before = len(reads)
         await asyncio.sleep(0)
         assert len(reads) <= before + 1
-    assert len(reads) == 16
+    assert len(reads) == (32 if reverse else 16)
+
+
+@in_virtual_time
+async def test_read_ahead_starts_after_enough_different_ranges_have_missed() -> None:
+    rows = IndexedRows(100, KeyIndexBudget(limits=KeyIndexLimits(scattered_misses=3)))
+    await rows.misses([Query(numbered(first), KEYS_END, False, 5) for first in (50, 10)] * 5)
+    assert rows.index.pages.covered() == []
+
+    await rows.misses([ten_keys(80)])
+    assert rows.index.pages.covered() == [(b"", KEYS_END)]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@in_virtual_time
+async def test_read_ahead_covers_the_start_of_the_gap_and_the_next_keys(reverse: bool) -> None:
+    limits = KeyIndexLimits(scan_keys=200, scattered_misses=1)
+    rows = IndexedRows(1000, KeyIndexBudget(limits=limits))
+    await rows.misses([ten_keys(600, reverse)])
+
+    for query in map(ten_keys, (0, 600, 590 if reverse else 610)):
+        assert rows.index.keys(*query) == rows.expected(query)
+    assert rows.index.keys(*ten_keys(610 if reverse else 590)) is None
+
+
+@in_virtual_time
+async def test_misses_on_another_thread_build_the_index() -> None:
+    rows, query = IndexedRows(100), ten_keys(50)
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(rows.budget.limits.repeated_misses):
+            assert pool.submit(rows.index.keys, *query).result() is None
+            await asyncio.sleep(0.001)
+    assert rows.index.keys(*query) == rows.expected(query)
+
+
+@in_virtual_time
+async def test_all_keys_returns_a_whole_range_or_nothing() -> None:
+    rows, everything = IndexedRows(10), Query(b"", KEYS_END, False, 100)
+    index, keys = rows.index, rows.expected(everything)
+    assert index.all_keys(b"", None, False, 10) is None
+    assert (index.hits, index.misses) == (0, 0)
+    await rows.misses([everything] * rows.budget.limits.repeated_misses)
+
+    assert index.all_keys(b"", None, False, 9) is None
+    assert index.hits == 0
+    assert index.all_keys(b"", None, False, 10) == keys
+    assert index.all_keys(b"", keys[3], True, 10) == keys[2::-1]
+    assert index.hits == 2
+
+
+@in_virtual_time
+async def test_an_empty_lookup_needs_no_index() -> None:
+    index = IndexedRows(10).index
+    assert index.keys(b"", None, False, 0) == index.keys(b"a", b"a", False, 1) == []
+    assert index.all_keys(b"a", b"a", False, 1) == []
+    assert (index.hits, index.misses) == (0, 0)
+
+
+@in_virtual_time
+async def test_a_group_without_shards_has_an_empty_index() -> None:
+    rows = IndexedRows(10, nshards=1)
+    rows.toggle_shard(0)
+    await rows.misses([ten_keys(0)] * rows.budget.limits.repeated_misses)
+    assert rows.index.keys(*ten_keys(0)) == []
+
+
+@pytest.mark.parametrize("is_queue", [False, True])
+@in_virtual_time
+async def test_writes_discard_the_index_until_lookups_have_paid_for_them(is_queue: bool) -> None:
+    limits = KeyIndexLimits(repeated_misses=1, queue_misses=1)
+    rows, query = IndexedRows(10, KeyIndexBudget(limits=limits)), ten_keys(0)
+    credit = QUEUE_LOOKUP_CREDIT if is_queue else LOOKUP_CREDIT
+
+    async def look_up(count: int) -> None:
+        for _ in range(count):
+            rows.index.keys(*query, is_queue=is_queue)
+        await asyncio.sleep(0.001)
+
+    await look_up(1)
+    rows.write([numbered(0)] * (credit // (UPDATE_COST + 1)))
+    assert rows.budget.size > 0
+    rows.write([numbered(0)])
+    assert rows.budget.size == 0
+
+    await look_up(CREDIT_MAX // credit - 1)
+    assert rows.budget.size == 0
+    await look_up(2)
+    assert rows.index.keys(*query) == rows.expected(query)
+
+
+@in_virtual_time
+async def test_a_miss_without_free_memory_starts_no_scan() -> None:
+    budget = KeyIndexBudget(limits=KeyIndexLimits(bytes_max=0, repeated_misses=1))
+    rows = IndexedRows(10, budget)
+    await rows.misses([ten_keys(0)] * 3)
+    assert (budget.refusals, rows.rsm.on_writes) == (3, None)
+
+
+@in_virtual_time
+async def test_a_release_cancels_all_scans() -> None:
+    rows = IndexedRows(100, KeyIndexBudget(limits=EAGER))
+    for query in [ten_keys(0), ten_keys(50)] * EAGER.repeated_misses:
+        rows.index.keys(*query)
+    rows.index.release()
+    await asyncio.sleep(1)
+    assert (rows.budget.size, rows.rsm.on_writes) == (0, None)
+
+
+@in_virtual_time
+async def test_a_review_from_before_a_release_does_not_end_the_next_index() -> None:
+    rows, query = IndexedRows(100, KeyIndexBudget(limits=EAGER)), ten_keys(0)
+    await rows.misses([query])
+    rows.index.release()
+    await asyncio.sleep(REVIEW_SECONDS / 2)
+    await rows.misses([query] * EAGER.repeated_misses)
+
+    await asyncio.sleep(1.9 * REVIEW_SECONDS)
+    assert await rows.misses([query]) == 0
+
+
+def letter_pages(letters: bytes) -> KeyPages:
+    """Return a page for each letter, which holds that letter and ends at the next one."""
+    pages = KeyPages(1)
+    for letter in letters:
+        pages.cover(bytes([letter]), bytes([letter + 1]), [bytes([letter])])
+    return pages
+
+
+@pytest.mark.parametrize(
+    ("key", "left"),
+    [("a", "cdf"), ("b", "cdf"), ("c", "bdf"), ("d", "bcf"), ("e", "bcd"), ("z", "bcd")],
+)
+def test_an_eviction_frees_exactly_one_page(key: str, left: str) -> None:
+    pages, expected = letter_pages(b"bcdf"), letter_pages(left.encode())
+    pages.evict_near(key.encode())
+    assert (pages.covered(), pages.size) == (expected.covered(), expected.size)
+
+
+@pytest.mark.parametrize(("key", "left"), [(b"b", b"c"), (b"c", b"b")])
+def test_an_emptied_page_is_merged_with_its_neighbor(key: bytes, left: bytes) -> None:
+    pages = letter_pages(b"bc")
+    assert pages.update(key, exists=False)
+    assert pages.keys(b"b", b"d", False, 9) == [left]
+    assert pages.size == letter_pages(left).size
+
+
+def test_pages_answer_after_every_update_and_up_to_a_gap() -> None:
+    pages = KeyPages(4)
+    pages.cover(b"", b"m", [b"a"])
+    assert pages.update(b"b", exists=True)
+    assert pages.keys(b"", KEYS_END, False, 2) == [b"a", b"b"]
+    assert pages.keys(b"", KEYS_END, False, 3) is None
