@@ -5,7 +5,14 @@ from math import inf
 
 from pytest import approx
 
-from labrpc.admission.pacing import HALF_DEBT_RATE, RATE_MIN, PacingQueue, rate_at
+from labrpc.admission.pacing import (
+    HALF_DEBT_RATE,
+    RATE_MIN,
+    RETRY_SECONDS_MAX,
+    SMALL_BYTES,
+    PacingQueue,
+    rate_at,
+)
 from labrpc.calls import BULK, Caller
 from labrpc.sim.loop import run
 
@@ -79,3 +86,50 @@ def test_writes_start_as_soon_as_the_debt_is_gone_unless_they_were_canceled() ->
         assert queue.waited_seconds == approx(1, abs=0.02)
 
     run(main())
+
+
+def test_the_writes_of_one_source_each_pay_their_own_cost() -> None:
+    async def main() -> None:
+        queue, clock = PacingQueue(), asyncio.get_running_loop().time
+        started = clock()
+        writes = [queue.wait(RATE_MIN // 200, Caller(), lambda: 1.0, inf) for _ in range(200)]
+        assert all(await asyncio.gather(*writes))
+        assert clock() - started == approx(0.9, abs=0.03)
+
+    run(main())
+
+
+def test_only_small_ordinary_writes_or_those_without_debt_pass_a_waiting_write() -> None:
+    async def main() -> None:
+        queue = PacingQueue()
+        queue.wait(RATE_MIN, Caller("waiting"), lambda: 1.0, inf)
+        await asyncio.sleep(0.005)
+
+        assert not queue.try_admit(SMALL_BYTES + 1, Caller(), debt=0.5)
+        assert not queue.try_admit(SMALL_BYTES, Caller(priority=BULK), debt=0.5)
+        assert queue.try_admit(SMALL_BYTES, Caller(), debt=0.5)
+        assert queue.try_admit(2**20, Caller(priority=BULK), debt=0)
+
+    run(main())
+
+
+def test_a_write_that_has_paid_nothing_yet_stays_queued() -> None:
+    async def main() -> None:
+        queue = PacingQueue()
+        assert not await queue.wait(RATE_MIN, Caller("first"), lambda: 1.0, 0)
+        second = queue.wait(RATE_MIN, Caller("second"), lambda: 1.0, inf)
+        assert await asyncio.wait_for(second, 1.1)
+
+    run(main())
+
+
+def test_a_payment_is_kept_only_for_a_prompt_retry() -> None:
+    async def retry_after(seconds: float) -> float:
+        queue = PacingQueue()
+        assert not await queue.wait(RATE_MIN, Caller(), lambda: 1.0, 0.5)
+        await asyncio.sleep(seconds)
+        assert await queue.wait(1, Caller("other"), lambda: 1.0, inf)  # Flows expire in a tick.
+        return await write(queue, RATE_MIN, Caller())
+
+    assert run(retry_after(RETRY_SECONDS_MAX - 1)) == approx(0.3, abs=0.05)
+    assert run(retry_after(RETRY_SECONDS_MAX + 1)) == approx(0.9, abs=0.05)
