@@ -1,4 +1,4 @@
-"""Tests that the process that starts a shared store's node hands the node's lock over to it.
+"""Tests that the starter of a shared store's node hands over the node's lock and reads its report.
 
 A real node starts too slowly for a quick test, so the launcher spawns a short program instead. That
 program sends its lock descriptor to the test, which then decides when the node lets go of it.
@@ -16,8 +16,8 @@ import pytest
 
 from shardkv.datadir import shared_files
 from shardkv.datadir.shared_files import DirectoryLock
-from shardkv.errors import Unavailable
-from shardkv.node.shared import launcher
+from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
+from shardkv.node.shared import client, launcher
 
 NODE_PROGRAM = f"""\
 import os, socket
@@ -97,3 +97,66 @@ def test_the_lock_is_released_if_the_node_cannot_be_spawned(
         asyncio.run(launcher.start_node(tmp_path, None, lock))
 
     assert not is_locked(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("failure", "kind", "message"),
+    [
+        (StoreInUse("db", "busy"), StoreInUse, "^db is in use: busy$"),
+        (DataUnusable("damaged"), DataUnusable, "^damaged$"),
+        (InvalidArgument("shards"), InvalidArgument, "^shards$"),
+        (OSError("full"), Unavailable, "failed to start: OSError: full$"),
+        (b"Traceback: crash\n", Unavailable, "failed to start:\nTraceback: crash$"),
+    ],
+    ids=["in-use", "unusable", "argument", "other", "crash"],
+)
+def test_the_starter_raises_the_error_of_the_node(
+    tmp_path: Path,
+    lock: DirectoryLock,
+    monkeypatch: pytest.MonkeyPatch,
+    failure: Exception | bytes,
+    kind: type[Exception],
+    message: str,
+) -> None:
+    output = failure if isinstance(failure, bytes) else launcher.report_for(failure)
+    monkeypatch.setattr(launcher, "_BOOTSTRAP", f"import os; os.write(2, {output!r})")
+
+    with pytest.raises(kind, match=message) as raised:
+        asyncio.run(launcher.start_node(tmp_path, None, lock))
+
+    assert type(raised.value) is kind
+
+
+def test_the_node_inherits_only_the_variables_that_python_needs(
+    tmp_path: Path, lock: DirectoryLock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = "import os; print(os.getenv('LANG'), os.getenv('SECRET'))"
+    monkeypatch.setattr(launcher, "_BOOTSTRAP", program)
+    monkeypatch.setenv("LANG", "C")
+    monkeypatch.setenv("SECRET", "password")
+
+    with pytest.raises(Unavailable, match=r"\nC None$"):
+        asyncio.run(launcher.start_node(tmp_path, None, lock))
+
+
+def test_a_client_gives_up_on_a_node_that_keeps_dying_silently(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    starts = tmp_path / "starts"
+    monkeypatch.setattr(launcher, "_BOOTSTRAP", f"open({str(starts)!r}, 'a').write('x')")
+    monkeypatch.setattr(client, "SILENT_EXITS_MAX", 2)
+    monkeypatch.setattr(client, "START_SECONDS", 30)
+
+    with pytest.raises(Unavailable, match="was killed 2 times"):
+        asyncio.run(client.SharedStore.to_open(tmp_path / "store", None).attach("client"))
+
+    assert starts.read_text() == "xx"
+
+
+def test_warnings_before_a_report_of_success_are_ignored(
+    tmp_path: Path, lock: DirectoryLock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    output = b"a warning" + launcher.report_for(None)
+    monkeypatch.setattr(launcher, "_BOOTSTRAP", f"import os; os.write(2, {output!r})")
+
+    assert asyncio.run(launcher.start_node(tmp_path, None, lock))
