@@ -1,23 +1,55 @@
 """The admission queues of one process."""
 
+import asyncio
 from collections.abc import Callable
+from enum import Enum, auto
 from math import inf
 from typing import Final
 
-from labrpc.admission.limit import FOR_REQUESTS, Targets
+from labrpc.admission.limit import FOR_REPORTS, FOR_REQUESTS, FOR_SCANS, Targets
 from labrpc.admission.loop_lag import LoopLag
 from labrpc.admission.queue import AdmissionQueue
+from labrpc.admission.time_slice import TimeSlice
 
 SHEDDING_SECONDS: Final = 5.0
 """For how long after its last rejection a process reports that it is shedding load."""
 
 
-class AdmissionControl:
-    """Creates the queues of one event loop, and sums up their state for operators."""
+class Workload(Enum):
+    """The requests of an interface that share a queue, because their costs are comparable."""
 
-    def __init__(self) -> None:
+    READS = auto()
+    WRITES = auto()
+    SCANS = auto()
+    REPORTS = auto()
+
+
+def _loop_time() -> float:
+    return asyncio.get_running_loop().time()
+
+
+class AdmissionControl:
+    """Creates the queues of one event loop, and sums up their state for operators.
+
+    Args:
+        clock: See `TimeSlice`.
+
+    Attributes:
+        decoding: The time for decoding large frames.
+        reading: The time for reads of named keys, which must not wait behind scans.
+        scanning: The time for reads of ranges.
+    """
+
+    def __init__(self, clock: Callable[[], float] = _loop_time) -> None:
         self._lag = LoopLag()
-        self._queues: list[AdmissionQueue] = []
+        self.decoding = TimeSlice(clock)
+        self.reading = TimeSlice(clock)
+        self.scanning = TimeSlice(clock)
+        self._queues: list[AdmissionQueue | TimeSlice] = [
+            self.decoding,
+            self.reading,
+            self.scanning,
+        ]
         self.is_pacing: Callable[[], bool] = lambda: False
         """Returns whether writes are waiting for compaction (`pacing.py`)."""
 
@@ -31,6 +63,15 @@ class AdmissionControl:
         self._queues.append(queue)
         return queue
 
+    def new_interface(self, targets: Targets = FOR_REQUESTS) -> dict[Workload, AdmissionQueue]:
+        """Create the queues of an interface, with these targets for its reads and writes."""
+        return {
+            Workload.READS: self.new_queue(targets=targets),
+            Workload.WRITES: self.new_queue(targets=targets),
+            Workload.SCANS: self.new_queue(targets=FOR_SCANS),
+            Workload.REPORTS: self.new_queue(targets=FOR_REPORTS),
+        }
+
     def _is_saturated(self) -> bool:
         """Return whether more concurrent requests would only wait, so that limits cost nothing."""
         return self._lag.is_lagging() or self.is_pacing()
@@ -43,7 +84,7 @@ class AdmissionControl:
     @property
     def queue_seconds(self) -> float:
         """The longest current queueing delay."""
-        return max((queue.delay for queue in self._queues), default=0.0)
+        return max(queue.delay for queue in self._queues)
 
     @property
     def queued(self) -> int:

@@ -55,16 +55,24 @@ CALM_SECONDS: Final = 5.0
 
 
 class Targets(NamedTuple):
-    """The acceptable queueing delay and the lowest limit of one kind of queue."""
+    """The acceptable queueing delay and the range of the limit, for one kind of queue."""
 
     seconds: float
     cost_min: int
+    cost_max: int = COST_MAX
+    """The limit until overload is detected. If it equals `cost_min`, the limit is fixed."""
+    stuck_seconds: float = inf
+    """Under a fixed limit, a request stops counting after this long, unless the loop lags."""
 
 
 FOR_FRAMES: Final = Targets(TARGET_SECONDS, COST_MIN // 2)
 """For batches of operations, which also wait in their clients, and for gRPC's waves of calls."""
 FOR_REQUESTS: Final = Targets(0.2, COST_MIN)
 """For single requests, such as HTTP's. Their latency includes the batching in this process."""
+FOR_SCANS: Final = Targets(0.2, 16, 16, stuck_seconds=1.0)
+"""For pages of listings and for snapshots. Each holds megabytes before its latency is known."""
+FOR_REPORTS: Final = Targets(0.2, 4, 4)
+"""For requests that visit a whole range. A few fill the server, and more would all finish late."""
 
 
 class ConcurrencyLimit:
@@ -75,14 +83,16 @@ class ConcurrencyLimit:
 
     Attributes:
         cost: New work may start while less than this is running.
-        is_engaged: Whether `cost` follows the measurements. Otherwise it is `COST_MAX`.
+        is_engaged: Whether `cost` follows the measurements. Otherwise it is the highest limit.
         latency: The mean latency of the last round, in seconds.
         reached_at: When a request last had to wait. The queue sets it.
     """
 
     def __init__(self, is_lagging: Callable[[], bool], targets: Targets = FOR_REQUESTS) -> None:
-        self._target_seconds, self._cost_min = targets
-        self.cost = float(COST_MAX)
+        self._target_seconds = targets.seconds
+        self._cost_min = targets.cost_min
+        self._is_fixed = targets.cost_min == targets.cost_max
+        self.cost = float(targets.cost_max)
         self.is_engaged = False
         self.latency = 0.0
         self.reached_at = -inf
@@ -154,6 +164,8 @@ class ConcurrencyLimit:
             self._engage(max(running / 2, self._cost_min), now)
 
     def _engage(self, cost: float, now: float) -> None:
+        if self._is_fixed:
+            return
         self.is_engaged = True
         self.reached_at = now
         self.cost = cost

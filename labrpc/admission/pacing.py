@@ -18,7 +18,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
-from labrpc.admission.queue import BULK_CHARGE
+from labrpc.admission.fair_queue import BULK_CHARGE
 from labrpc.calls import BULK, Caller
 
 HALF_DEBT_RATE: Final = 8 * 1024 * 1024

@@ -7,8 +7,7 @@ Below the limit (`limit.py`), requests start at once. Above it:
 
 - **Control requests never wait,** and neither do those of a source that asks for far less than an
   equal share (`light_sources.py`).
-- **Sources share the server equally** (start-time fair queueing; Goyal et al., SIGCOMM 1996). A
-  source that uses less than its share goes to the front. Bulk work gets a fraction of a share.
+- **Sources share the server equally** (`fair_queue.py`). Bulk work gets a fraction of a share.
 - **A request is rejected when it can no longer meet its deadline,** early enough for the rejection
   to reach its caller. Until then it waits, so a burst succeeds if there is time for it.
 - **A source's requests start in order, unless callers are leaving.** A caller that cancels its
@@ -17,13 +16,11 @@ Below the limit (`limit.py`), requests start at once. Above it:
 """
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Callable
-from heapq import heappop, heappush
-from itertools import count
 from math import inf
 from typing import Final
 
+from labrpc.admission.fair_queue import FairQueue
 from labrpc.admission.light_sources import LightSources
 from labrpc.admission.limit import (
     FOR_REQUESTS,
@@ -32,10 +29,8 @@ from labrpc.admission.limit import (
     ConcurrencyLimit,
     Targets,
 )
-from labrpc.calls import BULK, CONTROL, NORMAL, Caller
+from labrpc.calls import CONTROL, NORMAL, Caller
 
-BULK_CHARGE: Final = 4
-"""Bulk work is charged this multiple of its cost."""
 LATENCY_MARGIN: Final = 1.25
 """During overload, a request starts only if this multiple of the recent latency remains."""
 MARGIN_SHARE_MAX: Final = 0.75
@@ -67,26 +62,12 @@ class Ticket:
         self.is_light = False
 
 
-class _Flow:
-    """The waiting requests of one source and priority."""
-
-    __slots__ = ("charged_until", "key", "waiters")
-
-    def __init__(self, key: tuple[object, int], charged_until: int) -> None:
-        self.key = key
-        self.charged_until = charged_until  # The virtual time at which it is next served.
-        self.waiters: OrderedDict[_Waiter, None] = OrderedDict()
-
-
 class _Waiter:
-    __slots__ = ("arrived_at", "cost", "deadline", "flow", "future")
+    __slots__ = ("arrived_at", "cost", "deadline", "future")
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, flow: _Flow, cost: int, deadline: float
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, cost: int, deadline: float) -> None:
         self.future: asyncio.Future[Ticket | None] = loop.create_future()
         self.arrived_at = loop.time()
-        self.flow = flow
         self.cost = cost
         self.deadline = deadline
 
@@ -120,15 +101,13 @@ class AdmissionQueue:
         self.queued = 0
         self.shed_at = -inf
         self._wait_seconds_max = wait_seconds_max
+        self._stuck_seconds = targets.stuck_seconds
         self._loop = asyncio.get_running_loop()
         self._running: dict[Ticket, None] = {}  # Oldest first.
         self._running_cost = 0
         self._queued_cost = 0
         self._light_sources = LightSources()
-        self._flows: dict[tuple[object, int], _Flow] = {}
-        self._schedule: list[tuple[int, int, _Flow]] = []  # A heap with one item for each flow.
-        self._sequence = count()
-        self._virtual_time = 0
+        self._waiting: FairQueue[_Waiter] = FairQueue(self._prefers_newest)
         self._canceled_at = -inf
         self._backpressure_at = -inf
         self._last_wait = 0.0
@@ -177,11 +156,10 @@ class AdmissionQueue:
         if caller.deadline <= now:
             return None
         self.limit.reached_at = now
-        flow = self._flow_of(caller)
-        waiter = _Waiter(self._loop, flow, cost, caller.deadline)
+        waiter = _Waiter(self._loop, cost, caller.deadline)
         drain_seconds = self._queued_cost / self.limit.cost * self.limit.acceptable_latency
-        is_full = drain_seconds >= self._wait_seconds_max and bool(flow.waiters)
-        flow.waiters[waiter] = None
+        is_full = drain_seconds >= self._wait_seconds_max and self._waiting.has_items_of(caller)
+        self._waiting.add(waiter, caller)
         self.queued += 1
         self._queued_cost += cost
         self._schedule_check()
@@ -201,19 +179,28 @@ class AdmissionQueue:
 
     def release(self, ticket: Ticket) -> None:
         """Record the end of a request, whatever its outcome, and start waiting ones."""
-        if ticket in self._running:
-            del self._running[ticket]
-            self._running_cost -= ticket.cost
+        self._stop_counting(ticket)
         now = self._loop.time()
         is_late = now > ticket.deadline
         self.limit.record(ticket.cost, ticket.started_at, now, self._running_cost, is_late)
-        if self._schedule:
-            self._dispatch(now)
+        if self._waiting.flows:
+            self._dispatch()
 
     def discard(self, ticket: Ticket) -> None:
         """Like `release`, for a request whose duration says nothing about the load."""
         self._stop_counting(ticket)
-        self._dispatch(self._loop.time())
+        self._dispatch()
+
+    def abandon(self, ticket: Ticket) -> None:
+        """Like `release`, for a request that timed out or whose caller left.
+
+        Its duration counts only if the loop lags. Otherwise it may have waited for a group without
+        a quorum, which must not throttle the requests for other groups.
+        """
+        if self._is_lagging():
+            self.release(ticket)
+        else:
+            self.discard(ticket)
 
     def delay_of(self, ticket: Ticket) -> float:
         """Return for how many seconds the load has delayed an admitted request so far.
@@ -233,20 +220,6 @@ class AdmissionQueue:
         is_light = self._light_sources.record(caller.source, cost, throughput, now)
         return is_light and cost <= LIGHT_COST and caller.priority == NORMAL
 
-    def _flow_of(self, caller: Caller) -> _Flow:
-        key = caller.source, caller.priority
-        flow = self._flows.get(key)
-        if flow is None:
-            flow = self._flows[key] = _Flow(key, self._virtual_time)
-            self._schedule_flow(flow)
-        return flow
-
-    def _schedule_flow(self, flow: _Flow) -> None:
-        """Give a flow its next turn. It keeps the turn while empty, so it stays charged."""
-        arrival = next(self._sequence)
-        tiebreak = -arrival if self._prefers_newest() else arrival
-        heappush(self._schedule, (flow.charged_until, tiebreak, flow))
-
     def _prefers_newest(self) -> bool:
         return self._loop.time() - self._canceled_at < PRESSURE_SECONDS
 
@@ -257,30 +230,25 @@ class AdmissionQueue:
             return waiter.deadline - min(LATENCY_MARGIN * self.limit.latency, margin_max)
         return waiter.deadline
 
-    def _dispatch(self, now: float) -> None:
+    def _dispatch(self) -> None:
         """Start requests up to the limit. Afterward, either it is reached or nothing waits."""
-        while self._schedule and self._running_cost < self.limit.cost:
-            self._virtual_time, _, flow = heappop(self._schedule)
-            if not flow.waiters:
-                del self._flows[flow.key]
-                continue
-            waiter = next(reversed(flow.waiters) if self._prefers_newest() else iter(flow.waiters))
-            if waiter.future.done() or self._latest_start(waiter, now) <= now:
-                self._reject(waiter)
-            else:
-                self._start(waiter, now)
-                _, priority = flow.key
-                flow.charged_until += waiter.cost * (BULK_CHARGE if priority == BULK else 1)
-            self._schedule_flow(flow)
+        while self._waiting.flows and self._running_cost < self.limit.cost:
+            self._waiting.serve_next(self._start)
 
-    def _start(self, waiter: _Waiter, now: float) -> None:
-        self._remove(waiter)
+    def _start(self, waiter: _Waiter) -> int:
+        """Start a request whose turn has come, unless it is too late. Return the cost to charge."""
+        now = self._loop.time()
+        self._count_departure(waiter)
+        if waiter.future.done() or self._latest_start(waiter, now) <= now:
+            self._reject(waiter)
+            return 0
         self.limit.reached_at = now
         ticket = Ticket(waiter.cost, waiter.deadline, now, self._running_cost)
         ticket.waited = self._last_wait = now - waiter.arrived_at
         self._running[ticket] = None
         self._running_cost += ticket.cost
         waiter.future.set_result(ticket)
+        return ticket.cost
 
     def _reject(self, waiter: _Waiter) -> None:
         self._remove(waiter)
@@ -295,10 +263,12 @@ class AdmissionQueue:
             self.discard(ticket)
 
     def _remove(self, waiter: _Waiter) -> None:
-        if waiter in waiter.flow.waiters:
-            del waiter.flow.waiters[waiter]
-            self.queued -= 1
-            self._queued_cost -= waiter.cost
+        if self._waiting.remove(waiter):
+            self._count_departure(waiter)
+
+    def _count_departure(self, waiter: _Waiter) -> None:
+        self.queued -= 1
+        self._queued_cost -= waiter.cost
 
     def _stop_counting(self, ticket: Ticket) -> None:
         if ticket in self._running:
@@ -314,11 +284,13 @@ class AdmissionQueue:
         self._is_check_scheduled = False
         now = self._loop.time()
         if self.limit.is_engaged:
-            usual = max(self.limit.acceptable_latency, self.limit.latency)
-            for ticket in list(self._running):
-                if now - ticket.started_at < STUCK_FACTOR * usual:
-                    break
-                self._stop_counting(ticket)
-        self._dispatch(now)
+            stuck_seconds = STUCK_FACTOR * max(self.limit.acceptable_latency, self.limit.latency)
+        else:
+            stuck_seconds = inf if self._is_lagging() else self._stuck_seconds
+        for ticket in list(self._running):
+            if now - ticket.started_at < stuck_seconds:
+                break
+            self._stop_counting(ticket)
+        self._dispatch()
         if self.queued:
             self._schedule_check()

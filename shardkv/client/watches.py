@@ -29,6 +29,7 @@ from functools import partial
 from itertools import chain
 from random import Random
 from typing import Any, Final, NamedTuple
+from zlib import crc32
 
 from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Address, Transport
@@ -53,7 +54,13 @@ from shardkv.consistency import Consistency, reading
 from shardkv.coordination import Change
 from shardkv.errors import Closed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.limits import MIB
-from shardkv.protocol.change_feed import ChangeFeedReply, ChangeFeedRequest, HistoryLost, Shards
+from shardkv.protocol.change_feed import (
+    WAIT_MS_MAX,
+    ChangeFeedReply,
+    ChangeFeedRequest,
+    HistoryLost,
+    Shards,
+)
 from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ListEntry
@@ -62,7 +69,7 @@ from shardkv.types import ABSENT, Answer, KeyVersion, Row
 from shardkv.util.backoff import Backoff
 
 WAIT_SECONDS: Final = 15.0
-"""How long a leader holds a long poll when there are no changes."""
+"""The least time for which a leader holds a long poll when there are no changes."""
 CALL_SECONDS: Final = 2.0
 """The time initially allowed for a response in addition to the long poll's wait."""
 RELIST_JITTER_SECONDS: Final = 0.5
@@ -87,6 +94,16 @@ class WatchTarget(NamedTuple):
     key: bytes
     exact: bool
     existing: bool
+
+    @property
+    def wait_seconds(self) -> float:
+        """The duration of an idle long poll.
+
+        Watches that start together must not keep polling together, unless they have the same keys
+        and can therefore share their polls.
+        """
+        share = crc32(self.key) / 2**32
+        return WAIT_SECONDS + share * (WAIT_MS_MAX / 1000 - WAIT_SECONDS)
 
 
 class WatchContext(NamedTuple):
@@ -478,7 +495,7 @@ class Feed:
         state = self._state
         assert state is not None, "the watch state must be initialized"
         to = self._route.pick_member(gid, members)
-        seconds = WAIT_SECONDS if stage is Stage.FOLLOW else 0.0
+        seconds = self._target.wait_seconds if stage is Stage.FOLLOW else 0.0
         key, exact, _ = self._target
         positions = state.positions(shards)
         request = ChangeFeedRequest(
@@ -517,6 +534,10 @@ class Feed:
             self._backoffs[gid].reset()
             self._route.failure = ""
             return response
+        if reply.status is Status.BUSY:
+            self._route.failure = f"{to} is overloaded, or has reached its limit of watches"
+            await self._back_off(gid)
+            return None
         self._route.failure = f"{to} is not the leader of group {gid}"
         leader = Address(reply.leader)
         if reply.status is Status.NOT_LEADER and leader in members and leader != to:
@@ -772,6 +793,7 @@ class Watches:
         )
         self._seconds = seconds
         self._feeds: list[Feed] = []
+        self._prune_at = 0  # The length of `_feeds` at which the closed ones are next removed.
         self._closed = False
 
     def watch(self, prefix: object, key: object, existing: bool, timeout: object) -> Watch:
@@ -789,7 +811,9 @@ class Watches:
     def _new_feed(self, target: WatchTarget) -> Feed:
         if self._closed:
             raise Closed()
-        self._feeds = [feed for feed in self._feeds if not feed.is_closed]
+        if len(self._feeds) >= self._prune_at:
+            self._feeds = [feed for feed in self._feeds if not feed.is_closed]
+            self._prune_at = 2 * len(self._feeds)
         feed = Feed(self._context, self._poller, target)
         self._feeds.append(feed)
         return feed

@@ -53,7 +53,9 @@ from shardkv.node.error_types import error_row, error_type
 from shardkv.node.grpc_files import GrpcFiles
 from shardkv.node.range_deletes import RunningDelete, check_key_count
 from shardkv.protocol.admin import NodeStatus
+from shardkv.protocol.change_feed import CHANGE_FEED
 from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, check_key
+from shardkv.protocol.locks import QUEUE
 from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS
 from shardkv.transactions import Add, AtLeast, TxnCheck, TxnWrite, Value, Version
 from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, KeyVersion, Put
@@ -106,6 +108,7 @@ def serve_typed(
     hooks = AdmissionHooks(metrics.admission, metrics.count_rejected, BYTES_PER_COST)
     transport.server.serve_kv(authenticator, hooks)
     transport.server.in_flight.control_methods = CONTROL_RPCS
+    transport.server.in_flight.long_poll_methods = frozenset({CHANGE_FEED, QUEUE})
 
 
 class CallLimits:

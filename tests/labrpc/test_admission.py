@@ -18,7 +18,6 @@ from labrpc.admission.limit import (
     ConcurrencyLimit,
 )
 from labrpc.admission.queue import AdmissionQueue
-from labrpc.admission.time_slice import SLICE_SECONDS, TimeSlice
 from labrpc.calls import BULK, CONTROL, Caller
 from labrpc.sim.loop import run
 
@@ -182,7 +181,8 @@ async def test_random_requests_all_end_and_none_starts_after_its_deadline(seed):
 
     assert {type(end) for end in ends} == {type(None), TimeoutError}
     assert set(outcomes) == {True, False}
-    assert (queue.queued, queue._queued_cost, queue._running_cost, queue._flows) == (0, 0, 0, {})
+    assert (queue.queued, queue._queued_cost, queue._running_cost) == (0, 0, 0)
+    assert not queue._waiting.flows
 
 
 class Server:
@@ -306,22 +306,3 @@ def test_new_connections_together_get_only_the_share_of_light_sources():
     sources = LightSources()
 
     assert sum(sources.record(n, 1, 1000, now=0.0) for n in range(400)) == TOTAL_SHARE * 1000
-
-
-@in_virtual_time
-async def test_other_callbacks_run_between_the_slices_of_a_burst():
-    steps = []
-    time_slice = TimeSlice(lambda: steps.count("x") * 0.4 * SLICE_SECONDS)
-
-    async def decode():
-        await time_slice.wait()
-        steps.append("x")
-
-    async def heartbeat():
-        while steps.count("x") < 9:
-            steps.append(" ")
-            await asyncio.sleep(0)
-
-    await asyncio.gather(heartbeat(), *[decode() for _ in range(9)])
-
-    assert "".join(steps).split() == ["xxx"] * 3

@@ -182,16 +182,16 @@ def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> N
     upgraded: list[GroupServer] = []
 
     def unless_old(answer: Any) -> Any:
-        async def answer_if_upgraded(server: Any, frame: Any, **more: Any) -> Any:
+        def answer_if_upgraded(server: Any, frame: Any, **more: Any) -> Any:
             if (server[0] if isinstance(server, list) else server) not in upgraded:
                 raise Refused("UNIMPLEMENTED", "unknown method")
-            return await answer(server, frame, **more)
+            return answer(server, frame, **more)
 
         return answer_if_upgraded
 
-    monkeypatch.setattr(read_service, "serve_compact", unless_old(read_service.serve_compact))
-    monkeypatch.setattr(read_service, "serve_range", unless_old(ranges.serve_range))
-    monkeypatch.setattr(read_service, "serve_count", unless_old(ranges.serve_count))
+    monkeypatch.setattr(read_service, "read_compact", unless_old(read_service.read_compact))
+    monkeypatch.setattr(read_service, "read_range", unless_old(ranges.read_range))
+    monkeypatch.setattr(read_service, "count_range", unless_old(ranges.count_range))
 
     async def scenario(world: World) -> None:
         clerk = world.clerk

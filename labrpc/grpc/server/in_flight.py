@@ -43,6 +43,7 @@ class ConnectionInFlight:
 
     def __init__(self) -> None:
         self.operations = 0
+        self.long_polls = 0  # included in `operations`
         self.bytes = 0  # request bodies, plus response bodies until they are written
 
 
@@ -54,8 +55,11 @@ class PortInFlight:
         self._control_limits = _with_reserve(limits)
         self.control_methods: frozenset[str] = frozenset()
         """The methods whose calls are control calls, even if the caller states no priority."""
+        self.long_poll_methods: frozenset[str] = frozenset()
+        """The methods whose calls mostly wait. Their handlers limit their number."""
         self._tasks: set[asyncio.Task[None]] = set()
         self.operations = 0
+        self.long_polls = 0  # included in `operations`
         self.bytes = 0  # the sum of `ConnectionInFlight.bytes` over all connections
         self.refused = 0
         self.closing = False
@@ -102,11 +106,11 @@ class PortInFlight:
         limits = self._control_limits if is_control else self._limits
         if self.closing:
             raise PortClosing
-        if usage.operations >= limits.connection_operations_max:
+        if usage.operations - usage.long_polls >= limits.connection_operations_max:
             bound = f"{limits.connection_operations_max} in-flight operations per connection"
         elif usage.bytes + size > limits.connection_bytes_max and usage.operations:
             bound = f"{limits.connection_bytes_max} in-flight bytes per connection"
-        elif self.operations >= limits.node_operations_max:
+        elif self.operations - self.long_polls >= limits.node_operations_max:
             bound = f"{limits.node_operations_max} in-flight operations per node"
         elif self.bytes + size > limits.node_bytes_max and self.operations:
             bound = f"{limits.node_bytes_max} in-flight bytes per node"
@@ -152,11 +156,25 @@ class PortInFlight:
         usage.operations -= 1
         usage.bytes -= size
 
-    def start(self, job: Coroutine[object, object, None]) -> None:
+    def start(self, job: Coroutine[object, object, None]) -> "asyncio.Task[None]":
         """Run a job in its own task. Only `drain` cancels it; a disconnecting caller does not."""
         task = asyncio.get_running_loop().create_task(job)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
+
+    def start_long_poll(
+        self, usage: ConnectionInFlight, job: Coroutine[object, object, None]
+    ) -> None:
+        """Like `start`, for an admitted call that must not take the place of another."""
+
+        def end(_: object) -> None:
+            self.long_polls -= 1
+            usage.long_polls -= 1
+
+        self.long_polls += 1
+        usage.long_polls += 1
+        self.start(job).add_done_callback(end)
 
     def close(self) -> None:
         """Stop admitting operations."""

@@ -146,7 +146,11 @@ class ServerStream:
         except Refused as refusal:
             self._queue(_error_response(request.id, refusal), None)
             return
-        self._in_flight.start(self._execute(handler, policy, request, body, size, is_control))
+        job = self._execute(handler, policy, request, body, size, is_control)
+        if method in self._in_flight.long_poll_methods:
+            self._in_flight.start_long_poll(self._usage, job)
+        else:
+            self._in_flight.start(job)
 
     async def _execute(
         self,

@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
+from labrpc.admission.time_slice import Shed
 from labrpc.transport import CallHandler
 from raft.errors import RaftError
 from shardctrler.types import ShardId
@@ -47,7 +48,7 @@ from shardkv.group.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.group.server.group import GroupServer, shards_with_epochs
 from shardkv.group.server.invalid_operations import serve_valid_part, valid_part
 from shardkv.group.server.read_service import ReadService
-from shardkv.group.server.service import SLICED_BYTES_MIN, StoreService, decode_or_refuse
+from shardkv.group.server.service import StoreService, decode_or_refuse
 from shardkv.group.server.session_owners import Session, SessionOwners
 from shardkv.protocol import admin
 from shardkv.protocol.change_feed import CHANGE_FEED, decode_feed_request
@@ -178,10 +179,10 @@ class AuthorizingService:
         return default
 
     async def _handle_kv(self, caller: RestrictedCaller, method: str, body: bytes) -> bytes:
-        if len(body) >= SLICED_BYTES_MIN:
-            await self._service.decoding.wait()
         try:
-            frame = decode_frame(body, method)
+            frame = await self._service.decode(body, method)
+        except Shed:
+            return self._service.reject_undecoded()
         except BadFrame as error:
             handler = partial(self._handle_kv, caller, method)
             return await serve_valid_part(method, body, str(error), handler)

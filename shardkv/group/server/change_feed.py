@@ -13,6 +13,8 @@ pays only one flag check per applied batch.
 - Changes are recorded after a batch is applied, under the index of the batch's last entry. That
   index may be higher than that of the entry that made the change, but never lower. A key may thus
   be reported twice, but is never skipped.
+- A request that has waited continues from the index through which none of its keys changed
+  (`change_waiters.py`). An idle watch therefore keeps its history, however many keys are written.
 - Within one epoch, a shard has a single log (`protocol/causal_tokens.py`). A different epoch means
   that the shard was in another group in the meantime, or that acknowledged writes were lost. The
   response is then `HistoryLost`.
@@ -40,15 +42,17 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache, partial
-from itertools import chain
 from typing import Final, NamedTuple
 
+from labrpc.admission.time_slice import Shed
+from labrpc.calls import CALLER
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.errors import RaftError
 from raft.ports import Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
+from shardkv.group.server.change_waiters import ChangeWaiters, Wakeup
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import INVALID_ARGUMENT, StoreService
 from shardkv.group.statemachine.phases import Phase
@@ -60,6 +64,7 @@ from shardkv.group.statemachine.rows import (
     parse_prefix,
 )
 from shardkv.limits import KIB, MIB
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     CHANGE_FEED,
     KEYS_MAX,
@@ -91,10 +96,11 @@ CACHED_REPLIES_MAX: Final = 4_096
 """Maximum number of cached responses. An idle group has no next batch to clear the cache."""
 IDLE_FEED_SECONDS: Final = 60.0
 BARRIER_SECONDS: Final = 1.5
-PENDING_REQUESTS_MAX: Final = 4_096
-"""Maximum number of pending requests per node."""
+PENDING_REQUESTS_MAX: Final = 32_768
+"""Maximum number of pending requests per node. They do not count as a port's in-flight calls."""
 CACHED_REQUEST_BYTES_MAX: Final = 1 * KIB
 """Maximum size of a request whose decoded form is cached."""
+_BUSY: Final = encode_feed_reply(ChangeFeedReply(Status.BUSY))
 
 ChangedKey = tuple[ShardId, bytes]
 """A changed key with its shard."""
@@ -137,67 +143,6 @@ class RecentChanges:
             yield each, at
 
 
-class _Waiter:
-    """A request that is waiting for a change."""
-
-    __slots__ = ("future", "is_exact", "key", "shards")
-
-    def __init__(
-        self, future: "asyncio.Future[None]", key: bytes, is_exact: bool, shards: Iterable[ShardId]
-    ) -> None:
-        self.future = future
-        self.key = key
-        self.is_exact = is_exact
-        self.shards = frozenset(shards)
-
-    def wake(self) -> None:
-        if not self.future.done():
-            self.future.set_result(None)
-
-
-class _WaiterIndex:
-    """Waiting requests, indexed by key or prefix.
-
-    Finding the waiters for a changed key takes one lookup per distinct prefix length instead of one
-    comparison per waiter.
-    """
-
-    def __init__(self) -> None:
-        self._exact: dict[bytes, dict[_Waiter, None]] = {}
-        self._prefixes: dict[int, dict[bytes, dict[_Waiter, None]]] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._exact or self._prefixes)
-
-    def add(self, waiter: _Waiter) -> None:
-        by_key = self._exact if waiter.is_exact else self._prefixes.setdefault(len(waiter.key), {})
-        by_key.setdefault(waiter.key, {})[waiter] = None
-
-    def remove(self, waiter: _Waiter) -> None:
-        length = len(waiter.key)
-        by_key = self._exact if waiter.is_exact else self._prefixes[length]
-        del by_key[waiter.key][waiter]
-        if not by_key[waiter.key]:
-            del by_key[waiter.key]
-        if not waiter.is_exact and not by_key:
-            del self._prefixes[length]
-
-    def wake(self, changed: Iterable[ChangedKey]) -> None:
-        for shard, key in changed:
-            for waiter in self._exact.get(key, ()):
-                waiter.wake()
-            for length, by_key in self._prefixes.items():
-                for waiter in by_key.get(key[:length], ()):
-                    if shard in waiter.shards:
-                        waiter.wake()
-
-    def wake_all(self) -> None:
-        for by_key in (self._exact, *self._prefixes.values()):
-            for waiters in by_key.values():
-                for waiter in waiters:
-                    waiter.wake()
-
-
 class _OwnershipStamp(NamedTuple):
     """A value that changes whenever a shard arrives or leaves."""
 
@@ -212,7 +157,7 @@ class ChangeFeed:
         self.server = server
         self._loop = asyncio.get_running_loop()
         self._recent: RecentChanges | None = None
-        self._waiters = _WaiterIndex()
+        self._waiters = ChangeWaiters()
         self._ownership = _OwnershipStamp(0, ())
         self._requested_at = 0.0  # loop time of the last request
         self._expirations = 0  # number of calls to `expire_requests`
@@ -237,7 +182,7 @@ class ChangeFeed:
         self._replies.clear()
         changed = list(self._changed_keys(rows))
         self._recent.record(index, changed)
-        self._waiters.wake(changed)
+        self._waiters.wake([key for _, key in changed], index)
         ownership = self._ownership_stamp()
         if ownership != self._ownership:
             self._ownership = ownership
@@ -304,16 +249,28 @@ class ChangeFeed:
                     await server.rsm.read()
             except (RaftError, TimeoutError):
                 return self._not_leader_reply()
+        while True:
+            step = partial(self._respond_or_wait, request, deadline, expirations)
+            try:
+                outcome = await server.reading.run(step, CALLER.get())
+            except Shed:
+                return _BUSY
+            if isinstance(outcome, bytes):
+                return outcome
+            request = _advanced(request, await outcome)
+
+    def _respond_or_wait(
+        self, request: ChangeFeedRequest, deadline: float, expirations: int
+    ) -> "bytes | Wakeup":
+        """Return the encoded response, or start to wait if there is nothing to report yet."""
+        if not self.server.rsm.is_leader:
+            return self._not_leader_reply()
         request_key = request.prefix, request.is_exact, request.positions
-        while server.rsm.is_leader:
-            if expirations != self._expirations:
-                deadline = self._loop.time()
-            cached = self._replies.get(request_key)
-            if cached:
-                return cached
-            if cached is not None and self._loop.time() < deadline:
-                await self._wait_for_changes(request, deadline)
-                continue
+        cached = self._replies.get(request_key)
+        if cached:
+            return cached
+        may_wait = self._loop.time() < deadline and expirations == self._expirations
+        if cached is None or not may_wait:
             if len(self._replies) >= CACHED_REPLIES_MAX:
                 self._replies.clear()  # waiting requests recompute their entries
             reply = self._build_reply(request)
@@ -322,11 +279,10 @@ class ChangeFeed:
                 if len(body) <= CACHED_REPLY_BYTES_MAX:
                     self._replies[request_key] = body
                 return body
-            if len(known) < len(request.positions) or self._loop.time() >= deadline:
+            if not may_wait or any(position.seen is None for position in request.positions):
                 return encode_feed_reply(reply)
             self._replies[request_key] = b""
-            await self._wait_for_changes(request, deadline)
-        return self._not_leader_reply()
+        return self._waiters.add(request.prefix, request.is_exact, deadline)
 
     def _not_leader_reply(self) -> bytes:
         """Return the response of a replica that is not the leader."""
@@ -336,31 +292,17 @@ class ChangeFeed:
             ChangeFeedReply(Status.NOT_LEADER, self.server.machine.config_number, address)
         )
 
-    async def wait_for_key(self, key: bytes, deadline: float) -> None:
+    def wait_for_key(self, key: bytes, deadline: float) -> Wakeup:
         """Wait until the key or its shard's owner may have changed, or until time `deadline`."""
         self._ensure_tracking()
-        await self._wait(_Waiter(self._loop.create_future(), key, True, ()), deadline)
-
-    async def _wait_for_changes(self, request: ChangeFeedRequest, deadline: float) -> None:
-        """Wait until the request may have changes to report, or until time `deadline`."""
-        shards = chain.from_iterable(position.shards for position in request.positions)
-        future = self._loop.create_future()
-        await self._wait(_Waiter(future, request.prefix, request.is_exact, shards), deadline)
-
-    async def _wait(self, waiter: _Waiter, deadline: float) -> None:
-        self._waiters.add(waiter)
-        timer = self._loop.call_at(deadline, waiter.wake)
-        try:
-            await waiter.future
-        finally:
-            timer.cancel()
-            self._waiters.remove(waiter)
+        return self._waiters.add(key, True, deadline)
 
     def _ensure_tracking(self) -> RecentChanges:
         """Return the recent changes, and start tracking them if necessary."""
         self._requested_at = self._loop.time()
         if self._recent is None:
             self._recent = RecentChanges(self.server.replica.applied)
+            self._waiters.index = self.server.replica.applied
             self._ownership = self._ownership_stamp()
             self.server.rsm.on_applied = self.on_applied
         return self._recent
@@ -447,6 +389,15 @@ class ChangeFeed:
             yield ListEntry(key, version, value if fits else None)
 
 
+def _advanced(request: ChangeFeedRequest, index: Index) -> ChangeFeedRequest:
+    """Return the request with its positions moved up to `index`."""
+    positions = [
+        WatchPosition(shards, seen and ShardPosition(seen.epoch, max(seen.index, index)))
+        for shards, seen in request.positions
+    ]
+    return request._replace(positions=tuple(positions))
+
+
 _decode_cached = lru_cache(maxsize=64)(decode_feed_request)
 
 
@@ -468,7 +419,7 @@ class ChangeFeedService:
             is_small = len(body) <= CACHED_REQUEST_BYTES_MAX
             request = _decode_cached(body) if is_small else decode_feed_request(body)
             if not self.has_capacity:
-                return encode_feed_reply(ChangeFeedReply(Status.BUSY))
+                return _BUSY
             self.pending += 1
             try:
                 if request.wait_ms:

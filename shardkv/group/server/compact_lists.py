@@ -18,6 +18,7 @@ from shardkv.group.server.group import GroupServer
 from shardkv.group.server.ranges import read_range
 from shardkv.group.server.reads import (
     SCAN_BYTES_MAX,
+    UNCONFIRMED,
     check_shards,
     confirm_reads,
     reject_shards,
@@ -35,31 +36,33 @@ from shardkv.protocol.compact_lists import (
 )
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListReply, ShardPage, encode_list_reply
 from shardkv.protocol.ranges import WHOLE_PREFIX, prefix_end
-from shardkv.protocol.reads import ReadFailureReason, ReadRejection
 
 INDEXED_ROWS_MAX: Final = 200
 """A larger page is scanned, because a scan reads each further row faster than a lookup does."""
-_UNCONFIRMED: Final = ReadRejection(ReadFailureReason.UNCONFIRMED)
 
 
-async def serve_compact(servers: list[GroupServer], request: CompactRequest) -> bytes:
-    """Return the encoded response, given this node's replica of each group in the request."""
+async def wait_for_groups(servers: list[GroupServer], request: CompactRequest) -> ListReply | None:
+    """Like `wait_until_listable`, given this node's replica of each group in the request."""
     first = request.options
-    groups = [first, *request.others]
     if first.stale:  # Such a request has only one group.
         servers[0].refresh_config(first.config_number)
-        rejection = await wait_for_shards(servers[0], first.shards, True, first.age_ms_max, ())
-        if rejection is not None:
-            return encode_list_reply(rejection)
-    else:
-        for at, server in enumerate(servers):
-            server.refresh_config(groups[at].config_number)
-            check_shards(server, groups[at].shards)
-            if server.incoming:
-                await server.incoming.wait(groups[at].shards)
-        if not await confirm_reads(servers):
-            return encode_list_reply(reject_shards(servers[0], first.shards, _UNCONFIRMED))
+        return await wait_for_shards(servers[0], first.shards, True, first.age_ms_max, ())
+    groups = [first, *request.others]
+    for at, server in enumerate(servers):
+        server.refresh_config(groups[at].config_number)
+        check_shards(server, groups[at].shards)
+        if server.incoming:
+            await server.incoming.wait(groups[at].shards)
+    if await confirm_reads(servers):
+        return None
+    return reject_shards(servers[0], first.shards, UNCONFIRMED)
 
+
+def read_compact(servers: list[GroupServer], request: CompactRequest) -> bytes:
+    """Return the encoded response from the applied states of the groups."""
+    groups = [request.options, *request.others]
+    if any(server.rsm.stop_reason is not None for server in servers):
+        return encode_list_reply(reject_shards(servers[0], groups[0].shards, UNCONFIRMED))
     pages: list[CompactPage] = []
     for at, server in enumerate(servers):
         if at > 0:

@@ -1,15 +1,15 @@
 """Pages for exports, which also list the keys that have a TTL (`protocol/export_pages.py`)."""
 
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.reads import serve_list
+from shardkv.group.server.reads import read_list
 from shardkv.group.statemachine.ttl import NEVER
 from shardkv.protocol.export_pages import encode_export_page
 from shardkv.protocol.lists import ListEntry, ListFrame
 
 
-async def serve_export(server: GroupServer, frame: ListFrame) -> bytes:
-    """Return an encoded page. No `await` may separate reading its rows from reading their TTLs."""
-    page = await serve_list(server, frame)
+def read_export(server: GroupServer, frame: ListFrame) -> bytes:
+    """Return an encoded page, whose rows and TTLs are from one state."""
+    page = read_list(server, frame)
     tables = [server.machine.ttl_table(start.shard) for start in frame.cursors]
     if all(ttls is not None and ttls.next_check == NEVER for ttls in tables):
         return encode_export_page(page)  # This saves hashing each key to its shard.

@@ -1,9 +1,9 @@
 """The server for one group's replica: client requests, admission checks and shard transfers.
 
 A write passes the admission checks (`ProposalFilter`) and is proposed unchanged; the state machine
-decides its result. Concurrent reads share one read barrier (ReadIndex) and are served in the event
-loop iteration in which it completes (`StoreMachine.get`). Only the leader accepts client frames,
-but any replica serves shard transfers to other groups.
+decides its result. Concurrent reads share one read barrier (ReadIndex). After it, the reads of a
+frame are served from one state, without yielding to the event loop (`StoreMachine.get`). Only the
+leader accepts client frames, but any replica serves shard transfers to other groups.
 
 Two kinds of requests are delayed before admission, for a bounded time: requests for a shard that is
 about to be installed here (`IncomingShardWaiters`), and writes that an outgoing transfer cannot
@@ -24,9 +24,12 @@ state exists only in the leader's memory.
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from math import inf
 from typing import Final
 
+from labrpc.admission.time_slice import Shed
+from labrpc.calls import CONTROL, UNKNOWN_CALLER, Caller
 from labrpc.limits import BODY_BYTES_MAX
 from raft.errors import NotLeader, OutcomeUnknown, Overloaded, RaftError, ReplicaStopped
 from raft.host.replica import Replica
@@ -324,6 +327,7 @@ class GroupServer:
         self.proposal_filter = ProposalFilter(machine, routing, replica)
         services = services or NodeServices()
         self.is_durable = services.is_durable
+        self.reading = services.metrics.admission.reading
         self._is_saturated = services.is_saturated
         self._uses_leases = replica.core.uses_leases
         self.key_index = KeyIndex(replica, rsm, machine, services.key_indexes)
@@ -375,7 +379,7 @@ class GroupServer:
     # Client requests
 
     async def handle_frame(
-        self, frame: Frame, *, is_full: bool = False, deadline: float = inf
+        self, frame: Frame, *, is_full: bool = False, caller: Caller = UNKNOWN_CALLER
     ) -> Reply:
         """Run the operations of a client's frame. Cancellation does not stop proposed writes.
 
@@ -384,7 +388,7 @@ class GroupServer:
 
         Args:
             is_full: Whether the node is at its limit and accepts only commands that unlock keys.
-            deadline: The loop time after which writes that had to wait are no longer proposed.
+            caller: After its deadline, writes that had to wait are no longer proposed.
         """
         operations = frame.operations
         if self.incoming:
@@ -412,11 +416,12 @@ class GroupServer:
                 await self._prepare_clocks(proposals)
             except RaftError:  # none of the frame's operations has run
                 return Reply(Status.NOT_LEADER, self.machine.config_number, self.leader())
-        if proposals and not frame.is_urgent and deadline < self._loop.time():
+        may_expire = not frame.is_urgent and caller.priority != CONTROL
+        if proposals and may_expire and caller.deadline < self._loop.time():
             return Reply(Status.BUSY, self.machine.config_number)
         proposed = self._propose(proposals, is_timed, frame.is_urgent) if proposals else None
         if reads:
-            await self._serve_reads(frame, reads, results)
+            await self._serve_reads(frame, reads, results, caller)
         if proposed is not None:
             outcomes = await proposed
             is_durable = self.is_durable()  # If not, the results stay unknown.
@@ -527,7 +532,9 @@ class GroupServer:
             return None
         return Leader(member.node, self._feed.address(self.gid, member.node))
 
-    async def _serve_reads(self, frame: Frame, reads: list[int], results: list[Result]) -> None:
+    async def _serve_reads(
+        self, frame: Frame, reads: list[int], results: list[Result], caller: Caller
+    ) -> None:
         """Wait for a read barrier, then set the results of the reads at these positions.
 
         Only a get that is alone in its frame may rely on a read lease, and thus on clocks. Several
@@ -542,16 +549,38 @@ class GroupServer:
                 await self.rsm.read_with_lease()
             else:
                 await self.rsm.read()
-        except RaftError:  # leadership was not confirmed, so redirect the client
+            step = partial(self._read_rows, operations, reads, results)
+            due, bytes_left = await self.reading.run(step, caller)
+        except (RaftError, Shed) as error:  # The first means that leadership was not confirmed.
+            reason = FailureReason.BUSY if isinstance(error, Shed) else FailureReason.NOT_LEADER
             for at in reads:
-                results[at] = FailureReason.NOT_LEADER
+                results[at] = reason
             return
+        if due:
+            await self.key_expirer.expire_if_due([(shard, query.key) for _, shard, query in due])
+        for at, shard, query in due:
+            found = self._get_ttl(self.replica.store.reader, shard, query)
+            results[at], bytes_left = _fit_in_reply(found, bytes_left)
+
+    def _read_rows(
+        self, operations: Sequence[Operation], reads: list[int], results: list[Result]
+    ) -> tuple[list[tuple[int, ShardId, GetTtl | GetWithTtl]], int]:
+        """Set the results of the reads at these positions from the applied state.
+
+        Returns:
+            The TTL queries whose keys must first be expired, and the bytes left in the reply.
+        """
+        if self.rsm.stop_reason is not None:  # It may have applied only part of an entry.
+            raise ReplicaStopped(self.rsm.stop_reason)
         rows = self.replica.store.reader
         bytes_left = REPLY_BYTES_MAX
         due: list[tuple[int, ShardId, GetTtl | GetWithTtl]] = []
         for at in reads:
             operation = operations[at]
             assert not isinstance(operation, Proposal)
+            if bytes_left <= 0 and not isinstance(operation, GetTtl):
+                results[at] = FailureReason.REPLY_FULL
+                continue
             shard = self._routing(operation.key)
             if not isinstance(operation, Get):
                 found = self._get_ttl(rows, shard, operation)
@@ -561,20 +590,13 @@ class GroupServer:
                 else:
                     due.append((at, shard, operation))
                 continue
-            if bytes_left <= 0:
-                results[at] = FailureReason.REPLY_FULL
-                continue
             result = self.machine.get(rows, shard, operation.key)
             if isinstance(result, Answer):
                 result = self.machine.with_owner_hint(result, shard)
             elif result.value is not None:
                 bytes_left -= len(result.value)
             results[at] = result
-        if due:
-            await self.key_expirer.expire_if_due([(shard, query.key) for _, shard, query in due])
-        for at, shard, query in due:
-            found = self._get_ttl(self.replica.store.reader, shard, query)
-            results[at], bytes_left = _fit_in_reply(found, bytes_left)
+        return due, bytes_left
 
     def _get_ttl(
         self, rows: Reader, shard: ShardId, query: GetTtl | GetWithTtl

@@ -20,9 +20,11 @@ therefore seen every live claim (`TtlTable.claims`).
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from typing import Final
 
+from labrpc.admission.time_slice import Shed
+from labrpc.calls import CALLER
 from labrpc.transport import Transport
 from raft.disk.range_heads import first_rows, heads
 from raft.disk.worker import resolve_future
@@ -79,6 +81,8 @@ class QueueService:
         self._change_feed.pending += 1
         try:
             queue_status = await self._queue_status(change_feed, request)
+        except Shed:
+            return encode_queue_status(Status.BUSY)
         finally:
             self._change_feed.pending -= 1
         return encode_queue_status(Status.ANSWERED, queue_status)
@@ -90,26 +94,31 @@ class QueueService:
         shard = server.routing(request.key)
         now = self._loop.time()
         appear_by, until = now + APPEAR_SECONDS, now + request.wait_ms / 1000
-        while server.rsm.is_leader:
+
+        def respond_or_wait() -> QueueStatus | Awaitable[object]:
+            if not server.rsm.is_leader:
+                return QueueStatus.UNKNOWN
             found = _find_predecessor(server, shard, request)
             if found is QueueStatus.ABSENT and self._loop.time() < appear_by:
-                await self._wait_for_batch(server, appear_by)
-            elif isinstance(found, bytes) and self._loop.time() < until:
-                await change_feed.wait_for_key(found, until)
-            else:
-                return found if isinstance(found, QueueStatus) else QueueStatus.BEHIND
-        return QueueStatus.UNKNOWN
+                return self._next_batch(server, appear_by)
+            if isinstance(found, bytes) and self._loop.time() < until:
+                return change_feed.wait_for_key(found, until)
+            return found if isinstance(found, QueueStatus) else QueueStatus.BEHIND
 
-    async def _wait_for_batch(self, server: GroupServer, until: float) -> None:
+        while True:
+            outcome = await server.reading.run(respond_or_wait, CALLER.get())
+            if isinstance(outcome, QueueStatus):
+                return outcome
+            await outcome
+
+    def _next_batch(self, server: GroupServer, until: float) -> Awaitable[None]:
         """Wait until the next batch is applied, or until time `until`."""
-        batch = self._loop.create_future()
+        batch: asyncio.Future[None] = self._loop.create_future()
         server.rsm.batch_waiters.append(batch)
         # Every acquisition waits here, and a timer costs less than `asyncio.timeout_at`.
         timer = self._loop.call_at(until, resolve_future, batch, None)
-        try:
-            await batch
-        finally:
-            timer.cancel()
+        batch.add_done_callback(lambda _: timer.cancel())
+        return batch
 
 
 def _find_predecessor(

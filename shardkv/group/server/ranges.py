@@ -18,7 +18,6 @@ from shardkv.group.server.reads import (
     SmallestKeys,
     read_page,
     served_spans,
-    wait_until_listable,
 )
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, decode_row, row_version
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
@@ -43,23 +42,14 @@ SEEK_ROWS: Final = 8
 """The cost of a seek in rows. A common prefix is skipped by a seek after this many of its keys."""
 
 
-async def serve_range(
+def read_range(
     server: GroupServer, frame: RangeFrame, *, flags_prefixes: bool = False
 ) -> ListReply:
-    """Return the requested page of entries from this replica.
+    """Return the requested page of entries from the applied state.
 
     Args:
         flags_prefixes: Whether the request is `list.level` rather than `list.range`.
     """
-    if (rejection := await wait_until_listable(server, frame.page)) is not None:
-        return rejection
-    return read_range(server, frame, flags_prefixes=flags_prefixes)
-
-
-def read_range(
-    server: GroupServer, frame: RangeFrame, *, flags_prefixes: bool = False
-) -> ListReply:
-    """Return a page of the applied state, without yielding to the event loop."""
     bounds = frame.bounds
 
     def merge(reader: Reader, spans: Sequence[Range], rows_max: int, skip: int) -> Merge:
@@ -70,9 +60,7 @@ def read_range(
     return read_page(server, frame.page, _spans(server, frame), merge, reverse=bounds.reverse)
 
 
-async def serve_count(
-    server: GroupServer, frame: RangeFrame, *, user_keys: bool = False
-) -> CountReply:
+def count_range(server: GroupServer, frame: RangeFrame, *, user_keys: bool = False) -> CountReply:
     """Count keys in the requested shards until the budget of one request is used.
 
     Args:
@@ -80,8 +68,6 @@ async def serve_count(
     """
     if frame.bounds.reverse or frame.bounds.delimiter:
         raise BadFrame("a count cannot be reversed or have a delimiter")
-    if (rejection := await wait_until_listable(server, frame.page)) is not None:
-        return CountReply(rejection)
     machine, reader = server.machine, server.replica.store.reader
     parts, spans, positions = served_spans(server, frame.page, _spans(server, frame))
     count = 0

@@ -5,16 +5,23 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from labrpc.admission.time_slice import Shed
 from labrpc.calls import CALLER
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardctrler.types import ConfigNumber, View
-from shardkv.group.server.compact_lists import serve_compact
-from shardkv.group.server.export_pages import serve_export
+from shardkv.group.server.compact_lists import read_compact, wait_for_groups
+from shardkv.group.server.export_pages import read_export
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.invalid_operations import serve_valid_part
-from shardkv.group.server.ranges import serve_count, serve_range
-from shardkv.group.server.reads import ReplicaReads, serve_list
+from shardkv.group.server.ranges import count_range, read_range
+from shardkv.group.server.reads import (
+    UNCONFIRMED,
+    ReplicaReads,
+    read_list,
+    reject_shards,
+    wait_until_listable,
+)
 from shardkv.group.server.service import (
     FRAME_COST,
     INVALID_ARGUMENT,
@@ -46,14 +53,13 @@ from shardkv.protocol.views import (
 )
 
 _BUSY: Final = encode_read_reply(ReadReply(Status.BUSY))
-_LIST_BUSY: Final = encode_list_reply(ListReply(Status.BUSY))
 
 
 class ReadService:
     """Routes each read request to the local replica of its group.
 
     Args:
-        service: Provides the groups and the admission queue.
+        service: Provides the groups and admission control.
         view: Returns the latest configuration that this node knows.
         page: Returns a configuration from the history, if this node has it.
     """
@@ -102,25 +108,38 @@ class ReadService:
         server = self._service.groups.get(frame.gid)
         if server is None:
             return encode_read_reply(ReadReply(Status.NO_SUCH_GROUP))
-
-        async def answer() -> bytes:
-            reply = await ReplicaReads(server).serve(frame)
-            sampler = self._service.sampler
-            sampler.skip -= len(frame.reads)
-            if sampler.skip < 0:
-                sampler.sample(frame.reads, reply.results, server.routing)
-            return encode_read_reply(reply)
-
-        return await self._run_admitted(len(frame.reads), answer, _BUSY)
+        service, caller = self._service, CALLER.get()
+        queue, operations = service.read_queue, len(frame.reads)
+        cost = FRAME_COST + operations
+        ticket = queue.try_admit(cost, caller) or await queue.wait(cost, caller)
+        if ticket is None:
+            service.count_shed(caller, operations)
+            return _BUSY
+        service.operations += operations
+        started = service.metrics.clock() - ticket.waited
+        try:
+            reply = await ReplicaReads(server).serve(frame, caller)
+        except Shed:
+            service.count_shed(caller, operations)
+            return _BUSY
+        finally:
+            service.operations -= operations
+            # A stale read never yields, so only the rest of the loop's iteration shows the load.
+            asyncio.get_running_loop().call_soon(queue.release, ticket)
+        service.metrics.record_frame(operations, 0, started)
+        service.sampler.skip -= operations
+        if service.sampler.skip < 0:
+            service.sampler.sample(frame.reads, reply.results, server.routing)
+        return encode_read_reply(reply)
 
     async def list_(self, body: bytes) -> bytes:
         """Serve a request for a page of keys."""
         frame = decode_or_refuse(decode_list, body)
 
-        async def answer(server: GroupServer) -> bytes:
-            return encode_list_reply(await serve_list(server, frame))
+        def read(server: GroupServer) -> bytes:
+            return encode_list_reply(read_list(server, frame))
 
-        return await self._scan(frame, answer, encode_list_reply)
+        return await self._scan_group(frame, read, encode_list_reply)
 
     async def list_compact(self, body: bytes) -> bytes:
         """Serve a compact request for a page."""
@@ -133,83 +152,93 @@ class ReadService:
                 return encode_list_reply(ListReply(Status.NO_SUCH_GROUP))
             servers.append(server)
             shards += len(options.shards)
-        answer = partial(serve_compact, servers, request)
-        return await self._run_admitted(shards, answer, _LIST_BUSY)
+        read = partial(read_compact, servers, request)
+        return await self._scan(shards, wait_for_groups(servers, request), read, encode_list_reply)
 
     async def list_range(self, body: bytes, *, flags_prefixes: bool = False) -> bytes:
         """Serve a request for a page of a range."""
         frame = decode_or_refuse(decode_range, body)
 
-        async def answer(server: GroupServer) -> bytes:
-            return encode_list_reply(
-                await serve_range(server, frame, flags_prefixes=flags_prefixes)
-            )
+        def read(server: GroupServer) -> bytes:
+            return encode_list_reply(read_range(server, frame, flags_prefixes=flags_prefixes))
 
-        return await self._scan(frame.page, answer, encode_list_reply)
+        return await self._scan_group(frame.page, read, encode_list_reply)
 
     async def list_export(self, body: bytes) -> bytes:
         """Serve a request for a page of keys that also lists those with a TTL."""
         frame = decode_or_refuse(decode_list, body)
-        return await self._scan(
-            frame, lambda server: serve_export(server, frame), encode_export_page
+        return await self._scan_group(
+            frame, lambda server: read_export(server, frame), encode_export_page
         )
 
     async def count(self, body: bytes) -> bytes:
         """Serve one step of a count."""
         frame = decode_or_refuse(decode_range, body)
 
-        async def answer(server: GroupServer) -> bytes:
-            return encode_count_reply(await serve_count(server, frame))
+        def read(server: GroupServer) -> bytes:
+            return encode_count_reply(count_range(server, frame))
 
-        return await self._scan(
-            frame.page, answer, lambda page: encode_count_reply(CountReply(page))
+        return await self._scan_group(
+            frame.page, read, lambda page: encode_count_reply(CountReply(page))
         )
 
     async def count_user_keys(self, body: bytes) -> bytes:
         """Serve one step of a count that leaves out internal rows."""
         frame = decode_or_refuse(decode_range, body)
 
-        async def answer(server: GroupServer) -> bytes:
-            return encode_user_count_reply(await serve_count(server, frame, user_keys=True))
+        def read(server: GroupServer) -> bytes:
+            return encode_user_count_reply(count_range(server, frame, user_keys=True))
 
-        return await self._scan(
-            frame.page, answer, lambda page: encode_user_count_reply(CountReply(page))
+        return await self._scan_group(
+            frame.page, read, lambda page: encode_user_count_reply(CountReply(page))
         )
 
-    async def _scan(
+    async def _scan_group(
         self,
         frame: ListFrame,
-        answer: Callable[[GroupServer], Awaitable[bytes]],
+        read: Callable[[GroupServer], bytes],
         reject: Callable[[ListReply], bytes],
     ) -> bytes:
-        """Run `answer` on the frame's group. `reject` encodes the response if it cannot run."""
+        """Like `_scan`, for a request that names one group."""
         server = self._service.groups.get(frame.gid)
         if server is None:
             return reject(ListReply(Status.NO_SUCH_GROUP))
-        return await self._run_admitted(
-            len(frame.cursors), lambda: answer(server), reject(ListReply(Status.BUSY))
-        )
 
-    async def _run_admitted(
-        self, operations: int, answer: Callable[[], Awaitable[bytes]], busy: bytes
+        def read_if_running() -> bytes:
+            if server.rsm.stop_reason is None:
+                return read(server)
+            shards = [start.shard for start in frame.cursors]
+            return reject(reject_shards(server, shards, UNCONFIRMED))
+
+        readable = wait_until_listable(server, frame)
+        return await self._scan(len(frame.cursors), readable, read_if_running, reject)
+
+    async def _scan(
+        self,
+        shards: int,
+        readable: Awaitable[ListReply | None],
+        read: Callable[[], bytes],
+        reject: Callable[[ListReply], bytes],
     ) -> bytes:
-        service = self._service
-        queue = service.read_queue
-        caller = CALLER.get()
-        cost = FRAME_COST + operations
-        ticket = queue.try_admit(cost, caller) or await queue.wait(cost, caller)
-        if ticket is None:
-            service.count_shed(caller, operations)
-            return busy
-        service.operations += operations
-        started = service.metrics.clock() - ticket.waited
+        """Wait until the shards may be read, and then call `read` in the caller's turn.
+
+        Args:
+            reject: Encodes the response if `read` cannot run.
+        """
+        service, caller = self._service, CALLER.get()
+        service.operations += shards
+        started = service.metrics.clock()
         try:
-            reply = await answer()
-            service.metrics.record_frame(operations, 0, started)
-            return reply
+            rejection = await readable
+            if rejection is not None:
+                return reject(rejection)
+            reply = await service.metrics.admission.scanning.run(read, caller)
+        except Shed:
+            service.count_shed(caller, shards)
+            return reject(ListReply(Status.BUSY))
         except BadFrame as error:
             raise Refused(INVALID_ARGUMENT, str(error)) from None
         finally:
-            service.operations -= operations
-            # A stale read never yields, so only the rest of the loop's iteration shows the load.
-            asyncio.get_running_loop().call_soon(queue.release, ticket)
+            service.operations -= shards
+        service.metrics.record_frame(shards, 0, started)
+        return reply

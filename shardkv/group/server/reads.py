@@ -6,27 +6,30 @@ Each consistency level is guaranteed as follows:
   After it, the applied state contains every write that was acknowledged before any of those
   requests arrived (`raft/core/reads.py`).
 - *Stale*: by this replica's own clock, the applied state was up to date at most `age_ms_max` before
-  the row is read (`raft/host/staleness.py`), and hence at most that long before the request
-  arrived. If the state is older, the replica waits for a barrier instead, and rejects the read if
-  no leader confirms one.
+  the request arrived (`raft/host/staleness.py`). If the state is older, the replica waits for a
+  barrier instead, and rejects the read if no leader confirms one.
 - *Session*: the shard's applied state covers the request's causal token.
 
-These conditions and the shard's phase (`StoreMachine.get`) are checked in the event loop iteration
-that reads the row. A shard that has migrated away in the meantime is therefore rejected, whatever
-the replica waited for (S1).
+A read may then wait for its turn (`labrpc/admission/time_slice.py`), which can only make the state
+newer. The causal token and the shard's phase (`StoreMachine.get`) are checked in the step that
+reads the row. A shard that has migrated away in the meantime is therefore rejected, whatever the
+replica waited for (S1). A replica that has stopped rejects the read too, because it may have
+applied only part of an entry.
 
-`serve_list` builds a page of keys from the shards that the replica has. Pages are defined in
+`read_list` builds a page of keys from the shards that the replica has. Pages are defined in
 `shardkv/protocol/lists.py`.
 """
 
 import asyncio
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate, repeat
 from math import ceil, isfinite
 from operator import itemgetter
 from typing import Final, Protocol
 
+from labrpc.calls import UNKNOWN_CALLER, Caller
 from raft.disk.range_heads import Range, heads
 from raft.errors import RaftError
 from raft.ports import Reader
@@ -59,6 +62,7 @@ from shardkv.types import LOCKED, Answer
 
 BARRIER_SECONDS: Final = 1.5
 """How long a replica waits for a barrier. The clerk tries another replica soon afterward."""
+UNCONFIRMED: Final = ReadRejection(ReadFailureReason.UNCONFIRMED)
 
 
 # Reads of single keys
@@ -79,13 +83,10 @@ class ReplicaReads:
     async def wait_until_readable(
         self, stale: bool, age_ms_max: int, positions: Sequence[tuple[ShardId, ShardPosition]]
     ) -> ReadRejection | None:
-        """Wait until this replica may serve a read and return None, or return a rejection.
-
-        A result of None is valid only until the caller's next `await`.
-        """
+        """Wait until this replica may serve a read and return None, or return a rejection."""
         rsm = self._server.rsm
         if rsm.stop_reason is not None:
-            return ReadRejection(ReadFailureReason.UNCONFIRMED)
+            return UNCONFIRMED
         if stale and self.age_ms <= age_ms_max and self._covers_all(positions):
             return None
         try:
@@ -99,7 +100,7 @@ class ReplicaReads:
     def _check_without_barrier(self, stale: bool, age_ms_max: int) -> ReadRejection | None:
         # A stopped replica may have applied only part of an entry.
         if self._server.rsm.stop_reason is not None:
-            return ReadRejection(ReadFailureReason.UNCONFIRMED)
+            return UNCONFIRMED
         if not stale:
             return ReadRejection(ReadFailureReason.UNCONFIRMED, self.age_ms)
         return (
@@ -116,8 +117,8 @@ class ReplicaReads:
     def _covers_all(self, positions: Sequence[tuple[ShardId, ShardPosition]]) -> bool:
         return all(self.covers(shard, position) for shard, position in positions)
 
-    async def serve(self, frame: ReadFrame) -> ReadReply:
-        """Serve a frame of reads."""
+    async def serve(self, frame: ReadFrame, caller: Caller = UNKNOWN_CALLER) -> ReadReply:
+        """Serve a frame of reads. May raise `Shed`."""
         server = self._server
         server.refresh_config(frame.config_number)
         routing = server.routing
@@ -130,11 +131,15 @@ class ReplicaReads:
             if read.position.epoch
         ]
         refusal = await self.wait_until_readable(frame.stale, frame.age_ms_max, positions)
-        machine, applied = server.machine, server.replica.applied
         if refusal is not None:
-            results: list[Result] = [refusal] * len(shards)
-            return ReadReply(Status.ANSWERED, machine.config_number, applied, tuple(results))
-        results = []
+            return self._reply([refusal] * len(shards))
+        return await server.reading.run(partial(self._read_rows, frame, shards), caller)
+
+    def _read_rows(self, frame: ReadFrame, shards: Sequence[ShardId]) -> ReadReply:
+        server, machine = self._server, self._server.machine
+        if server.rsm.stop_reason is not None:
+            return self._reply([UNCONFIRMED] * len(shards))
+        results: list[Result] = []
         rows, bytes_left = server.replica.store.reader, REPLY_BYTES_MAX
         for shard, (key, position) in zip(shards, frame.reads, strict=True):
             if bytes_left <= 0:
@@ -148,7 +153,11 @@ class ReplicaReads:
             else:
                 bytes_left -= 0 if found.value is None else len(found.value)
                 results.append(ServedRow(found, machine.epoch(shard)))
-        return ReadReply(Status.ANSWERED, machine.config_number, applied, tuple(results))
+        return self._reply(results)
+
+    def _reply(self, results: Sequence[Result]) -> ReadReply:
+        number, applied = self._server.machine.config_number, self._server.replica.applied
+        return ReadReply(Status.ANSWERED, number, applied, tuple(results))
 
 
 SCAN_BYTES_MAX: Final = 4 * MIB
@@ -172,20 +181,15 @@ class Merge(Protocol):
     def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]: ...
 
 
-async def serve_list(server: GroupServer, frame: ListFrame) -> ListReply:
-    """Return the requested page of keys from this replica."""
-    if (rejection := await wait_until_listable(server, frame)) is not None:
-        return rejection
+def read_list(server: GroupServer, frame: ListFrame) -> ListReply:
+    """Return the requested page of keys from the applied state."""
     shards = [start.shard for start in frame.cursors]
     found = server.machine.spans(shards, [start.after for start in frame.cursors], frame.prefix)
     return read_page(server, frame, found, SmallestKeys)
 
 
 async def wait_until_listable(server: GroupServer, frame: ListFrame) -> ListReply | None:
-    """Wait until this replica may read the shards and return None, or return a rejection.
-
-    A result of None is valid only until the caller's next `await`.
-    """
+    """Wait until this replica may read the shards and return None, or return a rejection."""
     server.refresh_config(frame.config_number)
     shards = [start.shard for start in frame.cursors]
     positions = [(start.shard, start.position) for start in frame.cursors if start.position.epoch]
@@ -223,7 +227,7 @@ def reject_shards(
 
 
 async def confirm_reads(servers: Sequence[GroupServer]) -> bool:
-    """Wait for a read barrier on each replica, and return whether all may serve a read now.
+    """Wait for a read barrier on each replica, and return whether a leader confirmed each.
 
     The barriers start in one event loop iteration, so their messages to each peer travel together.
     """
@@ -240,8 +244,7 @@ async def confirm_reads(servers: Sequence[GroupServer]) -> bool:
     finally:
         for barrier in barriers:
             barrier.cancel()  # This also marks its exception as retrieved.
-    # A stopped replica may have applied only part of an entry.
-    return all(server.rsm.stop_reason is None for server in servers)
+    return True
 
 
 def served_spans(

@@ -20,7 +20,7 @@ class RequestMetrics:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
-        self.admission = AdmissionControl()
+        self.admission = AdmissionControl(clock)
         """The admission queues of all interfaces."""
         self.reads = Histogram()
         """Latency of read-only frames, observed once per read."""

@@ -3,12 +3,12 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from math import ceil, inf
+from math import ceil
 from typing import Final, TypeVar
 
 from labrpc.admission.limit import FOR_FRAMES
 from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
-from labrpc.admission.time_slice import TimeSlice
+from labrpc.admission.time_slice import WAIT_SECONDS_MAX, Shed
 from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -24,6 +24,7 @@ from shardkv.group.server.write_pacing import stored_bytes
 from shardkv.limits import BYTES_PER_COST, REPORTED_DELAY_SECONDS, RETRY_SECONDS
 from shardkv.protocol import migration
 from shardkv.protocol.admin import BadAdmin
+from shardkv.protocol.commands import DeleteRange
 from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import (
     KV,
@@ -57,10 +58,9 @@ INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
 _THIS_NODE: Final = Caller(OWN_PROCESS)
 FRAME_COST: Final = 1
 """The admission cost of a frame in addition to that of its operations."""
+DELETED_KEYS_PER_COST: Final = 2
 SLICED_BYTES_MIN: Final = 4096
 """Smaller frames are decoded at once, because they take little longer than waiting would."""
-WAIT_SECONDS_MAX: Final = 0.5
-"""How long a frame waits for admission. After twice as long, its client would resend it."""
 
 
 class StoreService:
@@ -91,7 +91,6 @@ class StoreService:
         # Reads have their own queue, so that a slow disk does not delay them.
         self.read_queue = new_queue()
         self.write_queue = new_queue()
-        self.decoding = TimeSlice(self.metrics.clock)
         transport.serve(KV, self.kv)
         for method in LEVELS:
             transport.serve(method, partial(self.kv, method=method))
@@ -114,10 +113,10 @@ class StoreService:
             frame: If given, it is run instead of the frame in `body` (`authorization.py`).
         """
         if frame is None:
-            if len(body) >= SLICED_BYTES_MIN:
-                await self.decoding.wait()
             try:
-                frame = decode_frame(body, method)
+                frame = await self.decode(body, method)
+            except Shed:
+                return self.reject_undecoded()
             except BadFrame as error:
                 invalid = str(error)
         if frame is None:
@@ -125,6 +124,20 @@ class StoreService:
         if self.pacer.is_active:
             return encode_reply(await self._pace_frame(frame, method, CALLER.get()))
         return encode_reply(await self.handle_frame(frame, method, CALLER.get()))
+
+    async def decode(self, body: bytes, method: str) -> Frame:
+        """Decode a frame, a large one in its turn. May raise `BadFrame` or `Shed`."""
+        if len(body) < SLICED_BYTES_MIN:
+            return decode_frame(body, method)
+        decoding = self.metrics.admission.decoding
+        return await decoding.run(partial(decode_frame, body, method), CALLER.get())
+
+    def reject_undecoded(self) -> bytes:
+        """Return the response to a frame that `decode` has shed."""
+        caller = CALLER.get()
+        self.count_shed(caller, 1)
+        reply = Reply(Status.BUSY)
+        return encode_reply(_with_delay(reply, RETRY_SECONDS) if caller.is_annotated else reply)
 
     async def _pace_frame(self, frame: Frame, method: str, caller: Caller) -> Reply:
         """Handle a frame once compaction can keep up with its writes, or have it resent."""
@@ -163,10 +176,12 @@ class StoreService:
         if not server.rsm.is_leader:  # A redirect costs no more than a rejection.
             return Reply(Status.NOT_LEADER, server.machine.config_number, server.leader())
         size = len(frame.operations)
-        write_bytes = 0
+        write_bytes = deleted_keys = 0
         for operation in frame.operations:
             if type(operation) is Proposal:
                 write_bytes += len(operation.data)
+                if type(operation.command) is DeleteRange:
+                    deleted_keys += operation.command.keys_max
         if write_bytes and method in LEVELS and server.machine.level < LEVELS[method]:
             await self._require_feature_level(server, frame, method)
 
@@ -174,6 +189,7 @@ class StoreService:
         ticket = None
         if caller.source is not OWN_PROCESS:  # HTTP and gRPC requests have passed their own queues.
             cost = FRAME_COST + size + write_bytes // BYTES_PER_COST
+            cost += deleted_keys // DELETED_KEYS_PER_COST
             ticket = queue.try_admit(cost, caller)
             # Commands that unlock keys never wait, even if their frame has other commands too.
             if ticket is None and frame.is_urgent:
@@ -188,9 +204,8 @@ class StoreService:
         server.operation_count += size
         started = self.metrics.clock() - (0.0 if ticket is None else ticket.waited)
         spans = self._tracing.begin(frame) if self._tracing is not None else ()
-        deadline = inf if caller.priority == CONTROL else caller.deadline
         try:
-            reply = await server.handle_frame(frame, is_full=is_full, deadline=deadline)
+            reply = await server.handle_frame(frame, is_full=is_full, caller=caller)
         finally:
             self._end_frame(size, queue, ticket)
             if spans and self._tracing is not None:
@@ -198,9 +213,7 @@ class StoreService:
 
         if not reply.results and reply.status is Status.BUSY:
             return self._reject(server, queue, caller, size)
-        if is_full:
-            self.count_shed(caller, reply.results.count(FailureReason.BUSY))
-        self._record_metrics(frame, reply, started)
+        self._record_metrics(frame, reply, caller, started)
         sampler = self.sampler
         sampler.skip -= size
         if sampler.skip < 0:
@@ -249,14 +262,16 @@ class StoreService:
                 feature = _FEATURE_NAMES[method]
                 raise Refused(LEVEL_TOO_LOW, f"{feature} are not enabled yet: {failure}")
 
-    def _record_metrics(self, frame: Frame, reply: Reply, started: float) -> None:
-        """Count the operations that got a real result instead of a `FailureReason`."""
+    def _record_metrics(self, frame: Frame, reply: Reply, caller: Caller, started: float) -> None:
+        """Count the operations that were served, and those that were rejected."""
         operations = frame.operations
         reads = writes = 0
         for at, result in enumerate(reply.results):
             if type(result) is FailureReason:
                 if result is FailureReason.DISK_FULL:
                     self.metrics.count_rejected("no_room")
+                elif result is FailureReason.BUSY:
+                    self.count_shed(caller, 1)
             elif type(operations[at]) is Get:
                 reads += 1
             else:

@@ -1,5 +1,7 @@
 """RPC handlers for size scans and traffic reports, for all groups on a node."""
 
+from labrpc.admission.time_slice import Shed
+from labrpc.calls import CALLER
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.types import GroupId
@@ -56,10 +58,22 @@ class UsageService:
         reads = ReplicaReads(server)
         if await reads.wait_until_readable(stale=False, age_ms_max=0, positions=()) is not None:
             return ScanReply()
-        started = service.metrics.clock()
-        reply = scan_step(server, request.options, request.cursors)
+
+        def step() -> tuple[ScanReply, float]:
+            if server.rsm.stop_reason is not None:
+                return ScanReply(), 0.0
+            started = service.metrics.clock()
+            reply = scan_step(server, request.options, request.cursors)
+            return reply, service.metrics.clock() - started
+
+        caller = CALLER.get()
+        try:
+            reply, seconds = await service.metrics.admission.scanning.run(step, caller)
+        except Shed:
+            service.count_shed(caller, len(request.cursors))
+            return ScanReply()
         # Scans share the budget of shard transfers, which protects the node's clients.
-        await service.throttle.pause(service.metrics.clock() - started)
+        await service.throttle.pause(seconds)
         return reply
 
     async def hot(self, request: HotRequest) -> HotReply:

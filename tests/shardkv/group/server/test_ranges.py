@@ -6,9 +6,8 @@ from typing import Any
 
 import pytest
 
-from labrpc.sim.loop import run
 from shardkv.group.server import ranges
-from shardkv.group.server.ranges import EntryMerge, serve_count, serve_range
+from shardkv.group.server.ranges import EntryMerge, count_range, read_range
 from shardkv.group.statemachine.rows import encode_row
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.kv import BadFrame, Status
@@ -61,7 +60,7 @@ def test_a_page_ends_when_its_scan_budget_is_used() -> None:
 
 
 def replica_with(*keys: bytes) -> Any:
-    """Return a server whose replica is fresh enough for a stale read and has keys in one shard."""
+    """Return a server whose replica has keys in one shard."""
     group = Group(A)
     for configure in configures([A] * 4):
         group.apply(configure)
@@ -70,12 +69,9 @@ def replica_with(*keys: bytes) -> Any:
         group.apply(put(session, seq, key, b"v", floor=seq))
     return SimpleNamespace(
         machine=group.machine,
-        incoming=None,
-        refresh_config=lambda number: None,
         replica=SimpleNamespace(
             age=0.0, applied=group.index, store=SimpleNamespace(reader=group.rows)
         ),
-        rsm=SimpleNamespace(stop_reason=None),
     )
 
 
@@ -88,20 +84,20 @@ def test_reverse_pages_and_counts_stop_before_a_locked_key() -> None:
     server = replica_with(b"a", b"b", b"d", b"f", b"g")
     server.machine.shards[S0].txns.write_locks = {b"c": None, b"e": None}
     backward = Bounds(reverse=True)
-    page = run(serve_range(server, frame(backward)))
+    page = read_range(server, frame(backward))
     assert [row.key for row in page.rows] == [b"g", b"f"] and page.parts == (ShardPage(3, True),)
-    assert run(serve_range(server, frame(backward, b"f"))).parts == (LOCKED,)
+    assert read_range(server, frame(backward, b"f")).parts == (LOCKED,)
 
-    step = run(serve_count(server, frame(Bounds())))
+    step = count_range(server, frame(Bounds()))
     assert (step.keys, step.page.rows[0].key, step.page.parts) == (2, b"b", (ShardPage(3, True),))
-    step = run(serve_count(server, frame(Bounds(), b"b")))
+    step = count_range(server, frame(Bounds(), b"b"))
     assert (step.keys, step.page.parts) == (0, (LOCKED,))
-    assert run(serve_count(server, frame(Bounds(start=b"f")))).keys == 2
+    assert count_range(server, frame(Bounds(start=b"f"))).keys == 2
 
 
 def test_one_step_of_a_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranges, "COUNT_KEYS_MAX", 2)
-    step = run(serve_count(replica_with(b"a", b"b", b"c"), frame(Bounds())))
+    step = count_range(replica_with(b"a", b"b", b"c"), frame(Bounds()))
     assert (step.keys, step.page.parts) == (2, (ShardPage(3, True),))
     assert decode_count_reply(encode_count_reply(step)) == step
 
@@ -110,9 +106,9 @@ def test_one_step_of_a_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
 def test_bounds_and_cursors_never_reach_outside_the_prefix(reverse: bool) -> None:
     server = replica_with(b"a", b"web/1", b"z")
     wide = Bounds(b"", b"\xff", reverse)
-    page = run(serve_range(server, frame(wide, b"zz" if reverse else b"", b"web/")))
+    page = read_range(server, frame(wide, b"zz" if reverse else b"", b"web/"))
     assert [row.key for row in page.rows] == [b"web/1"]
-    assert run(serve_count(server, frame(Bounds(b"", b"\xff"), b"", b"web/"))).keys == 1
+    assert count_range(server, frame(Bounds(b"", b"\xff"), b"", b"web/")).keys == 1
 
 
 @pytest.mark.parametrize(("more", "rows"), [(True, 0), (False, 1)])

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from labrpc.admission.time_slice import TimeSlice
 from labrpc.sim.loop import run
 from raft.errors import NotLeader, ReplicaStopped
 from raft.types import GroupId
@@ -165,6 +166,7 @@ class FakeServer:
         self.rsm = self
         self.machine = self
         self.stop_reason: str | None = None
+        self.reading = TimeSlice(lambda: 0.0)
         self.barriers = 0
         self._confirms = confirms
         self._stops = stops

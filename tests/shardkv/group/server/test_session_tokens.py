@@ -54,7 +54,7 @@ def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
         replica = SimpleNamespace(core=core, leader=None, store=store, applied=0)
         rsm = SimpleNamespace(
             is_leader=True, notify_listeners=None, read=read, submit_frame=submit_frame,
-            listen_to_clocks=lambda _: None,
+            listen_to_clocks=lambda _: None, stop_reason=None,
         )  # fmt: skip
         feed = SimpleNamespace(view=None, number=2, refresh=lambda: None)
         server = GroupServer(
