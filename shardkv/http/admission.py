@@ -4,8 +4,9 @@ Invariant: **a request is rejected only before its handler has called the store.
 speaks only for this attempt, because the request may be a retry of a write that was applied.
 
 The policy learns from the latency of requests, which must therefore depend on the load alone. A
-request is admitted after its password has been checked and its body has arrived. Long polls,
-streams and bulk work wait for their turn, but are not measured.
+request is admitted after its password has been checked and its body has arrived. It holds its place
+until its handler returns. Long polls, watches and files are the exception, because their duration
+depends on the client. They only wait for their turn, and their handlers limit their number.
 """
 
 import asyncio
@@ -13,15 +14,18 @@ from math import inf
 from typing import Final
 from zlib import crc32
 
+from labrpc.admission.control import Workload
 from labrpc.admission.limit import TARGET_SECONDS
 from labrpc.admission.pending_connections import CLASSES
-from labrpc.admission.queue import AdmissionQueue, Ticket
+from labrpc.admission.queue import Ticket
 from labrpc.calls import BULK, NORMAL, UNKNOWN_CALLER, Caller
 from shardkv.group.server.request_metrics import RequestMetrics
-from shardkv.http.limits import HALF_CLOSE_SECONDS, TIMEOUT_SECONDS_DEFAULT, TIMEOUT_SECONDS_MIN
+from shardkv.http.disconnects import DOUBTFUL_SECONDS, CancelOnDisconnect
+from shardkv.http.limits import TIMEOUT_SECONDS_DEFAULT, TIMEOUT_SECONDS_MIN
 from shardkv.http.message import ClientGone, Request
 from shardkv.http.problems import shed
 from shardkv.http.requests import stated_timeout
+from shardkv.http.route import Route
 from shardkv.limits import BYTES_PER_COST
 from shardkv.node.auth.principal import Principal
 
@@ -41,8 +45,9 @@ class HttpAdmission:
 
     def __init__(self, metrics: RequestMetrics) -> None:
         self.loop = asyncio.get_running_loop()
-        self.reads = metrics.admission.new_queue()
-        self.writes = metrics.admission.new_queue()
+        self.queues = metrics.admission.new_interface()
+        self.reads = self.queues[Workload.READS]
+        self.writes = self.queues[Workload.WRITES]
         self.last_measured = self.writes  # The latency of an unused queue is out of date.
         self._metrics = metrics
         self._unsampled = {self.reads: 0, self.writes: 0}
@@ -59,20 +64,21 @@ class HttpAdmission:
         """Whether admitted requests take so long that more of them might time out."""
         return self.last_measured.limit.latency > SLOW_SECONDS
 
-    def turn_for(self, request: Request, principal: Principal, is_read: bool) -> "Turn | None":
+    def turn_for(self, request: Request, principal: Principal, route: Route) -> "Turn | None":
         """Return the admission of a request, or None if it may simply run."""
-        queue = self.reads if is_read else self.writes
+        queue = self.queues[route.workload]
         if (
-            queue.limit.is_engaged
+            queue not in self._unsampled
+            or queue.limit.is_engaged
             or queue.queued
             or request.is_closed
             or request.waited
             or not request.is_complete
             or request.body_bytes >= BYTES_PER_COST
         ):
-            return Turn(self, queue, request, principal, 1)
+            return Turn(self, route, request, principal, 1)
         unsampled = self._unsampled[queue] = (self._unsampled[queue] + 1) % SAMPLE_INTERVAL
-        return None if unsampled else Turn(self, queue, request, principal, SAMPLE_INTERVAL)
+        return None if unsampled else Turn(self, route, request, principal, SAMPLE_INTERVAL)
 
     def count_shed(self, is_expired: bool) -> None:
         """Count a request whose client gave up or whose timeout passed, or else a rejected one."""
@@ -107,7 +113,7 @@ class Turn:
 
     __slots__ = (
         "_admission",
-        "_is_abandoned",
+        "_is_read",
         "_principal",
         "_queue",
         "_request",
@@ -118,7 +124,7 @@ class Turn:
     def __init__(
         self,
         admission: HttpAdmission,
-        queue: AdmissionQueue,
+        route: Route,
         request: Request,
         principal: Principal,
         weight: int,
@@ -126,10 +132,10 @@ class Turn:
         self._admission = admission
         self._request = request
         self._principal = principal
-        self._queue = queue
+        self._queue = admission.queues[route.workload]
+        self._is_read = route.is_read
         self._weight = weight  # The number of requests that this one stands for.
         self._ticket: Ticket | None = None
-        self._is_abandoned = False
 
     async def start(self, priority: int = NORMAL) -> None:
         """Return when the request may run, and add the delay to `Request.waited`.
@@ -161,9 +167,16 @@ class Turn:
             return
         if is_measured:
             self._queue.release(ticket)
-            self._admission.last_measured = self._queue
+            if self._queue is self._admission.reads or self._queue is self._admission.writes:
+                self._admission.last_measured = self._queue
         else:
             self._queue.discard(ticket)
+
+    def abandon(self) -> None:
+        """Like `end`, for a request whose client has left."""
+        ticket, self._ticket = self._ticket, None
+        if ticket is not None:
+            self._queue.abandon(ticket)
 
     async def _wait(self, cost: int, deadline: float, priority: int) -> None:
         admission, request = self._admission, self._request
@@ -171,34 +184,15 @@ class Turn:
         if deadline == inf and priority != BULK:
             deadline = started + TIMEOUT_SECONDS_DEFAULT
         source = admission.source_of_waiting(request, self._principal.user.name)
-        self._ticket = await self._wait_while_connected(cost, Caller(source, deadline, priority))
+        try:
+            with CancelOnDisconnect(request, DOUBTFUL_SECONDS if self._is_read else None):
+                self._ticket = await self._queue.wait(cost, Caller(source, deadline, priority))
+        except ClientGone:
+            deadline = started
         now = admission.loop.time()
-        is_expired = self._is_abandoned or deadline - now < TIMEOUT_SECONDS_MIN
+        is_expired = deadline - now < TIMEOUT_SECONDS_MIN
         if self._ticket is None or is_expired:
             self.end(False)
             admission.count_shed(is_expired)
             raise ClientGone if request.is_closed else shed(self._queue.retry_seconds)
         request.waited += now - started
-
-    async def _wait_while_connected(self, cost: int, caller: Caller) -> Ticket | None:
-        """Unlike `requests.while_connected`, this needs no second task and keeps the body."""
-        request = self._request
-        loop = self._admission.loop
-        task = asyncio.current_task()
-        assert task is not None, "a request runs in its connection's task"
-        half_close_until = loop.time() + HALF_CLOSE_SECONDS
-
-        def on_disconnect() -> None:
-            if not self._is_abandoned and (request.is_closed or loop.time() >= half_close_until):
-                self._is_abandoned = True
-                task.cancel()
-
-        request.on_disconnect = on_disconnect
-        try:
-            return await self._queue.wait(cost, caller)
-        except asyncio.CancelledError:
-            if not self._is_abandoned or task.uncancel():
-                raise  # The server is stopping.
-            return None
-        finally:
-            request.on_disconnect = None

@@ -11,6 +11,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from typing import TYPE_CHECKING, Final, TypeAlias, cast
 
+from labrpc.admission.control import Workload
 from labrpc.calls import BULK, CONTROL
 from shardctrler.errors import ShardCtrlerError
 from shardkv.access.rules import AccessRule
@@ -30,8 +31,9 @@ from shardkv.http.browser_origin import (
     unknown_page_reply,
 )
 from shardkv.http.conditions import WEAK_MATCH_HINT, check_any, check_write, has_weak_match
+from shardkv.http.disconnects import CancelOnDisconnect
 from shardkv.http.limits import HALF_CLOSE_SECONDS, JSON_BODY_BYTES_MAX
-from shardkv.http.message import ClientGone, Header, Headers, Request
+from shardkv.http.message import ClientGone, HalfClosed, Header, Headers, Request
 from shardkv.http.metrics import HttpMetrics
 from shardkv.http.problems import (
     BadRequest,
@@ -40,6 +42,7 @@ from shardkv.http.problems import (
     internal_error,
     no_such_path,
     problem_of,
+    shed,
 )
 from shardkv.http.replies import (
     DEFAULT_HEADERS,
@@ -147,8 +150,11 @@ credential for that user.
 
 # Looking up an enum member is slow, and every request needs it.
 _OPERATE: Final = AccessRule.OPERATE
+_NDJSON: Final = NDJSON.encode()
 _LONG_RUNNING: Final = frozenset({"delete_range", "file", "list", "snapshot", "usage", "watch"})
 """Kinds of routes whose responses can be long-running."""
+_OPEN_ENDED: Final = frozenset({"file", "watch"})
+"""Kinds of routes whose duration depends on the client."""
 _MEASURED_ERRORS: Final = frozenset({404, 409, 412})
 """Statuses of requests that ran normally. Others end at once, or after waiting for a quorum."""
 
@@ -200,7 +206,7 @@ class App:
             kind = "wait"  # A long poll's duration says nothing about the node's latency.
         started = self._metrics.start_request()
         status = CLIENT_CLOSED_STATUS
-        as_bulk = PRIORITY.set(BULK) if route is not None and route.priority == BULK else None
+        as_bulk = PRIORITY.set(BULK) if route is not None and _is_bulk(route, request) else None
         try:
             reply = await (
                 self._handle(methods, route, rest, request)
@@ -271,28 +277,31 @@ class App:
                 if not options.has_body and (unused := await body.read(JSON_BODY_BYTES_MAX)):
                     options.check_unused_body(unused)
             if route.priority != CONTROL and self.admission is not None:
-                turn = self.admission.turn_for(request, principal, is_read=options is None)
+                turn = self.admission.turn_for(request, principal, route)
+            is_open_ended = route.kind in _OPEN_ENDED or (
+                bool(request.query) and _is_long_poll(route, request)
+            )
             if turn is not None:
-                if (
-                    route.priority == BULK
-                    or route.kind == "watch"
-                    or (request.query and _is_long_poll(route, request))
-                ):
-                    await turn.start(route.priority)
-                    turn.end(is_measured=False)
-                elif request.is_complete or options is None:
-                    await turn.start()
+                if request.is_complete or options is None or route.priority == BULK:
+                    await turn.start(PRIORITY.get())
                 else:
                     body.admit = turn.start
+                if is_open_ended:
+                    turn.end(is_measured=False)
             client = request.connection.peer.address
             context = RequestContext(
                 request.method, rest, request.query, request.headers, body, client, principal
             )
-            reply = await (
-                _run_audited(route, context) if rule is _OPERATE else route.handler(context)
-            )
+            if rule is _OPERATE:
+                reply = await _run_audited(route, context)
+            elif route.is_read and request.is_complete and not is_open_ended:
+                reply = await _run_while_connected(route, context, request, turn)
+            else:
+                reply = await route.handler(context)
             is_measured = True
             if isinstance(reply, StreamingReply):
+                if turn is not None and route.workload is Workload.REPORTS:
+                    reply, turn = _holding_turn(reply, turn), None
                 return reply._replace(pieces=_authorized_chunks(reply, principal))
             # The read may have waited a long time, so authorize again before revealing its result.
             if options is None:
@@ -338,6 +347,38 @@ class App:
 
 def _is_long_poll(route: "Route", request: Request) -> bool:
     return route.kind == "get" and b"wait=" in request.query
+
+
+def _is_bulk(route: "Route", request: Request) -> bool:
+    """Return whether a request yields to others. A streamed listing is usually an export."""
+    if route.kind == "list":
+        return _NDJSON in request.headers.by_name.get(b"accept", b"")
+    return route.priority == BULK
+
+
+def _holding_turn(streamed: StreamingReply, turn: Turn) -> StreamingReply:
+    """Keep a request's place until its stream ends, because its work continues until then."""
+
+    def on_close() -> None:
+        turn.end(is_measured=False)
+        streamed.on_close()
+
+    return streamed._replace(on_close=on_close)
+
+
+async def _run_while_connected(
+    route: "Route", context: RequestContext, request: Request, turn: Turn | None
+) -> Reply | StreamingReply:
+    """Run a read until it ends or its client leaves."""
+    try:
+        with CancelOnDisconnect(request):
+            return await route.handler(context)
+    except ClientGone as error:
+        if turn is not None:
+            turn.abandon()
+        if isinstance(error, HalfClosed):
+            raise shed() from None
+        raise
 
 
 def _error_reply(

@@ -96,7 +96,7 @@ class ListHandler:
             values=values,
             consistency=consistency,
             max_age=max_age,
-            timeout=timeout,
+            timeout=request.body.remaining(timeout),
         )
         return json_reply({"keys": [_entry_json(row) for row in page.rows], "token": page.token})
 
@@ -114,7 +114,7 @@ class ListHandler:
             end=query.get("end"),
             consistency=consistency,
             max_age=max_age,
-            timeout=timeout,
+            timeout=request.body.remaining(timeout),
         )
         return json_reply({"count": keys})
 

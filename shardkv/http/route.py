@@ -5,12 +5,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
 
+from labrpc.admission.control import Workload
 from labrpc.calls import BULK, CONTROL, NORMAL
 from shardkv.access.rules import AccessRule
 from shardkv.http.options import WriteOptions
 from shardkv.http.replies import Reply, StreamingReply
 
-_BULK_KINDS: Final = frozenset({"delete_range", "file", "list", "usage"})
+_BULK_KINDS: Final = frozenset({"delete_range", "file", "usage"})
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,20 @@ class Route:
         if self.rule is not AccessRule.KEYS or self.kind == "renew":
             return CONTROL
         return BULK if self.kind in _BULK_KINDS else NORMAL
+
+    @cached_property
+    def is_read(self) -> bool:
+        """Whether the route changes nothing, so that its handler can be canceled at any point."""
+        return self.options is None or self.kind == "snapshot"
+
+    @cached_property
+    def workload(self) -> Workload:
+        """The admission queue of the route."""
+        if self.path == "/count" or self.kind in ("delete_range", "usage"):
+            return Workload.REPORTS
+        if self.kind in ("list", "snapshot"):
+            return Workload.SCANS
+        return Workload.READS if self.is_read else Workload.WRITES
 
     @cached_property
     def options(self) -> WriteOptions | None:

@@ -31,8 +31,8 @@ class UsageHandlers:
             raise Problem(429, "overloaded", detail, retry_after())
         self._scans += 1
         try:
-            # A scan can be long, so it ends when its client disconnects or loses its permission.
-            async with request.body.while_connected(), request.principal.while_authorized():
+            # A scan can be long, so it ends when its client loses its permission.
+            async with request.principal.while_authorized():
                 report = await store.usage(
                     query.get("prefix", b""),
                     delimiter=query.get("delimiter", b"/"),

@@ -23,7 +23,7 @@ from math import inf
 from typing import Final, Protocol
 from zlib import crc32
 
-from labrpc.admission.control import AdmissionControl
+from labrpc.admission.control import AdmissionControl, Workload
 from labrpc.admission.limit import COST_MIN, HARMFUL_SECONDS
 from labrpc.admission.pending_connections import CLASSES
 from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
@@ -32,6 +32,7 @@ from shardkv.errors import Overloaded
 from shardkv.limits import BYTES_PER_COST
 from shardkv.redis.commands.blocking import can_block
 from shardkv.redis.commands.table import COMMANDS
+from shardkv.redis.keyspace_commands import FLUSH_COMMANDS, KEYSPACE_COMMANDS, ONE_PAGE_COMMANDS
 from shardkv.redis.outages import ACCUMULATING, OUTAGE_SECONDS
 from shardkv.redis.scripts import SCRIPTS
 
@@ -70,8 +71,11 @@ class GatewayAdmission:
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.control = AdmissionControl()
-        self.reads = self.control.new_queue()
-        self.writes = self.control.new_queue()
+        queues = self.control.new_interface()
+        self.reads = queues[Workload.READS]
+        self.writes = queues[Workload.WRITES]
+        self.scans = queues[Workload.SCANS]
+        self.reports = queues[Workload.REPORTS]
         self.rejected = Counter(overloaded=0, expired=0)
         self.unsampled = 0
         self.waited_at = -inf
@@ -111,15 +115,30 @@ class GatewayAdmission:
         """Return a command's queue, or None if it neither waits nor is measured.
 
         Those are the commands that the gateway answers itself, and those whose duration does not
-        depend on the load: blocking commands, subscriptions, logins and scans of the keyspace.
+        depend on the load: blocking commands, subscriptions and logins.
         """
         name = _name_of(words)
         if in_multi:
             return self.writes if name == "exec" else None
         command = COMMANDS.get(name)
         if command is None or can_block(name, words):
-            return self.reads if name == "watch" else None
+            return self._queue_without_keys(name, words)
         return self.reads if command.flags == "readonly" else self.writes
+
+    def _queue_without_keys(self, name: str, words: Sequence[bytes]) -> AdmissionQueue | None:
+        if name in ONE_PAGE_COMMANDS:
+            return self.scans
+        if name in KEYSPACE_COMMANDS or (name == "info" and b"keyspace" in map(bytes.lower, words)):
+            return self.reports
+        return self.reads if name == "watch" else None
+
+    def needs_client(self, words: Sequence[bytes]) -> bool:
+        """Return whether a command is too costly to wait for a client that may have left."""
+        name = _name_of(words)
+        return name not in FLUSH_COMMANDS and self._queue_without_keys(name, words) in (
+            self.scans,
+            self.reports,
+        )
 
 
 class PendingReply(Protocol):

@@ -53,7 +53,7 @@ from shardkv.redis.data.rows import store_key
 from shardkv.redis.disconnects import GAVE_UP_SECONDS, TRANSITIONS, LingeringClose, Phase, Trigger
 from shardkv.redis.errors import NO_AUTH, error_reply_for, loading_reply
 from shardkv.redis.gateway import Gateway
-from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS, check_permissions
+from shardkv.redis.keyspace_commands import FLUSH_COMMANDS, KEYSPACE_COMMANDS, check_permissions
 from shardkv.redis.outages import Deadline, Disconnect, is_outage, retry_pause, waits_for_store
 from shardkv.redis.parsing import MalformedRequest, OversizedRequest, Parser, single_get_or_set
 from shardkv.redis.pubsub import (
@@ -728,6 +728,9 @@ class Dispatcher:
             return self._start_requests(1)
         allowed = self.turns.begin(queue, waiting[0])
         if not allowed:
+            if self._conn.phase.is_eof and self._admission.needs_client(waiting[0]):
+                self._admission.record_abandoned()
+                self._conn.close_after_replies()
             return False
         before = len(slots)
         has_started = self._start_requests(1)
@@ -834,7 +837,7 @@ class Dispatcher:
         handler, arity = KEYSPACE_COMMANDS[name]
         check_arity(name, arity, len(words))
         work = partial(handler, self._conn.account.keyspace, self._conn.db, words[1:])
-        is_flush = name in ("flushall", "flushdb")
+        is_flush = name in FLUSH_COMMANDS
         if self.transaction.queue is None:
             check_permissions(name, self._conn.db, self._conn.account.identity)
             # A resent flush would also delete the keys that were written in the meantime.

@@ -35,6 +35,8 @@ KEYS_MAX: Final = 1_000_000
 """Maximum number of keys that `KEYS` returns."""
 SCANNED_MIN: Final = 250
 """Minimum page size of `SCAN`, because each page costs one request to every group."""
+ONE_PAGE_COMMANDS: Final = frozenset({"randomkey", "scan"})
+FLUSH_COMMANDS: Final = frozenset({"flushall", "flushdb"})
 DELETED_AT_ONCE: Final = 1_000
 SWEPT_AT_ONCE: Final = 32
 OTHER_DATABASES: Final = b"\0\x01"
@@ -208,7 +210,7 @@ def check_permissions(command: str, db: int, identity: Identity) -> None:
     Raises:
         PermissionDenied: The command needs write permission on all keys, and the user lacks it.
     """
-    if command in ("flushdb", "flushall") and not identity.is_operator:
+    if command in FLUSH_COMMANDS and not identity.is_operator:
         key_prefix = store_key(b"", db if command == "flushdb" else 0)
         if not key_prefix.startswith(identity.writes):
             raise denial_error(identity.name, "write every key")

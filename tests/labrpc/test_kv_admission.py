@@ -6,12 +6,13 @@ from types import SimpleNamespace
 import grpc.aio
 import pytest
 
+from labrpc.admission.control import Workload
 from labrpc.calls import CONTROL, annotate
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.server.in_flight import PortInFlight
 from labrpc.grpc.server.kv import KV_SERVICE, RETRY_PUSHBACK, kv_service
-from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission, Workload
+from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission
 from labrpc.grpc.server.kv_screen import CONNECTION_CALLS_MIN, WAVE_SECONDS_MAX, KvScreen
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits

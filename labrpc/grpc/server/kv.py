@@ -13,8 +13,9 @@ from urllib.parse import unquote
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
+from labrpc.admission.control import Workload
 from labrpc.admission.queue import AdmissionQueue, Ticket
-from labrpc.calls import NORMAL, Caller
+from labrpc.calls import BULK, NORMAL, Caller
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.server.in_flight import (
@@ -24,7 +25,7 @@ from labrpc.grpc.server.in_flight import (
     PortInFlight,
     internal_error,
 )
-from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission, Workload
+from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission
 from labrpc.grpc.tls import certificate_names
 from labrpc.limits import BODY_BYTES_MAX, STREAM_IDLE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
@@ -69,10 +70,13 @@ class KvMethod(NamedTuple):
     is_read: bool = False
     is_long_running: bool = False  # The caller's permissions may change while it runs.
     is_public: bool = False  # Needs no credentials. Nodes call it too, so it counts as no client.
-    is_control: bool = False  # Never waits for admission. Streams do not wait either.
+    is_control: bool = False  # Never waits for admission.
+    is_report: bool = False  # Visits a whole range. Other streams do not wait for admission.
 
     @property
     def workload(self) -> Workload:
+        if self.is_report:
+            return Workload.REPORTS
         if self.is_long_running:
             return Workload.SCANS
         return Workload.READS if self.is_read else Workload.WRITES
@@ -84,14 +88,14 @@ KV_METHODS: Final = {
     "Append": KvMethod("append"),
     "Delete": KvMethod("delete"),
     "DeleteMany": KvMethod("delete_many"),
-    "DeleteRange": KvMethod("delete_range", is_long_running=True),
+    "DeleteRange": KvMethod("delete_range", is_long_running=True, is_report=True),
     "Batch": KvMethod("batch"),
     "Transact": KvMethod("transact"),
     "Add": KvMethod("add"),
     "Snapshot": KvMethod("snapshot", is_read=True, is_long_running=True),
     "List": KvMethod("list", is_read=True, is_long_running=True),
     "ListRange": KvMethod("list_range", is_read=True, is_long_running=True),
-    "Count": KvMethod("count", is_read=True, is_long_running=True),
+    "Count": KvMethod("count", is_read=True, is_long_running=True, is_report=True),
     "Watch": KvMethod("watch", is_read=True, is_long_running=True),
     "Expire": KvMethod("expire"),
     "Persist": KvMethod("persist"),
@@ -284,6 +288,8 @@ class _Endpoint:
             margin *= BUSY_MARGIN_SHARE
         peer, size = context.peer(), len(raw)
         ticket = None
+        if self._method.is_long_running:
+            _cancel_with_client(context)
         try:
             usage = self._reserve(peer, size, timeout)
             if not self._method.is_control:
@@ -298,7 +304,8 @@ class _Endpoint:
             await _abort(context, refusal)
 
         outcome: asyncio.Future[bytes] = self._loop.create_future()
-        self._in_flight.start(self._execute(raw, context, usage, ticket, expires - margin, outcome))
+        job = self._execute(raw, context, usage, ticket, expires - margin, outcome)
+        task = self._in_flight.start(job)
         timer = self._loop.call_at(expires, _expire, outcome)
         try:
             return await outcome
@@ -308,6 +315,9 @@ class _Endpoint:
             await _abort(context, error)
         finally:
             timer.cancel()
+            if self._method.is_read and not task.done():
+                # A task that is canceled before its first step would not release its ticket.
+                self._loop.call_soon(task.cancel)
 
     def _reserve(self, peer: str, size: int, timeout: float) -> ConnectionInFlight:
         """Count a call against the port's limits, or raise `Refused` or `PortClosing`."""
@@ -331,8 +341,7 @@ class _Endpoint:
     ) -> Ticket:
         """Wait for admission. If the call is not going to run, release its `usage`."""
         try:
-            if hasattr(context, "cancel_with_client"):  # `grpc.aio` does so without being asked.
-                context.cancel_with_client()
+            _cancel_with_client(context)
             ticket = await self._admission.wait(self._queue, cost, context.peer(), deadline)
             if self._in_flight.closing:
                 self._queue.discard(ticket)
@@ -351,14 +360,14 @@ class _Endpoint:
         deadline: float,
         outcome: asyncio.Future[bytes],
     ) -> None:
-        """Execute the operation in a task that continues if the client disconnects."""
+        """Execute the operation in its own task. A write continues if the client disconnects."""
         peer = context.peer()
         # The time that it takes to refuse a call, as for a wrong password, is not due to the load.
-        is_measured = False
+        end = self._queue.discard
         try:
             request = self._decode(raw)
             handler = await self._authorize(context)
-            is_measured = True
+            end = self._queue.release
             seconds = deadline - self._loop.time()
             if seconds <= 0 or outcome.done():
                 self._admission.record_expired(peer)
@@ -372,19 +381,23 @@ class _Endpoint:
             if was_shed or self._loop.time() >= deadline:
                 self._admission.guard.record_waste(peer)
             if isinstance(error, Unreachable | Unknown):
-                # Timeouts of a group without a quorum must not throttle the calls to other groups.
-                is_measured = self._admission.lag.is_lagging()
+                end = self._queue.abandon
             _resolve(outcome, error)
+        except asyncio.CancelledError:
+            end = self._queue.abandon
+            raise
         finally:
             self._in_flight.release(usage, len(raw))
-            if ticket is not None and is_measured:
-                self._queue.release(ticket)
-            elif ticket is not None:
-                self._queue.discard(ticket)
+            if ticket is not None:
+                end(ticket)
             outcome.cancel()  # no effect if it is already resolved
 
     async def _stream(self, raw: bytes, context: Context) -> None:
+        ticket = None
         try:
+            if self._method.is_report:  # Without a deadline, it waits until its client leaves.
+                caller = Caller(context.peer(), priority=BULK)
+                ticket = self._queue.try_admit(1, caller) or await self._queue.wait(1, caller)
             handler = await self._authorize(context)
             # Close the generator before reporting an error, as the client may not be reading.
             found = getattr(handler, self._method.handler)(self._decode(raw))
@@ -395,6 +408,9 @@ class _Endpoint:
                         await context.write(data)
         except Exception as error:
             await _abort(context, error)
+        finally:
+            if ticket is not None:
+                self._queue.discard(ticket)
 
     async def _upload(self, messages: AsyncIterator[bytes], context: Context) -> bytes:
         async def requests() -> AsyncIterator[Message]:
@@ -428,6 +444,11 @@ async def _transfer_timeout(size: int, what: str) -> AsyncIterator[None]:
         raise Refused(
             "ABORTED", f"stream timed out after {seconds:.0f} s: the client {what}"
         ) from None
+
+
+def _cancel_with_client(context: Context) -> None:
+    if hasattr(context, "cancel_with_client"):  # `grpc.aio` does so without being asked.
+        context.cancel_with_client()
 
 
 def _expired_error() -> Refused:

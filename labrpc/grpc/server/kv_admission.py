@@ -8,7 +8,6 @@ a pause still sends only one call per stream and timeout.
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from enum import Enum, auto
 
 from labrpc.admission.control import AdmissionControl
 from labrpc.admission.limit import FOR_FRAMES
@@ -19,14 +18,6 @@ from labrpc.errors import Refused
 from labrpc.grpc.server.connections import PortConnections
 from labrpc.grpc.server.flood_guard import FloodGuard
 from labrpc.limits import BODY_BYTES_MAX
-
-
-class Workload(Enum):
-    """The calls that share a queue, because their latencies are comparable."""
-
-    READS = auto()
-    WRITES = auto()
-    SCANS = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +35,8 @@ class KvAdmission:
     """The queues of one port. Each connection is one source."""
 
     def __init__(self, hooks: AdmissionHooks, connections: PortConnections) -> None:
-        self.queues = {
-            workload: hooks.control.new_queue(targets=FOR_FRAMES) for workload in Workload
-        }
-        self.lag = LoopLag()
-        self.guard = FloodGuard(connections, self.lag.is_lagging)
+        self.queues = hooks.control.new_interface(FOR_FRAMES)
+        self.guard = FloodGuard(connections, LoopLag().is_lagging)
         self.bytes_per_cost = hooks.bytes_per_cost
         self._count_rejected = hooks.count_rejected
 

@@ -89,8 +89,9 @@ class ServerCall:
 
     def cancel_with_client(self) -> None:
         """Cancel the handler if the client cancels the call, disconnects or times out."""
-        self._is_watched = True
-        self._submit([cygrpc.ReceiveCloseOnServerOperation(0)], self._on_close)
+        if not self._is_watched:
+            self._is_watched = True
+            self._submit([cygrpc.ReceiveCloseOnServerOperation(0)], self._on_close)
 
     async def read(self) -> Any:
         """Return the next request, or `grpc.aio.EOF` after the last one."""

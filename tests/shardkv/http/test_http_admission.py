@@ -32,7 +32,7 @@ def without_sampling(monkeypatch):
 
 def queues_of(world):
     admission = world.fronts[0].front.app.admission
-    return admission.reads, admission.writes
+    return admission.queues.values()
 
 
 def rejected(world):
@@ -133,7 +133,8 @@ def test_control_routes_never_wait_and_bulk_routes_never_fail(tmp_path):
         written = await world.http.put("/kv/k", "v", shardkv_ttl="600")
         renewal = json.dumps({"keys": [["k", int(written.headers["etag"].strip('"'))]]}).encode()
         with saturated(world):
-            listing = asyncio.create_task(world.http.get("/kv?timeout=1"))
+            usage = asyncio.create_task(world.http.get("/usage?timeout=1"))
+            count = asyncio.create_task(world.http.get("/count?timeout=1"))
             async with asyncio.timeout(5):
                 for path in ("/livez", "/readyz", "/status", "/metrics"):
                     assert (await world.http.get(path)).status == 200
@@ -142,9 +143,10 @@ def test_control_routes_never_wait_and_bulk_routes_never_fail(tmp_path):
                 }
                 assert (await world.http.act("move", shard=-1)).status == 400
             await asyncio.sleep(11)
-            assert not listing.done()
+            assert not usage.done()
+            assert count.result().status == 429
 
-        assert (await listing).status == 200
+        assert (await usage).status == 200
 
     with_world(tmp_path, scenario)
 
@@ -164,7 +166,7 @@ def test_long_requests_neither_hold_capacity_nor_count_as_latency(tmp_path):
             assert (await world.http.get("/kv/k?timeout=0.5")).status == 200
             await long_requests
 
-        reads, writes = queues_of(world)
+        reads, writes, *_ = queues_of(world)
         assert reads.limit.latency < 0.5
         assert 0 < writes.limit.latency < 0.5
 
