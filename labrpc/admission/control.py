@@ -76,6 +76,10 @@ class AdmissionControl:
         """Return whether more concurrent requests would only wait, so that limits cost nothing."""
         return self._lag.is_lagging() or self.is_pacing()
 
+    def is_overloaded(self) -> bool:
+        """Return whether the process is shedding load, or its event loop lags."""
+        return self._lag.is_lagging() or self.is_shedding
+
     @property
     def is_shedding(self) -> bool:
         """Whether requests were recently rejected or abandoned, or clients told to send less."""

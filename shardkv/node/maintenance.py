@@ -54,7 +54,10 @@ class Maintenance:
         policy: HealPolicy,
     ) -> None:
         self._assembly = assembly
-        serve_peer_checks(host.node, transport, peer_transport, lambda: assembly.feed.view)
+        is_overloaded = assembly.service.metrics.admission.is_overloaded
+        serve_peer_checks(
+            host.node, transport, peer_transport, lambda: assembly.feed.view, is_overloaded
+        )
         self.verifier = VerifyService(host, retire, rng)
         self.verifier.serve(transport)
         self.slow_disk = SlowDiskHandover(host, transport, lambda: assembly.feed.view)

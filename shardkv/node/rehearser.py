@@ -7,6 +7,7 @@ Invariants:
 - **One rehearsal runs at a time, with a pause after it,** however many callers ask.
 - **A rehearsal with a new failure is repeated before it counts,** because a renewal replaces a
   certificate and its key one after the other, and a busy peer may miss one connection attempt.
+- **An inconclusive rehearsal neither raises nor clears an alarm,** and is not current evidence.
 """
 
 import asyncio
@@ -75,7 +76,8 @@ class Rehearser:
             return True
         self._wanted.update(request.nodes)
         self._is_requested.set()
-        return await _wait(self._next_finished, min(request.wait_ms / 1000, WAIT_SECONDS_MAX))
+        seconds = min(request.wait_ms / 1000, WAIT_SECONDS_MAX)
+        return await _wait(self._next_finished, seconds) and not self.latest.inconclusive
 
     async def _run(self) -> None:
         while True:
@@ -101,7 +103,7 @@ class Rehearser:
         if newly_unreachable or _failures(result).keys() - known.keys():
             await asyncio.sleep(CONFIRM_SECONDS)
             result = await self._rehearse(nodes)
-        self.latest = result
+        result = self.latest = _with_unrefuted_failures(result, self.latest)
         self._began_at = began_at
         self._covered = nodes or ()
         failures = _failures(result)
@@ -110,6 +112,17 @@ class Rehearser:
                 log.error("a restart of this node would fail: %s: %s", subject, reason)
         if known and not failures:
             log.info("the restart rehearsal succeeds again")
+
+
+def _with_unrefuted_failures(result: Rehearsal, earlier: Rehearsal) -> Rehearsal:
+    """Keep the earlier failures of the nodes about which `result` says nothing."""
+    failed = {(one.node, one.port) for one in result.failed_connections}
+    kept = [
+        one
+        for one in earlier.failed_connections
+        if one.node in result.inconclusive and (one.node, one.port) not in failed
+    ]
+    return result._replace(failed_connections=(*result.failed_connections, *kept))
 
 
 def _failures(result: Rehearsal) -> dict[str, str]:

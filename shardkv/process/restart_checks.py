@@ -8,14 +8,13 @@ one twice, so `datadir/storage_monitor.py` inspects their files instead.
 `node/rehearser.py` decides when this runs.
 """
 
-import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from labrpc.errors import CannotListen, Refused, RpcError
+from labrpc.errors import CannotListen
 from labrpc.grpc.addresses import check_bindable
 from labrpc.transport import Address, Transport
 from raft.disk.records import NodeIdentity
@@ -23,18 +22,16 @@ from raft.errors import DataUnusable
 from shardctrler.types import NodeAddresses
 from shardkv.cluster.backup.replication import pending_plan
 from shardkv.datadir import location_check, node_secret, shard_count
-from shardkv.diagnosis.ask_nodes import CALL_SECONDS, call_node, try_call
 from shardkv.node.auth.node_tls import advertised_addresses
 from shardkv.process import checks
 from shardkv.process.components import Components, ProcessState
+from shardkv.process.connection_checks import ConnectionChecks
 from shardkv.process.node_auth import Credentials, NodeAuth, load_credentials, run_in_thread
-from shardkv.protocol.placement import PING, Pong
-from shardkv.protocol.self_check import DATA_FILES, FailedConnection, Problem, Rehearsal
+from shardkv.protocol.self_check import DATA_FILES, Problem, Rehearsal
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.settings.values import OFF
 
-CONNECT_SECONDS: Final = 2.0
 SETTINGS: Final = "settings"
 CREDENTIALS: Final = "certificates or secrets"
 _FILE_ADVICE: Final = "Correct or restore the file while the node is still running"
@@ -58,6 +55,7 @@ class RestartChecks:
     components: Components
     auth: NodeAuth
     peers: Transport
+    is_overloaded: Callable[[], bool]
 
     def registered(self) -> Mapping[str, NodeAddresses]:
         view = self.components.view
@@ -138,54 +136,16 @@ class RestartChecks:
     async def _connect(self, credentials: Credentials, nodes: Collection[str] | None) -> Rehearsal:
         """Open a new connection to both ports of the other nodes, and return the failures."""
         transport = credentials.transport(self.identity.cluster, self.identity.node)
-        failed: list[FailedConnection] = []
-        unreachable: list[FailedConnection] = []
-
-        async def connect(node: str, at: NodeAddresses) -> None:
-            ports = {"peer": at.peer, "client": at.client}
-            reasons = await asyncio.gather(*(_ping(transport, node, to) for to in ports.values()))
-            failures = [
-                FailedConnection(node, port, reason)
-                for port, reason in zip(ports, reasons, strict=True)
-                if reason
-            ]
-            if not failures:
-                return
-            if await self._is_running(node, at):
-                failed.extend(failures)
-            elif nodes is not None:
-                unreachable.extend(failures)
-
-        attempts = [
-            connect(node, at)
+        checks = ConnectionChecks(new=transport, peers=self.peers, is_overloaded=self.is_overloaded)
+        others = {
+            node: at
             for node, at in self.registered().items()
             if node != self.identity.node and (nodes is None or node in nodes)
-        ]
+        }
         try:
-            await asyncio.gather(*attempts)
+            return await checks.run(others, are_running=nodes is not None)
         finally:
             await transport.close()
-        return Rehearsal(
-            failed_connections=tuple(sorted(failed)), unreachable=tuple(sorted(unreachable))
-        )
-
-    async def _is_running(self, node: str, at: NodeAddresses) -> bool:
-        return await try_call(self.peers, at.peer, PING, Pong, seconds=CALL_SECONDS) == (node,)
-
-
-async def _ping(transport: Transport, node: str, address: str) -> str:
-    """Return why `node` does not accept a call at `address`, or "" if it does."""
-    try:
-        reply = await call_node(transport, address, PING, Pong, seconds=CONNECT_SECONDS)
-    except Refused as refusal:
-        if refusal.code == "UNIMPLEMENTED":
-            return ""  # An older node has admitted the connection, but lacks this RPC.
-        return f"{refusal.message}. Check the certificates and the node secret of both nodes"
-    except RpcError as error:
-        return f"{error}. Allow new connections to {address}: check firewalls, DNS and certificates"
-    if reply != (node,):
-        return f"{reply.node} responds at {address}. Check DNS and the nodes' addresses"
-    return ""
 
 
 def _bind_addresses(config: NodeConfig) -> set[str]:

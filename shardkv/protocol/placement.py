@@ -72,3 +72,4 @@ class Pong(NamedTuple):
     """The reply to `PING`."""
 
     node: str
+    is_overloaded: int = 0  # 1 if the node is shedding load, or its event loop lags

@@ -46,6 +46,8 @@ class Rehearsal(NamedTuple):
 
     Only the caller can tell whether such a node is cut off or has just been stopped.
     """
+    inconclusive: tuple[str, ...] = ()
+    """The nodes to which a new connection failed while one of the two ends was overloaded."""
 
 
 def has_data_file_problems(rehearsal: Rehearsal) -> bool:

@@ -31,7 +31,11 @@ class LinkBroken(ShardKVError):
 
 
 def serve_peer_checks(
-    node: str, clients: Transport, peers: Transport, view: Callable[[], View | None]
+    node: str,
+    clients: Transport,
+    peers: Transport,
+    view: Callable[[], View | None],
+    is_overloaded: Callable[[], bool],
 ) -> None:
     """Register a node's side of the test.
 
@@ -42,7 +46,7 @@ def serve_peer_checks(
     """
 
     async def pong(_: Empty) -> Pong:
-        return Pong(node)
+        return Pong(node, int(is_overloaded()))
 
     async def is_reachable(other: str) -> bool:
         known = view()
@@ -53,7 +57,7 @@ def serve_peer_checks(
             try_call(clients, nodes[other].client, PING, Pong, seconds=PING_SECONDS),
             try_call(peers, nodes[other].peer, PING, Pong, seconds=PING_SECONDS),
         )
-        return all(reply == Pong(other) for reply in replies)
+        return all(reply is not None and reply.node == other for reply in replies)
 
     async def check(request: PeerCheck) -> PeerCheckResult:
         others = list(dict.fromkeys(request.nodes))

@@ -113,3 +113,20 @@ def test_a_node_that_may_have_stopped_is_reported_only_to_the_caller(caplog):
 
     scenario()
     assert not caplog.records
+
+
+@with_node
+async def test_an_inconclusive_rehearsal_is_not_current_and_keeps_an_earlier_failure(node):
+    node.state = Rehearsal(inconclusive=("n2",))
+    assert await node.ask() is None
+    assert not node.rehearser.latest.failed_connections
+
+    blocked = (FailedConnection("n2", "peer", "timed out"),)
+    node.state = Rehearsal(failed_connections=blocked)
+    await node.ask()
+    node.state = Rehearsal(inconclusive=("n2",))
+    await node.ask()
+    assert node.rehearser.latest.failed_connections == blocked
+
+    node.state = Rehearsal()
+    assert await node.ask() == Rehearsal()

@@ -50,7 +50,7 @@ def test_both_ports_accept_the_secret_beside_node_secret_file(tmp_path: Path) ->
     with threaded_node(tmp_path / "node", **files) as running:
         wait_for(lambda: running.node._auth.authenticator.has_users, "the user table")
         for address in (running.given["client"], running.given["peer"]):
-            assert running.run(ping(address, CURRENT)) == Pong("n1")
-            assert running.run(ping(address, NEXT)) == Pong("n1")
+            assert running.run(ping(address, CURRENT)).node == "n1"
+            assert running.run(ping(address, NEXT)).node == "n1"
             with pytest.raises(Refused, match="failed to authenticate as a node"):
                 running.run(ping(address, OTHER))
