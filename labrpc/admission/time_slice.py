@@ -44,10 +44,14 @@ class TimeSlice:
 
     Args:
         clock: It must advance during an iteration, which uvloop's own clock does not.
+        wait_seconds_max: Pass infinity for steps that cannot be rejected.
     """
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(
+        self, clock: Callable[[], float], wait_seconds_max: float = WAIT_SECONDS_MAX
+    ) -> None:
         self._clock = clock
+        self._wait_seconds_max = wait_seconds_max
         self._spent = 0.0  # Since the last slice began, which may be many iterations ago.
         self._is_spent = False  # Whether steps must wait. If so, the next slice is scheduled.
         self._waiting: FairQueue[_Waiter] = FairQueue()
@@ -92,7 +96,7 @@ class TimeSlice:
 
     def _begin_slice(self) -> None:
         waiting = self._waiting
-        overdue = self._clock() - WAIT_SECONDS_MAX
+        overdue = self._clock() - self._wait_seconds_max
         while (oldest := waiting.oldest()) is not None and oldest.arrived_at <= overdue:
             waiting.remove(oldest)
             self._reject(oldest)

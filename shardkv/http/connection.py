@@ -290,6 +290,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._state.connections.pop(self, None)
         self._state.unauthenticated.pop(self, None)
+        self._state.slow_readers.discard(self._transport)
         self._cancel_headers_timer()
         self._transport.on_connection_lost()
         if self._is_satisfied and not self._requests:
@@ -340,9 +341,11 @@ class HttpConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._is_write_paused = True
+        self._state.slow_readers.add(self._transport)
 
     def resume_writing(self) -> None:
         self._is_write_paused = False
+        self._state.slow_readers.discard(self._transport)
         self._wake()
 
     def _pause_reading(self) -> None:

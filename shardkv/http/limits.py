@@ -19,6 +19,8 @@ BATCH_BODY_BYTES_MAX: Final = 6 * BATCH_BYTES_MAX + 64 * KIB
 ACTION_BODY_BYTES_MAX: Final = 64 * KIB
 BODIES_BYTES_MAX: Final = 64 * MIB
 """Total size of the bodies that a node reads concurrently. Requests beyond it get 503."""
+UNSENT_BYTES_MAX: Final = 64 * MIB
+"""Total size of the unsent responses above which clients that do not read are disconnected."""
 
 HEADERS_SECONDS: Final = 10.0
 """Timeout for the headers, from the connection's start or the request's first byte."""

@@ -10,6 +10,8 @@ from base64 import b64encode
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, Final
 
+from labrpc.admission.time_slice import TimeSlice
+from labrpc.calls import Caller
 from shardctrler.errors import ShardCtrlerError
 from shardkv.errors import ShardKVError
 from shardkv.http.keys import SESSION
@@ -41,10 +43,15 @@ _PIECE_BYTES: Final = 16 * 1024
 
 
 class ListHandler:
-    """Handlers for `GET /kv` and `GET /count`."""
+    """Handlers for `GET /kv` and `GET /count`.
 
-    def __init__(self, clerk: ClerkOf) -> None:
+    Args:
+        encoding: The time for encoding responses that may be large.
+    """
+
+    def __init__(self, clerk: ClerkOf, encoding: TimeSlice) -> None:
         self._clerk = clerk
+        self._encoding = encoding
         self._streams = 0
 
     async def list_(self, request: RequestContext) -> Reply | StreamingReply:
@@ -98,7 +105,12 @@ class ListHandler:
             max_age=max_age,
             timeout=request.body.remaining(timeout),
         )
-        return json_reply({"keys": [_entry_json(row) for row in page.rows], "token": page.token})
+
+        def encode() -> Reply:
+            keys = [_entry_json(row) for row in page.rows]
+            return json_reply({"keys": keys, "token": page.token})
+
+        return await self._encoding.run(encode, Caller(request.client))
 
     async def count(self, request: RequestContext) -> Reply:
         query = parse_query(

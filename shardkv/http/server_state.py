@@ -5,10 +5,12 @@ from collections.abc import Callable, Coroutine
 from email.utils import formatdate
 from typing import Any, Final, Protocol
 
+from labrpc.admission.slow_readers import SlowReaders
 from labrpc.system.resources import open_file_limit
 from shardkv.http.limits import (
     CONNECTIONS_MAX,
     EVICTABLE_AFTER_SECONDS,
+    UNSENT_BYTES_MAX,
 )
 from shardkv.node.open_files import connection_limits
 
@@ -58,6 +60,7 @@ class ServerState:
         )
         self.unauthenticated: dict[ManagedConnection, None] = {}
         """The connections on which no user has logged in, oldest first."""
+        self.slow_readers = SlowReaders(UNSENT_BYTES_MAX)
         self.tasks: dict[asyncio.Task[None], None] = {}
         self.refused: dict[str, int] = {}
         self.is_protected: Callable[[], bool] = lambda: False

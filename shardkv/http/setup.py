@@ -1,12 +1,14 @@
 """Assembly of a node's HTTP stack: the route handlers, the application and the server."""
 
 import logging
+import math
 import ssl
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from labrpc.admission.time_slice import TimeSlice
 from labrpc.errors import CannotListen
 from labrpc.grpc.addresses import check_bindable, listen_when_free
 from labrpc.transport import Address
@@ -108,17 +110,18 @@ class NodeHttp:
         self._watches = KeyWatches(self._clerk)
         pages = UiSessions(logins, config.port, is_secure=tls is not None)
         metrics = NodeMetrics(node, lambda: self.node, self._stats)
+        encoding = TimeSlice(clock, wait_seconds_max=math.inf)
         handlers = (
             KeyHandlers(
                 self._clerk,
                 get_writes=config.get_writes,
                 wait_for_change=self._watches.wait_for_change,
             ),
-            TransactionHandlers(self._clerk),
+            TransactionHandlers(self._clerk, encoding),
             TtlHandlers(self._clerk),
             DeleteHandlers(self._clerk),
             FileHandlers(self._clerk, wall_clock),
-            ListHandler(self._clerk),
+            ListHandler(self._clerk, encoding),
             SiblingHandlers(self._clerk),
             UsageHandlers(self._clerk),
             self._watches,

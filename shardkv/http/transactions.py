@@ -25,6 +25,8 @@ from base64 import b64decode
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from labrpc.admission.time_slice import TimeSlice
+from labrpc.calls import Caller
 from shardkv.http.idempotency_key import Deadline, parse_idempotency_key
 from shardkv.http.keys import session_of, session_token_on_errors, with_session_token
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX, JSON_BODY_BYTES_MAX
@@ -133,10 +135,12 @@ class TransactionHandlers:
 
     Args:
         clerk: Returns the node's clerk, or raises `Problem`.
+        encoding: The time for encoding responses that may be large.
     """
 
-    def __init__(self, clerk: ClerkOf) -> None:
+    def __init__(self, clerk: ClerkOf, encoding: TimeSlice) -> None:
         self._clerk = clerk
+        self._encoding = encoding
 
     async def batch(self, request: RequestContext) -> Reply:
         """Handle `POST /batch`: write any set of keys atomically."""
@@ -189,11 +193,14 @@ class TransactionHandlers:
         known = {"keys": json_keys}
         fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
         rows = await self._clerk(request.principal).snapshot(fields["keys"], timeout=timeout)
+
+        def encode() -> Reply:
+            entries = [ListEntry(key, row.version, row.value) for key, row in rows.items()]
+            return json_reply({"keys": [row_document(entry) for entry in entries]})
+
+        reply = await self._encoding.run(encode, Caller(request.client))
         await request.principal.ensure_authorized()
-        documents = [
-            row_document(ListEntry(key, row.version, row.value)) for key, row in rows.items()
-        ]
-        return json_reply({"keys": documents})
+        return reply
 
 
 def _parse_checks(value: object, what: str) -> tuple[TxnCheck, ...]:

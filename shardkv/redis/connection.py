@@ -21,6 +21,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, TypeVar, cast
 
+from labrpc.calls import Caller
 from labrpc.grpc.direct.tls_port import has_certificate
 from shardkv.errors import (
     InvalidArgument,
@@ -48,6 +49,7 @@ from shardkv.redis.data.replies import (
     ErrorReply,
     Reply,
     encode,
+    estimate_size,
 )
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.disconnects import GAVE_UP_SECONDS, TRANSITIONS, LingeringClose, Phase, Trigger
@@ -100,6 +102,8 @@ The window shrinks as replies get longer, because a request of a few bytes can r
 BATCH_COMMANDS_MAX: Final = 128
 """Maximum number of pipelined commands that are combined into one transaction."""
 BATCH_BYTES_MAX: Final = 256 * KIB
+LARGE_REPLY_BYTES: Final = 64 * KIB
+"""Larger replies take turns, because many clients can get one in the same iteration."""
 LARGE_READS: Final = frozenset({"lrange", "sort_ro"})
 """Reads whose replies can be far larger than one value. They are batched to share one limit."""
 NAME_BYTES_MAX: Final = 64
@@ -185,6 +189,7 @@ class Connection(asyncio.Protocol):
         Until they finish, the connection stays registered, so that closing its account or the
         gateway also stops it.
         """
+        self.gateway.slow_readers.discard(self.transport)
         self._abandon_if_timed_out()
         self.advance(Trigger.LOST)
         if not self.phase.is_aborted:
@@ -286,12 +291,14 @@ class Connection(asyncio.Protocol):
         return True
 
     def pause_writing(self) -> None:
+        self.gateway.slow_readers.add(self.transport)
         self.flow.is_write_paused = True
         self.flow.drained.clear()
         self.dispatcher.turns.discard_running()
         self.flow.update()
 
     def resume_writing(self) -> None:
+        self.gateway.slow_readers.discard(self.transport)
         self.flow.is_write_paused = False
         self.flow.drained.set()
         self.dispatcher.process_requests()
@@ -973,12 +980,15 @@ class Dispatcher:
             waits = waits_for_store([call])
             if isinstance(error, SLOW_PATH_ERRORS) or (waits and is_outage(error)):
                 pause = retry_pause(error) if isinstance(error, Overloaded) else 0.0
-                self._start_slow_path(slot, call, name, pause)
+                self._finish_in_task(slot, name, partial(self._retry_on_slow_path, call, pause))
                 return
             if waits and isinstance(error, OutcomeUnknown | Disconnect):
                 self._conn.disconnect(error)
                 return
             reply = error_reply(error)
+        if type(reply) is bytes and len(reply) >= LARGE_REPLY_BYTES:
+            self._finish_in_task(slot, name, partial(self._set_replies, [reply]))
+            return
         self._release_key(name)
         self._replies.fill(slot, reply)
         has_more = self._flow.requests or self._flow.buffered_bytes or self._conn.phase.is_eof
@@ -989,23 +999,26 @@ class Dispatcher:
             self._replies.is_flush_scheduled = True
             asyncio.get_running_loop().call_soon(self.process_requests)
 
-    def _start_slow_path(self, slot: ReplySlot, call: Call, name: bytes, pause: float) -> None:
+    def _finish_in_task(
+        self, slot: ReplySlot, name: bytes, fill: Callable[[list[ReplySlot]], Awaitable[None]]
+    ) -> None:
+        """Let `fill` set the reply of a fast-path command. Its key stays in flight until then."""
+
+        async def finish() -> None:
+            await fill([slot])
+            self._release_key(name)
+            self.process_requests()
+
         if not self._conn.phase.is_aborted:
-            task = slot.work = asyncio.ensure_future(
-                self._retry_on_slow_path(slot, call, name, pause)
-            )
+            task = slot.work = asyncio.ensure_future(finish())
             self._gateway.tasks.add(task)
             task.add_done_callback(self._gateway.tasks.discard)
 
-    async def _retry_on_slow_path(
-        self, slot: ReplySlot, call: Call, name: bytes, pause: float
-    ) -> None:
+    async def _retry_on_slow_path(self, call: Call, pause: float, slots: list[ReplySlot]) -> None:
         """Run a command on the slow path after the fast path could not produce its reply."""
         if pause:
             await asyncio.sleep(pause)
-        await self._run_and_set_replies(partial(self._execute_calls, [call]), [slot])
-        self._release_key(name)
-        self.process_requests()
+        await self._run_and_set_replies(partial(self._execute_calls, [call]), slots)
 
     def _release_key(self, name: bytes) -> None:
         busy = self._keys_in_flight.pop(name)
@@ -1085,9 +1098,24 @@ class Dispatcher:
             replies = [error_reply(error)] * len(slots)
         if not replies:
             return False
-        for slot, reply in zip(slots, replies, strict=True):
-            self._replies.fill(slot, reply)
+        await self._set_replies(replies, slots)
         return True
+
+    async def _set_replies(self, replies: Sequence[Reply], slots: Sequence[ReplySlot]) -> None:
+        """Fill the slots. Large replies wait for their turn, and are then sent at once."""
+
+        def fill() -> None:
+            for slot, reply in zip(slots, replies, strict=True):
+                self._replies.fill(slot, reply)
+
+        def fill_and_send() -> None:
+            fill()
+            self._replies.flush()
+
+        if estimate_size(list(replies), LARGE_REPLY_BYTES) < LARGE_REPLY_BYTES:
+            fill()
+        else:
+            await self._gateway.large_replies.run(fill_and_send, Caller(self))
 
     async def _wait_out_outage(self, work: Callable[[], Awaitable[T]]) -> T:
         return await Deadline(self._conn.account.batcher.executor.timeout).run(work)

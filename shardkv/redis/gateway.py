@@ -6,9 +6,12 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from math import inf
 from random import Random
 from typing import Any, Final
 
+from labrpc.admission.slow_readers import SlowReaders
+from labrpc.admission.time_slice import TimeSlice
 from raft.histogram import Histogram
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
@@ -21,6 +24,8 @@ from shardkv.redis.store_client import StoreClient
 CONNECTIONS_MAX: Final = 2_000
 HELD_BYTES_MAX: Final = 256 * MIB
 """Maximum total size of the buffered requests of all connections."""
+UNSENT_BYTES_MAX: Final = 256 * MIB
+"""Total size of the unsent replies above which clients that do not read are disconnected."""
 ERRORS: Final = frozenset(
     {"EXECABORT", "LOADING", "NOAUTH", "NOPERM", "NOSCRIPT", "OOM", "OUTCOMEUNKNOWN", "TRYAGAIN"}
     | {"WRONGPASS", "WRONGTYPE"}
@@ -35,6 +40,7 @@ class Gateway:
         scripts: Whether clients may run Lua scripts.
 
     Attributes:
+        large_replies: The time for encoding and sending large replies.
         connections: The open connections by client ID.
         tasks: Background tasks, other than each connection's own task.
         connections_vacated: Connections closed after their last reply. The acceptor resets it.
@@ -51,6 +57,8 @@ class Gateway:
         self.timer = time.monotonic
         self.accounts = Accounts(store, clock, rng, asyncio.to_thread, scripts=scripts)
         self.admission = GatewayAdmission()
+        self.large_replies = TimeSlice(lambda: self.timer(), wait_seconds_max=inf)
+        self.slow_readers = SlowReaders(UNSENT_BYTES_MAX)
         self.connections: dict[int, Peer] = {}
         self.connections_made = 0
         self.connections_vacated = 0

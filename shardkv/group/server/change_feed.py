@@ -95,6 +95,9 @@ CACHED_REPLY_BYTES_MAX: Final = 64 * KIB
 CACHED_REPLIES_MAX: Final = 4_096
 """Maximum number of cached responses. An idle group has no next batch to clear the cache."""
 IDLE_FEED_SECONDS: Final = 60.0
+IDLE_POLL_MS_MIN: Final = 10_000
+TICK_SECONDS: Final = 0.2
+"""Such long polls end at a multiple of this, so that they share their reads and writes."""
 BARRIER_SECONDS: Final = 1.5
 PENDING_REQUESTS_MAX: Final = 32_768
 """Maximum number of pending requests per node. They do not count as a port's in-flight calls."""
@@ -240,6 +243,8 @@ class ChangeFeed:
         server = self.server
         server.refresh_config(request.config_number)
         deadline = self._loop.time() + request.wait_ms / 1000
+        if request.wait_ms >= IDLE_POLL_MS_MIN:
+            deadline -= deadline % TICK_SECONDS
         expirations = self._expirations
         applied = server.replica.applied
         known = [position.seen for position in request.positions if position.seen is not None]
