@@ -34,7 +34,7 @@ from raft.disk.state_rows import (
     without_prefix,
 )
 from raft.disk.state_snapshots import Capture, StagedSnapshot
-from raft.disk.stored_rows import stored_rows
+from raft.disk.stored_rows import has_marker, stored_rows
 from raft.errors import DataUnusable
 from raft.ports import Disk, LazyWrite, Reader, SizeEstimator, SupportsLazyRows, Write
 from raft.types import ZERO, EntryId, GroupId, Index, Membership, SnapshotMeta
@@ -128,13 +128,22 @@ class ReplicaData:
         rows = stored_rows(self._disk, prefix + lo, prefix + hi, reverse=reverse)
         return without_prefix(rows, len(prefix))
 
+    def has_marker(self, key: bytes, reference: bytes, marker: bytes, at: int) -> bool:
+        """See `raft/disk/stored_rows.py`."""
+        return has_marker(self._disk, self._prefix + key, reference, marker, at)
+
     def heads(
-        self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
+        self,
+        ranges: Sequence[Range],
+        rows_max: int,
+        bytes_max: int,
+        skip: int = 0,
+        resolve: bool = True,
     ) -> list[RangeHead]:
         """Return the first rows of each range. See `raft/disk/range_heads.py`."""
         prefix = self._prefix
         prefixed = [(prefix + lo, prefix + hi) for lo, hi in ranges]
-        return heads(self._disk, prefixed, rows_max, bytes_max, len(prefix) + skip)
+        return heads(self._disk, prefixed, rows_max, bytes_max, len(prefix) + skip, resolve)
 
     def overlay(self) -> LazyOverlay:
         """Return a view for applying entries. Pass its `writes()` to `commit`."""

@@ -428,6 +428,14 @@ class LevelDB:
             damage.key = key
             self._fail_read(damage)
 
+    def has_marker(self, key: bytes, reference: bytes, marker: bytes, at: int) -> bool:
+        """See `raft/disk/stored_rows.py`."""
+        try:
+            return self._large.has_marker(reference, marker, at)
+        except ValueDamaged as damage:
+            damage.key = key
+            self._fail_read(damage)
+
     def get_from_any_thread(self, key: bytes) -> bytes | None:
         """Like `get`, but thread-safe. Raise `Unavailable` if only `get` can answer.
 
@@ -506,7 +514,12 @@ class LevelDB:
         return merge_writes(rows, writes[::-1] if reverse else writes, reverse)
 
     def heads(
-        self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
+        self,
+        ranges: Sequence[Range],
+        rows_max: int,
+        bytes_max: int,
+        skip: int = 0,
+        resolve: bool = True,
     ) -> list[RangeHead]:
         """Return the first rows of each range. See `raft/disk/range_heads.py`.
 
@@ -520,6 +533,7 @@ class LevelDB:
             start = min(lo for lo, _ in ranges)
             stop = max(hi for _, hi in ranges)
             layers = self._buffer.layers_in(start, stop)
+        large = self._large if resolve else None
         found, started = [], thread_time()
         try:
             raw = self._db.raw_iterator(verify_checksums=True, fill_cache=True)
@@ -530,14 +544,15 @@ class LevelDB:
                     rows = None
                     for batch, keys in layers:  # A page reads only the first of their rows.
                         if newer := keys[bisect_left(keys, lo) : bisect_left(keys, hi)]:
-                            rows = rows or self._large.resolve_rows(
-                                rows_from(raw, lo, hi), self._fail_read
-                            )
+                            if rows is None:
+                                rows = rows_from(raw, lo, hi)
+                                if large is not None:
+                                    rows = large.resolve_rows(rows, self._fail_read)
                             rows = merge_writes(rows, batch.writes(newer), reverse=False)
                     if rows is not None:
                         head = first_rows(rows, rows_max, bytes_max, skip)
                     else:
-                        head = read_head(raw, lo, hi, rows_max, bytes_max, skip, self._large)
+                        head = read_head(raw, lo, hi, rows_max, bytes_max, skip, large)
                     bytes_max -= head.size
                     found.append(head)
             finally:

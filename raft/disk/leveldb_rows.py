@@ -137,9 +137,13 @@ def read_head(
     rows_max: int,
     bytes_max: int,
     skip: int,
-    large: LargeValues,
+    large: LargeValues | None,
 ) -> RangeHead:
-    """Do `first_rows(rows_from(...), ...)` twice as fast. Listings call this for every shard."""
+    """Do `first_rows(rows_from(...), ...)` twice as fast. Listings call this for every shard.
+
+    Args:
+        large: Resolves references. With None, they are returned as they are stored.
+    """
     rows: list[tuple[bytes, bytes]] = []
     size, is_complete = 0, True
     raw.seek(lo)
@@ -147,7 +151,7 @@ def read_head(
         key, value = raw.item()
         if key >= hi:
             break
-        if value >= REFERENCE_PREFIX:
+        if large is not None and value >= REFERENCE_PREFIX:
             value = large.read_row(key, value)
         rows.append((key[skip:], value))
         size += len(value)

@@ -47,12 +47,17 @@ class LazyOverlay:
         return merge_writes(stored, [(key, materialize(self._rows[key])) for key in keys], reverse)
 
     def heads(
-        self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
+        self,
+        ranges: Sequence[Range],
+        rows_max: int,
+        bytes_max: int,
+        skip: int = 0,
+        resolve: bool = True,
     ) -> list[RangeHead]:
         """Return the first rows of each range. See `raft/disk/range_heads.py`."""
         if any(lo <= key < hi for lo, hi in ranges for key in self._rows):
             return scan_heads(self, ranges, rows_max, bytes_max, skip)
-        return heads(self._base, ranges, rows_max, bytes_max, skip)
+        return heads(self._base, ranges, rows_max, bytes_max, skip, resolve)
 
     def writes(self) -> Sequence[LazyWrite]:
         """Return the last write of each key. They form one atomic batch, so order is irrelevant."""

@@ -23,14 +23,24 @@ class HeadReader(Protocol):
     """A map that reads the first rows of many ranges faster than separate `range` calls would."""
 
     def heads(
-        self, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
+        self,
+        ranges: Sequence[Range],
+        rows_max: int,
+        bytes_max: int,
+        skip: int = 0,
+        resolve: bool = True,
     ) -> list[RangeHead]:
         """See the module-level function `heads`."""
         ...
 
 
 def heads(
-    reader: Reader, ranges: Sequence[Range], rows_max: int, bytes_max: int, skip: int = 0
+    reader: Reader,
+    ranges: Sequence[Range],
+    rows_max: int,
+    bytes_max: int,
+    skip: int = 0,
+    resolve: bool = True,
 ) -> list[RangeHead]:
     """Return the first rows of each range, all read from the same state.
 
@@ -39,9 +49,10 @@ def heads(
         bytes_max: The limit on the total size of the values. The last value may exceed it. Later
             ranges are then not read and are omitted from the result.
         skip: The number of leading bytes to strip from each key.
+        resolve: If False, a value may be replaced by its reference, as in `stored_rows.py`.
     """
     if hasattr(reader, "heads"):  # `isinstance` on a protocol would take as long as the read
-        return cast(HeadReader, reader).heads(ranges, rows_max, bytes_max, skip)
+        return cast(HeadReader, reader).heads(ranges, rows_max, bytes_max, skip, resolve)
     return scan_heads(reader, ranges, rows_max, bytes_max, skip)
 
 

@@ -22,6 +22,7 @@ immutable files in the database's directory, and LevelDB stores a short *referen
   or flushed (`mark_durable`). Deletion also waits for readers that may have seen a reference. A
   *view* is open from the moment a reader creates its iterator until it has read the last value.
 
-Every read verifies a checksum of the content, which gives the same protection as LevelDB's block
-checksums. In the data database, a failed read affects only the row's replica (`UnreadableValue`).
+Every read that returns a value verifies its checksum, which gives the same protection as LevelDB's
+block checksums. In the data database, a failed read affects only the row's replica
+(`UnreadableValue`).
 """

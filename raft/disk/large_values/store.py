@@ -474,6 +474,28 @@ class LargeValues:
             damage.key = key
             raise
 
+    def has_marker(self, reference: bytes, marker: bytes, at: int) -> bool:
+        """Return whether a value has `marker` at offset `at`. Call this on the event loop.
+
+        In a batch file, it reads only those bytes, and so cannot verify the value's checksum.
+
+        Raises:
+            ValueDamaged: The file is missing or too short.
+        """
+        number, begin, length, _ = _unpack_location(reference, LOCATION_AT)
+        if number < BATCH_FLAG or length < at + len(marker):
+            return self.read(reference).startswith(marker, at)
+        try:
+            file = self.open_files.get(number) or self.open_files.open(
+                number, self.file_name(number)
+            )
+            found = os.pread(file.descriptor, len(marker), begin + at)
+        except OSError as error:
+            raise ValueDamaged(f"{self.file_name(number)}: {error.strerror}") from error
+        if len(found) != len(marker):
+            raise ValueDamaged(f"{self.file_name(number)}: wrong length")
+        return found == marker
+
     def file_of(self, stored: bytes) -> int:
         """Return the number of the file that a stored row refers to, or 0 for an inline value."""
         if not stored.startswith(REFERENCE_PREFIX):

@@ -9,6 +9,7 @@ from heapq import heapify, heappop, heapreplace
 from typing import Final
 
 from raft.disk.range_heads import Range, heads
+from raft.disk.stored_rows import resolved
 from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.group.server.group import GroupServer
@@ -63,6 +64,8 @@ def read_range(
 def count_range(server: GroupServer, frame: RangeFrame, *, user_keys: bool = False) -> CountReply:
     """Count keys in the requested shards until the budget of one request is used.
 
+    Value files are read only for the version of the cursor, and for keys that may be internal.
+
     Args:
         user_keys: Whether the request is `count.user` rather than `count`.
     """
@@ -77,23 +80,30 @@ def count_range(server: GroupServer, frame: RangeFrame, *, user_keys: bool = Fal
     cursor: tuple[ListEntry, ...] = ()
     for position, (lo, hi) in zip(positions, spans, strict=True):
         shard = frame.page.cursors[position].shard
+        base = lo[:DATA_KEY_BYTES]
         # A transaction may be about to create or delete a locked key, so the count stops before it.
         locked = machine.first_locked([shard], [(lo, hi)])
         if locked is not None:
-            hi = lo[:DATA_KEY_BYTES] + locked[0]
-        (head,) = heads(reader, [(lo, hi)], COUNT_KEYS_MAX - count, bytes_left, DATA_KEY_BYTES)
+            hi = base + locked[0]
+        rows_max = COUNT_KEYS_MAX - count
+        (head,) = heads(reader, [(lo, hi)], rows_max, bytes_left, DATA_KEY_BYTES, resolve=False)
         if locked is not None and not head.rows:
             parts[position] = LOCKED
             continue
         rows = head.rows
+        bytes_left -= head.size
         if user_keys and not are_ordinary([key for key, _ in rows]):
-            rows, found = _set_forms_aside(server, shard, rows, others)
+            examined, found, size = _set_forms_aside(server, shard, base, rows, others, bytes_left)
+            rows = rows[:examined]
             with_form += found
-        count, bytes_left = count + len(rows), bytes_left - head.size
-        more = locked is not None or not head.is_complete or len(others) == OTHERS_MAX
+            bytes_left -= size
+        count += len(rows)
+        is_cut_short = len(rows) < len(head.rows) or len(others) == OTHERS_MAX
+        more = locked is not None or not head.is_complete or is_cut_short
         parts[position] = ShardPage(machine.epoch(shard), more)
         if more:
-            key, row = rows[-1]
+            key, stored = rows[-1]
+            row = resolved(reader, base + key, stored)
             cursor = (ListEntry(key, KeyVersion(row_version(key, row))),)
         if more or count >= COUNT_KEYS_MAX or bytes_left <= 0:
             break
@@ -103,28 +113,39 @@ def count_range(server: GroupServer, frame: RangeFrame, *, user_keys: bool = Fal
 
 
 def _set_forms_aside(
-    server: GroupServer, shard: ShardId, rows: list[tuple[bytes, bytes]], others: list[ListEntry]
-) -> tuple[list[tuple[bytes, bytes]], int]:
+    server: GroupServer,
+    shard: ShardId,
+    base: bytes,
+    rows: list[tuple[bytes, bytes]],
+    others: list[ListEntry],
+    bytes_max: int,
+) -> tuple[int, int, int]:
     """Add the rows that have a form but are not provably internal to `others`, until it is full.
 
+    Args:
+        base: The prefix of the shard's row keys.
+        bytes_max: The limit on reading value files. The last value may exceed it.
+
     Returns:
-        The rows that were examined, and how many of them have a form.
+        How many rows were examined, how many of them have a form, and the bytes read from files.
     """
     ttls = server.machine.ttl_table(shard)
     reader = server.replica.store.reader
-    found = 0
-    for at, (key, row) in enumerate(rows):
+    found = size = 0
+    for examined, (key, stored) in enumerate(rows, 1):
         if (form := form_of(key)) is None:
             continue
         found += 1
+        row = resolved(reader, base + key, stored)
+        size += len(row) - len(stored)
         value, version = decode_row(key, row)
         has_ttl = ttls is None or ttls.lookup(reader, key, version) is not None
         verdict = form.classify(key, value, has_ttl)
         if verdict is not RowKind.INTERNAL:
             others.append(ListEntry(key, version, None if verdict is RowKind.USER else value))
-            if len(others) == OTHERS_MAX:
-                return rows[: at + 1], found
-    return rows, found
+        if len(others) == OTHERS_MAX or size > max(bytes_max, 0):
+            return examined, found, size
+    return len(rows), found, size
 
 
 def _spans(server: GroupServer, frame: RangeFrame) -> list[Range | Answer]:

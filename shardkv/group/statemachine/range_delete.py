@@ -23,7 +23,7 @@ feature level, which rises through the log. Entries that were logged at level 6 
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
@@ -51,6 +51,9 @@ _OPEN_BRACE: Final = ord("{")
 _AFTER_HIDDEN: Final = after_prefix(HIDDEN)
 _HEADS: Final = (TREE_HEAD, LEGACY_HEAD)
 _CLAIM_AT_LEVEL_6: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
+
+Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
+"""Returns the rows between two keys."""
 
 
 class _Action(Enum):
@@ -127,7 +130,7 @@ def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) 
             bytes_left = bytes_left - head.size
             highest = max(row_versions(head.rows), default=0)
             lo = end if head.is_complete else base + keys[-1] + b"\0"
-    for row_key, row in visible_rows(rows, base, lo, hi):
+    for row_key, row in visible_rows(rows.range, base, lo, hi):
         key = row_key[DATA_KEY_BYTES:]
         if examined == command.keys_max or bytes_left <= 0:
             resume = key
@@ -179,8 +182,8 @@ def _may_be_deleted(key: bytes, level: int) -> bool:
     return form.classify(key, None, None) is not RowKind.INTERNAL
 
 
-def visible_rows(rows: Reader, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the rows in `[lo, hi)` without reading the hidden keys, which may be gigabytes."""
+def visible_rows(scan: Scan, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Scan `[lo, hi)` without reading the hidden keys, which may be gigabytes."""
     for begin, end in ((lo, min(hi, base + HIDDEN)), (max(lo, base + _AFTER_HIDDEN), hi)):
         if begin < end:
-            yield from rows.range(begin, end)
+            yield from scan(begin, end)
