@@ -584,7 +584,7 @@ def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
     throttle = node.assembly.service.throttle
     yield _counter(
         "shardkv_move_budget_spent_seconds", "Estimated time that this node has spent on shard "
-        "transfers, snapshots, usage scans and paced deletion.",
+        "transfers, snapshots, usage scans, replica comparisons and paced deletion.",
         throttle.budget.spent_seconds,
     )  # fmt: skip
     yield _counter(

@@ -58,7 +58,7 @@ class Maintenance:
         serve_peer_checks(
             host.node, transport, peer_transport, lambda: assembly.feed.view, is_overloaded
         )
-        self.verifier = VerifyService(host, retire, rng)
+        self.verifier = VerifyService(host, assembly.service.throttle, retire, rng)
         self.verifier.serve(transport)
         self.slow_disk = SlowDiskHandover(host, transport, lambda: assembly.feed.view)
         self.healer = Healer(

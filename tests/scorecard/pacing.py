@@ -30,7 +30,7 @@ _ROWS = (
     ),
     (
         "Y04", "a pause can outlast the timeout of a pull",
-        Edit(POLICY, "(cost), PAUSE_SECONDS_MAX)", "(cost), inf)"),
+        Edit(POLICY, "own_pause, PAUSE_SECONDS_MAX)", "own_pause, inf)"),
         BUDGET + "test_a_pause_ends_before_the_pull_times_out",
     ),
     (

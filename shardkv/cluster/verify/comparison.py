@@ -12,7 +12,7 @@ agrees, the difference is only reported.
 """
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
@@ -47,8 +47,8 @@ TIMEOUTS_MAX: Final = 4
 """The number of consecutive timeouts after which a node is skipped."""
 POLL_SECONDS: Final = 0.02
 POLL_SECONDS_MAX: Final = 0.5
-RATE_BYTES: Final = 64 * 1024 * 1024
-"""The bytes per second that each replica reads in an operator-initiated comparison."""
+RATE_BYTES: Final = 256 * 1024 * 1024
+"""The most bytes per second that each replica reads in an operator-initiated comparison."""
 UNSUPPORTED: Final = "the node's version does not support verification"
 
 ReplyT = TypeVar("ReplyT", bound=tuple[object, ...])
@@ -153,9 +153,16 @@ class Verifier:
 
     Args:
         addresses: The client address of each node, by name.
+        progress: Called after each poll with the report of the replica that has read the least.
     """
 
-    def __init__(self, transport: Transport, addresses: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        addresses: Mapping[str, str],
+        progress: Callable[[VerifyProgress], object] = lambda _: None,
+    ) -> None:
+        self._progress = progress
         self._transport = transport
         self._addresses = addresses
 
@@ -239,6 +246,8 @@ class Verifier:
                 *(self._query_progress(node, at) for node, at in left.items())
             )
             now = loop.time()
+            if reports := [reply for reply in answers if isinstance(reply, VerifyProgress)]:
+                self._progress(min(reports, key=lambda report: report.bytes_read))
             for node, reply in zip(list(left), answers, strict=True):
                 timeouts[node] = timeouts[node] + 1 if reply is None else 0
                 if reply is None:

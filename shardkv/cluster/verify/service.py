@@ -15,9 +15,9 @@ a replica may pin its state at the other one's marker. The reply includes the in
 compares only equal indexes and otherwise retries (`comparison.py`).
 
 Pinning a snapshot copies nothing, but the database must retain old rows until it has been read.
-Reading proceeds in slices of about 1 ms, with pauses that enforce the requested rate, and keeps one
-row in memory. A node holds at most `JOBS_MAX` snapshots, each only while the caller keeps
-polling its progress.
+Reading proceeds in slices of about 2 ms, and keeps one row in memory. The pauses between them
+enforce the requested rate and the node's budget for scans (`move_budget.py`). A node holds at most
+`JOBS_MAX` snapshots, each only while the caller keeps polling its progress.
 """
 
 import asyncio
@@ -37,6 +37,7 @@ from raft.host.rsm import NO_COMMANDS
 from raft.ports import Capture
 from raft.types import GroupId
 from shardkv.cluster.verify.replica_eviction import can_still_commit
+from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.digests import Digest, digests
 from shardkv.protocol.admin import rpc_handler
 from shardkv.protocol.verify import (
@@ -64,8 +65,6 @@ JOBS_MAX: Final = 16
 """The maximum number of comparisons on a node, whether waiting, reading or finished."""
 IDLE_SECONDS: Final = 30.0
 """How long a comparison is kept without being polled."""
-SLICE_PAUSE_SECONDS: Final = 0.004
-"""The minimum pause between slices, which leaves most CPU time to clients at any rate."""
 DROP_SECONDS: Final = 10.0
 """How long a divergent replica stays stopped before its data is deleted.
 
@@ -78,8 +77,9 @@ DIVERGED_REASON: Final = "its state differs from that of the other replicas"
 class _DigestJob:
     """One comparison on one replica: waiting for the marker, reading, or finished."""
 
-    def __init__(self, replica: Replica, request: BeginDigest) -> None:
+    def __init__(self, replica: Replica, request: BeginDigest, throttle: TransferThrottle) -> None:
         self.replica = replica
+        self.throttle = throttle
         self.wanted = frozenset(request.shards)
         self.rate = max(1, request.bytes_per_second)
         self.state = WAITING
@@ -97,14 +97,19 @@ class _DigestJob:
         self.task = start_background_task(self._read(capture), "a replica's state was not hashed")
 
     async def _read(self, capture: Capture) -> None:
+        clock = self.throttle.clock
         try:
+            started = clock()
             with closing(digests(capture.reader, self.replica.gid, self.wanted)) as slices:
                 for found in slices:
                     if isinstance(found, Digest):
                         self.digests[found.shard] = found.digest
                         continue
                     self.bytes_read += found
-                    await asyncio.sleep(max(found / self.rate, SLICE_PAUSE_SECONDS))
+                    await self.throttle.pause_scan(clock() - started)
+                    # This yields to the event loop even if no time is left to wait.
+                    await asyncio.sleep(started + found / self.rate - clock())
+                    started = clock()
             self.state = DONE
         except SnapshotRevoked as error:
             self.failure = str(error)
@@ -135,9 +140,14 @@ class VerifyService:
     """
 
     def __init__(
-        self, host: Host, retire: Callable[[GroupId], Awaitable[None]], rng: Random
+        self,
+        host: Host,
+        throttle: TransferThrottle,
+        retire: Callable[[GroupId], Awaitable[None]],
+        rng: Random,
     ) -> None:
         self._host = host
+        self._throttle = throttle
         self._retire = retire
         self._rng = rng
         self._jobs: dict[int, _DigestJob] = {}
@@ -170,7 +180,7 @@ class VerifyService:
                 f"this node has reached its limit of {JOBS_MAX} concurrent comparisons",
             )
         ticket = self._rng.getrandbits(62)
-        self._jobs[ticket] = _DigestJob(replica, request)
+        self._jobs[ticket] = _DigestJob(replica, request, self._throttle)
         self._reset_idle_timer(ticket)
         return BeginDigestReply(ticket, replica.id)
 
@@ -193,8 +203,7 @@ class VerifyService:
         if job.state == WAITING:
             _check_running(job.replica)
         self._reset_idle_timer(request.ticket)
-        finished = sorted(job.digests.items()) if job.state == DONE else []
-        shards = tuple(ShardDigest(*one) for one in finished)
+        shards = tuple(ShardDigest(*one) for one in sorted(job.digests.items()))
         return VerifyProgress(job.state, job.index, job.term, job.bytes_read, shards)
 
     async def condemn(self, request: DiscardReplica) -> ReplicaDiscarded:

@@ -13,6 +13,10 @@ Invariants:
 - *Every pause is at most `PAUSE_SECONDS_MAX`.* Each worker therefore makes progress under any load.
 - *A node without client load never pauses*, whatever it was charged before.
 
+A *scan* reads local rows for a report or a comparison. It adds nothing to the log or the network,
+so a client waits at most for its current step. Its pauses therefore reach their full length only at
+a much higher load than those of a move.
+
 The caller passes in the time, in seconds.
 """
 
@@ -23,6 +27,8 @@ from shardkv.limits import BUSY_CHUNK_BYTES, CHUNK_BYTES_MAX, MIB, MOVE_BUDGET_P
 
 BUSY_OPERATIONS: Final = 20.0
 """The rate of client operations per second from which the budget applies in full."""
+SCAN_BUSY_OPERATIONS: Final = 2000.0
+"""The same for scans. At this rate, clients need a large part of the event loop's time."""
 SAMPLE_SECONDS: Final = 0.25
 """The minimum interval over which client operations are counted."""
 PAUSE_SECONDS_MAX: Final = 0.5
@@ -47,6 +53,8 @@ class MoveBudget:
         """The share of a busy node's time that optional work may use. Operators can change it."""
         self.load = 0.0
         """The client load at the last sample, from 0 (idle) to 1."""
+        self.scan_load = 0.0
+        """The same load on the scale for scans."""
         self.spent_seconds = 0.0
         """The total cost of all charges."""
         self._sampled_at = -inf
@@ -61,8 +69,9 @@ class MoveBudget:
         """Update the load from the total number of client operations that the node has handled."""
         # Cap the interval at 1 s, so that a long gap between samples does not dilute the load.
         rate = (operations - self._operations) / min(now - self._sampled_at, 1.0)
-        # The total falls when a replica is removed from the node.
-        self.load = min(1.0, rate / BUSY_OPERATIONS) if rate >= 0 else self.load
+        if rate >= 0:  # The total falls when a replica is removed from the node.
+            self.load = min(1.0, rate / BUSY_OPERATIONS)
+            self.scan_load = min(1.0, rate / SCAN_BUSY_OPERATIONS)
         self._sampled_at, self._operations = now, operations
         if not self.load:
             self._paid_at = -inf
@@ -93,7 +102,15 @@ class MoveBudget:
         self.spent_seconds += cost
         if size and self.load:
             self._moved_at = now
-        pause = min(max(self._paid_at - now, 0.0) + self._pause_after(cost), PAUSE_SECONDS_MAX)
+        return self._queue_up(now, self._pause_after(cost))
+
+    def charge_scan(self, now: float, seconds: float) -> float:
+        """Like `charge`, for a step of a scan."""
+        self.spent_seconds += seconds
+        return self._queue_up(now, self.scan_load * seconds * 100 / self.percent)
+
+    def _queue_up(self, now: float, own_pause: float) -> float:
+        pause = min(max(self._paid_at - now, 0.0) + own_pause, PAUSE_SECONDS_MAX)
         self._paid_at = now + pause
         return pause
 

@@ -70,7 +70,15 @@ class TransferThrottle:
 
     async def pause(self, seconds: float = 0.0, size: int = 0) -> None:
         """Charge finished work, and wait until it and all earlier work is paid off."""
-        if pause := self.charge(seconds, size):
+        await self._sleep(self.charge(seconds, size))
+
+    async def pause_scan(self, seconds: float) -> None:
+        """Like `pause`, after a step of a scan that blocked the event loop for `seconds`."""
+        self._sample()
+        await self._sleep(self.budget.charge_scan(self._loop.time(), seconds))
+
+    async def _sleep(self, pause: float) -> None:
+        if pause:
             self.paused_seconds += pause
             self._paused += 1
             try:

@@ -73,7 +73,7 @@ class UsageService:
             service.count_shed(caller, len(request.cursors))
             return ScanReply()
         # Scans share the budget of shard transfers, which protects the node's clients.
-        await service.throttle.pause(seconds)
+        await service.throttle.pause_scan(seconds)
         return reply
 
     async def hot(self, request: HotRequest) -> HotReply:

@@ -31,9 +31,9 @@ from shardkv.group.statemachine.rows import (
 from shardkv.group.statemachine.shard import live_prefixes
 
 DIGEST_BYTES: Final = 16
-SLICE_ROWS: Final = 256
-SLICE_BYTES: Final = 128 * 1024
-"""A slice ends at the row that reaches either limit, which takes about 1 ms."""
+SLICE_ROWS: Final = 1024
+SLICE_BYTES: Final = 512 * 1024
+"""A slice ends at the row that reaches either limit, which takes about 2 ms."""
 
 _LENGTHS: Final = Struct(">II")
 _LAST_KEY: Final = b"\xff" * 8

@@ -1,7 +1,7 @@
 """Tests for a node's verify service: holding captured states and stopping divergent replicas."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +13,9 @@ from labrpc.sim.loop import run
 from raft.host.rsm import NO_COMMANDS
 from raft.types import GroupId
 from shardkv.cluster.verify import service
+from shardkv.cluster.verify.comparison import RATE_BYTES
 from shardkv.cluster.verify.service import IDLE_SECONDS, JOBS_MAX, VerifyService
+from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine import digests
 from shardkv.group.statemachine.digests import Digest
 from shardkv.protocol.verify import (
@@ -78,8 +80,14 @@ class Replica:
 Scenario = Callable[[VerifyService, Replica], Coroutine[Any, Any, None]]
 
 
-def run_scenario(scenario: Scenario, goes_on: Callable[..., Any] | None = None) -> list[GroupId]:
-    """Run a scenario, and return the groups whose data was deleted."""
+def run_scenario(
+    scenario: Scenario, operations_per_second: int = 0, work_seconds: Callable[[], float] = float
+) -> list[GroupId]:
+    """Run a scenario, and return the groups whose data was deleted.
+
+    Args:
+        work_seconds: Returns the CPU time used so far, which virtual time does not include.
+    """
     retired: list[GroupId] = []
 
     async def main() -> None:
@@ -90,7 +98,12 @@ def run_scenario(scenario: Scenario, goes_on: Callable[..., Any] | None = None) 
             retired.append(gid)
             del host.replicas[gid]
 
-        verify = VerifyService(host, retire, Random(1))
+        loop = asyncio.get_running_loop()
+        throttle = TransferThrottle(
+            lambda: round(loop.time() * operations_per_second),
+            lambda: loop.time() + work_seconds(),
+        )
+        verify = VerifyService(host, throttle, retire, Random(1))
         verify.serve(SimpleNamespace(serve=lambda *_: None))  # type: ignore[arg-type]
         await scenario(verify, replica)
         await verify.close()
@@ -126,6 +139,38 @@ def test_digest_is_reported_after_rate_limited_read_completes(
         assert state.closed == 1
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize(
+    ("operations_per_second", "least", "most"), [(0, 0.0, 0.1), (100, 0.5, 1.5), (5000, 12, 14)]
+)
+def test_a_comparison_pauses_in_proportion_to_the_client_load(
+    operations_per_second: int, least: float, most: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slices = 0
+
+    def two_seconds_of_work(*_: object) -> Iterator[int]:
+        nonlocal slices
+        for _slice in range(1000):
+            slices += 1
+            yield digests.SLICE_BYTES
+
+    monkeypatch.setattr(service, "digests", two_seconds_of_work)
+
+    async def scenario(verify: VerifyService, replica: Replica) -> None:
+        loop = asyncio.get_running_loop()
+        await asyncio.sleep(1)
+        ticket = (await verify.begin(BEGIN._replace(bytes_per_second=RATE_BYTES))).ticket
+        begun = loop.time()
+        replica.apply_mark({})
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert slices <= 5, "other tasks run between the slices"
+        while (await verify.progress(ProgressQuery(ticket))).state != DONE:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        assert least <= loop.time() - begun <= most
+
+    run_scenario(scenario, operations_per_second, lambda: slices * 0.002)
 
 
 def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.MonkeyPatch) -> None:

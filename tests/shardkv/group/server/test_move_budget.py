@@ -14,6 +14,7 @@ from shardkv.group.server.move_budget import (
     BYTE_SECONDS,
     CONTENDED_SECONDS,
     PAUSE_SECONDS_MAX,
+    SCAN_BUSY_OPERATIONS,
     MoveBudget,
 )
 from shardkv.group.server.transfer_source import may_pause
@@ -54,6 +55,20 @@ def test_pauses_queue_up_and_are_paid_off_over_time() -> None:
 
 def test_a_light_load_shortens_the_pause() -> None:
     assert budget_at(BUSY_OPERATIONS / 4).charge(0.0, 0.01, 0) == pytest.approx(0.01 / SHARE / 4)
+
+
+def test_a_light_client_slows_a_move_but_hardly_a_scan() -> None:
+    assert budget_at(100).charge(0.0, 0.01, 0) == pytest.approx(0.01 / SHARE)
+    assert 0 < budget_at(100).charge_scan(0.0, 0.01) < 0.005
+    assert budget_at(0).charge_scan(0.0, 0.01) == 0
+
+
+def test_scans_and_moves_share_the_budget_of_a_busy_node() -> None:
+    budget, pause = budget_at(SCAN_BUSY_OPERATIONS), 0.01 / SHARE
+    assert budget.charge_scan(0.0, 0.01) == pytest.approx(pause)
+    assert budget.charge(0.0, 0.01, 0) == pytest.approx(2 * pause)
+    assert budget.charge_scan(0.0, 0.01) == pytest.approx(3 * pause)
+    assert budget.charge_scan(0.0, 900.0) == PAUSE_SECONDS_MAX
 
 
 def test_a_pause_ends_before_the_pull_times_out() -> None:
