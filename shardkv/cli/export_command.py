@@ -29,6 +29,7 @@ from shardkv.cli import output
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import PIECE_BYTES
 from shardkv.cli.options import ReadOptions, read_options, single_option
+from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import PathType, Request, cluster_options, print_json, run
 from shardkv.cli.siblings import with_siblings
 from shardkv.client.interchange.native import (
@@ -233,9 +234,6 @@ def _exists(name: str, directory: int) -> bool:
     except FileNotFoundError:
         return False
     return True
-
-
-_PROGRESS_SECONDS: Final = 0.5
 
 
 class _Summary(NamedTuple):
@@ -480,14 +478,5 @@ async def _add_file(store: "FileSource", key: bytes, writer: "ExportWriter") -> 
 @contextlib.contextmanager
 def _progress_line() -> Iterator[Callable[[int, int], None]]:
     """Yield a function that shows the number of keys and bytes, if stderr is a terminal."""
-    is_terminal, shown_at = sys.stderr.isatty(), time.monotonic()
-
-    def show(rows: int, size: int) -> None:
-        nonlocal shown_at
-        if is_terminal and (now := time.monotonic()) - shown_at > _PROGRESS_SECONDS:
-            shown_at = now
-            click.echo(f"\r{rows} keys, {size >> 20} MiB", err=True, nl=False)
-
-    yield show
-    if is_terminal:
-        click.echo(err=True)
+    with progress_line() as show:
+        yield lambda rows, size: show(f"{rows} keys, {size >> 20} MiB")

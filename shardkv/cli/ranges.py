@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 import click
 
 from shardkv.cli.options import ReadOptions, escaped_option, key_bytes, read_options
+from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import Request, cluster_options, print_result, run_on_store
 from shardkv.util.text import quoted
 
@@ -66,7 +67,14 @@ def count(
     """
     begin = key_bytes(prefix, escaped=escaped)
     low, high = optional_key(start, escaped), optional_key(end, escaped)
-    keys = run_on_store(request, lambda kv: kv.count(begin, start=low, end=high, **options))
+    with progress_line() as show:
+
+        def progress(so_far: int) -> None:
+            show(f"counted {so_far:,} keys")
+
+        keys = run_on_store(
+            request, lambda kv: kv.count(begin, start=low, end=high, progress=progress, **options)
+        )
     print_result(request, {"count": keys}, f"{keys}\n")
     if not keys:
         explain_empty("count", prefix, low, high)

@@ -8,6 +8,7 @@ from typing import Final
 import click
 
 from shardkv.cli.options import escaped_option, key_bytes
+from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run_on_store
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
 from shardkv.limits import KEY_BYTES_MAX
@@ -59,10 +60,17 @@ def du(
     the keys in small steps without sending any values. --timeout applies to each step.
     """
     start = key_bytes(prefix, escaped=escaped)
-    report = run_on_store(
-        request,
-        lambda kv: kv.usage(start, delimiter=os.fsencode(delimiter), depth=depth, limit=limit),
-    )
+    with progress_line() as show:
+        report = run_on_store(
+            request,
+            lambda kv: kv.usage(
+                start,
+                delimiter=os.fsencode(delimiter),
+                depth=depth,
+                limit=limit,
+                progress=lambda so_far: show(f"scanned {so_far:,} keys"),
+            ),
+        )
     if request.as_json:
         print_json(usage_document(report, text_fields))
     else:

@@ -2,19 +2,21 @@
 
 import asyncio
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import click
 
 from shardkv.cli.connection import connect_cluster
+from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import BoundedInt, Request, cluster_options_with_timeout, print_json, run
 from shardkv.cluster.admin.configuration import GID_MAX
 from shardkv.cluster.admin.replica_moves import groups_of, title
 from shardkv.cluster.verify.comparison import Comparison, DivergentReplica, Group, Verifier
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
-from shardkv.util.text import plural
+from shardkv.protocol.verify import VerifyProgress
+from shardkv.util.text import byte_size, plural
 
 VERIFY_SECONDS: Final = 600.0
 ATTEMPTS: Final = 3
@@ -40,7 +42,7 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
     with status 3 if some replicas could not be compared.
     """
 
-    async def work() -> list[Comparison]:
+    async def work(show: Callable[[str], None]) -> list[Comparison]:
         deadline = asyncio.get_running_loop().time() + request.timeout
         async with connect_cluster(request, "ctl") as conn:
             conn.require_operator()
@@ -51,13 +53,14 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
                     if attempt:
                         await asyncio.sleep(PAUSE_SECONDS)
                         survey = await conn.survey()
-                    compared = await compare(conn.transport, gid, survey, deadline)
+                    compared = await compare(conn.transport, gid, survey, deadline, show)
                     if not compared.failure or asyncio.get_running_loop().time() > deadline:
                         break
                 found.append(compared)
             return found
 
-    found = run(work())
+    with progress_line() as show:
+        found = run(work(show))
     if request.as_json:
         identical = not any(map(_differs, found))
         print_json({"alike": identical, "groups": list(map(_comparison_json, found))})
@@ -74,8 +77,18 @@ def exit_status(found: Sequence[Comparison]) -> int:
     return 3 if any(one.failure or one.skipped for one in found) else 0
 
 
-async def compare(transport: Any, gid: int, survey: Survey, deadline: float) -> Comparison:
-    """Compare the replicas of one group, or return the reason that they cannot be compared."""
+async def compare(
+    transport: Any,
+    gid: int,
+    survey: Survey,
+    deadline: float,
+    show: Callable[[str], None] = lambda _: None,
+) -> Comparison:
+    """Compare the replicas of one group, or return the reason that they cannot be compared.
+
+    Args:
+        show: Displays a line of progress.
+    """
     seen = survey.seen
     leads = leader_of(gid, seen)
     if leads is None:
@@ -89,7 +102,16 @@ async def compare(transport: Any, gid: int, survey: Survey, deadline: float) -> 
     answered = [status for status in seen.values() if status is not None]
     places = {node: client for status in answered for node, client in status.known}
     places |= {status.node: status.client for status in answered}
-    return await Verifier(transport, places).compare(Group.from_status(*leads), deadline=deadline)
+    shards = len(leads[1].shards)
+    verifier = Verifier(transport, places, lambda at: show(format_progress(gid, shards, at)))
+    return await verifier.compare(Group.from_status(*leads), deadline=deadline)
+
+
+def format_progress(gid: int, shards: int, slowest: VerifyProgress) -> str:
+    """Describe how far a comparison is. Nodes up to 0.8.0 report no shards before the end."""
+    text = f"{title(gid)}: read {byte_size(slowest.bytes_read)}"
+    done = len(slowest.digests)
+    return f"{text}, {done} of {shards} shards" if 0 < done <= shards else text
 
 
 def _differs(found: Comparison) -> bool:

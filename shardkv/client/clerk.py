@@ -28,6 +28,7 @@ from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import (
     build_write,
+    check_progress,
     check_session,
     check_version,
     collection_items,
@@ -1089,11 +1090,12 @@ class Store(metaclass=WithMovedMembers):
         consistency: Consistency | str = Consistency.LINEARIZABLE,
         max_age: float | None = None,
         session: ReadSession | None = None,
+        progress: Callable[[int], object] | None = None,
         timeout: float | None = None,
     ) -> int:
         """Return the number of keys that `list` would return, without transferring them.
 
-        The servers scan the keys in bounded steps, so the time grows with their number and size.
+        The servers scan the keys in bounded steps, so the time grows with their number.
         Like a listing, a count is not a snapshot: a key that exists throughout is counted exactly
         once, and a key that is created or deleted meanwhile may or may not be counted.
 
@@ -1104,6 +1106,7 @@ class Store(metaclass=WithMovedMembers):
             consistency: The consistency level, as for `get`.
             max_age: The maximum staleness of a stale read, as for `get`.
             session: A session, as for `get`.
+            progress: Called with the number of keys counted so far, as for `delete_prefix`.
             timeout: The timeout for each step, in seconds.
 
         Raises:
@@ -1114,8 +1117,9 @@ class Store(metaclass=WithMovedMembers):
         selection = select(prefix, start, end)
         session = check_session(session, self._cluster)
         options = ReadArguments(False, consistency, max_age, session, timeout)
-        return await self._internals.lists.count(
-            selection, self._internals.lists.options(selection, options)
+        lists = self._internals.lists
+        return await lists.count(
+            selection, lists.options(selection, options), progress=check_progress(progress)
         )
 
     async def usage(
@@ -1125,6 +1129,7 @@ class Store(metaclass=WithMovedMembers):
         delimiter: bytes | str = b"/",
         depth: int = 1,
         limit: int = 10,
+        progress: Callable[[int], object] | None = None,
         timeout: float | None = None,
     ) -> "UsageReport":
         """Return the number and size of the keys under `prefix`, by prefix and by shard.
@@ -1137,6 +1142,7 @@ class Store(metaclass=WithMovedMembers):
             delimiter: Separates the levels of a key.
             depth: The number of levels below `prefix` by which keys are grouped, at most 32.
             limit: The number of largest prefixes and keys to return, at most 100.
+            progress: Called with the number of keys scanned so far, as for `delete_prefix`.
             timeout: How long the scan may go without progress, in seconds.
 
         Raises:
@@ -1149,7 +1155,8 @@ class Store(metaclass=WithMovedMembers):
             to_bytes(prefix, "prefix"), to_bytes(delimiter, "delimiter"), depth, limit
         )
         engine = self._operations
-        return await SizeScan(engine.network, options, engine.resolve_timeout(timeout)).run()
+        seconds = engine.resolve_timeout(timeout)
+        return await SizeScan(engine.network, options, seconds, check_progress(progress)).run()
 
     async def hot(
         self, prefix: bytes | str = b"", *, limit: int = 10, timeout: float | None = None

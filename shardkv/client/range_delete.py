@@ -22,7 +22,7 @@ from typing import Final
 from labrpc.calls import BULK
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.engine.arguments import to_bytes
+from shardkv.client.engine.arguments import check_progress, to_bytes
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
@@ -169,12 +169,10 @@ class RangeDelete:
         session: ReadSession | None,
         timeout: float | None,
     ) -> None:
-        if progress is not None and not callable(progress):
-            raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
         self._deleted = 0
         self._engine = engine
         self._keys = keys
-        self._progress = progress
+        self._progress = check_progress(progress)
         self._store = store
         self._session = session
         self._timeout = timeout
@@ -282,14 +280,14 @@ class RangeDelete:
                 self._deleted += existed
 
         await gather_all(map(delete, rows))
-        if self._deleted > before and self._progress is not None:
+        if self._deleted > before:
             self._progress(self._deleted)
         if self._failure is not None:
             raise self._failure
 
     def _count(self, deleted: int) -> None:
         self._deleted += deleted
-        if deleted and self._progress is not None:
+        if deleted:
             self._progress(self._deleted)
 
     def _fail(self, error: Exception) -> None:

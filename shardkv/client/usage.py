@@ -10,7 +10,7 @@ averages decay as fast as the new node's rise, so their sum stays right.
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from heapq import nsmallest
 from typing import Final
 
@@ -64,17 +64,26 @@ class SizeScan:
 
     Args:
         timeout: How long the scan may go without progress, in seconds.
+        progress: Called with the number of keys so far, after each round of steps.
     """
 
-    def __init__(self, network: Network, options: ScanOptions, timeout: float) -> None:
+    def __init__(
+        self,
+        network: Network,
+        options: ScanOptions,
+        timeout: float,
+        progress: Callable[[int], object],
+    ) -> None:
         check_options(options)
         self._network = network
         self._options = options
         self._timeout = positive_seconds(timeout)
+        self._progress = progress
         self._route = Route(network, prefer_leader=False)
         self._outdated_nodes: set[Address] = set()
         self._cursors: dict[ShardId, bytes] = {}  # The cursor of each unfinished shard.
         self._steps = 0  # Number of steps that made progress.
+        self._keys = 0
         self._shards: list[ShardUsage] = []
         self._chunk_size = 0
         self._prefixes = HeavyHitters(PREFIXES_MAX)
@@ -95,7 +104,7 @@ class SizeScan:
             ) from None
         heaviest = self._prefixes.heaviest(self._options.limit)
         return UsageReport(
-            sum(shard.keys for shard in self._shards),
+            self._keys,
             sum(shard.size for shard in self._shards) + self._chunk_size,
             tuple([PrefixUsage(name, entry.count, int(entry.weight)) for name, entry in heaviest]),
             tuple(self._largest),
@@ -114,6 +123,7 @@ class SizeScan:
             if self._steps > steps:
                 deadline.reschedule(asyncio.get_running_loop().time() + self._timeout)
                 backoff.reset()
+                self._progress(self._keys)
             elif RetryAction.RETRY_NOW not in actions:
                 self._network.outage()  # Start the diagnosis for a possible error message.
                 await asyncio.sleep(backoff.next())
@@ -172,6 +182,7 @@ class SizeScan:
                 continue
             self._route.redirects.reset_hops(shard)
             self._steps += 1
+            self._keys += step.keys
             _, keys, size = self._shards[shard]
             self._shards[shard] = ShardUsage(shard, keys + step.keys, size + step.size)
             self._chunk_size += step.file_size

@@ -186,27 +186,34 @@ class UserLists(Lists):
         selection: Selection,
         options: ListOptions,
         is_counted: Callable[[bytes], bool] | None = None,
+        progress: Callable[[int], object] = lambda _: None,
     ) -> int:
         """Count the keys that `chunks` would yield.
 
         Args:
             is_counted: If given, internal rows never count, and a user's key that has a form counts
                 only if this function accepts it.
+            progress: Called with the count so far. That starts again if a node proves too old.
         """
         named = options.prefix if is_counted is None else b""
         accepts = is_counted or (lambda key: True)
         if not names_a_namespace(named):
             with suppress(CountUnsupported):
-                return await self._count_on_servers(selection, options, accepts)
+                return await self._count_on_servers(selection, options, accepts, progress)
         total = 0
         async for rows in self.stored_chunks(selection, options, None, None):
             total += sum(
                 accepts(row.key) for row in await self.without_internal(rows, options, named)
             )
+            progress(total)
         return total
 
     async def _count_on_servers(
-        self, selection: Selection, options: ListOptions, accepts: Callable[[bytes], bool]
+        self,
+        selection: Selection,
+        options: ListOptions,
+        accepts: Callable[[bytes], bool],
+        progress: Callable[[int], object],
     ) -> int:
         total = 0
         for bounds in selection.segments():
@@ -215,6 +222,7 @@ class UserLists(Lists):
                 undecided = [row for row in rows if row.value is not None]
                 homes = await _look_up(lambda row: self._is_home(row, options), undecided)
                 total += ordinary + len(rows) - sum(homes)
+                progress(total)
         return total
 
 

@@ -14,7 +14,7 @@ from shardctrler.types import ShardId
 from shardkv import InvalidArgument, PermissionDenied, Put, Unavailable
 from shardkv.cli.usage import hot_text, usage_text
 from shardkv.client import usage
-from shardkv.group.server import shard_sizes, size_scan
+from shardkv.group.server import ranges, shard_sizes, size_scan
 from shardkv.protocol import admin
 from shardkv.protocol.files import HEAD, Head
 from shardkv.protocol.usage import HOT, SCAN, ScanOptions, ScanReply, ScanRequest
@@ -125,6 +125,22 @@ def test_prefix_overflow_keeps_largest_and_reports_error_bound(
         assert 0 < report.prefix_error >= 2000 - report.prefixes[0].size >= 0
         assert len(report.prefixes) <= 16
         assert "too many prefixes" in usage_text(report, 10)
+
+    with_users(scenario)
+
+
+@pytest.mark.parametrize("report", ["count", "usage"])
+def test_progress_rises_to_the_number_of_keys(report: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(size_scan, "STEP_ROWS_MAX", 5)
+    monkeypatch.setattr(ranges, "COUNT_KEYS_MAX", 5)
+
+    async def scenario(world: AuthorizedCluster) -> None:
+        await world.ops.put_many({f"key/{n}": "v" for n in range(50)})
+        totals: list[int] = []
+        await getattr(world.ops, report)(progress=totals.append)
+        assert totals == sorted(totals) and totals[0] < totals[-1] == 50
+        with pytest.raises(InvalidArgument, match="progress must be a function"):
+            await getattr(world.ops, report)(progress=True)
 
     with_users(scenario)
 

@@ -5,7 +5,7 @@ Parameters typed as `object` come straight from the caller and are checked at ru
 
 import asyncio
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, TypeVar
 
@@ -123,6 +123,15 @@ def positive_seconds(timeout: object) -> float:
     if not seconds > 0:
         raise invalid_timeout_error(seconds)
     return seconds
+
+
+def check_progress(progress: object) -> Callable[[int], object]:
+    """Return a caller's progress callback, or one that does nothing in place of None."""
+    if progress is None:
+        return lambda _: None
+    if not callable(progress):
+        raise InvalidArgument(f"progress must be a function, not {type(progress).__name__}")
+    return progress
 
 
 def check_session(session: object, cluster: bytes) -> ReadSession | None:

@@ -5,10 +5,11 @@ import asyncio
 import pytest
 
 from raft.types import GroupId
-from shardkv.cli.verify import compare, exit_status, format_comparison
+from shardkv.cli.verify import compare, exit_status, format_comparison, format_progress
 from shardkv.cluster.verify.comparison import Comparison, Group
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus
+from shardkv.protocol.verify import READING, ShardDigest, VerifyProgress
 
 VOTERS = tuple(MemberStatus(number, f"n{number}", f"n{number}:1") for number in (1, 2, 3))
 ALONE = NodeStatus(
@@ -39,6 +40,13 @@ def test_leaderless_group_is_reported_with_the_nodes_to_start(gid: int, expected
     found = asyncio.run(compare(None, gid, survey, deadline=0.0))
 
     assert format_comparison(found) == [expected]
+
+
+def test_progress_names_the_finished_shards_if_the_node_reports_them() -> None:
+    reading = VerifyProgress(READING, 9, 2, 500, ())
+    assert format_progress(1, 64, reading) == "group 1: read 500 B"
+    reading = reading._replace(digests=(ShardDigest(0, b"a"), ShardDigest(1, b"b")))
+    assert format_progress(1, 64, reading) == "group 1: read 500 B, 2 of 64 shards"
 
 
 def test_the_worst_group_decides_the_exit_status() -> None:
