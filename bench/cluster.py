@@ -125,19 +125,24 @@ def reserved_ports() -> Iterator[int]:
 
 @contextlib.contextmanager
 def cluster(
-    *flags: str, program: tuple[str, ...] = PROGRAM, environment: Mapping[str, str] | None = None
+    *flags: str,
+    program: tuple[str, ...] = PROGRAM,
+    environment: Mapping[str, str] | None = None,
+    data: Path | None = None,
 ) -> Iterator[Running]:
     """Run `shardkv up` in a temporary directory, and yield once the cluster is ready.
 
     Args:
         program: The command that runs `shardkv`.
         environment: The nodes' environment; by default, that of this process.
+        data: A directory to use instead, which is kept and may already hold a cluster.
     """
     with (
         reserved_ports() as port,
-        tempfile.TemporaryDirectory(prefix="shardkv-bench-") as directory,
+        tempfile.TemporaryDirectory(prefix="shardkv-bench-") as temporary,
         tempfile.NamedTemporaryFile(prefix="shardkv-bench-", suffix=".log") as log,
     ):
+        directory = temporary if data is None else str(data)
         command = [*program, "up", "--data", directory, "--base-port", str(port), *flags]
         process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=log, text=True, env=environment

@@ -90,6 +90,7 @@ SECTIONS: Final[Mapping[str, tuple[str, Callable[[Found], Section]]]] = {
     "events": ("bench.events", sizing.events),
     "growth-5m": ("bench.growth --out growth-5m", sizing.growth),
     "large-data": ("bench.large_data --publish", large_data.large_data),
+    "reports": ("bench.reports", large_data.reports),
     "scaleout": ("bench.scaleout", sizing.scaleout),
     "groups": ("bench.groups", sizing.groups),
     "transactions": ("bench.transactions", features.transactions),

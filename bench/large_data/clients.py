@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 
 from bench.builds import BenchmarkError
 from bench.large_data.dataset import DELETED_PREFIX, Dataset
+from bench.measuring import quantile
 from shardkv import ShardKVError, aio
 
 CALL_ERRORS: Final = (ShardKVError, ConnectionError)
@@ -42,18 +43,23 @@ class LightClient:
     async def run(self, stop: asyncio.Event) -> dict[str, Any]:
         """Make calls until `stop` is set. The call in flight at that time finishes and counts."""
         loop = asyncio.get_running_loop()
-        calls, longest, errors = 0, 0.0, Counter[str]()
+        latencies: list[float] = []
+        errors = Counter[str]()
         while not stop.is_set():
             # An embedded store can block this loop, so a call counts from when it was due.
             due = loop.time() + LIGHT_PAUSE_SECONDS
             await asyncio.sleep(LIGHT_PAUSE_SECONDS)
             try:
-                await self.call(calls)
+                await self.call(len(latencies))
             except CALL_ERRORS as error:
                 errors[type(error).__name__] += 1
-            calls += 1
-            longest = max(longest, loop.time() - due)
-        return {"calls": calls, "longest_call_seconds": longest, "failed_calls": errors}
+            latencies.append(loop.time() - due)
+        return {
+            "calls": len(latencies),
+            "p99_call_seconds": quantile(latencies, 0.99),
+            "longest_call_seconds": max(latencies, default=0.0),
+            "failed_calls": errors,
+        }
 
     async def call(self, number: int) -> None:
         if number % 2:

@@ -83,11 +83,13 @@ class Nodes:
             if path.is_dir():
                 shutil.rmtree(path)
 
-    def command(self, *words: str, seconds: float) -> None:
-        """Run a `shardkv` command against the cluster."""
+    def command(self, *words: str, seconds: float) -> str:
+        """Run a `shardkv` command against the cluster, and return its output."""
         command = [*self._running.program, *words, "--endpoints", self._endpoints()]
         try:
-            subprocess.run(command, capture_output=True, text=True, timeout=seconds, check=True)
+            return subprocess.run(
+                command, capture_output=True, text=True, timeout=seconds, check=True
+            ).stdout
         except subprocess.TimeoutExpired as error:
             raise BenchmarkError(f"`shardkv {words[0]}` timed out") from error
         except subprocess.CalledProcessError as error:

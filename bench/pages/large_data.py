@@ -5,6 +5,7 @@ from typing import Final
 
 from bench.large_data import clients, dataset, experiment, figures
 from bench.pages.tables import Found, Section, table
+from bench.reports import TARGET_SECONDS
 
 SIZING_STEPS: Final = {
     "load": "Load",
@@ -94,6 +95,28 @@ def large_data(found: Found) -> Section:
     yield table(
         ("Run", *SIZING_STEPS.values()),
         [_sizing_row(run) for run in runs if run["system"] == "shardkv"],
+    )
+
+
+def reports(found: Found) -> Section:
+    options = found["about"]["options"]
+    yield "## Counts, sizes and verification\n"
+    yield (
+        f"Each command runs once on {options['keys']:,} keys of {options['value_bytes']:,} bytes, "
+        "in one group whose files are in the page cache. The time includes starting the command. "
+        "The latencies are those of the light client of the previous section.\n"
+    )
+    yield table(
+        ("Command", "Seconds", "Target, s", "Client's calls/s", "p99, ms", "Longest call, ms"),
+        [
+            [
+                f"`{name}`" if name in TARGET_SECONDS else name,
+                f"{step['seconds']:.1f}" if name in TARGET_SECONDS else "",
+                str(TARGET_SECONDS.get(name, "")),
+                *(f"{step[key]:.0f}" for key in ("calls_per_second", "p99_ms", "max_ms")),
+            ]
+            for name, step in found["steps"].items()
+        ],
     )
 
 
