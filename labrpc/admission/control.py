@@ -13,6 +13,13 @@ from labrpc.admission.time_slice import TimeSlice
 
 SHEDDING_SECONDS: Final = 5.0
 """For how long after its last rejection a process reports that it is shedding load."""
+BYTES_PER_KEY: Final = 16
+KEYS_MAX: Final = 512
+
+
+def estimated_keys(size: int) -> int:
+    """Return the cost of the keys in an undecoded request that may name hundreds of them."""
+    return min(size // BYTES_PER_KEY, KEYS_MAX)
 
 
 class Workload(Enum):

@@ -34,6 +34,9 @@ class Cpu:
         self.context = context
         self.busy_seconds = 0.0
         """The total time that the process has spent."""
+        self.longest_iteration = 0.0
+        """The most time that it has spent in one iteration."""
+        self._iteration_seconds = 0.0
         self._run = run
         self._call_after = call_after
         self._callbacks: list[asyncio.Handle] = []
@@ -59,6 +62,7 @@ class Cpu:
         """Run callbacks until one of them spends time or the iteration ends."""
         iteration = self._iteration
         if not iteration:
+            self._iteration_seconds = 0.0
             for queue in (self._callbacks, self._messages, self._timers):
                 iteration.extend(queue)
                 queue.clear()
@@ -71,4 +75,6 @@ class Cpu:
             if not handle.cancelled():
                 seconds = self._run(handle)
         self.busy_seconds += seconds
+        self._iteration_seconds += seconds
+        self.longest_iteration = max(self.longest_iteration, self._iteration_seconds)
         self._call_after(seconds, self._continue, self.context)

@@ -14,7 +14,7 @@ from math import inf
 from typing import Final
 from zlib import crc32
 
-from labrpc.admission.control import Workload
+from labrpc.admission.control import Workload, estimated_keys
 from labrpc.admission.limit import TARGET_SECONDS
 from labrpc.admission.pending_connections import CLASSES
 from labrpc.admission.queue import Ticket
@@ -69,6 +69,7 @@ class HttpAdmission:
         queue = self.queues[route.workload]
         if (
             queue not in self._unsampled
+            or route.has_many_keys
             or queue.limit.is_engaged
             or queue.queued
             or request.is_closed
@@ -113,10 +114,10 @@ class Turn:
 
     __slots__ = (
         "_admission",
-        "_is_read",
         "_principal",
         "_queue",
         "_request",
+        "_route",
         "_ticket",
         "_weight",
     )
@@ -133,7 +134,7 @@ class Turn:
         self._request = request
         self._principal = principal
         self._queue = admission.queues[route.workload]
-        self._is_read = route.is_read
+        self._route = route
         self._weight = weight  # The number of requests that this one stands for.
         self._ticket: Ticket | None = None
 
@@ -155,6 +156,8 @@ class Turn:
         else:
             request.waited = 0.0  # Only a client's own timeout includes the wait to be accepted.
         cost = self._weight + request.body_bytes // BYTES_PER_COST
+        if self._route.has_many_keys:
+            cost += estimated_keys(request.body_bytes)
         self._ticket = self._queue.try_admit(cost, caller)
         if self._ticket is None:
             await self._wait(cost, caller.deadline, priority)
@@ -185,7 +188,7 @@ class Turn:
             deadline = started + TIMEOUT_SECONDS_DEFAULT
         source = admission.source_of_waiting(request, self._principal.user.name)
         try:
-            with CancelOnDisconnect(request, DOUBTFUL_SECONDS if self._is_read else None):
+            with CancelOnDisconnect(request, DOUBTFUL_SECONDS if self._route.is_read else None):
                 self._ticket = await self._queue.wait(cost, Caller(source, deadline, priority))
         except ClientGone:
             deadline = started

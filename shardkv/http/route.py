@@ -48,11 +48,16 @@ class Route:
         return self.options is None or self.kind == "snapshot"
 
     @cached_property
+    def has_many_keys(self) -> bool:
+        """Whether the body is a list of writes, whose cost exceeds that of its bytes."""
+        return self.workload is Workload.WRITES and self.kind in ("batch", "delete_many", "txn")
+
+    @cached_property
     def workload(self) -> Workload:
         """The admission queue of the route."""
         if self.path == "/count" or self.kind in ("delete_range", "usage"):
             return Workload.REPORTS
-        if self.kind in ("list", "snapshot"):
+        if self.kind in ("list", "snapshot") or self.path.startswith("/copies"):
             return Workload.SCANS
         return Workload.READS if self.is_read else Workload.WRITES
 

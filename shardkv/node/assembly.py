@@ -311,7 +311,9 @@ class GroupServices:
             is_durable=self._services.is_durable,
         )
         self.hint_queue.open()
-        HintedHandoffService(self.hint_queue).serve(self.transport)
+        HintedHandoffService(self.hint_queue).serve(
+            self.transport, self.service.metrics.admission.reading
+        )
         return self.hint_queue
 
     def _get_control_operations(self) -> ControlOperations:

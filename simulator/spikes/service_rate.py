@@ -1,7 +1,7 @@
 """The CPU time that a simulated node spends on each kind of work.
 
 The costs attach to steps that any admission policy must take, and know nothing about the policy.
-A node serves a few hundred operations per second, so that overloading it is cheap. A small write
+`SLOW_NODE` serves a few hundred operations per second, so overloading it is cheap. A small write
 costs its leader 2.6 ms, a rejection after decoding a sixth of that, and one before decoding about
 1%. Clients, timers, snapshots and the controller's commands cost nothing beyond their messages.
 
@@ -35,20 +35,33 @@ class Cost(NamedTuple):
         return items * self.per_item + size * self.per_byte
 
 
-RECEIVE: Final = Cost(30e-6, 3e-9)
-"""Receiving a request, a response or a Raft frame."""
-RESPOND: Final = Cost(0.0, 100e-9)
-"""Building a response. This is what a page of a listing or of a shard transfer costs."""
-DECODE: Final = Cost(400e-6, 40e-9)
-RUN: Final = Cost(400e-6, 0.0)
-"""Checking and proposing a write, or preparing a read."""
-APPLY: Final = Cost(1700e-6, 250e-9)
-"""Applying a command, on every replica."""
-READ: Final = Cost(1200e-6, 50e-9)
+class Costs(NamedTuple):
+    """The cost of each kind of step."""
+
+    receive: Cost
+    """Receiving a request, a response or a Raft frame."""
+    respond: Cost
+    """Building a response. This is what a page of a listing or of a shard transfer costs."""
+    decode: Cost
+    run: Cost
+    """Checking and proposing a write, or preparing a read."""
+    apply: Cost
+    """Applying a command, on every replica."""
+    read: Cost
+
+
+SLOW_NODE: Final = Costs(
+    receive=Cost(30e-6, 3e-9),
+    respond=Cost(0.0, 100e-9),
+    decode=Cost(400e-6, 40e-9),
+    run=Cost(400e-6, 0.0),
+    apply=Cost(1700e-6, 250e-9),
+    read=Cost(1200e-6, 50e-9),
+)
 
 
 @contextmanager
-def finite_service_rate(nodes: Iterable[str]) -> Iterator[None]:
+def finite_service_rate(nodes: Iterable[str], costs: Costs = SLOW_NODE) -> Iterator[None]:
     """Make work take time on these nodes for the duration of the block."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
@@ -74,17 +87,24 @@ def finite_service_rate(nodes: Iterable[str]) -> Iterator[None]:
 
         return patch.object(owner, name, charged)
 
+    def decode_seconds(frame: Frame, body: bytes, *_: object) -> float:
+        return decode.of(len(frame.operations), len(body))
+
+    def apply_seconds(_: object, index: int, command: bytes | Command, rows: object) -> float:
+        return apply.of(1, len(command if isinstance(command, bytes) else encode(command)))
+
+    receive, respond, decode, run, apply, read = costs
     patches = [
-        before(SimChannel, "_arrive", lambda _, frame, target: RECEIVE.of(1, len(frame))),
-        before(_Call, "_arrive", lambda call: RECEIVE.of(1, len(call.body))),
-        before(_Call, "_deliver", lambda _, outcome: RECEIVE.of(1, _size(outcome))),
-        before(_Call, "respond", lambda _, outcome: RESPOND.of(1, _size(outcome))),
-        before(GroupServer, "handle_frame", lambda _, frame, *__: RUN.of(len(frame.operations), 0)),
-        before(StoreMachine, "apply", lambda _, index, command, rows: _apply_seconds(command)),
-        after(StoreMachine, "get", lambda row, *_: READ.of(1, _size(row))),
+        before(SimChannel, "_arrive", lambda _, frame, target: receive.of(1, len(frame))),
+        before(_Call, "_arrive", lambda call: receive.of(1, len(call.body))),
+        before(_Call, "_deliver", lambda _, outcome: receive.of(1, _size(outcome))),
+        before(_Call, "respond", lambda _, outcome: respond.of(1, _size(outcome))),
+        before(GroupServer, "handle_frame", lambda _, frame, *__: run.of(len(frame.operations), 0)),
+        before(StoreMachine, "apply", apply_seconds),
+        after(StoreMachine, "get", lambda row, *_: read.of(1, _size(row))),
     ]
     patches += [
-        after(module, "decode_frame", _decode_seconds)
+        after(module, "decode_frame", decode_seconds)
         for name, module in list(sys.modules.items())
         if name.startswith("shardkv.") and vars(module).get("decode_frame") is decode_frame
     ]
@@ -92,14 +112,6 @@ def finite_service_rate(nodes: Iterable[str]) -> Iterator[None]:
         for each in patches:
             stack.enter_context(each)
         yield
-
-
-def _decode_seconds(frame: Frame, body: bytes, *_: object) -> float:
-    return DECODE.of(len(frame.operations), len(body))
-
-
-def _apply_seconds(command: bytes | Command) -> float:
-    return APPLY.of(1, len(command if isinstance(command, bytes) else encode(command)))
 
 
 def _size(outcome: object) -> int:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 import shardkv.node.hinted_handoff.queue
+from labrpc.admission.time_slice import TimeSlice
 from labrpc.errors import Refused
 from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import merge_seen
@@ -379,7 +380,8 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
             await HintedHandoffService(local_queue).handle_request(
                 hinted_handoff.encode_hinted_request(
                     hinted_handoff.HintedRequest(3, OLD, None, 1000)
-                )
+                ),
+                TimeSlice(lambda: 0.0),
             )
         assert refusal.value.code == "UNAVAILABLE"
 

@@ -12,9 +12,11 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardkv.client.clerk import Clerk
 from simulator.cluster import SimCluster
-from simulator.spikes.service_rate import APPLY, DECODE, READ, RUN, finite_service_rate
+from simulator.spikes.service_rate import SLOW_NODE, finite_service_rate
 
 pytestmark = [pytest.mark.slow, pytest.mark.patches]
+
+DECODE, RUN, APPLY, READ = SLOW_NODE.decode, SLOW_NODE.run, SLOW_NODE.apply, SLOW_NODE.read
 
 
 class Seconds(NamedTuple):

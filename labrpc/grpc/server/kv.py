@@ -13,7 +13,7 @@ from urllib.parse import unquote
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
-from labrpc.admission.control import Workload
+from labrpc.admission.control import Workload, estimated_keys
 from labrpc.admission.queue import AdmissionQueue, Ticket
 from labrpc.calls import BULK, NORMAL, Caller
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
@@ -71,31 +71,29 @@ class KvMethod(NamedTuple):
     is_long_running: bool = False  # The caller's permissions may change while it runs.
     is_public: bool = False  # Needs no credentials. Nodes call it too, so it counts as no client.
     is_control: bool = False  # Never waits for admission.
-    is_report: bool = False  # Visits a whole range. Other streams do not wait for admission.
+    has_many_keys: bool = False  # A list of writes, whose cost exceeds that of its bytes.
+    workload: Workload | None = None  # Its queue, if that is not the one of all reads or writes.
 
     @property
-    def workload(self) -> Workload:
-        if self.is_report:
-            return Workload.REPORTS
-        if self.is_long_running:
-            return Workload.SCANS
-        return Workload.READS if self.is_read else Workload.WRITES
+    def queue(self) -> Workload:
+        return self.workload or (Workload.READS if self.is_read else Workload.WRITES)
 
 
+_SCANS, _REPORTS = Workload.SCANS, Workload.REPORTS
 KV_METHODS: Final = {
     "Get": KvMethod("get", is_read=True),
     "Put": KvMethod("put"),
     "Append": KvMethod("append"),
     "Delete": KvMethod("delete"),
-    "DeleteMany": KvMethod("delete_many"),
-    "DeleteRange": KvMethod("delete_range", is_long_running=True, is_report=True),
-    "Batch": KvMethod("batch"),
-    "Transact": KvMethod("transact"),
+    "DeleteMany": KvMethod("delete_many", has_many_keys=True),
+    "DeleteRange": KvMethod("delete_range", is_long_running=True, workload=_REPORTS),
+    "Batch": KvMethod("batch", has_many_keys=True),
+    "Transact": KvMethod("transact", has_many_keys=True),
     "Add": KvMethod("add"),
-    "Snapshot": KvMethod("snapshot", is_read=True, is_long_running=True),
-    "List": KvMethod("list", is_read=True, is_long_running=True),
-    "ListRange": KvMethod("list_range", is_read=True, is_long_running=True),
-    "Count": KvMethod("count", is_read=True, is_long_running=True, is_report=True),
+    "Snapshot": KvMethod("snapshot", is_read=True, is_long_running=True, workload=_SCANS),
+    "List": KvMethod("list", is_read=True, is_long_running=True, workload=_SCANS),
+    "ListRange": KvMethod("list_range", is_read=True, is_long_running=True, workload=_SCANS),
+    "Count": KvMethod("count", is_read=True, is_long_running=True, workload=_REPORTS),
     "Watch": KvMethod("watch", is_read=True, is_long_running=True),
     "Expire": KvMethod("expire"),
     "Persist": KvMethod("persist"),
@@ -103,8 +101,8 @@ KV_METHODS: Final = {
     "Renew": KvMethod("renew", is_control=True),
     "PutFile": KvMethod("put_file", is_long_running=True),
     "GetFile": KvMethod("get_file", is_read=True, is_long_running=True),
-    "Copies": KvMethod("copies", is_read=True),
-    "Merge": KvMethod("merge"),
+    "Copies": KvMethod("copies", is_read=True, workload=_SCANS),
+    "Merge": KvMethod("merge", workload=_SCANS),
     "Status": KvMethod("status", is_read=True, is_public=True, is_control=True),
 }
 
@@ -236,7 +234,7 @@ class _Endpoint:
         self._authorizer = authorizer
         self._in_flight = in_flight
         self._admission = admission
-        self._queue: AdmissionQueue = admission.queues[self._method.workload]
+        self._queue: AdmissionQueue = admission.queues[self._method.queue]
         self._loop = asyncio.get_running_loop()
         self._declared = kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name[name]
         self._decode = getattr(kv, self._declared.input_type.name).FromString
@@ -294,6 +292,8 @@ class _Endpoint:
             usage = self._reserve(peer, size, timeout)
             if not self._method.is_control:
                 cost = 1 + size // self._admission.bytes_per_cost
+                if self._method.has_many_keys:
+                    cost += estimated_keys(size)
                 caller = tuple.__new__(Caller, (peer, expires - margin, NORMAL, False))
                 ticket = self._queue.try_admit(cost, caller)
                 if ticket is None:
@@ -395,7 +395,8 @@ class _Endpoint:
     async def _stream(self, raw: bytes, context: Context) -> None:
         ticket = None
         try:
-            if self._method.is_report:  # Without a deadline, it waits until its client leaves.
+            # Other streams last as long as their clients wish, and their handlers limit them.
+            if self._method.workload is _REPORTS:
                 caller = Caller(context.peer(), priority=BULK)
                 ticket = self._queue.try_admit(1, caller) or await self._queue.wait(1, caller)
             handler = await self._authorize(context)

@@ -76,7 +76,7 @@ class KvScreen:
         self._loop = asyncio.get_running_loop()
         lanes = {workload: _Lane(queue) for workload, queue in admission.queues.items()}
         self._lanes = {
-            f"/{KV_SERVICE}/{each.name}".encode(): lanes[KV_METHODS[each.name].workload]
+            f"/{KV_SERVICE}/{each.name}".encode(): lanes[KV_METHODS[each.name].queue]
             for each in kv.DESCRIPTOR.services_by_name["Kv"].methods
             if not (each.client_streaming or each.server_streaming)
             and not KV_METHODS[each.name].is_control

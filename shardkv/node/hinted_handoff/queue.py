@@ -212,14 +212,21 @@ class HintedWriteQueue:
         Raises:
             Unavailable: The node has no replica of the key, and no other replica responds.
         """
+        if (reply := self.read_locally(key, stamp)) is not None:
+            return reply
+        seconds = min(seconds / 2, REMOTE_READ_SECONDS)
+        state = await self._view.read(key, seconds, stamp, has_quorum=self._is_responsive(key))
+        return self._read_reply(state, stamp)
+
+    def read_locally(self, key: bytes, stamp: WriteStamp) -> HintedReply | None:
+        """Like `read`, but return None if another node must be asked."""
         hints = self._hints.get(key)
         if hints is not None:
             is_superseded = stamp.follows(hints.newest.stamp)
             status = HintedStatus.SUPERSEDED if is_superseded else HintedStatus.DONE
             return HintedReply(status, value=hints.newest.value, node=self.node)
-        seconds = min(seconds / 2, REMOTE_READ_SECONDS)
-        state = await self._view.read(key, seconds, stamp, has_quorum=self._is_responsive(key))
-        return self._read_reply(state, stamp)
+        state = self._view.local_state(key)
+        return None if state is None else self._read_reply(state, stamp)
 
     def peek(self, key: bytes, stamp: WriteStamp = NO_STAMP) -> HintedReply:
         """Return the key's state in a local replica, on behalf of a node that has no replica."""

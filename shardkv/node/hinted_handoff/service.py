@@ -3,6 +3,8 @@
 from functools import partial
 from typing import Final
 
+from labrpc.admission.time_slice import Shed, TimeSlice
+from labrpc.calls import CALLER
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
@@ -34,9 +36,9 @@ class HintedHandoffService:
     def __init__(self, hint_queue: HintedWriteQueue) -> None:
         self._hint_queue = hint_queue
 
-    def serve(self, transport: Transport) -> None:
+    def serve(self, transport: Transport, reading: TimeSlice) -> None:
         for method in (HINT, HINT_2):
-            transport.serve(method, partial(self.handle_request, method=method))
+            transport.serve(method, partial(self.handle_request, reading=reading, method=method))
         transport.serve(HINT_STATUS, rpc_handler(Empty, self.status))
 
     async def status(self, _: Empty) -> HintQueueStatus:
@@ -44,15 +46,29 @@ class HintedHandoffService:
         self._refuse_if_stopping()
         return self._hint_queue.status()
 
-    async def handle_request(self, body: bytes, method: str = HINT) -> bytes:
+    async def handle_request(self, body: bytes, reading: TimeSlice, method: str = HINT) -> bytes:
         """Read or write one key."""
         self._refuse_if_stopping()
         try:
             request = decode_hinted_request(body, method)
         except BadFrame as error:
             raise Refused(INVALID_ARGUMENT, str(error)) from None
-        reply = await self._build_reply(request)
+        reply = None
+        if request.op in (HintedOp.GET, HintedOp.PEEK):
+            try:
+                reply = await reading.run(partial(self._read_locally, request), CALLER.get())
+            except Shed:
+                text = f"{self._hint_queue.node} is overloaded"
+                raise Refused("RESOURCE_EXHAUSTED", text) from None
+        reply = reply or await self._build_reply(request)
         return encode_hinted_reply(reply._replace(node=self._hint_queue.node), method)
+
+    def _read_locally(self, request: HintedRequest) -> HintedReply | None:
+        self._refuse_if_stopping()
+        hint_queue, key = self._hint_queue, request.key
+        if request.op is HintedOp.PEEK:
+            return hint_queue.peek(key, request.stamp)
+        return hint_queue.read_locally(key, request.stamp) if hint_queue.covers(key) else None
 
     def _refuse_if_stopping(self) -> None:
         """Reject calls during shutdown.

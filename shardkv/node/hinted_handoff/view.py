@@ -78,15 +78,20 @@ class NodeView:
         Raises:
             Unavailable: The node has no replica, none responds, and it has not written the key.
         """
-        found = self._replicas.key_state(key)
-        if found is None:
-            try:
-                found = await self._read_remote(key, seconds, reader)
-            except ShardKVError:
-                if key not in self._recent:
-                    raise
-                return self._recent[key]
+        if (found := self.local_state(key)) is not None:
+            return found
+        try:
+            found = await self._read_remote(key, seconds, reader)
+        except ShardKVError:
+            if key not in self._recent:
+                raise
+            return self._recent[key]
         return found.or_newer(self._recent.get(key))
+
+    def local_state(self, key: bytes) -> KeyState | None:
+        """Like `key_state`, but return None if this node has no replica of the key."""
+        found = self._replicas.key_state(key)
+        return None if found is None else found.or_newer(self._recent.get(key))
 
     async def read(
         self, key: bytes, seconds: float, reader: WriteStamp, *, has_quorum: bool

@@ -1,0 +1,161 @@
+"""The most expensive legal request for each internal RPC that accesses keys.
+
+Each reader has a connection of its own.
+"""
+
+import asyncio
+
+from labrpc.calls import NORMAL, annotate
+from labrpc.errors import RpcError
+from labrpc.transport import Address
+from shardkv import KEEP, Put, ShardKVError
+from shardkv.access.rpc_table import RPCS
+from shardkv.access.rules import AccessRule
+from shardkv.limits import PAGE_BYTES_MAX
+from shardkv.protocol import admin, ranges, usage
+from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
+from shardkv.protocol.change_feed import (
+    CHANGE_FEED,
+    WAIT_MS_MAX,
+    ChangeFeedRequest,
+    WatchPosition,
+    encode_feed_request,
+)
+from shardkv.protocol.compact_lists import LIST_COMPACT
+from shardkv.protocol.export_pages import LIST_EXPORT
+from shardkv.protocol.hinted_handoff import (
+    HINT,
+    HINT_2,
+    HintedOp,
+    HintedRequest,
+    encode_hinted_request,
+)
+from shardkv.protocol.kv import KV, KV_2, KV_3, KV_4, KV_6, Get, encode_frame
+from shardkv.protocol.lists import LIST, LIST_ROWS_MAX, ListFrame, ShardCursor, encode_list
+from shardkv.protocol.locks import QUEUE, QueueRequest, encode_queue
+from shardkv.protocol.reads import READ, KeyRead, ReadFrame, encode_read
+from tests.overload import scene as data
+from tests.overload.scene import CLIENTS, SHARDS
+from tests.support.listing_replies import compact_request
+
+KINDS = [name for name, rpc in RPCS.items() if rpc.permission is AccessRule.KEYS]
+LARGE = [key.encode() for key in data.LARGE]
+ALL_SHARDS = tuple(range(SHARDS))
+QUEUED = [b"{lock}/%04d" % number for number in range(900)]
+TIMEOUT_SECONDS = 30
+
+
+def page(scene, prefix=b"small/"):
+    cursors = tuple(ShardCursor(shard, None, NO_POSITION) for shard in ALL_SHARDS)
+    return ListFrame(scene.gid, 0, False, 0, prefix, True, LIST_ROWS_MAX, PAGE_BYTES_MAX, cursors)
+
+
+def range_frame(scene, **bounds):
+    return ranges.RangeFrame(page(scene), ranges.Bounds(**bounds))
+
+
+def ranged(**bounds):
+    return lambda scene, number: ranges.encode_range(range_frame(scene, **bounds))
+
+
+def gets(scene, number):
+    return encode_frame(scene.gid, 0, [Get(key) for key in LARGE])
+
+
+def reads(scene, number):
+    keys = tuple(KeyRead(key, NO_POSITION) for key in LARGE)
+    return encode_read(ReadFrame(scene.gid, 0, False, 0, keys))
+
+
+def poll(scene, number):
+    """Ask for the changes since the watch began. No two requests can share a response."""
+    position = ShardPosition(scene.server.machine.epoch(0), scene.watched_since)
+    positions = (WatchPosition(ALL_SHARDS, position),)
+    request = ChangeFeedRequest(scene.gid, 0, WAIT_MS_MAX - number, b"{", False, positions)
+    return encode_feed_request(request)
+
+
+def place_in_queue(scene, number):
+    return encode_queue(QueueRequest(scene.gid, 0, 500, b"{lock}/", QUEUED[number % len(QUEUED)]))
+
+
+def hinted_get(method):
+    request = HintedRequest(HintedOp.GET, LARGE[0], None, 1000)
+    return lambda scene, number: encode_hinted_request(request, method)
+
+
+def size_scan(scene, number):
+    options = usage.ScanOptions(b"small/", b"0", usage.DEPTH_MAX, usage.LIMIT_MAX)
+    cursors = tuple((shard, b"") for shard in ALL_SHARDS)
+    return admin.encode(usage.ScanRequest(scene.gid, 0, options, cursors))
+
+
+REQUESTS = {
+    KV: gets,
+    READ: reads,
+    LIST: lambda scene, number: encode_list(page(scene, b"large/")),
+    LIST_EXPORT: lambda scene, number: encode_list(page(scene)),
+    LIST_COMPACT: lambda scene, number: compact_request(range_frame(scene)),
+    ranges.LIST_RANGE: ranged(reverse=True),
+    ranges.LIST_LEVEL: ranged(delimiter=b"9"),
+    ranges.COUNT: ranged(),
+    ranges.COUNT_USER_KEYS: ranged(),
+    CHANGE_FEED: poll,
+    QUEUE: place_in_queue,
+    HINT: hinted_get(HINT),
+    HINT_2: hinted_get(HINT_2),
+    usage.SCAN: size_scan,
+    usage.HOT: lambda scene, number: admin.encode(usage.HotRequest(b"", usage.LIMIT_MAX)),
+}
+WRITES = {
+    KV_2: lambda kv, n: kv.txn([], [Put(key, "v") for key in data.SMALL[:128]]),
+    KV_3: lambda kv, n: kv.put(f"new/{n}", data.WRITTEN_VALUE, ttl=600),
+    KV_4: lambda kv, n: kv.put(f"new/{n}", data.WRITTEN_VALUE, ttl=KEEP),
+    KV_6: lambda kv, n: kv.txn([], [Put(f"new/{n}/{at}", data.LARGE_VALUE) for at in range(2)]),
+}
+"""These methods carry only commands, which need a session, so real clients send them."""
+
+
+def write_through_clients(kind, scene):
+    clerks = [scene.cluster.client()[0] for _ in range(10)]
+    transports = list(map(scene.cluster.network.process, scene.cluster.client_addresses[-10:]))
+
+    async def check_method():
+        assert scene.cluster.network.counts.calls_by_method[kind]
+
+    async def send(number):
+        try:
+            await WRITES[kind](clerks[number % len(clerks)], number)
+        except ShardKVError as error:
+            return error
+        except asyncio.CancelledError:  # A client that is still running would finish its commit.
+            transports[number % len(clerks)].crash()
+            raise
+        return None
+
+    scene.closers.append(check_method)
+    return send
+
+
+async def connect(kind, scene):
+    if kind in WRITES:
+        return write_through_clients(kind, scene)
+    if kind in (CHANGE_FEED, QUEUE):
+        async with scene.kv.watch(key="any"):
+            scene.watched_since = scene.server.replica.applied
+            await scene.kv.put_many(dict.fromkeys(QUEUED, "v"))
+    network = scene.cluster.network
+    transports = [network.transport(Address(f"flood{number}")) for number in range(CLIENTS + 1)]
+
+    async def send(number):
+        method = annotate(kind, NORMAL, scene.loop.time() + TIMEOUT_SECONDS)
+        body = REQUESTS[kind](scene, number)
+        try:
+            await transports[number].call(
+                scene.leader.address, method, body, timeout=TIMEOUT_SECONDS
+            )
+        except RpcError as error:
+            return error
+        return None
+
+    return send

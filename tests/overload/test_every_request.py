@@ -1,0 +1,58 @@
+"""Sends each kind of request from a thousand clients at once, which wait and then leave.
+
+The kinds come from the product's tables of routes, methods and commands, so a new one fails here
+until it has a request. `costs.py` turns the work that they cause into virtual time.
+"""
+
+from functools import partial
+
+import pytest
+
+from shardkv.redis.keyspace_commands import FLUSH_COMMANDS
+from tests.overload import grpc_requests, http_requests, redis_requests, rpc_requests
+from tests.overload.scene import measure
+
+ITERATION_SECONDS_MAX = 0.3
+"""Merely receiving a thousand requests takes about half of this."""
+LEFTOVER_SECONDS_MAX = 0.05
+WRITE_SECONDS_MAX = 1.5
+
+INTERFACES = {
+    "http": http_requests,
+    "grpc": grpc_requests,
+    "rpc": rpc_requests,
+    "redis": redis_requests,
+}
+IN_THE_GATE = {
+    *("http GET /kv", "http GET /count", "http POST /delete", "grpc Count", "grpc DeleteRange"),
+    *("rpc count.user", "rpc kv", "rpc news", "rpc keep", "redis keys", "redis mget"),
+}
+"""One case for each mechanism, whatever it costs."""
+
+
+def cases():
+    for name, interface in INTERFACES.items():
+        for kind in interface.KINDS:
+            case = f"{name} {kind}"
+            marks = [pytest.mark.gate] if case in IN_THE_GATE else []
+            yield pytest.param(interface, kind, id=case, marks=marks)
+
+
+def test_every_kind_has_a_request():
+    assert set(http_requests.CALLS) == set(http_requests.KINDS)
+    assert set(grpc_requests.REQUESTS) == set(grpc_requests.KINDS)
+    assert {*rpc_requests.REQUESTS, *rpc_requests.WRITES} == set(rpc_requests.KINDS)
+    assert set(redis_requests.COMMAND_LINES) == set(redis_requests.KINDS)
+
+
+@pytest.mark.slow
+@pytest.mark.patches
+@pytest.mark.parametrize(("interface", "kind"), [*cases()])
+def test_a_flood_harms_no_other_client_and_ends_with_its_own(interface, kind, tmp_path):
+    measured = measure(tmp_path, partial(interface.connect, kind))
+
+    assert measured.elections == 0, measured
+    assert not measured.lost or kind in FLUSH_COMMANDS, measured  # A flush deletes the lease.
+    assert measured.longest_iteration <= ITERATION_SECONDS_MAX, measured
+    assert measured.leftover_seconds <= LEFTOVER_SECONDS_MAX, measured
+    assert measured.longest_write <= WRITE_SECONDS_MAX, measured
