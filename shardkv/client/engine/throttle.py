@@ -22,7 +22,9 @@ WINDOW_MAX: Final = 8192
 EFFICIENT_COST: Final = 8
 """Smaller frames waste the node's time, so only rejections shrink the window below this."""
 GROWTH: Final = 0.4
+"""The most by which a reply raises the window above the load that the link has really used."""
 SMALL_WINDOW_STEP: Final = 0.1
+"""Each reply moves a window that rejections have shrunk this far back toward `EFFICIENT_COST`."""
 RETRY_TOKENS: Final = 8.0
 TOKENS_PER_SUCCESS: Final = 0.5
 
@@ -78,17 +80,22 @@ class Throttle:
         if not self.is_active and delay <= target:
             return
         self.paused_until = -inf
-        # The work of later steps shows in the delay only later, so their window grows slowly.
-        if not delay:
-            self._set_window(self.window * (2 if steps == 1 else 1 + GROWTH / steps**2))
+        # An operation with more steps has less delay to spend on each, and the work of its later
+        # steps shows in the delay only later. Each divides the safe growth by `steps`.
+        growth = 1 + GROWTH / steps**2
+        if not delay:  # The node has no queue any more, so the window soon exceeds `WINDOW_MAX`.
+            self._set_window(self.window * (2 if steps == 1 else growth))
             return
+        # By Little's law, the link's throughput was `load / latency`. At that throughput, `wanted`
+        # is the load whose latency would contain `target` instead of `delay`.
         latency = max(latency, delay)
         wanted = load * (latency - delay + target) / latency
         if delay > target:
             floor = min(self.window + SMALL_WINDOW_STEP, EFFICIENT_COST / steps)
             self._set_window(max(min(self.window, wanted), floor))
         else:
-            grown = min(load + 1, self.window) * (1 + GROWTH / steps**2)
+            # A short delay at a low load does not show that the node could take much more.
+            grown = min(load + 1, self.window) * growth
             self._set_window(max(self.window, min(wanted, grown)))
 
     def on_rejection(self, load: int, retry_at: float) -> None:
