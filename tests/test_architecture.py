@@ -46,7 +46,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
     "uvloop": ("shardkv/process/event_loop.py",),
     "socket": (
         "labrpc/grpc/*",
-        "labrpc/admission/adoption.py",
+        "labrpc/admission/acceptor.py",
         "labrpc/admission/listener.py",
         "labrpc/admission/pending_connections.py",
         "labrpc/system/accepting.py",
@@ -86,7 +86,7 @@ NOWHERE: Final = frozenset({"pickle", "marshal", "shelve", "dill"})
 NOT_SIMULATED: Final = (
     "raft/disk/*",
     "labrpc/clock.py",
-    "labrpc/admission/adoption.py",
+    "labrpc/admission/acceptor.py",
     "labrpc/admission/listener.py",
     "labrpc/admission/pending_connections.py",
     "labrpc/system/*",
@@ -116,7 +116,6 @@ NOT_SIMULATED: Final = (
     "shardkv/client/loop_thread.py",
     "shardkv/client/engine/tracing.py",
     "shardkv/client/wall_clock.py",
-    "shardkv/http/acceptor.py",
     "shardkv/http/connection.py",
     "shardkv/http/server.py",
     "shardkv/http/server_state.py",

@@ -11,7 +11,7 @@ still be reordered and rejected cheaply:
 - `control.py` owns the queues of one process and reports their state.
 - `loop_lag.py` tells a busy event loop from one that waits for a disk or the network.
 - `listener.py` admits new connections. It orders them with `pending_connections.py` and detects
-  floods with `flood.py`. `adoption.py` gives the admitted ones a transport.
+  floods with `flood.py`. `acceptor.py` decides how many of them a server takes.
 
 `labrpc/calls.py` carries a request's priority and deadline from its caller.
 """

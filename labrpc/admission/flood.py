@@ -48,6 +48,11 @@ class FloodState:
         self._dropped_at = deque([-inf] * FLOOD_DROPS, FLOOD_DROPS)
         self._drops: Counter[str] = Counter()
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the listen queue still holds the attempts from before the throttling."""
+        return self.share < 1 and self.is_behind and not self.is_overrun
+
     def record_drop(self, address: str, now: float) -> None:
         """Record a connection that was abandoned, or for which there was no space."""
         if not self.is_flooded and now - self._dropped_at[-1] > FLOOD_SECONDS:

@@ -41,7 +41,9 @@ PATIENT_SECONDS: Final = 1.2
 WAIT_SECONDS_MAX: Final = 2.0
 """A flooded port rejects a connection after this long."""
 TIME_SHARE: Final = 0.15
-TURN_SECONDS_MAX: Final = 0.03
+CATCH_UP_TIME_SHARE: Final = 0.5
+"""The share while throttling has just begun, because probes wait behind the earlier attempts."""
+TURN_SECONDS_MAX: Final = 0.05
 POLL_SECONDS: Final = 0.025
 RETRY_SECONDS: Final = 0.001
 """Outside a flood, how soon a server that took no connection is asked again."""
@@ -50,8 +52,6 @@ BATCH: Final = 16
 OVERRUN_BACKLOG: Final = 256
 """A short listen queue keeps its connections fresh even if the SYN filter misses the flood."""
 ACCEPT_RETRY_SECONDS: Final = 1.0
-HANDSHAKES_QUEUED_MAX: Final = 4
-"""A server leaves further TLS connections with the listener, which can still reorder them."""
 
 
 class ConnectionHandler(Protocol):
@@ -153,7 +153,8 @@ class Listener:
     def _drain_listen_queue(self, now: float) -> None:
         """Accept, sort and drop connections for as long as `TIME_SHARE` allows."""
         pending = self._pending
-        credit = min(self._credit + TIME_SHARE * (now - self._credited_at), TURN_SECONDS_MAX)
+        time_share = CATCH_UP_TIME_SHARE if self._flood.is_catching_up else TIME_SHARE
+        credit = min(self._credit + time_share * (now - self._credited_at), TURN_SECONDS_MAX)
         if credit <= 0 and not (pending.all or self._flood.is_flooded):
             self._accept(now)  # The server is waiting for these, so the time is not wasted.
         while self._clock() < now + credit:

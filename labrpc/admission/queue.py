@@ -45,7 +45,15 @@ the requests that could succeed.
 """
 LARGE_COST: Final = 128
 """A single request of this cost can make the event loop lag."""
+BUSY_SHARE: Final = 0.75
+BUSY_SECONDS: Final = 0.3
+"""A queue is busy for this long after it has run this share of its limit.
+
+Open connections cannot be taken back, so the rest is a reserve for dips in the throughput.
+"""
 CHECK_SECONDS: Final = 0.1
+UNCONDITIONAL: Final = Caller(priority=CONTROL)
+"""The caller for work that counts against the limit but must not wait."""
 
 
 class Ticket:
@@ -109,6 +117,8 @@ class AdmissionQueue:
         self._light_sources = LightSources()
         self._waiting: FairQueue[_Waiter] = FairQueue(self._prefers_newest)
         self._canceled_at = -inf
+        self._timed_out_at = -inf
+        self._busy_at = -inf
         self._backpressure_at = -inf
         self._last_wait = 0.0
         self._is_check_scheduled = False
@@ -121,6 +131,11 @@ class AdmissionQueue:
         return self._last_wait + self.limit.queueing_delay(self.limit.latency)
 
     @property
+    def is_busy(self) -> bool:
+        """Whether the open connections bring so many requests that more would only add delay."""
+        return bool(self.queued) or self._loop.time() - self._busy_at < BUSY_SECONDS
+
+    @property
     def retry_seconds(self) -> float:
         """How long a rejected caller should wait before it retries."""
         return min(max(self.delay, TARGET_SECONDS), PRESSURE_SECONDS)
@@ -128,6 +143,10 @@ class AdmissionQueue:
     def record_backpressure(self) -> None:
         """Record that a client was told to send less, so that it sheds its excess by itself."""
         self._backpressure_at = self._loop.time()
+
+    def record_wait(self) -> None:
+        """Record that work waits outside of this queue, so that its limit is not lifted."""
+        self.limit.reached_at = self._loop.time()
 
     def has_shed_within(self, seconds: float) -> bool:
         return self._loop.time() - max(self.shed_at, self._backpressure_at) < seconds
@@ -140,6 +159,8 @@ class AdmissionQueue:
             self.limit.check_onset(now - oldest.started_at, self._running_cost, now)
         elif cost > LARGE_COST:
             self._is_lagging()  # Start measuring, so that the next request finds a result.
+        if self._running_cost >= BUSY_SHARE * self.limit.cost:
+            self._busy_at = now
         is_light = self.limit.is_engaged and self._is_light(cost, caller, now)
         is_full = self._running_cost >= self.limit.cost and not is_light
         if (is_full or caller.deadline <= now) and caller.priority != CONTROL:
@@ -149,6 +170,18 @@ class AdmissionQueue:
         self._running[ticket] = None
         self._running_cost += cost
         return ticket
+
+    def try_exceed(self, cost: int) -> Ticket | None:
+        """After `try_admit` has failed, return a ticket anyway unless callers are timing out.
+
+        This is for requests that have no deadline and are as costly to queue as to run.
+        """
+        now = self._loop.time()
+        if not self.limit.is_engaged or now - self._timed_out_at < PRESSURE_SECONDS:
+            return None
+        self.limit.reached_at = now
+        self._waiting.serve_next(self._start)  # Otherwise, the waiting requests would starve.
+        return self.try_admit(cost, UNCONDITIONAL)
 
     async def wait(self, cost: int, caller: Caller) -> Ticket | None:
         """Wait after `try_admit` has failed. Return a ticket, or None to reject the request."""
@@ -186,6 +219,12 @@ class AdmissionQueue:
         if self._waiting.flows:
             self._dispatch()
 
+    def release_timed_out(self, ticket: Ticket) -> None:
+        """Like `release`, for a request without a deadline whose caller has given up."""
+        self._timed_out_at = self._loop.time()
+        ticket.deadline = -inf
+        self.release(ticket)
+
     def discard(self, ticket: Ticket) -> None:
         """Like `release`, for a request whose duration says nothing about the load."""
         self._stop_counting(ticket)
@@ -214,7 +253,7 @@ class AdmissionQueue:
     # Scheduling
 
     def _is_light(self, cost: int, caller: Caller, now: float) -> bool:
-        if caller.source is None:  # HTTP and Redis identify only the requests that have to wait.
+        if caller.source is None:
             return False
         throughput = self.limit.usual_throughput
         is_light = self._light_sources.record(caller.source, cost, throughput, now)

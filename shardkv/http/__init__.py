@@ -1,6 +1,6 @@
 """A node's HTTP API: key/value access, cluster status, operator actions and metrics.
 
-- Request path: `server.py` opens the port, and `acceptor.py` takes its new connections.
+- Request path: `server.py` opens the port and classifies its new connections.
   `connection.py` parses a request, and `message.py` defines the types that it passes on. `app.py`
   validates and routes the request, maps errors to responses and records metrics. `admission.py`
   makes it wait during overload. `routes.py` lists every route and its handler.

@@ -15,10 +15,9 @@ from typing import Final
 from zlib import crc32
 
 from labrpc.admission.control import Workload, estimated_keys
-from labrpc.admission.limit import TARGET_SECONDS
 from labrpc.admission.pending_connections import CLASSES
 from labrpc.admission.queue import Ticket
-from labrpc.calls import BULK, NORMAL, UNKNOWN_CALLER, Caller
+from labrpc.calls import BULK, NORMAL, Caller
 from shardkv.group.server.request_metrics import RequestMetrics
 from shardkv.http.disconnects import DOUBTFUL_SECONDS, CancelOnDisconnect
 from shardkv.http.limits import TIMEOUT_SECONDS_DEFAULT, TIMEOUT_SECONDS_MIN
@@ -31,13 +30,6 @@ from shardkv.node.auth.principal import Principal
 
 SAMPLE_INTERVAL: Final = 7
 """While there is no limit, one small request stands for this many. The others need no ticket."""
-SLOW_SECONDS: Final = 1.5 * TARGET_SECONDS
-BUSY_SECONDS: Final = 0.3
-"""For how long after a request had to wait the port has no use for more connections."""
-ESTABLISHED_SECONDS: Final = 1.0
-"""A connection that was opened this long before requests began to wait is not part of the spike."""
-EPISODE_GAP_SECONDS: Final = 5.0
-"""An episode of overload ends when no request has had to wait for this long."""
 
 
 class HttpAdmission:
@@ -48,21 +40,8 @@ class HttpAdmission:
         self.queues = metrics.admission.new_interface()
         self.reads = self.queues[Workload.READS]
         self.writes = self.queues[Workload.WRITES]
-        self.last_measured = self.writes  # The latency of an unused queue is out of date.
         self._metrics = metrics
         self._unsampled = {self.reads: 0, self.writes: 0}
-        self._episode_started_at = self._waited_at = -inf
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether the open connections already bring more requests than may run."""
-        is_waiting = bool(self.reads.queued or self.writes.queued)
-        return is_waiting or self.loop.time() - self._waited_at < BUSY_SECONDS
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether admitted requests take so long that more of them might time out."""
-        return self.last_measured.limit.latency > SLOW_SECONDS
 
     def turn_for(self, request: Request, principal: Principal, route: Route) -> "Turn | None":
         """Return the admission of a request, or None if it may simply run."""
@@ -85,23 +64,15 @@ class HttpAdmission:
         """Count a request whose client gave up or whose timeout passed, or else a rejected one."""
         self._metrics.count_rejected("expired" if is_expired else "overloaded")
 
-    def record_flood(self) -> None:
-        """Report the node as shedding load, although the excess never reaches the queues."""
-        self.writes.record_backpressure()
 
-    def source_of_waiting(self, request: Request, user: str) -> object:
-        """Record that a request has to wait, and return the source whose share it uses.
+def source_of(request: Request, user: str) -> object:
+    """Return the source whose share a request uses.
 
-        Connections do not identify clients, because a client opens one per concurrent request.
-        Small requests have their own share, so that they do not queue behind uploads.
-        """
-        now, peer = self.loop.time(), request.connection.peer
-        if now - self._waited_at > EPISODE_GAP_SECONDS:
-            self._episode_started_at = now
-        self._waited_at = now
-        is_established = peer.opened_at < self._episode_started_at - ESTABLISHED_SECONDS
-        is_small = request.body_bytes < BYTES_PER_COST
-        return peer.address, user, class_of_path(request.path), is_small, is_established
+    Connections do not identify clients, because a client opens one per concurrent request. Small
+    requests have their own share, so that they do not queue behind uploads.
+    """
+    is_small = request.body_bytes < BYTES_PER_COST
+    return request.connection.peer.address, user, class_of_path(request.path), is_small
 
 
 def class_of_path(path: bytes) -> int:
@@ -149,18 +120,20 @@ class Turn:
         if request.is_closed:
             self._admission.count_shed(True)
             raise ClientGone
-        caller = UNKNOWN_CALLER
+        deadline = inf
         # The timeout of bulk work applies to each of its steps.
         if request.query and priority != BULK and (timeout := stated_timeout(request.query)):
-            caller = Caller(None, self._admission.loop.time() + timeout - request.waited)
+            deadline = self._admission.loop.time() + timeout - request.waited
         else:
             request.waited = 0.0  # Only a client's own timeout includes the wait to be accepted.
         cost = self._weight + request.body_bytes // BYTES_PER_COST
         if self._route.has_many_keys:
             cost += estimated_keys(request.body_bytes)
-        self._ticket = self._queue.try_admit(cost, caller)
+        is_limited = self._queue.limit.is_engaged
+        source = source_of(request, self._principal.user.name) if is_limited else None
+        self._ticket = self._queue.try_admit(cost, Caller(source, deadline, priority))
         if self._ticket is None:
-            await self._wait(cost, caller.deadline, priority)
+            await self._wait(cost, deadline, priority)
             await self._principal.ensure_authorized()
 
     def end(self, is_measured: bool) -> None:
@@ -170,8 +143,6 @@ class Turn:
             return
         if is_measured:
             self._queue.release(ticket)
-            if self._queue is self._admission.reads or self._queue is self._admission.writes:
-                self._admission.last_measured = self._queue
         else:
             self._queue.discard(ticket)
 
@@ -186,7 +157,7 @@ class Turn:
         started = admission.loop.time()
         if deadline == inf and priority != BULK:
             deadline = started + TIMEOUT_SECONDS_DEFAULT
-        source = admission.source_of_waiting(request, self._principal.user.name)
+        source = source_of(request, self._principal.user.name)
         try:
             with CancelOnDisconnect(request, DOUBTFUL_SECONDS if self._route.is_read else None):
                 self._ticket = await self._queue.wait(cost, Caller(source, deadline, priority))

@@ -273,7 +273,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast(asyncio.Transport, transport)
         self._transport = LingeringTransport(transport, self._is_client_sending)
-        self.peer = _peer_of(transport, self._opened_at)
+        self.peer = _peer_of(transport)
         enable_keepalive(socket_of(transport), TCP_KEEPALIVE_SECONDS)
         state = self._state
         state.connections[self] = None
@@ -295,8 +295,6 @@ class HttpConnection(asyncio.Protocol):
         self._transport.on_connection_lost()
         if self._is_satisfied and not self._requests:
             self._state.vacated += 1
-        else:
-            self._state.abandoned_at = self._loop.time()
         while self._requests:
             self._requests.pop().close()
         self._wake()
@@ -646,7 +644,7 @@ def encode_problem(problem: Problem, date_line: bytes, *, is_head: bool) -> byte
     )
 
 
-def _peer_of(transport: asyncio.Transport, opened_at: float) -> Peer:
+def _peer_of(transport: asyncio.Transport) -> Peer:
     client = transport.get_extra_info("peername")
     server = transport.get_extra_info("sockname")
     return Peer(
@@ -656,5 +654,4 @@ def _peer_of(transport: asyncio.Transport, opened_at: float) -> Peer:
         has_certificate(transport),
         peer_certificate_names(transport),
         client[0] if client else "",
-        opened_at,
     )

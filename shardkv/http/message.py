@@ -63,8 +63,6 @@ class Peer(NamedTuple):
     """The names in the client's certificate."""
     address: str = ""
     """The client's IP address, if it is known."""
-    opened_at: float = 0.0
-    """When the connection was opened, on the event loop's clock."""
 
 
 class Connection(Protocol):

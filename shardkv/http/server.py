@@ -2,19 +2,23 @@
 
 import asyncio
 import ssl
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
+from labrpc.admission.acceptor import Acceptor
 from labrpc.admission.listener import Listener
+from labrpc.admission.pending_connections import URGENT
+from labrpc.admission.queue import AdmissionQueue
 from labrpc.system.resources import open_file_limit
-from shardkv.http.acceptor import Acceptor
-from shardkv.http.admission import HttpAdmission
+from shardkv.http.admission import HttpAdmission, class_of_path
 from shardkv.http.app import PROBE_PATHS
+from shardkv.http.connection import HttpConnection, encode_problem
 from shardkv.http.limits import (
     HALF_CLOSE_SECONDS,
     STOP_SECONDS,
 )
 from shardkv.http.message import Application
+from shardkv.http.problems import shed
 from shardkv.http.server_state import ServerState
 from shardkv.node.open_files import pending_http_limit
 
@@ -23,6 +27,52 @@ BACKLOG: Final = 4096
 
 If the backlog overflows, a client may consider its connection open although it is never served.
 """
+
+
+class HttpService:
+    """Implements `labrpc.admission.acceptor.Service`. `HttpServer` describes the arguments."""
+
+    def __init__(
+        self,
+        app: Application,
+        state: ServerState,
+        admission: Callable[[], HttpAdmission | None],
+        urgent_paths: Collection[bytes],
+    ) -> None:
+        self._app = app
+        self._state = state
+        self._admission = admission
+        self._urgent_paths = frozenset(urgent_paths)
+        self._rejection = self._rejection_date = b""
+
+    def new_connection(self, waited: float = 0.0) -> HttpConnection:
+        return HttpConnection(self._app, self._state, waited)
+
+    def queues(self) -> Sequence[AdmissionQueue]:
+        admission = self._admission()
+        return () if admission is None else (admission.reads, admission.writes)
+
+    def take_vacated(self) -> int:
+        vacated, self._state.vacated = self._state.vacated, 0
+        return vacated
+
+    def classify(self, head: bytes) -> int:
+        words = head.split(b" ", 2)
+        path = words[1].partition(b"?")[0] if len(words) > 1 else b""
+        return URGENT if path in self._urgent_paths else class_of_path(path)
+
+    def rejection(self, head: bytes) -> bytes:
+        date = self._state.date_line()
+        if head.startswith(b"HEAD "):
+            return encode_problem(shed(), date, is_head=True)
+        if date != self._rejection_date:
+            self._rejection = encode_problem(shed(), date, is_head=False)
+            self._rejection_date = date
+        return self._rejection
+
+    def on_dropped(self, has_left: bool) -> None:
+        if (admission := self._admission()) is not None:
+            admission.count_shed(has_left)
 
 
 class HttpServer:
@@ -44,14 +94,12 @@ class HttpServer:
         admission: Callable[[], HttpAdmission | None] = lambda: None,
         urgent_paths: Collection[bytes] = PROBE_PATHS,
     ) -> None:
-        self._app = app
         self._loop = asyncio.get_running_loop()
         self._state = ServerState(self._loop, wall_clock)
         self._state.is_protected = is_protected
         self._server: Listener | None = None
         self._acceptor: Acceptor | None = None
-        self._admission = admission
-        self._urgent_paths = urgent_paths
+        self._service = HttpService(app, self._state, admission, urgent_paths)
 
     @property
     def connections(self) -> int:
@@ -68,7 +116,7 @@ class HttpServer:
         Raises:
             OSError: The port cannot be opened.
         """
-        acceptor = Acceptor(self._app, self._state, tls, self._admission, self._urgent_paths)
+        acceptor = Acceptor(self._service, tls, handshakes_max=self._state.connections_max)
         listener = Listener(
             acceptor,
             pending_max=pending_http_limit(open_file_limit()),

@@ -66,8 +66,6 @@ class ServerState:
         self.is_protected: Callable[[], bool] = lambda: False
         self.on_full: Callable[[str], None] = lambda address: None
         """Called with the address of each request that the connection limit rejects."""
-        self.abandoned_at = float("-inf")
-        """When a connection last closed without waiting for a response."""
         self.vacated = 0
         """Connections that closed after their last response. The acceptor resets the count."""
 

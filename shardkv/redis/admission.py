@@ -10,7 +10,7 @@ because they must be answered before their client resends them.
 
 Waiting costs the gateway as much CPU time as running a simple command. The limit therefore holds
 commands back only while clients time out. Until then, it only keeps new
-connections away during a flood (`acceptor.py`).
+connections away during a flood (`labrpc/admission/acceptor.py`).
 
 Invariant: **a command is rejected or dropped here only before it has started.**
 """
@@ -26,8 +26,8 @@ from zlib import crc32
 from labrpc.admission.control import AdmissionControl, Workload
 from labrpc.admission.limit import COST_MIN, HARMFUL_SECONDS
 from labrpc.admission.pending_connections import CLASSES
-from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
-from labrpc.calls import CONTROL, UNKNOWN_CALLER, Caller
+from labrpc.admission.queue import PRESSURE_SECONDS, UNCONDITIONAL, AdmissionQueue, Ticket
+from labrpc.calls import UNKNOWN_CALLER, Caller
 from shardkv.errors import Overloaded
 from shardkv.limits import BYTES_PER_COST
 from shardkv.redis.commands.blocking import can_block
@@ -38,10 +38,6 @@ from shardkv.redis.scripts import SCRIPTS
 
 ACCUMULATING_WAIT_SECONDS: Final = 0.5
 """How long an increment or append waits. Clients allow a second beyond the gateway's timeout."""
-RESTED_SECONDS: Final = 0.025
-"""A connection that was idle for this long belongs to a client with connections to spare."""
-BUSY_SECONDS: Final = 0.3
-"""For how long after a command had to wait the gateway has no use for more connections."""
 TURN_SHARE: Final = 0.25
 """The share of the concurrency limit that one turn may use."""
 TRANSACTIONS: Final = frozenset({"exec", *SCRIPTS})
@@ -50,7 +46,6 @@ TRANSACTION_COST: Final = 4
 SAMPLE_INTERVAL: Final = 8
 """While no limit applies, one lone `GET` or `SET` in this many takes a turn for all of them."""
 
-_UNCONDITIONAL: Final = Caller(priority=CONTROL)
 _NAMESPACE: Final = re.compile(rb"[^0-9]{0,64}[:/]")
 
 
@@ -78,34 +73,12 @@ class GatewayAdmission:
         self.reports = queues[Workload.REPORTS]
         self.rejected = Counter(overloaded=0, expired=0)
         self.unsampled = 0
-        self.waited_at = -inf
-        self.timed_out_at = -inf  # When a client last gave up on a running command.
         self._abandoned_at = -inf
-
-    @property
-    def is_busy(self) -> bool:
-        """Whether the open connections already bring more commands than may run."""
-        return bool(self.control.queued) or self.loop.time() - self.waited_at < BUSY_SECONDS
 
     @property
     def is_losing_clients(self) -> bool:
         """Whether clients are giving up, which tells overload from a burst."""
         return self.loop.time() - self._abandoned_at < PRESSURE_SECONDS
-
-    def try_admit(self, queue: AdmissionQueue, cost: int) -> Ticket | None:
-        """Return a ticket, even beyond the limit if that does no harm."""
-        ticket, limit = queue.try_admit(cost, UNKNOWN_CALLER), queue.limit
-        if ticket is not None or not limit.is_engaged:
-            return ticket
-        now = limit.reached_at = self.loop.time()
-        if limit.latency > limit.acceptable_latency:
-            self.waited_at = now
-        if now - self.timed_out_at < PRESSURE_SECONDS:
-            return None
-        if queue.queued:
-            limit.cost += 2 * cost  # Drain the queue, or its own cost would keep it filled.
-            return None
-        return queue.try_admit(cost, _UNCONDITIONAL)
 
     def record_abandoned(self) -> None:
         self.rejected["expired"] += 1
@@ -171,7 +144,6 @@ class Turns:
         self._owner = owner
         self._queue = admission.writes
         self._ticket: Ticket | None = None  # Set between `begin` or a wait, and `end`.
-        self._idle_since = inf
 
     def try_begin_lone(self, queue: AdmissionQueue, size: int) -> bool:
         """Begin a turn, if that needs no wait, for a command of `size` bytes without a pipeline."""
@@ -184,7 +156,7 @@ class Turns:
     def _try_begin(self, queue: AdmissionQueue, cost: int) -> bool:
         if self._ticket is None:
             self._queue = queue
-            self._ticket = self._admission.try_admit(queue, cost)
+            self._ticket = queue.try_admit(cost, UNKNOWN_CALLER) or queue.try_exceed(cost)
         return self._ticket is not None
 
     def begin(self, queue: AdmissionQueue, words: Sequence[bytes]) -> int:
@@ -215,14 +187,14 @@ class Turns:
             queue.discard(ticket)
             return
         self.running.append((last, queue, ticket))
-        if commands > 1 and (rest := queue.try_admit((commands - 1) * ticket.cost, _UNCONDITIONAL)):
+        if commands > 1 and (rest := queue.try_admit((commands - 1) * ticket.cost, UNCONDITIONAL)):
             self.running.append((last, queue, rest))
 
     def release_finished(self) -> None:
         running = self.running
         while running and running[0][0].data is not None:
             _, queue, ticket = running.pop(0)
-            now = self._idle_since = self._admission.loop.time()
+            now = self._admission.loop.time()
             # Such a command has waited out an outage, or is large. Others must not wait for that.
             if now - ticket.started_at > HARMFUL_SECONDS:
                 queue.discard(ticket)
@@ -240,12 +212,9 @@ class Turns:
         if self.waiting is not None:
             self._admission.record_abandoned()
         now = self._admission.loop.time()
-        if self.running:
-            self._admission.timed_out_at = now
         while self.running and now - self.running[-1][2].started_at <= HARMFUL_SECONDS:
             _, queue, ticket = self.running.pop()
-            ticket.deadline = ticket.started_at
-            queue.release(ticket)
+            queue.release_timed_out(ticket)
 
     def cancel_wait(self) -> None:
         if self.waiting is not None:
@@ -254,16 +223,15 @@ class Turns:
 
     async def _wait(self, cost: int, words: Sequence[bytes]) -> None:
         admission, queue = self._admission, self._queue
-        now = admission.waited_at = admission.loop.time()
+        now = admission.loop.time()
         # Connections do not identify clients, because a pool opens one per concurrent command.
-        is_rested = now - self._idle_since >= RESTED_SECONDS
-        source = self._owner.identity(), class_of_key(words[1] if words[1:] else b""), is_rested
+        source = self._owner.identity(), class_of_key(words[1] if words[1:] else b"")
         is_accumulating = _name_of(words) in ACCUMULATING
         seconds = ACCUMULATING_WAIT_SECONDS if is_accumulating else OUTAGE_SECONDS
         caller = Caller(source, now + seconds)
         ticket = queue.try_admit(cost, caller) or await queue.wait(cost, caller)
         if ticket is None and is_accumulating and not admission.is_losing_clients:
-            ticket = queue.try_admit(cost, _UNCONDITIONAL)  # A mere burst must succeed.
+            ticket = queue.try_admit(cost, UNCONDITIONAL)  # A mere burst must succeed.
         self.waiting, self._ticket = None, ticket
         if ticket is None:
             admission.rejected["overloaded"] += 1

@@ -7,13 +7,14 @@ import grpc.aio
 import pytest
 
 from labrpc.admission.control import Workload
+from labrpc.admission.light_sources import PERIOD_SECONDS
 from labrpc.calls import CONTROL, annotate
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.server.in_flight import PortInFlight
 from labrpc.grpc.server.kv import KV_SERVICE, RETRY_PUSHBACK, kv_service
 from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission
-from labrpc.grpc.server.kv_screen import CONNECTION_CALLS_MIN, WAVE_SECONDS_MAX, KvScreen
+from labrpc.grpc.server.kv_screen import WAVE_SECONDS_MAX, KvScreen
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.sim.loop import run
@@ -154,10 +155,11 @@ class UnreadCall(Call):
         self.events.append(code.name)
 
 
-def screen_with_waves_of(size):
+def screen_with_waves_of(size, throughput=0):
     admission = Port().admission
     limit = admission.queues[Workload.WRITES].limit
-    limit.cost, limit.is_engaged = size + CONNECTION_CALLS_MIN, True
+    limit.cost, limit.is_engaged = size, True
+    limit._peak_throughput = throughput
     return KvScreen(admission)
 
 
@@ -171,11 +173,25 @@ def test_held_calls_start_in_waves_and_others_pass_them():
             started.append(sum(len(each.events) for each in calls))
         assert started == [20] * 14 + [40] * 6
 
-        for options in {"method": "Renew"}, {"method": "Watch"}, {"peer": "light"}:
+        for options in {"method": "Renew"}, {"method": "Watch"}:
             assert UnreadCall(screen, **options).events == ["started"]
         screen.close()
         await asyncio.sleep(1)
         assert [call.events for call in calls] == [["started"]] * 40 + [["UNAVAILABLE"]] * 10
+
+    run(scenario(), seed=1)
+
+
+def test_a_light_connection_does_not_wait_for_a_wave():
+    async def scenario():
+        screen = screen_with_waves_of(20, throughput=100)
+        for _ in range(50):
+            UnreadCall(screen)
+        await asyncio.sleep(PERIOD_SECONDS)
+        calls = [UnreadCall(screen) for _ in range(50)]
+
+        assert calls[-1].events == []
+        assert UnreadCall(screen, peer="light").events == ["started"]
 
     run(scenario(), seed=1)
 

@@ -14,7 +14,6 @@ import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
-from math import inf
 from typing import Final
 from zlib import crc32
 
@@ -58,8 +57,6 @@ class TlsPort:
         self._handshake_lock = asyncio.Lock()
         self._connect = asyncio.get_running_loop().connect_accepted_socket
         self.handshakes = 0
-        self.failed_at = -inf
-        """When a handshake last failed, on the event loop's clock."""
 
     @property
     def queued(self) -> int:
@@ -159,7 +156,6 @@ class TlsPort:
                 ssl_handshake_timeout=HANDSHAKE_SECONDS,
             )  # fmt: skip
         except OSError:  # possibly before the loop took the socket
-            self.failed_at = asyncio.get_running_loop().time()
             with contextlib.suppress(OSError):
                 accepted.close()
             raise

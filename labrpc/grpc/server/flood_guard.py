@@ -1,11 +1,11 @@
 """The last resort against clients whose calls are too many even to reject.
 
 gRPC's C core spends a tenth to a fifth of a put's CPU time on a call before Python can reject it.
-Clients that retry at once can therefore occupy a node with rejections alone. HTTP/2's stream limit
-bounds the calls of one connection, but not the number of connections. The only cheaper place for a
-call is the kernel's socket buffer, so the guard *suspends* such connections: gRPC stops reading
-them, but still sends the responses to the calls that it has read. One remains, to keep the node
-busy.
+Clients that retry at once can therefore occupy a node with rejections alone, until it loses its
+leadership and its clients lose their locks. HTTP/2's stream limit bounds the calls of one
+connection, but not the number of connections. The only cheaper place for a call is the kernel's
+socket buffer, so the guard *suspends* such connections: gRPC stops reading them, but still sends
+the responses to the calls that it has read. One is *spared*, to keep the node busy.
 
 gRPC's threads can also *starve* the event loop, so that calls expire before it has seen them and no
 call succeeds. The guard then suspends all connections, because it cannot tell them apart.
@@ -57,7 +57,7 @@ BACKLOG_BYTES: Final = 6 * 1024
 """A client that sends less in `QUIET_SECONDS` is quiet. So little is also cheap to read."""
 ROTATION_SECONDS: Final = 10.0
 RELEASE_SECONDS: Final = 0.2
-"""Each time that the node has had little to do for this long, one connection is released."""
+"""After the node has had little to do for this long, each check releases one connection more."""
 GATE_CALLS: Final = 128
 """The gate closes when so many more calls have arrived than succeeded in one window."""
 GATE_SECONDS: Final = 2.0
@@ -114,24 +114,40 @@ class FloodGuard:
     """
 
     def __init__(self, connections: PortConnections, is_lagging: Callable[[], bool]) -> None:
-        self._waiting: Counter[str] = Counter()
         self.is_flooded = False
         self._connections = connections
         self._is_lagging = is_lagging
         self._loop = asyncio.get_running_loop()
-        self._suspender: Suspender | None = None
-        self._is_needed = asyncio.Event()
+        self._suspender: Suspender | None = None  # Set during `run`.
+        self._is_needed = asyncio.Event()  # Wakes `run`.
+        self._logged_at = -inf
+
+        # The evidence. The counters are by peer, and the last two cover the current window.
         self._tokens = TOKENS_MAX
+        self._waiting: Counter[str] = Counter()  # Calls that wait for admission.
         self._wasted: Counter[str] = Counter()
-        self._unserved: Counter[str] = Counter()
-        self._suspended: dict[str, _Suspension] = {}  # Oldest first.
-        self._control_call_at: dict[str, float] = {}  # Oldest first.
-        self._spared = ""
+        self._unserved: Counter[str] = Counter()  # Arrivals minus successes.
         self._excess = 0  # The sum of `_unserved`.
+        self._succeeded_at = -inf  # When a call last succeeded.
+        self._control_call_at: dict[str, float] = {}  # Oldest first.
+
+        # The gate. Connections that started suspended are adopted into `_suspended`.
         self._is_gate_closed = False
-        self._gate_closed_at = self._adopt_until = self._adopted_at = -inf
-        self._spared_at = self._succeeded_at = self._swept_at = self._logged_at = -inf
-        self._next_release_at = self._next_rotation_at = self._checked_at = 0.0
+        self._gate_closed_at = -inf
+        self._adopt_until = -inf  # Until when more of them may appear.
+        self._adopted_at = -inf  # When they were last looked for.
+
+        # Suspending.
+        self._suspended: dict[str, _Suspension] = {}  # Oldest first.
+        self._spared = ""  # The flooding connection that keeps the node busy.
+        self._spared_at = -inf  # When it was chosen.
+        self._swept_at = -inf  # When starvation last suspended all connections.
+
+        # Releasing.
+        self._checked_at = 0.0  # A late check shows that the node has no capacity.
+        self._next_release_at = 0.0  # When it counts as having capacity, unless work postpones it.
+        self._idle_checks = 0  # The consecutive checks that have found capacity.
+        self._next_rotation_at = 0.0  # When the next overdue connection may be released.
 
     def record_arrival(self, peer: str) -> None:
         """Record a call that arrives while the node is at its limit."""
@@ -301,24 +317,26 @@ class FloodGuard:
     # Releasing
 
     def _postpone_release(self) -> None:
+        self._idle_checks = 0
         self._next_release_at = self._loop.time() + RELEASE_SECONDS
 
     def _release_due(self, suspender: Suspender) -> None:
-        now, has_capacity = self._loop.time(), False
-        is_late, self._checked_at = now - self._checked_at > 2 * CHECK_SECONDS, now
+        now = self._loop.time()
+        is_late = now - self._checked_at > 2 * CHECK_SECONDS
+        self._checked_at = now
         if self._waiting or is_late or not self._suspended:
             self._postpone_release()
         elif now >= self._next_release_at or not self.is_flooded:
-            has_capacity = True
-            self._next_release_at = now + RELEASE_SECONDS
+            self._idle_checks += 1
+        releases_left = self._idle_checks
         for peer, suspension in list(self._suspended.items()):
             unread = suspender.unread_bytes(peer)
             is_quiet = suspension.is_quiet(unread, now)
             is_overdue = now - suspension.started_at >= ROTATION_SECONDS
             if is_quiet or self._is_protected(peer) or unread > 0.9 * SUSPENDED_BYTES:
                 self._release(suspender, peer)
-            elif has_capacity and not self._calls_of(peer):
-                has_capacity = False
+            elif releases_left and not self._calls_of(peer):
+                releases_left -= 1
                 self._next_rotation_at = now + WINDOW_SECONDS
                 self._release(suspender, peer)
             elif is_overdue and not is_late and now >= self._next_rotation_at:

@@ -4,16 +4,17 @@ A call that waits in an admission queue has been read and has a task, which toge
 much as executing it. While a queue's limit applies, the screen therefore passes on only as many
 calls as may run, and holds the rest unread. It starts held calls in *waves*, which share their Raft
 rounds; starting one whenever another ends would halve the throughput. Connections get equal shares
-of a wave, and the first few calls of a connection do not wait for one.
+of a wave, and a light one does not wait for it.
 
 Invariant: each held call is either started or rejected, once. It is rejected only at its deadline,
 or when the port closes.
 """
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from labrpc.admission.light_sources import LightSources
 from labrpc.admission.queue import LATENCY_MARGIN, PRESSURE_SECONDS, AdmissionQueue
 from labrpc.errors import Unreachable
 from labrpc.grpc import kv_pb2 as kv
@@ -31,8 +32,6 @@ WAVE_SECONDS_MAX: Final = 0.3
 """It also starts after this long if the queue is empty, because calls may be stuck."""
 NEEDED_SHARE_MAX: Final = 0.75
 """A call with this share of its time left may start, however high the latency is."""
-CONNECTION_CALLS_MIN: Final = 10
-"""So many calls of a connection pass in any case."""
 PATIENT_SECONDS: Final = 5.0
 """Calls with this much time left are not a reason to suspend their connection."""
 
@@ -50,14 +49,10 @@ class _Lane:
     def __init__(self, queue: AdmissionQueue) -> None:
         self.queue = queue
         self.wave: set[ServerCall] = set()
+        self.light_sources = LightSources()  # The queue itself sees only the calls that pass.
         # The held calls that may still start, by peer. The first peer is served next.
         self.candidates: OrderedDict[str, OrderedDict[ServerCall, None]] = OrderedDict()
         self.timer: asyncio.TimerHandle | None = None
-
-    @property
-    def wave_size(self) -> float:
-        """Part of the limit stays free, so that light clients need not wait for a wave to end."""
-        return self.queue.limit.cost - CONNECTION_CALLS_MIN
 
     def remove_candidate(self, call: "ServerCall") -> None:
         calls = self.candidates.get(call.peer())
@@ -83,7 +78,6 @@ class KvScreen:
         }
         self._held: dict[ServerCall, _Held] = {}
         self._passed: dict[ServerCall, _Lane] = {}
-        self._passed_by_peer: Counter[str] = Counter()
 
     def start(self, method: bytes, call: "ServerCall", handler: Any) -> None:
         lane = self._lanes.get(method)
@@ -94,11 +88,12 @@ class KvScreen:
         left = UNARY_SECONDS_MAX if left is None else min(left, UNARY_SECONDS_MAX)
         if left < PATIENT_SECONDS:
             self._guard.record_arrival(peer)
-        is_light = self._passed_by_peer[peer] < CONNECTION_CALLS_MIN and peer not in lane.candidates
-        if is_light or (not lane.candidates and len(lane.wave) < lane.wave_size):
+        now, limit = self._loop.time(), lane.queue.limit
+        is_light = lane.light_sources.record(peer, 1, limit.usual_throughput, now)
+        if is_light or (not lane.candidates and len(lane.wave) < limit.cost):
             self._pass(lane, call, handler)
             return
-        now = lane.queue.limit.reached_at = self._loop.time()
+        lane.queue.record_wait()
         deadline = now + max(left - DEADLINE_MARGIN_SECONDS, left / 2)
         timer = self._loop.call_at(deadline, self._reject, lane, call)
         self._held[call] = _Held(handler, now, deadline, timer)
@@ -118,10 +113,7 @@ class KvScreen:
         if lane is None:
             return
         lane.wave.discard(call)
-        self._passed_by_peer[call.peer()] -= 1
-        if not self._passed_by_peer[call.peer()]:
-            del self._passed_by_peer[call.peer()]
-        if lane.candidates and len(lane.wave) <= STRAGGLER_SHARE * lane.wave_size:
+        if lane.candidates and len(lane.wave) <= STRAGGLER_SHARE * lane.queue.limit.cost:
             self._start_wave(lane)
 
     def close(self) -> None:
@@ -134,13 +126,13 @@ class KvScreen:
             call.reject(*failure)
 
     def _start_wave(self, lane: _Lane) -> None:
-        limit = lane.queue.limit
-        now = limit.reached_at = self._loop.time()
+        now, limit = self._loop.time(), lane.queue.limit
+        lane.queue.record_wait()
         # If not all calls can be served, choose those that can be expected to finish in time.
         is_shedding = lane.queue.has_shed_within(PRESSURE_SECONDS)
         needed = LATENCY_MARGIN * limit.latency if is_shedding else 0.0
         lane.wave.clear()
-        while lane.candidates and len(lane.wave) < lane.wave_size:
+        while lane.candidates and len(lane.wave) < limit.cost:
             peer, calls = next(iter(lane.candidates.items()))
             lane.candidates.move_to_end(peer)
             call = next(reversed(calls) if is_shedding else iter(calls))
@@ -168,7 +160,6 @@ class KvScreen:
     def _pass(self, lane: _Lane, call: "ServerCall", handler: Any) -> None:
         lane.wave.add(call)
         self._passed[call] = lane
-        self._passed_by_peer[call.peer()] += 1
         call.start(handler)
 
     def _take(self, call: "ServerCall") -> Any:

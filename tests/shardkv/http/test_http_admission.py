@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import ssl
 from contextlib import contextmanager
 
 import pytest
@@ -12,11 +11,10 @@ from labrpc.admission.pending_connections import URGENT
 from labrpc.calls import UNKNOWN_CALLER
 from labrpc.sim.loop import run
 from shardkv.access.table import UserIndex
-from shardkv.group.server.request_metrics import RequestMetrics
-from shardkv.http.acceptor import PAUSE_SECONDS, WASTE_SECONDS, Acceptor
-from shardkv.http.admission import SAMPLE_INTERVAL, HttpAdmission
+from shardkv.http.admission import SAMPLE_INTERVAL
 from shardkv.http.message import ClientGone, Headers, Peer, Request
 from shardkv.http.routes import URGENT_PATHS
+from shardkv.http.server import HttpService
 from shardkv.http.server_state import ServerState
 from tests.support.http import JSON, OCTETS, RecordingConnection, with_world
 from tests.support.users import TABLE
@@ -48,9 +46,9 @@ def saturated(world, free=0):
         queue.discard(ticket)
 
 
-def get_request(query=b"", opened_at=0.0):
-    connection = RecordingConnection(Peer(address="127.0.0.1", opened_at=opened_at))
-    request = Request(connection, "GET", b"/kv/k", query, Headers([(b"host", b"localhost")]))
+def get_request(query=b"", path=b"/kv/k"):
+    connection = RecordingConnection(Peer(address="127.0.0.1"))
+    request = Request(connection, "GET", path, query, Headers([(b"host", b"localhost")]))
     request.feed_end()
     return request
 
@@ -173,18 +171,30 @@ def test_long_requests_neither_hold_capacity_nor_count_as_latency(tmp_path):
     with_world(tmp_path, scenario)
 
 
-def test_a_burst_succeeds_and_an_established_client_at_its_address_overtakes_it(tmp_path):
+def test_a_burst_succeeds_and_another_program_at_its_address_overtakes_it(tmp_path):
     async def scenario(world):
-        app, now = world.fronts[0].front.app, asyncio.get_running_loop().time()
-        burst = [get_request(opened_at=now) for _ in range(50)]
+        app = world.fronts[0].front.app
+        burst = [get_request() for _ in range(50)]
         with saturated(world, free=1):
             running = asyncio.gather(*map(app, burst))
             await asyncio.sleep(0)
-            await app(get_request(opened_at=now - 60))
+            await app(get_request(path=b"/kv/light/k"))
             assert sum(request.connection.answer is not None for request in burst) < 5
             await running
 
         assert {request.connection.answer.status for request in burst} == {404}
+
+    with_world(tmp_path, scenario)
+
+
+def test_a_light_client_does_not_wait_at_the_limit(tmp_path):
+    async def scenario(world):
+        app = world.fronts[0].front.app
+        with saturated(world):
+            app.admission.reads.limit.is_engaged = True
+            app.admission.reads.limit._peak_throughput = 100
+            async with asyncio.timeout(0.3):
+                await app(get_request())
 
     with_world(tmp_path, scenario)
 
@@ -208,7 +218,7 @@ def test_sampled_requests_engage_the_limit_which_then_applies_to_all(tmp_path, m
                 break
         running += [asyncio.create_task(front.front.app(get_request())) for _ in range(20)]
         await asyncio.sleep(0)
-        assert front.front.app.admission.reads.queued == 20
+        assert front.front.app.admission.reads.queued > 10  # The first few count as light.
         await asyncio.gather(*running)
 
     with_world(tmp_path, scenario)
@@ -226,52 +236,19 @@ def test_a_request_is_authorized_again_after_its_wait(tmp_path):
     with_world(tmp_path, scenario)
 
 
-def test_a_flooded_port_slows_its_handshakes_while_clients_leave():
+def test_new_connections_are_sorted_by_their_path_and_rejected_with_429():
     async def main():
         loop = asyncio.get_running_loop()
-        state, tls = ServerState(loop, loop.time), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        acceptor = Acceptor(None, state, tls, lambda: None, ())
-        state.abandoned_at = loop.time()
-        assert acceptor.allowance(is_flooded=False) > 0
-        assert acceptor.allowance(is_flooded=True) == 0
-        await asyncio.sleep(2 * PAUSE_SECONDS)
-        assert acceptor.allowance(is_flooded=True) == 1
-        await asyncio.sleep(WASTE_SECONDS)
-        assert acceptor.allowance(is_flooded=True) > 1
-
-    run(main())
-
-
-def test_a_busy_and_flooded_port_takes_only_urgent_connections_and_replacements():
-    async def main():
-        loop = asyncio.get_running_loop()
-        state, metrics = ServerState(loop, loop.time), RequestMetrics(loop.time)
-        admission = HttpAdmission(metrics)
-        acceptor = Acceptor(None, state, None, lambda: admission, URGENT_PATHS)
-        assert acceptor.allowance(is_flooded=True) > 0
-        assert metrics.admission.is_shedding
-
-        admission.writes.limit.latency = 1.0
-        assert acceptor.allowance(is_flooded=True) == 1
-        state.connections = dict.fromkeys(range(100))
-        await asyncio.sleep(2 * PAUSE_SECONDS)
-        assert [acceptor.allowance(is_flooded=True) for _ in range(2)] == [1, 0]
-        admission.writes.limit.latency = 0.0
-
-        admission.source_of_waiting(get_request(), "")
-        assert acceptor.allowance(is_flooded=False) > 0
-        assert acceptor.allowance(is_flooded=True) == 0
-        state.vacated = 8
-        assert 0 < acceptor.allowance(is_flooded=True) < 8
+        service = HttpService(None, ServerState(loop, loop.time), lambda: None, URGENT_PATHS)
 
         for head in (b"GET /readyz?verbose HTTP/1.1", b"POST /renew H", b"POST /cluster/move H"):
-            assert acceptor.classify(head) == URGENT
+            assert service.classify(head) == URGENT
         for head in (b"GET /kv/livez HTTP/1.1", b"POST /txn H", b"\x16\x03", b""):
-            assert acceptor.classify(head) != URGENT
-        head, _, body = acceptor.rejection(b"PUT /kv/k").partition(b"\r\n\r\n")
+            assert service.classify(head) != URGENT
+        head, _, body = service.rejection(b"PUT /kv/k").partition(b"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 429 ") and b"retry-after: 1\r\n" in head
         assert json.loads(body)["type"] == "/problems/overloaded"
-        assert acceptor.rejection(b"HEAD /kv/k") == head + b"\r\n\r\n"
+        assert service.rejection(b"HEAD /kv/k") == head + b"\r\n\r\n"
 
     run(main())
 

@@ -9,7 +9,7 @@ from labrpc.admission.limit import COST_MAX
 from labrpc.admission.pending_connections import URGENT
 from labrpc.calls import UNKNOWN_CALLER
 from shardkv.errors import Overloaded
-from shardkv.redis.acceptor import Acceptor
+from shardkv.redis.listener import RedisService
 from shardkv.redis.outages import OUTAGE_SECONDS, Deadline, Disconnect
 from tests.support.redis_cluster import gateway_test
 
@@ -97,7 +97,7 @@ async def test_a_light_client_at_the_same_address_overtakes_a_pool(world):
     pool, light = [world.client() for _ in range(50)], world.client()
     limit = world.gateways[0].admission.writes.limit
     limit.cost, limit.is_engaged = 1, True
-    world.gateways[0].admission.timed_out_at = asyncio.get_running_loop().time()
+    world.gateways[0].admission.writes._timed_out_at = asyncio.get_running_loop().time()
     for number, client in enumerate(pool):
         client.send(f"SET cache:{number} x")
 
@@ -122,16 +122,17 @@ async def test_patient_clients_are_not_held_back(world):
 async def test_the_queue_drains_once_clients_stop_timing_out(world):
     admission, pool = world.gateways[0].admission, [world.client() for _ in range(10)]
     admission.writes.limit.cost, admission.writes.limit.is_engaged = 1, True
-    admission.timed_out_at = asyncio.get_running_loop().time()
+    admission.writes._timed_out_at = asyncio.get_running_loop().time()
     for number, client in enumerate(pool):
         client.send(f"SET {number} x")
     await asyncio.sleep(0)
-    admission.timed_out_at -= 10
+    admission.writes._timed_out_at -= 10
 
     await pool[0].next()
+    queued = admission.writes.queued
     pool[0].send("SET 0 y")
 
-    assert admission.writes.limit.cost > 1
+    assert admission.writes.queued == queued - 1
     assert {await client.next() for client in pool} == {"OK"}
 
 
@@ -164,7 +165,7 @@ async def test_retries_back_off_while_the_cluster_is_overloaded(world):
 
 @gateway_test
 async def test_new_connections_are_sorted_by_their_first_command(world):
-    classify = Acceptor(world.gateways[0], None).classify
+    classify = RedisService(world.gateways[0]).classify
 
     assert classify(b"*1\r\n$4\r\nping\r\n") == classify(b"INFO\r\n") == URGENT
     assert classify(b"*2\r\n$3\r\nGET\r\n$3\r\na:1\r\n") == classify(b"GET a:2\r\n")
