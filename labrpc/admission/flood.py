@@ -25,7 +25,11 @@ SHARE_MIN: Final = 1 / 256
 SURPLUS_PER_SECOND: Final = 50
 """Throttling lets at least this many more connections pass than the server takes."""
 HEAVY_DROPS: Final = 8
-"""An address is throttled only after this many drops, so that a failed probe does not suffice."""
+HEAVY_SHARE: Final = 0.1
+"""An address is throttled only after this many drops, and this share of the heaviest one's.
+
+The few timeouts of a light client must not suffice, however long the flood lasts.
+"""
 
 
 class FloodState:
@@ -66,7 +70,8 @@ class FloodState:
     def heavy_addresses(self) -> list[str]:
         """Return the addresses to throttle."""
         heaviest = self._drops.most_common(ADDRESSES_MAX if self.share < 1 else 0)
-        return [address for address, drops in heaviest if drops >= HEAVY_DROPS]
+        drops_min = max(HEAVY_DROPS, HEAVY_SHARE * heaviest[0][1]) if heaviest else inf
+        return [address for address, drops in heaviest if drops >= drops_min]
 
     def record_backlog(self, has_backlog: bool, now: float) -> None:
         """Record whether the listener has just left connections in its listen queue."""

@@ -216,7 +216,7 @@ def test_close_ends_pending_connections(port):
 
 def test_throttling_settles_at_a_small_surplus_and_spares_other_addresses():
     flood = FloodState(0.0)
-    for address in ["192.0.2.1"] * FLOOD_DROPS + ["192.0.2.2"]:
+    for address in ["192.0.2.1"] * 20 * FLOOD_DROPS + ["192.0.2.2"] * FLOOD_DROPS:
         flood.record_drop(address, 1.0)
     flood.record_backlog(True, 0.5)
     assert not flood.update(1.0), "a pause of the event loop is not a reason to throttle"
