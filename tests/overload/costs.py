@@ -32,37 +32,46 @@ def spend(cost, size):
     asyncio.get_running_loop().spend(cost.of(1, size))
 
 
-def _charged_rows(rows):
-    for key, value in rows:
-        spend(ROW, len(value) if isinstance(value, bytes) else 0)
-        yield key, value
+class Reading:
+    """Charges for rows, and adds up their bytes."""
+
+    def __init__(self):
+        self.total_bytes = 0
+
+    def charge(self, value):
+        size = len(value) if isinstance(value, bytes) else 0
+        self.total_bytes += size
+        spend(ROW, size)
+        return value
+
+    def charge_rows(self, rows):
+        return ((key, self.charge(value)) for key, value in rows)
 
 
 @contextmanager
 def charging(processes, disk_class):
     """Make work take time in these processes for the duration of the block."""
     get, scan, changes_after = disk_class.get, disk_class.range, RecentChanges.changes_after
+    new_pending = Pending.__init__
+    reading = Reading()
 
     def charged_get(disk, key):
-        value = get(disk, key)
-        spend(ROW, len(value or b""))
-        return value
+        return reading.charge(get(disk, key))
 
     def charged_range(disk, *bounds, **options):
-        return _charged_rows(scan(disk, *bounds, **options))
+        return reading.charge_rows(scan(disk, *bounds, **options))
 
     def charged_changes(recent, index):
-        return _charged_rows(changes_after(recent, index))
+        return reading.charge_rows(changes_after(recent, index))
 
     def charged_pending(pending, *arguments, **options):
         spend(OPERATION, 0)
         new_pending(pending, *arguments, **options)
 
-    new_pending = Pending.__init__
     with ExitStack() as stack:
         stack.enter_context(finite_service_rate(processes, COSTS))
         stack.enter_context(patch.object(disk_class, "get", charged_get))
         stack.enter_context(patch.object(disk_class, "range", charged_range))
         stack.enter_context(patch.object(RecentChanges, "changes_after", charged_changes))
         stack.enter_context(patch.object(Pending, "__init__", charged_pending))
-        yield
+        yield reading

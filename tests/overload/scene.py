@@ -1,6 +1,7 @@
 """A cluster with data, steady writes and a lock holder, and the measurement of a flood."""
 
 import asyncio
+import tracemalloc
 from itertools import count
 from typing import NamedTuple
 
@@ -32,6 +33,12 @@ class Measurement(NamedTuple):
     """The longest iteration of any server's event loop, in seconds."""
     leftover_seconds: float
     """The CPU time of the busiest server in the second that follows the grace period."""
+    bytes_read: int
+    transient_bytes: int
+    """The peak of the memory that all processes allocated, and had freed again by the end.
+
+    It is 0 unless memory is traced.
+    """
     longest_write: float
     elections: int
     lost: list[str]
@@ -81,7 +88,7 @@ class Scene:
     async def flood(self, send):
         """Call `send` for all clients at once, cancel what remains, and measure the effects."""
         cpus = self.cpus.values()
-        with self.charging():
+        with self.charging() as reading:
             terms = self._sum_of_terms()
             writer = asyncio.create_task(self._write_steadily())
             clients = [asyncio.create_task(send(number)) for number in range(1, CLIENTS + 1)]
@@ -93,6 +100,7 @@ class Scene:
             await asyncio.sleep(1)
             leftover = max(cpu.busy_seconds - busy for cpu, busy in zip(cpus, before, strict=True))
             writer.cancel()
+            kept, peak = tracemalloc.get_traced_memory()
         await asyncio.wait([writer, *clients])
         for task in (writer, *clients):
             if not task.cancelled():
@@ -100,6 +108,8 @@ class Scene:
         return Measurement(
             max(cpu.longest_iteration for cpu in cpus),
             leftover,
+            reading.total_bytes,
+            peak - kept,
             self._longest_write,
             self._sum_of_terms() - terms,
             await self._holder.release(),
@@ -118,7 +128,7 @@ class Scene:
         return sum(replica.core.term for _, replica in self.cluster.replicas())
 
 
-def measure(directory, connect):
+def measure(directory, connect, *, traces_memory=False):
     """Flood a new cluster with one kind of request.
 
     Args:
@@ -134,7 +144,12 @@ def measure(directory, connect):
         await asyncio.wait([alone], timeout=WAIT_SECONDS)
         # A watch or a blocking command is still waiting.
         assert alone.cancel() or alone.result() is None, f"a lone request fails: {alone.result()}"
-        measurement = await scene.flood(send)
+        if traces_memory:
+            tracemalloc.start()
+        try:
+            measurement = await scene.flood(send)
+        finally:
+            tracemalloc.stop()
         for close in scene.closers:
             await close()
         return measurement

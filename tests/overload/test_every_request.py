@@ -16,6 +16,8 @@ ITERATION_SECONDS_MAX = 0.3
 """Merely receiving a thousand requests takes about half of this."""
 LEFTOVER_SECONDS_MAX = 0.05
 WRITE_SECONDS_MAX = 1.5
+TRANSIENT_BYTES_MAX = 100_000_000
+"""About what an idle node uses."""
 
 INTERFACES = {
     "http": http_requests,
@@ -56,3 +58,7 @@ def test_a_flood_harms_no_other_client_and_ends_with_its_own(interface, kind, tm
     assert measured.longest_iteration <= ITERATION_SECONDS_MAX, measured
     assert measured.leftover_seconds <= LEFTOVER_SECONDS_MAX, measured
     assert measured.longest_write <= WRITE_SECONDS_MAX, measured
+    # Tracing is eight times slower, and a flood cannot hold more than it has read.
+    if measured.bytes_read > TRANSIENT_BYTES_MAX:
+        traced = measure(tmp_path, partial(interface.connect, kind), traces_memory=True)
+        assert traced.transient_bytes <= TRANSIENT_BYTES_MAX, traced

@@ -17,7 +17,7 @@ _ROWS = (
     (
         "CL1", "a compact listing has no read barrier",
         LISTS + "a_leader_without_a_quorum_does_not_list_from_its_index",
-        Edit(SERVER, "if not await confirm_reads(servers):", "if False:"),
+        Edit(SERVER, "if await confirm_reads(servers):", "if True:"),
     ),
     (
         "CL2", "a combined listing waits only for the barrier of its first group",
