@@ -54,6 +54,7 @@ def _parser() -> argparse.ArgumentParser:
     for flag, kind, default, text in (
         ("--value-bytes", int, VALUE_BYTES, "the size of each value"),
         ("--quota", positive, 0.15, "the share of a core for each node"),
+        ("--python-quota", positive, 0.1, "the same for the Python client's nodes"),
         ("--gateway-quota", positive, 0.05, "the share of a core for the Redis gateway"),
         ("--factor", positive, 4.0, "the spike, as a multiple of the capacity"),
         ("--timeout", positive, 0.5, "seconds for each try"),
@@ -89,8 +90,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error("--tries must be at least 1")
     if not 1 <= options.value_bytes <= VALUE_BYTES_MAX:
         parser.error(f"--value-bytes must be 1 to {VALUE_BYTES_MAX}")
-    if min(options.quota, options.gateway_quota) < QUOTA_MIN:
-        parser.error(f"--quota and --gateway-quota must be at least {QUOTA_MIN}")
+    if min(options.quota, options.python_quota, options.gateway_quota) < QUOTA_MIN:
+        parser.error(f"every quota must be at least {QUOTA_MIN}")
     for checkout in filter(None, (options.checkout, options.client_checkout)):
         if not (checkout / "shardkv/__init__.py").is_file():
             parser.error(f"{checkout} is not a checkout of shardkv")

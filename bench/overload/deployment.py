@@ -102,7 +102,8 @@ class Deployment:
 def deployed(interface: str, build: Build, options: argparse.Namespace) -> Iterator[Deployment]:
     """Start a cluster and two clients, write the keys, and then apply the CPU quota."""
     with contextlib.ExitStack() as stack:
-        node_quota = stack.enter_context(cpu_quota(options.quota, NODES))
+        cores = options.python_quota if interface == "python" else options.quota
+        node_quota = stack.enter_context(cpu_quota(cores, NODES))
         gateway_quota = stack.enter_context(cpu_quota(options.gateway_quota, 1))
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-overload-")))
         tls = make_certificates(directory) if options.tls else None

@@ -90,6 +90,8 @@ class Experiment:
         deployment, options, store = self._deployment, self._options, self._deployment.store
         plan = {
             "before": (CALM_FACTOR, options.before_seconds),
+            # Requests that are still in flight when the spike begins say nothing about calm times.
+            "gap": (CALM_FACTOR, options.timeout),
             "spike": (options.factor, options.spike_seconds),
             "after": (CALM_FACTOR, options.after_seconds),
         }
@@ -102,6 +104,7 @@ class Experiment:
             peak_memory(deployment.servers) as memory,
         ):
             phases = dict(zip(plan, self._offer(capacity, list(plan.values())), strict=True))
+        del phases["gap"]
         for name, phase in phases.items():
             _print_phase(name, phase)
         deployment.lift_quotas()  # Even a store that has not recovered must answer what follows.

@@ -120,7 +120,10 @@ def _method(load: Found) -> Section:
     yield (
         "**Servers:** each interface gets a new cluster with one group. So that one process can "
         f"overload them, every node and etcd member is limited to {load['quota']:.0%} of a core, "
-        f"and the Redis gateway to {load['gateway_quota']:.0%}. The capacity {capacity}. The "
+        f"and the Redis gateway to {load['gateway_quota']:.0%}. The Python client's nodes get "
+        f"{load['python_quota']:.0%}, because they serve several times as many requests. "
+        f"The capacity {capacity}. A closed loop gets the largest batches, so a server is fully "
+        "busy even at half of that rate, and a machine whose speed varies shifts every figure. The "
         "points of the plot between half of the capacity and the spike were "
         f"measured for only {load['point_seconds']:g} s each, which can hide a slow collapse. "
         "They follow the spike, each after the servers have finished their backlog. The quota "
@@ -146,5 +149,6 @@ def _method(load: Found) -> Section:
         "a probe on a new connection, with a timeout of 1 s. Elections are counted as new Raft "
         "terms. Both client processes hold a lock and a lease with a TTL of 5 s, through the "
         "Python client. A store has recovered once 99% of the requests of every later second "
-        "succeed. Memory is that of the server that grew most, relative to the closed loop."
+        "succeed. The phase before the spike is counted up to one timeout before it. "
+        "Memory is that of the server that grew most, relative to the closed loop."
     )
