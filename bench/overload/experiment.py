@@ -4,13 +4,14 @@ import argparse
 import time
 from collections import Counter
 from collections.abc import Sequence
+from statistics import fmean
 from typing import Any, Final
 
 from bench.builds import BenchmarkError
 from bench.measuring import CpuWatch, cpu_seconds
 from bench.overload.deployment import Deployment
 from bench.overload.load import BUCKETS_PER_SECOND, Phase, Tally, recovery_seconds
-from bench.overload.monitors import peak_memory, probing
+from bench.overload.monitors import machine_timings, peak_memory, probing
 from bench.overload.pool import OTHER_HOST
 
 CALLERS: Final = (16, 128, 512, 2048)
@@ -44,11 +45,15 @@ class Experiment:
         with probing(self._deployment.probes, self._ca, self._source):
             best = max(self._saturate(), key=lambda step: step["per_second"])
             # The best short step is one without a compaction, which no spike can match.
-            best = self._closed_loop(best["callers"], options.spike_seconds / 2)
+            with machine_timings() as usual:
+                best = self._closed_loop(best["callers"], options.spike_seconds / 2)
         capacity = options.capacity or best["per_second"]
         if not capacity:
             raise BenchmarkError("no request of the closed loop succeeded in time; raise --quota")
-        found = {"capacity": capacity, "closed_loop": best, **self._spike(capacity), "points": []}
+        with machine_timings() as later:
+            spike = self._spike(capacity)
+        found = {"capacity": capacity, "closed_loop": best, **spike, "points": []}
+        found["machine_speed"] = fmean(usual) / fmean(later)
         for factor in options.points:
             self._drain()
             plan = [(factor, LEAD_IN_SECONDS), (factor, options.point_seconds)]

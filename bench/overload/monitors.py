@@ -1,4 +1,4 @@
-"""Watch servers from the outside during a load: their health probes and their memory."""
+"""Watch servers from the outside during a load: their probes, their memory and their machine."""
 
 import contextlib
 import http.client
@@ -18,6 +18,8 @@ PROBE_TIMEOUT_SECONDS: Final = 1.0
 """The default of Kubernetes."""
 PROBE_INTERVAL_SECONDS: Final = 1.0
 MEMORY_INTERVAL_SECONDS: Final = 0.2
+SPEED_INTERVAL_SECONDS: Final = 0.2
+SPEED_ITEMS: Final = 10_000
 
 
 def probe(url: str, tls: ssl.SSLContext | None = None, source: str | None = None) -> str | None:
@@ -73,6 +75,20 @@ def peak_memory(pids: Mapping[str, int]) -> Iterator[dict[str, float]]:
 
     with repeating([sample], MEMORY_INTERVAL_SECONDS):
         yield peaks
+
+
+@contextlib.contextmanager
+def machine_timings() -> Iterator[list[float]]:
+    """Yield a growing list of the CPU times of a fixed task, which vary on a shared host."""
+    timings: list[float] = []
+
+    def sample() -> None:
+        began = time.thread_time()
+        dict.fromkeys(map(str, range(SPEED_ITEMS)))
+        timings.append(time.thread_time() - began)
+
+    with repeating([sample], SPEED_INTERVAL_SECONDS):
+        yield timings
 
 
 @contextlib.contextmanager

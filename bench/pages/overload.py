@@ -20,6 +20,7 @@ OFFERED_SHARE_MIN: Final = 0.95
 GENERATOR_CORES_MAX: Final = 0.9
 QUOTA_USED_MIN: Final = 0.85
 CALM_SUCCESS_MIN: Final = 0.99
+SPEED_CHANGE_MAX: Final = 0.15
 
 
 def overload(found: Found) -> Section:
@@ -93,6 +94,8 @@ def _counts(counts: Mapping[str, int]) -> str:
 def _warnings(row: Found, load: Found) -> Iterator[str]:
     if (used := row["closed_loop"]["quota_used"]) < QUOTA_USED_MIN:
         yield f"the closed loop used only {used:.0%} of the quota, so the capacity may be higher"
+    if abs((speed := row["machine_speed"]) - 1) > SPEED_CHANGE_MAX:
+        yield f"the machine ran at {speed:.0%} of the speed at which the capacity was measured"
     if (share := row["before"]["succeeded"]) < CALM_SUCCESS_MIN:
         yield f"only {share:.1%} of the requests succeeded before the spike"
     for phase in (*row["points"], row["spike"], row["after"]):

@@ -64,7 +64,7 @@ def test_a_short_run_with_passwords_writes_results_without_publishing(tmp_path: 
 @pytest.mark.release
 @needs_linux("cgroups")
 def test_lost_locks_and_leases_failed_probes_and_elections_are_noticed() -> None:
-    options = parse(["--quota", "1"])
+    options = parse(["--python-quota", "1"])
     with deployment.deployed("python", Build.of(Path(sys.prefix)), options) as running:
         store = running.store
         assert isinstance(store, Shardkv)

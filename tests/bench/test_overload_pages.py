@@ -25,7 +25,7 @@ def phase(factor: float, useful: float, **changes: Any) -> dict[str, Any]:
 def result(**changes: Any) -> dict[str, Any]:
     about = {**report.published()["clients"]["about"], "options": {}}
     row = {
-        "commit": about["commit"], "capacity": 1000.0,
+        "commit": about["commit"], "capacity": 1000.0, "machine_speed": 1.0,
         "closed_loop": {"quota_used": 1.0, "memory_mb": {"n1": 100.0, "n2": 40.0}},
         "before": phase(0.5, 0.5), "spike": phase(4, 0.75), "after": phase(0.5, 0.5),
         "points": [phase(2, 0.9)], "probes": 60, "failed_probes": {}, "elections": 0,
@@ -53,6 +53,7 @@ def test_the_table_shows_the_spike_and_the_server_that_grew_most() -> None:
         ({"spike": phase(4, 1, errors={"generator out of sockets": 1})}, "ran out of sockets"),
         ({"spike": phase(4, 1, errors={"HTTP 503": 1234})}, "`HTTP 503` 1,234"),
         ({"closed_loop": {"quota_used": 0.5, "memory_mb": {"n1": 1, "n2": 1}}}, "only 50%"),
+        ({"machine_speed": 0.6}, "ran at 60% of the speed"),
         ({"before": phase(0.5, 0.4)}, "only 80.0%"),
         ({"after": phase(0.5, 0, recovery_seconds=None)}, "| not in 8 s |"),
         ({"failed_probes": {"n1 /livez TimeoutError": 7}}, "| 7 of 60 |"),
