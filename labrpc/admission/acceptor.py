@@ -21,7 +21,7 @@ from labrpc.grpc.direct.tls_port import TlsPort, class_of_hello
 log = logging.getLogger(__name__)
 
 CONNECTIONS_PER_TURN: Final = 4
-"""How many connections a server with spare capacity adds at a time."""
+"""The most connections that a server adds at a time. Each costs as much as several requests."""
 REPLACED_SHARE: Final = 0.75
 """A flooded server without spare capacity replaces this share of the connections that close."""
 HANDSHAKE_GAP_SECONDS: Final = 0.15
@@ -77,16 +77,18 @@ class Acceptor:
         is_busy = any(queue.is_busy for queue in queues)
         # Clients without keep-alive need their connections replaced, or the server would idle.
         vacated = self._service.take_vacated()
+        is_lagging = is_flooded and self._lag.is_lagging()
         if not is_flooded:
-            count = 1 if is_busy else CONNECTIONS_PER_TURN
+            count = 1 if is_busy else min(vacated + 1, CONNECTIONS_PER_TURN)
         else:
-            count = int(REPLACED_SHARE * vacated) if is_busy else vacated + CONNECTIONS_PER_TURN
+            growth = 1 if is_lagging else CONNECTIONS_PER_TURN
+            count = int(REPLACED_SHARE * vacated) if is_busy else vacated + growth
             for queue in queues:  # The excess never reaches them.
                 queue.record_wait()
                 queue.record_backpressure()
         if self._tls is None:
             return count
-        if is_flooded and self._lag.is_lagging():
+        if is_lagging:
             is_due = self._loop.time() - self._handshake_at >= HANDSHAKE_GAP_SECONDS
             count = min(count, int(is_due))
         # Further connections stay with the listener, which can still reorder them.

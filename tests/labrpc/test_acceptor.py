@@ -32,21 +32,22 @@ def test_a_flooded_port_adds_connections_only_while_it_has_spare_capacity():
     async def scenario():
         service = Service()
         acceptor = Acceptor(service, None, handshakes_max=1)
-        assert acceptor.allowance(is_flooded=False) == CONNECTIONS_PER_TURN
+        assert acceptor.allowance(is_flooded=False) == 1
         assert not service.control.is_shedding
         assert acceptor.allowance(is_flooded=True) == CONNECTIONS_PER_TURN
         assert service.control.is_shedding
 
         costs = round(BUSY_SHARE * COST_MAX), 1
         tickets = [service.queue.try_admit(cost, UNKNOWN_CALLER) for cost in costs]
-        assert acceptor.allowance(is_flooded=False) == 1
         assert acceptor.allowance(is_flooded=True) == 0
         service.vacated = 8
+        assert acceptor.allowance(is_flooded=False) == 1
         assert 0 < acceptor.allowance(is_flooded=True) < 8
 
         for ticket in tickets:
             service.queue.discard(ticket)
         await asyncio.sleep(2 * BUSY_SECONDS)
+        assert acceptor.allowance(is_flooded=False) == CONNECTIONS_PER_TURN
         assert acceptor.allowance(is_flooded=True) == 8 + CONNECTIONS_PER_TURN
 
     run(scenario(), seed=1)
@@ -59,7 +60,7 @@ def test_a_flooded_port_spaces_its_handshakes_while_the_loop_lags(monkeypatch):
     async def scenario():
         acceptor = Acceptor(Service(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), handshakes_max=1)
         acceptor.serve(None, 0.0)
-        assert acceptor.allowance(is_flooded=False) > 1
+        assert acceptor.allowance(is_flooded=False) == 1
         assert acceptor.allowance(is_flooded=True) == 0
         await asyncio.sleep(2 * HANDSHAKE_GAP_SECONDS)
         assert acceptor.allowance(is_flooded=True) == 1
