@@ -146,20 +146,6 @@ async def test_spare_capacity_ends_the_flood(port):
 
 
 @guard_test
-async def test_an_idle_node_releases_many_connections_within_a_second(port):
-    peers = [f"peer{number}" for number in range(30)]
-    port.flood(peers)
-    assert len(port.suspended) == len(peers) - 1
-
-    port.guard.end_wait("other")
-    for _ in range(10):
-        port.unread.update(dict.fromkeys(peers, BACKLOG_BYTES))
-        await asyncio.sleep(0.105)
-
-    assert not port.suspended
-
-
-@guard_test
 async def test_a_suspension_ends_without_a_reset_if_a_call_is_running(port):
     port.connections.begin("b", is_client=True)
     port.flood()

@@ -57,7 +57,7 @@ BACKLOG_BYTES: Final = 6 * 1024
 """A client that sends less in `QUIET_SECONDS` is quiet. So little is also cheap to read."""
 ROTATION_SECONDS: Final = 10.0
 RELEASE_SECONDS: Final = 0.2
-"""After the node has had little to do for this long, each check releases one connection more."""
+"""Each time that the node has had little to do for this long, one connection is released."""
 GATE_CALLS: Final = 128
 """The gate closes when so many more calls have arrived than succeeded in one window."""
 GATE_SECONDS: Final = 2.0
@@ -146,7 +146,6 @@ class FloodGuard:
         # Releasing.
         self._checked_at = 0.0  # A late check shows that the node has no capacity.
         self._next_release_at = 0.0  # When it counts as having capacity, unless work postpones it.
-        self._idle_checks = 0  # The consecutive checks that have found capacity.
         self._next_rotation_at = 0.0  # When the next overdue connection may be released.
 
     def record_arrival(self, peer: str) -> None:
@@ -317,26 +316,26 @@ class FloodGuard:
     # Releasing
 
     def _postpone_release(self) -> None:
-        self._idle_checks = 0
         self._next_release_at = self._loop.time() + RELEASE_SECONDS
 
     def _release_due(self, suspender: Suspender) -> None:
         now = self._loop.time()
         is_late = now - self._checked_at > 2 * CHECK_SECONDS
         self._checked_at = now
+        has_capacity = False
         if self._waiting or is_late or not self._suspended:
             self._postpone_release()
         elif now >= self._next_release_at or not self.is_flooded:
-            self._idle_checks += 1
-        releases_left = self._idle_checks
+            has_capacity = True
+            self._next_release_at = now + RELEASE_SECONDS
         for peer, suspension in list(self._suspended.items()):
             unread = suspender.unread_bytes(peer)
             is_quiet = suspension.is_quiet(unread, now)
             is_overdue = now - suspension.started_at >= ROTATION_SECONDS
             if is_quiet or self._is_protected(peer) or unread > 0.9 * SUSPENDED_BYTES:
                 self._release(suspender, peer)
-            elif releases_left and not self._calls_of(peer):
-                releases_left -= 1
+            elif has_capacity and not self._calls_of(peer):
+                has_capacity = False
                 self._next_rotation_at = now + WINDOW_SECONDS
                 self._release(suspender, peer)
             elif is_overdue and not is_late and now >= self._next_rotation_at:
