@@ -21,6 +21,8 @@ LATENCY_SHARE: Final = 0.7
 GROWTH_MIN: Final = 1.5
 """A step is worth its time only with this many times the callers of the previous one."""
 CALM_FACTOR: Final = 0.5
+RAMP: Final = ((0.2, 1.0), (0.3, 1.0), (0.4, 1.0), (0.45, 1.0))
+"""Factors and seconds before the calm phase. Opening its connections at once would be a spike."""
 LIGHT_PER_SECOND: Final = 20.0
 LIGHT_FACTOR_MAX: Final = 0.05
 LEAD_IN_SECONDS: Final = 1.5
@@ -108,7 +110,8 @@ class Experiment:
             probing(deployment.probes, self._ca, self._source) as probes,
             peak_memory(deployment.servers) as memory,
         ):
-            phases = dict(zip(plan, self._offer(capacity, list(plan.values())), strict=True))
+            offered = self._offer(capacity, [*RAMP, *plan.values()])
+        phases = dict(zip(plan, offered[len(RAMP) :], strict=True))
         del phases["gap"]
         for name, phase in phases.items():
             _print_phase(name, phase)
