@@ -51,6 +51,8 @@ BUSY_SECONDS: Final = 0.3
 
 Open connections cannot be taken back, so the rest is a reserve for dips in the throughput.
 """
+SAMPLE_COST: Final = 8
+"""While no limit applies, small requests share one ticket for each such amount of work."""
 CHECK_SECONDS: Final = 0.1
 UNCONDITIONAL: Final = Caller(priority=CONTROL)
 """The caller for work that counts against the limit but must not wait."""
@@ -114,6 +116,7 @@ class AdmissionQueue:
         self._running: dict[Ticket, None] = {}  # Oldest first.
         self._running_cost = 0
         self._queued_cost = 0
+        self._unsampled_cost = 0
         self._light_sources = LightSources()
         self._waiting: FairQueue[_Waiter] = FairQueue(self._prefers_newest)
         self._canceled_at = -inf
@@ -150,6 +153,19 @@ class AdmissionQueue:
 
     def has_shed_within(self, seconds: float) -> bool:
         return self._loop.time() - max(self.shed_at, self._backpressure_at) < seconds
+
+    def sample(self, cost: int) -> int:
+        """Return the cost with which to admit a request, or 0 if it may run without a ticket.
+
+        A ticket takes a twentieth of a lone put's time, and without a limit it only measures.
+        """
+        if self.limit.is_engaged or self._running_cost >= self.limit.cost:
+            return cost
+        self._unsampled_cost += cost
+        if self._unsampled_cost < SAMPLE_COST:
+            return 0
+        cost, self._unsampled_cost = self._unsampled_cost, 0
+        return cost
 
     def try_admit(self, cost: int, caller: Caller) -> Ticket | None:
         """Return a ticket if the request may start now."""

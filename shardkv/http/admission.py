@@ -11,7 +11,6 @@ depends on the client. They only wait for their turn, and their handlers limit t
 
 import asyncio
 from math import inf
-from typing import Final
 from zlib import crc32
 
 from labrpc.admission.control import Workload, estimated_keys
@@ -28,9 +27,6 @@ from shardkv.http.route import Route
 from shardkv.limits import BYTES_PER_COST
 from shardkv.node.auth.principal import Principal
 
-SAMPLE_INTERVAL: Final = 7
-"""While there is no limit, one small request stands for this many. The others need no ticket."""
-
 
 class HttpAdmission:
     """The admission queues of a node's HTTP port."""
@@ -41,24 +37,21 @@ class HttpAdmission:
         self.reads = self.queues[Workload.READS]
         self.writes = self.queues[Workload.WRITES]
         self._metrics = metrics
-        self._unsampled = {self.reads: 0, self.writes: 0}
 
     def turn_for(self, request: Request, principal: Principal, route: Route) -> "Turn | None":
         """Return the admission of a request, or None if it may simply run."""
         queue = self.queues[route.workload]
         if (
-            queue not in self._unsampled
+            (queue is not self.reads and queue is not self.writes)
             or route.has_many_keys
-            or queue.limit.is_engaged
-            or queue.queued
             or request.is_closed
             or request.waited
             or not request.is_complete
             or request.body_bytes >= BYTES_PER_COST
         ):
             return Turn(self, route, request, principal, 1)
-        unsampled = self._unsampled[queue] = (self._unsampled[queue] + 1) % SAMPLE_INTERVAL
-        return None if unsampled else Turn(self, route, request, principal, SAMPLE_INTERVAL)
+        weight = queue.sample(1)
+        return Turn(self, route, request, principal, weight) if weight else None
 
     def count_shed(self, is_expired: bool) -> None:
         """Count a request whose client gave up or whose timeout passed, or else a rejected one."""

@@ -43,8 +43,6 @@ TURN_SHARE: Final = 0.25
 TRANSACTIONS: Final = frozenset({"exec", *SCRIPTS})
 TRANSACTION_COST: Final = 4
 """Even a small transaction takes the gateway this many more times the work of a `SET`."""
-SAMPLE_INTERVAL: Final = 8
-"""While no limit applies, one lone `GET` or `SET` in this many takes a turn for all of them."""
 
 _NAMESPACE: Final = re.compile(rb"[^0-9]{0,64}[:/]")
 
@@ -60,7 +58,6 @@ class GatewayAdmission:
 
     Attributes:
         rejected: The number of commands and new connections that were not served, by reason.
-        unsampled: How many lone commands may still start without a turn.
     """
 
     def __init__(self) -> None:
@@ -72,7 +69,6 @@ class GatewayAdmission:
         self.scans = queues[Workload.SCANS]
         self.reports = queues[Workload.REPORTS]
         self.rejected = Counter(overloaded=0, expired=0)
-        self.unsampled = 0
         self._abandoned_at = -inf
 
     @property
@@ -145,15 +141,8 @@ class Turns:
         self._queue = admission.writes
         self._ticket: Ticket | None = None  # Set between `begin` or a wait, and `end`.
 
-    def try_begin_lone(self, queue: AdmissionQueue, size: int) -> bool:
-        """Begin a turn, if that needs no wait, for a command of `size` bytes without a pipeline."""
-        commands = 1 if queue.limit.is_engaged else SAMPLE_INTERVAL
-        if not self._try_begin(queue, commands + size // BYTES_PER_COST):
-            return False
-        self._admission.unsampled = commands - 1
-        return True
-
-    def _try_begin(self, queue: AdmissionQueue, cost: int) -> bool:
+    def try_begin(self, queue: AdmissionQueue, cost: int) -> bool:
+        """Begin a turn, if that needs no wait."""
         if self._ticket is None:
             self._queue = queue
             self._ticket = queue.try_admit(cost, UNKNOWN_CALLER) or queue.try_exceed(cost)
@@ -169,7 +158,7 @@ class Turns:
         cost = 1 + sum(map(len, words)) // BYTES_PER_COST
         if _name_of(words) in TRANSACTIONS:
             cost += TRANSACTION_COST
-        if self._try_begin(queue, cost):
+        if self.try_begin(queue, cost):
             return max(COST_MIN, int(TURN_SHARE * queue.limit.cost))
         # Otherwise the command might get its turn while its key is still in flight.
         if all(reply.data is not None for reply, _, _ in self.running):

@@ -35,7 +35,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.file_errors import IsAFile
-from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
+from shardkv.limits import BYTES_PER_COST, KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.redis import fast_path
 from shardkv.redis.accounts import Account
 from shardkv.redis.admission import Turns
@@ -678,11 +678,11 @@ class Dispatcher:
         name = PLAIN[words[0], len(words)]
         admission = self._admission
         queue = admission.reads if name == "get" else admission.writes
-        if admission.unsampled and not (queue.limit.is_engaged or queue.queued):
-            admission.unsampled -= 1
+        cost = queue.sample(1 + len(data) // BYTES_PER_COST)
+        if not cost:
             is_started = self._try_plain_get_or_set(name, words)
         else:
-            has_turn = self.turns.try_begin_lone(queue, len(data))
+            has_turn = self.turns.try_begin(queue, cost)
             is_started = has_turn and self._try_plain_get_or_set(name, words)
             self.turns.end(self._replies.slots[0] if is_started else None)
         if not is_started:

@@ -254,3 +254,26 @@ def test_a_full_port_still_takes_control_calls_of_the_wire_protocol():
             await slow
 
     wire.run(scenario())
+
+
+@pytest.mark.slow
+def test_long_polls_do_not_take_the_place_of_other_calls():
+    async def scenario():
+        gate = wire.Gate()
+        limits = PortLimits(node_operations_max=1, connection_operations_max=1)
+        async with (
+            wire.server(limits=limits, poll=gate, echo=wire.echo) as peer,
+            wire.client() as me,
+        ):
+            in_flight = peer.server.in_flight
+            in_flight.long_poll_methods = frozenset({"poll"})
+            calls = [me.call(peer.address, "poll", b"", timeout=wire.SOON) for _ in range(5)]
+            polls = asyncio.gather(*calls)
+            await wire.until(lambda: in_flight.long_polls == 5)
+
+            assert await me.call(peer.address, "echo", b"x", timeout=wire.SOON) == b"x"
+            gate.open.set()
+            await polls
+            await wire.until(lambda: (in_flight.long_polls, in_flight.operations) == (0, 0))
+
+    wire.run(scenario())

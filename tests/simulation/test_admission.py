@@ -3,11 +3,13 @@
 import asyncio
 from contextlib import contextmanager
 from functools import partial
+from unittest.mock import patch
 
 import msgpack
 import pytest
 
 from labrpc.admission.limit import COST_MAX
+from labrpc.admission.time_slice import Shed, TimeSlice
 from labrpc.calls import CALLER, Caller
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
@@ -18,6 +20,18 @@ from shardkv.protocol.kv import Get, Status, decode_reply, encode_frame
 from simulator.cluster import SimCluster
 
 pytestmark = pytest.mark.slow
+
+
+def shed_scans(services):
+    """Return a replacement for `TimeSlice.run` in which no scan gets its turn."""
+    scanning, run_step = [each.metrics.admission.scanning for each in services], TimeSlice.run
+
+    async def run_unless_scan(time_slice, step, caller):
+        if time_slice in scanning:
+            raise Shed
+        return await run_step(time_slice, step, caller)
+
+    return run_unless_scan
 
 
 class Scene:
@@ -47,7 +61,8 @@ class Scene:
     def full_queues(self):
         queues = [queue for each in self.services for queue in (each.read_queue, each.write_queue)]
         tickets = [queue.try_admit(COST_MAX, Caller()) for queue in queues]
-        yield
+        with patch.object(TimeSlice, "run", shed_scans(self.services)):
+            yield
         for queue, ticket in zip(queues, tickets, strict=True):
             queue.discard(ticket)
 

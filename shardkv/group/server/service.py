@@ -7,7 +7,7 @@ from math import ceil
 from typing import Final, TypeVar
 
 from labrpc.admission.limit import FOR_FRAMES
-from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
+from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue
 from labrpc.admission.time_slice import WAIT_SECONDS_MAX, Shed
 from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
@@ -176,20 +176,21 @@ class StoreService:
         if not server.rsm.is_leader:  # A redirect costs no more than a rejection.
             return Reply(Status.NOT_LEADER, server.machine.config_number, server.leader())
         size = len(frame.operations)
-        write_bytes = deleted_keys = 0
+        write_bytes = delete_cost = 0
         for operation in frame.operations:
             if type(operation) is Proposal:
                 write_bytes += len(operation.data)
                 if type(operation.command) is DeleteRange:
-                    deleted_keys += operation.command.keys_max
+                    delete_cost += operation.command.keys_max // DELETED_KEYS_PER_COST
         if write_bytes and method in LEVELS and server.machine.level < LEVELS[method]:
             await self._require_feature_level(server, frame, method)
 
         queue = self.write_queue if write_bytes else self.read_queue
         ticket = None
-        if caller.source is not OWN_PROCESS:  # HTTP and gRPC requests have passed their own queues.
-            cost = FRAME_COST + size + write_bytes // BYTES_PER_COST
-            cost += deleted_keys // DELETED_KEYS_PER_COST
+        # HTTP and gRPC requests have passed their own queues.
+        if caller.source is not OWN_PROCESS and (
+            cost := queue.sample(FRAME_COST + size + write_bytes // BYTES_PER_COST + delete_cost)
+        ):
             ticket = queue.try_admit(cost, caller)
             # Commands that unlock keys never wait, even if their frame has other commands too.
             if ticket is None and frame.is_urgent:
@@ -207,7 +208,9 @@ class StoreService:
         try:
             reply = await server.handle_frame(frame, is_full=is_full, caller=caller)
         finally:
-            self._end_frame(size, queue, ticket)
+            self.operations -= size
+            if ticket is not None:
+                queue.release(ticket)
             if spans and self._tracing is not None:
                 self._tracing.end(frame, spans)
 
@@ -218,7 +221,7 @@ class StoreService:
         sampler.skip -= size
         if sampler.skip < 0:
             sampler.sample(frame.operations, reply.results, server.routing)
-        if queue.limit.is_engaged and caller.is_annotated and ticket is not None:
+        if ticket is not None and queue.limit.is_engaged and caller.is_annotated:
             if ticket.is_light:
                 return reply  # Sending less would only make this client shed its own requests.
             delay = queue.delay_of(ticket)
@@ -226,11 +229,6 @@ class StoreService:
                 queue.record_backpressure()
             return _with_delay(reply, delay)
         return reply
-
-    def _end_frame(self, operations: int, queue: AdmissionQueue, ticket: Ticket | None) -> None:
-        self.operations -= operations
-        if ticket is not None:
-            queue.release(ticket)
 
     def count_shed(self, caller: Caller, operations: int) -> None:
         """Count operations that admission control has rejected."""

@@ -8,10 +8,10 @@ import pytest
 
 from labrpc.admission.limit import COST_MAX
 from labrpc.admission.pending_connections import URGENT
+from labrpc.admission.queue import SAMPLE_COST
 from labrpc.calls import UNKNOWN_CALLER
 from labrpc.sim.loop import run
 from shardkv.access.table import UserIndex
-from shardkv.http.admission import SAMPLE_INTERVAL
 from shardkv.http.message import ClientGone, Headers, Peer, Request
 from shardkv.http.routes import URGENT_PATHS
 from shardkv.http.server import HttpService
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def without_sampling(monkeypatch):
     """Admit every request, as an engaged limit does."""
-    monkeypatch.setattr("shardkv.http.admission.SAMPLE_INTERVAL", 1)
+    monkeypatch.setattr("labrpc.admission.queue.SAMPLE_COST", 1)
 
 
 def queues_of(world):
@@ -200,7 +200,7 @@ def test_a_light_client_does_not_wait_at_the_limit(tmp_path):
 
 
 def test_sampled_requests_engage_the_limit_which_then_applies_to_all(tmp_path, monkeypatch):
-    monkeypatch.setattr("shardkv.http.admission.SAMPLE_INTERVAL", SAMPLE_INTERVAL)
+    monkeypatch.setattr("labrpc.admission.queue.SAMPLE_COST", SAMPLE_COST)
 
     async def scenario(world):
         front, server = world.fronts[0], asyncio.Lock()

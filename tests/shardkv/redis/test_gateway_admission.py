@@ -9,6 +9,7 @@ from labrpc.admission.limit import COST_MAX
 from labrpc.admission.pending_connections import URGENT
 from labrpc.calls import UNKNOWN_CALLER
 from shardkv.errors import Overloaded
+from shardkv.redis.gateway import UNSENT_BYTES_MAX
 from shardkv.redis.listener import RedisService
 from shardkv.redis.outages import OUTAGE_SECONDS, Deadline, Disconnect
 from tests.support.redis_cluster import gateway_test
@@ -171,3 +172,30 @@ async def test_new_connections_are_sorted_by_their_first_command(world):
     assert classify(b"*2\r\n$3\r\nGET\r\n$3\r\na:1\r\n") == classify(b"GET a:2\r\n")
     assert classify(b"GET a:1\r\n") != classify(b"GET b:1\r\n")
     assert URGENT not in map(classify, (b"", b"*", b"*2\r\n$3\r\nGET\r\n$4\r\nPING\r\n"))
+
+
+@gateway_test
+async def test_a_scan_does_not_wait_for_a_client_that_may_have_left(world):
+    scanning, flushing, other = (world.client() for _ in range(3))
+    await other.ask("SET k 1")
+    reports = world.gateways[0].admission.reports
+    ticket = reports.try_admit(COST_MAX, UNKNOWN_CALLER)
+    for client, command in ((scanning, "KEYS *"), (flushing, "FLUSHDB")):
+        client.send(command)
+        client._connection.eof_received()
+    await asyncio.sleep(0.01)
+
+    assert (scanning.is_closing(), reports.queued) == (True, 1)
+    assert await other.ask("GET k") == "1"
+    reports.discard(ticket)
+    assert await flushing.next() == "OK"
+
+
+@gateway_test
+async def test_a_client_that_does_not_read_is_disconnected_when_memory_is_short(world):
+    client = world.client()
+    client.unread_bytes = UNSENT_BYTES_MAX + 1
+    client._connection.pause_writing()
+    await asyncio.sleep(1.1)
+
+    assert client.is_closing()
