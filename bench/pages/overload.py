@@ -72,6 +72,7 @@ def _column(row: Found, load: Found) -> dict[str, str]:
         "Time until 99% succeed again": (
             f"not in {load['after_seconds']:g} s" if recovery is None else f"{recovery:g} s"
         ),
+        "Successes after the spike": f"{row['after']['succeeded']:.1%}",
         "Failed probes": f"{sum(row['failed_probes'].values())} of {row['probes']}",
         "Elections": str(row["elections"]),
         "Lost locks and leases": _lost(row["lost"]),
@@ -94,7 +95,7 @@ def _counts(counts: Mapping[str, int]) -> str:
 def _warnings(row: Found, load: Found) -> Iterator[str]:
     if (used := row["closed_loop"]["quota_used"]) < QUOTA_USED_MIN:
         yield f"the closed loop used only {used:.0%} of the quota, so the capacity may be higher"
-    if abs((speed := row.get("machine_speed", 1)) - 1) > SPEED_CHANGE_MAX:
+    if abs((speed := row["machine_speed"]) - 1) > SPEED_CHANGE_MAX:
         yield f"the machine ran at {speed:.0%} of the speed at which the capacity was measured"
     if (share := row["before"]["succeeded"]) < CALM_SUCCESS_MIN:
         yield f"only {share:.1%} of the requests succeeded before the spike"
@@ -152,7 +153,8 @@ def _method(load: Found) -> Section:
         "a probe on a new connection, with a timeout of 1 s. Elections are counted as new Raft "
         "terms. Both client processes hold a lock and a lease with a TTL of 5 s, through the "
         "Python client. A store has recovered once 99% of the requests of every later second "
-        "succeed. The load rises to half of the capacity over 4 s, and the phase that follows is "
+        "succeed, so one later stall suffices to miss that. "
+        "The load rises to half of the capacity over 4 s, and the phase that follows is "
         "counted up to one timeout before the spike. "
         "Memory is that of the server that grew most, relative to the closed loop."
     )

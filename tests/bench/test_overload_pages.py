@@ -40,7 +40,7 @@ def test_the_table_shows_the_spike_and_the_server_that_grew_most() -> None:
 
     cells = [line.split("|")[2].strip() for line in table.splitlines()[2:]]
     assert cells[:5] == ["1,000", "4.0", "8.0", "75%", "1.25 s"]
-    assert cells[5:] == ["0 of 60", "0", "0", "99.5%", "1.5 (60 MB)"]
+    assert cells[5:] == ["100.0%", "0 of 60", "0", "0", "99.5%", "1.5 (60 MB)"]
     assert "Warning" not in "".join(rest)
 
 
