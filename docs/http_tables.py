@@ -103,6 +103,8 @@ def _limits() -> list[str]:
         "New connections that wait during overload": f"{HTTP_PENDING_MAX}, or fewer with a low "
         "open file limit",
         "Total size of bodies being read concurrently": f"{limits.BODIES_BYTES_MAX} bytes",
+        "Total size of unsent responses": f"{limits.UNSENT_BYTES_MAX} bytes; beyond that, clients "
+        "that read nothing are disconnected within a second",
         "Clients of `/events`": f"{limits.STREAMS_MAX}",
         "Key watches and long polls (`wait`)": f"{limits.STREAMS_MAX}",
         "Concurrent streamed listings": f"{limits.LISTINGS_MAX}",

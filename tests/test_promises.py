@@ -18,7 +18,7 @@ from shardkv import limits
 from shardkv.cli import demo
 from shardkv.client import watch_state
 from shardkv.client.engine import shared_state
-from shardkv.group.server import session_expiry
+from shardkv.group.server import change_feed, session_expiry
 from shardkv.group.statemachine import idempotency
 from shardkv.http import limits as http
 from shardkv.node import grpc_kv
@@ -89,6 +89,7 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         "a page of a list": f"{limits.PAGE_ROWS_MAX:,} keys, or about "
         f"{limits.PAGE_BYTES_MAX // limits.MIB} MiB; a larger `limit` counts as that",
         "keys that one watch follows": f"{watch_state.KEYS_MAX:,}",
+        "long polls at a node": f"{change_feed.PENDING_REQUESTS_MAX:,}",
         "watches of other languages at a node": f"{http.STREAMS_MAX} by HTTP, "
         f"{grpc_kv.WATCHES_MAX} by gRPC",
         "operations in flight": f"{shared_state.OPERATIONS_MAX:,} of a client, or "
