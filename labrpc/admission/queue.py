@@ -157,7 +157,7 @@ class AdmissionQueue:
     def sample(self, cost: int) -> int:
         """Return the cost with which to admit a request, or 0 if it may run without a ticket.
 
-        A ticket takes a twentieth of a lone put's time, and without a limit it only measures.
+        Without a limit, a ticket only measures. HTTP and Redis would pay for one on each request.
         """
         if self.limit.is_engaged or self._running_cost >= self.limit.cost:
             return cost

@@ -562,6 +562,13 @@ def usage_groups_the_selected_keys(case: Case) -> None:
     assert case.send(limit=1).keys == ["d/"]
 
 
+@check("count usage", "progress", "read_only")
+def progress_reaches_the_number_of_keys(case: Case) -> None:
+    totals: list[int] = []
+    case.send(progress=totals.append)
+    assert totals[-1] == len(KEYS)
+
+
 @check("hot", "prefix limit only_shards encoded", "busy", "encoded")
 def hot_reports_the_selected_keys(case: Case) -> None:
     assert set(case.send(prefix="d/b").keys) == {"d/b/1", "d/b/2"}

@@ -7,7 +7,7 @@ from math import ceil
 from typing import Final, TypeVar
 
 from labrpc.admission.limit import FOR_FRAMES
-from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue
+from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
 from labrpc.admission.time_slice import WAIT_SECONDS_MAX, Shed
 from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
@@ -187,10 +187,8 @@ class StoreService:
 
         queue = self.write_queue if write_bytes else self.read_queue
         ticket = None
-        # HTTP and gRPC requests have passed their own queues.
-        if caller.source is not OWN_PROCESS and (
-            cost := queue.sample(FRAME_COST + size + write_bytes // BYTES_PER_COST + delete_cost)
-        ):
+        if caller.source is not OWN_PROCESS:  # HTTP and gRPC requests have passed their own queues.
+            cost = FRAME_COST + size + write_bytes // BYTES_PER_COST + delete_cost
             ticket = queue.try_admit(cost, caller)
             # Commands that unlock keys never wait, even if their frame has other commands too.
             if ticket is None and frame.is_urgent:
@@ -208,9 +206,7 @@ class StoreService:
         try:
             reply = await server.handle_frame(frame, is_full=is_full, caller=caller)
         finally:
-            self.operations -= size
-            if ticket is not None:
-                queue.release(ticket)
+            self._end_frame(size, queue, ticket)
             if spans and self._tracing is not None:
                 self._tracing.end(frame, spans)
 
@@ -229,6 +225,11 @@ class StoreService:
                 queue.record_backpressure()
             return _with_delay(reply, delay)
         return reply
+
+    def _end_frame(self, operations: int, queue: AdmissionQueue, ticket: Ticket | None) -> None:
+        self.operations -= operations
+        if ticket is not None:
+            queue.release(ticket)
 
     def count_shed(self, caller: Caller, operations: int) -> None:
         """Count operations that admission control has rejected."""

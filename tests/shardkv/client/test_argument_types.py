@@ -71,7 +71,8 @@ def test_a_wrong_type_raises_only_the_errors_of_the_store(kv: Store, method: str
     if method == "watch":
         del valid["key"]  # It takes either a key or a prefix.
     for parameter in parameters(method):
-        if parameter.name in ("function", "path"):  # These raise Python's usual `TypeError`.
+        # These raise Python's usual `TypeError`. A callback raises whatever its call raises.
+        if parameter.name in ("function", "path", "progress"):
             continue
         for value in WRONG_VALUES:
             with suppress(ShardKVError):
