@@ -7,6 +7,7 @@ Source: Raft (extended version), figure 2, and the dissertation, chapters 4 and 
 """
 
 from enum import Enum, IntEnum
+from random import Random
 from typing import Final, NamedTuple, NewType
 
 Term = NewType("Term", int)
@@ -112,3 +113,12 @@ class SnapshotMeta(NamedTuple):
 
     last: EntryId = ZERO
     membership: Membership = Membership()
+
+
+def draw_first_seq(rng: Random) -> int:
+    """Return the first sequence number of a new client session. See `host/sessions.py`.
+
+    It is above those of most older clients, which start at 1. All numbers in the range have the
+    same encoded size.
+    """
+    return rng.randrange(2**16, 2**31)

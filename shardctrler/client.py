@@ -9,13 +9,14 @@ applied. After that, the controller rejects the old sequence number.
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Final
 
 from labrpc.address_book import book_of
 from labrpc.errors import Refused, Unknown, Unreachable, with_address
 from labrpc.transport import Address, Transport
-from raft.types import GroupId, GroupUuid, NodeId
+from raft.types import GroupId, GroupUuid, NodeId, draw_first_seq
 from shardctrler.addresses import record_addresses
 from shardctrler.codec import BadConfig, decode_access, decode_view
 from shardctrler.commands import (
@@ -110,6 +111,7 @@ class ControllerClient:
     Args:
         endpoints: The client addresses of controller replicas or other nodes. Must not be empty.
         rng: Chooses the first endpoint and the backoff jitter.
+        first_seq: Returns the first sequence number of a new session. By default, `rng` draws it.
     """
 
     def __init__(
@@ -119,6 +121,7 @@ class ControllerClient:
         rng: Random,
         *,
         timeout_seconds: float = TIMEOUT_SECONDS,
+        first_seq: Callable[[], int] | None = None,
     ) -> None:
         if not endpoints:
             raise ValueError("at least one controller endpoint is required")
@@ -130,6 +133,7 @@ class ControllerClient:
         self._seeds = tuple(endpoints)
         self._endpoints = list(endpoints)
         self._rng = rng
+        self._first_seq = first_seq or partial(draw_first_seq, rng)
         self._timeout_seconds = timeout_seconds
         self._loop = asyncio.get_running_loop()
         self._next = rng.randrange(len(self._endpoints))
@@ -403,7 +407,8 @@ class ControllerClient:
     ) -> ConfigNumber:
         while True:
             if not self._session:
-                self._session, self._seq = await self._open_session(deadline), 0
+                self._session = await self._open_session(deadline)
+                self._seq = self._first_seq() - 1
             self._seq += 1
             request = Request(self._session, self._seq, self._seq, change, expect)
             attempts = _Attempts()
@@ -420,7 +425,8 @@ class ControllerClient:
                 raise OutcomeUnknown(
                     f"an earlier attempt got no response, and the retry failed: {error}"
                 ) from error
-            if result.code is not Code.SESSION_EXPIRED:
+            # A stale number means that a rollback has given the session to another client.
+            if result.code not in (Code.SESSION_EXPIRED, Code.SEQUENCE_STALE):
                 raise error
 
     async def _open_session(self, deadline: float) -> int:

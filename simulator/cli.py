@@ -161,8 +161,9 @@ def add_arguments(verb: argparse.ArgumentParser) -> None:
         "write many keys at once). At most one "
         "of: death (nodes are lost permanently and the cluster repairs itself), "
         "quorum-loss (a group loses its quorum and is recovered with ctl recover), group-loss "
-        "(a group loses all replicas and is abandoned with ctl abandon) and hinted-handoff "
-        "(nodes accept writes on both sides of a partition)",
+        "(a group loses all replicas and is abandoned with ctl abandon), hinted-handoff "
+        "(nodes accept writes on both sides of a partition) and rollback (the cluster returns to "
+        "disk snapshots under its clients)",
     )
     verb.add_argument(
         "--bug",

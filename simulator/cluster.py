@@ -6,6 +6,7 @@ is bootstrapped with one voter and grows through membership changes in its own l
 
 import asyncio
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from functools import partial
 from random import Random
 from typing import Final
@@ -100,6 +101,10 @@ class SimCluster:
         """Returns a node's part in read leases, given its name and the number of its start."""
         self.stresses_key_indexes = True
         """Whether nodes start with the limits and lookups of `key_index_checker.py`."""
+        self.draws_first_seqs = False
+        """Whether clients start their sessions at random sequence numbers, which only a rollback
+        requires. Otherwise they start at 1, as older clients do, so that known seeds replay.
+        """
         self.may_be_ruined = False
         """Whether disks may be corrupted beyond what the other replicas can repair."""
         self.placement = placement or {
@@ -108,9 +113,9 @@ class SimCluster:
         self.learners = learners or {}
         for watcher in self.watchers.values():
             watcher.probes.count_unserved = self.oracle.count_unserved
-        self.nodes = {name: SimNode(self, name) for name in names}
+        self.nodes: dict[str, SimNode] = {name: SimNode(self, name) for name in names}
         self.observer.links.nodes += [node.address for node in self.nodes.values()]
-        self.controllers = [Address(name) for name in self.placement[CONTROLLER]]
+        self.controllers: list[Address] = [Address(name) for name in self.placement[CONTROLLER]]
         self.uuids: dict[GroupId, GroupUuid] = {}
         self._clients = 0
         self._rng = chance.rng("cluster")
@@ -152,6 +157,24 @@ class SimCluster:
         )
         if gid != CONTROLLER:
             self.oracle.recovery.roll_back(gid, agreed, log.last.index)
+
+    def snapshot(self) -> Callable[[], None]:
+        """Copy every disk and the checkers, and return a function that restores them once.
+
+        All nodes must be down at both times.
+        """
+        assert not any(node.alive for node in self.nodes.values()), "a node is running"
+        images = [(node.drive, node.drive.image()) for node in self.nodes.values()]
+        watchers, oracle = deepcopy((self.watchers, self.oracle))
+
+        def roll_back() -> None:
+            for drive, image in images:
+                drive.restore(image)
+            self.watchers.update(watchers)
+            self.oracle = oracle
+            self.observer.trace("the cluster is rolled back")
+
+        return roll_back
 
     # Bootstrap
 
@@ -244,9 +267,16 @@ class SimCluster:
         name = f"client{self._clients}"
         transport = self.network.transport(Address(name))
         rng = self.chance.rng(name)
-        controller = ControllerClient(transport, self.controllers, Random(rng.random()))
+        first_seq = None if self.draws_first_seqs else lambda: 1
+        controller = ControllerClient(
+            transport, self.controllers, Random(rng.random()), first_seq=first_seq
+        )
         clerk = Clerk(
-            transport, controller, rng=Random(rng.random()), nodes=lambda: controller.endpoints
+            transport,
+            controller,
+            rng=Random(rng.random()),
+            nodes=lambda: controller.endpoints,
+            first_seq=first_seq,
         )
         return clerk, controller
 

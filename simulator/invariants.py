@@ -169,6 +169,10 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "and returns the current version; the same holds for each write in a batch, after the "
         "preceding ones [every write applied]"
     ),
+    "C13": (
+        "after the cluster was rolled back to disk snapshots, no client gets another client's "
+        "result, and every client can write again [end of a `rollback` run]"
+    ),
     # Transactions. C1, C2 and C8 are also checked against the map.
     "X1": (
         "when a transaction commits, all of its checks hold in the map, every participant "

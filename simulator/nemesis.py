@@ -53,7 +53,7 @@ TIMED_RATE: Final = 0.25
 COSTLY_FAULTS: Final = ("overload",)
 """Fault types that make a run about 50% longer."""
 COSTLY_RATE: Final = 0.25
-NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff")
+NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff", "rollback")
 """Fault types that must be requested by name. Each selects a different type of run.
 
 - `death`: Nodes are lost and the cluster repairs itself (`simulator/healing.py`).
@@ -61,6 +61,8 @@ NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff")
   recover or abandon it (`simulator/quorum_loss_runs.py`).
 - `hinted-handoff`: Nodes accept hinted writes while the quorum is unavailable
   (`simulator/hinted_runs.py`).
+- `rollback`: The whole cluster returns to disk snapshots while its clients keep running
+  (`simulator/rollback_runs.py`).
 """
 OPTIONAL_FAULTS: Final = ("read-leases", "bulk")
 """Fault types that no seed draws, and that can be added to an ordinary run by name.
@@ -75,7 +77,7 @@ INJECTED_ELSEWHERE: Final = frozenset(
     {
         "deadlines", "changes", "two-admins", "transfer", "members", "controller-members", "drift",
         "points", "overload", "swaps", "quorum-loss", "group-loss", "hinted-handoff",
-        "read-leases", "bulk",
+        "rollback", "read-leases", "bulk",
     }
 )  # fmt: skip
 """Fault types injected by the workload, the operator, the loop or patched code instead."""

@@ -143,6 +143,7 @@ NAMED_PROBES: Final = {
         "kept write lost with its disk",
         "copies merged",
     ),
+    "rollback": ("cluster rolled back",),
 }
 """Probes that a campaign of at least `NAMED_SEEDS_MIN` runs of a named fault must hit instead."""
 
@@ -177,6 +178,10 @@ class Observer:
         self.now = true_clock()
         self._recorder = RECORDER.get()
         self.links = Links(self._recorder)
+
+    def __deepcopy__(self, memo: object) -> "Observer":
+        """Return this observer, so that copies of the checkers report to the same run."""
+        return self
 
     def recorder_for(self, group: str) -> ReplicaRecorder | None:
         """Return the recorder for a group's visualization, or None if the run is not recorded."""

@@ -58,6 +58,7 @@ from simulator.pair_linearizability import check_pair
 from simulator.picture import spans
 from simulator.quorum_loss_runs import GROUP_LOSS, QUORUM_LOSS, QuorumLossConfig, QuorumLossRun
 from simulator.read_leases import READ_LEASES, LeaseReaders, draw_lease_options
+from simulator.rollback_runs import ROLLBACK, RollbackConfig, RollbackRun
 from simulator.swaps import swaps
 from simulator.topology import Topology, custom_topology, draw_topology, topology
 from simulator.transfers import BankClients, BankWorkload
@@ -404,7 +405,7 @@ def broken_invariant(error: BaseException) -> str:
     return "H1"
 
 
-Run: TypeAlias = Scenario | QuorumLossRun | HintedRun
+Run: TypeAlias = Scenario | QuorumLossRun | HintedRun | RollbackRun
 
 
 class RunFailed(AssertionError):
@@ -433,6 +434,8 @@ def _create_run(seed: int | str, config: ScenarioConfig, observer: Observer) -> 
             faults=HINTED_FAULTS if config.faults is None else kinds,
         )
         return HintedRun(seed, hinted_config, observer)
+    if ROLLBACK in kinds:
+        return RollbackRun(seed, RollbackConfig(seconds=config.seconds, faults=kinds), observer)
     if QUORUM_LOSS not in kinds and GROUP_LOSS not in kinds:
         return Scenario(seed, config, observer)
     loss_config = QuorumLossConfig(

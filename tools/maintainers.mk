@@ -141,6 +141,7 @@ ci-sim: $(STAMP)  ## run the simulator's regression seeds, CI_SIM_SEEDS, and cam
 	$(CAMPAIGN) --seeds 1..25 --also quorum-loss --seconds 8
 	$(CAMPAIGN) --seeds 1..25 --also group-loss --seconds 8
 	$(CAMPAIGN) --seeds 1..25 --also hinted-handoff --seconds 15
+	$(CAMPAIGN) --seeds 1..25 --also rollback --seconds 4
 	$(CAMPAIGN) --seeds 1..25 --also read-leases --seconds 8
 	$(CAMPAIGN) --seeds 1..25 --also bulk --seconds 8
 

@@ -149,6 +149,10 @@ class VirtualLoop(base_events.BaseEventLoop):
         self.set_task_factory(self._make_task)  # type: ignore[arg-type]
         self.set_exception_handler(self._record_failure)
 
+    def __deepcopy__(self, memo: object) -> "VirtualLoop":
+        """Return this loop, so that copies of objects that hold it keep its clock."""
+        return self
+
     def time(self) -> float:
         """Return the virtual seconds since the loop started, by the caller's clock (see `skew`)."""
         return self._now

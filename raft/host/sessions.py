@@ -4,9 +4,9 @@ The design follows RIFL (SOSP'15) and remains safe when sessions expire. A logge
 session and assigns it the next value of a counter, which is stored and migrated with the sessions.
 Session numbers are therefore never reused, and never chosen by a client.
 
-Within a session, the client numbers its commands from 1 (`seq`). Each command also carries the
-lowest sequence number that the client is still waiting for (`floor`, RIFL's *firstIncomplete*). A
-command that the client abandoned counts as answered.
+Within a session, the client numbers its commands consecutively (`seq`). Each command also carries
+the lowest sequence number that the client is still waiting for (`floor`, RIFL's *firstIncomplete*).
+A command that the client abandoned counts as answered.
 
 **Invariant: a command takes effect at most once.** A retry is recognized at every stage:
 
@@ -16,6 +16,14 @@ command that the client abandoned counts as answered.
 - After the session is dropped, `check` returns `EXPIRED`, because the counter never decreases and
   so the session's number is never assigned again.
 - When a table migrates to another group, all of its rows move and replace any that were there.
+
+**Rollbacks.** A store that is rolled back to a copy cannot know it, and assigns session numbers a
+second time. Each client therefore starts a session at a random sequence number (`draw_first_seq`),
+and a command's identity is the pair of both numbers. If two clients hold one session number, the
+first command of the one with the higher numbers raises the floor above all of the other's. The
+other one gets `STALE` from then on, and opens a new session as it does after `EXPIRED`. Neither can
+get the other's result unless their sequence numbers are within one window of each other, which has
+a probability of about 2^-24, and their commands are identical too.
 
 The rows are stored under a prefix that the caller chooses. Integers are big-endian, and each value
 starts with a format byte:

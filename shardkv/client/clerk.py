@@ -166,6 +166,7 @@ class Store(metaclass=WithMovedMembers):
         new_transport: Callable[[], Transport] | None = None,
         clock: Callable[[], float] | None = None,
         tracer: Tracer | None = None,
+        first_seq: Callable[[], int] | None = None,
     ) -> None:
         """Create a client on the running loop. Programs use `open` or `connect` instead.
 
@@ -183,6 +184,8 @@ class Store(metaclass=WithMovedMembers):
                 transactions. If None, they share `transport`.
             clock: Returns seconds that include time in suspend. If None, the loop's clock is used.
             tracer: Records a span for each operation, or None to disable tracing.
+            first_seq: Returns the first sequence number of a new session. By default, `rng`
+                draws it.
         """
         self._loop = asyncio.get_running_loop()
         self._operations = Operations(
@@ -194,6 +197,7 @@ class Store(metaclass=WithMovedMembers):
             cluster=cluster,
             nodes=nodes,
             tracer=tracer,
+            first_seq=first_seq,
         )
         self._operations.shared.new_transport = new_transport
         self._cluster = cluster

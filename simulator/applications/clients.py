@@ -36,7 +36,8 @@ def _new_clerk(process: Process, transport: Any, timeout: float) -> Clerk:
     rng = Random(process.world.urandom(16))
     controller = ControllerClient(transport, process.world.cluster.controllers, rng)
     nodes = lambda: controller.endpoints  # noqa: E731
-    clerk = Clerk(transport, controller, rng=rng, timeout=timeout, nodes=nodes)
+    # Nothing is rolled back here, and a draw would change the runs of the seeds that users keep.
+    clerk = Clerk(transport, controller, rng=rng, timeout=timeout, nodes=nodes, first_seq=lambda: 1)
 
     async def close() -> None:
         await internals_of(clerk).stop()

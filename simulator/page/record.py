@@ -289,6 +289,10 @@ class Recorder:
     def __init__(self) -> None:
         self.begin(0.0)
 
+    def __deepcopy__(self, memo: object) -> "Recorder":
+        """Return this recorder, so that copies of the checkers draw on the same page."""
+        return self
+
     def begin(self, at: float) -> None:
         """Start recording a new run and discard the previous one.
 

@@ -1,4 +1,4 @@
-"""Scorecard rows for embedded stores that are shared or promoted to a cluster."""
+"""Scorecard rows for embedded stores that are shared, promoted to a cluster or rolled back."""
 
 from collections.abc import Iterator
 
@@ -7,6 +7,7 @@ from tests.scorecard.trials import Row, tests
 
 SHARED = "tests/shardkv/node/test_shared_store_rules.py"
 PROMOTED = "tests/shardkv/node/test_promotion_rules.py"
+ROLLBACK = "tests/simulation/test_rollback.py"
 NODE = "shardkv.node.embedded"
 CLIENT = "shardkv.node.shared.client"
 
@@ -40,6 +41,22 @@ _ROWS = (
         "a directory whose Raft log names another member opens as a store",
         f"{PROMOTED}::test_open_refuses_a_store_whose_log_names_another_member",
         Edit(NODE, "promotion.check_sole_member(directory, databases.log_store)", "pass"),
+    ),
+    (
+        "RB1",
+        "clients that share a session number after a rollback also share sequence numbers",
+        f"{ROLLBACK}::test_old_and_new_clients_stay_apart_after_a_rollback",
+        Edit("raft.types", "return rng.randrange(2**16, 2**31)", "return 1"),
+    ),
+    (
+        "RB2",
+        "a client keeps a session that a rollback has given to another",
+        f"{ROLLBACK}::test_old_and_new_clients_stay_apart_after_a_rollback",
+        Edit(
+            "shardkv.client.engine.operations",
+            "_SESSION_EXPIRED if result == _SEQUENCE_STALE else result",
+            "result",
+        ),
     ),
 )
 

@@ -24,7 +24,8 @@ def with_clerk(
 
     async def main() -> T:
         world = store or FakeStore()
-        clerk = Clerk(world, world, rng=Random("clerk"), **options)  # type: ignore[arg-type]
+        numbering = {"first_seq": lambda: 1, **options}
+        clerk = Clerk(world, world, rng=Random("clerk"), **numbering)  # type: ignore[arg-type]
         try:
             result = await scenario(world, clerk)
             engine = clerk._operations

@@ -107,10 +107,11 @@ class Delivery(Pending):
     def resume(self, session: SessionId, seq: int, now: float) -> None:
         """Reuse the deduplication ID under which an earlier process may have sent this write.
 
-        The write is sent with the lowest possible floor, so it does not let the group discard any
-        result. The group's own floor, which never decreases, applies instead.
+        The write is sent with the lowest floor that its session can have had when it was numbered.
+        It therefore does not let the group discard any result that is still needed.
         """
-        self._reuse_id(Session(session, now, SESSION_WINDOW), seq)
+        floor = max(1, seq - SESSION_WINDOW + 1)
+        self._reuse_id(Session(session, now, SESSION_WINDOW, floor), seq)
 
     def reuse_id_of(self, before: "Delivery") -> None:
         """Reuse the deduplication ID of an earlier delivery of the same write in this process."""
@@ -204,7 +205,7 @@ class Deliveries(Operations):
             self._fail(pending, Conflict(_parse_base(result)))
         elif result.code is Code.SUPERSEDED:
             self._fail(pending, Superseded())
-        elif result.code in (Code.SEQUENCE_REUSED, Code.SEQUENCE_STALE):
+        elif result.code is Code.SEQUENCE_REUSED:
             # An ID is reused if the write was sent in both forms and the other one was answered.
             self._fail(pending, OutcomeExpired())
         elif result.code is Code.FEATURE_LEVEL_TOO_LOW and not pending.is_plain:

@@ -244,14 +244,14 @@ class Session:
 
     __slots__ = ("_next", "_outstanding", "_window", "engine", "floor", "last_used", "number")
 
-    def __init__(self, number: SessionId, now: float, window: int) -> None:
+    def __init__(self, number: SessionId, now: float, window: int, first_seq: int = 1) -> None:
         self.number = number
         self.last_used = now
-        self.floor = 1
+        self.floor = first_seq
         self.engine: object = None
         # Ascending, because numbers are allocated in order.
         self._outstanding: dict[int, None] = {}
-        self._next = 1
+        self._next = first_seq
         self._window = window
 
     @property
@@ -440,9 +440,9 @@ class ShardSessions(Generic[E]):
             self.opening.future.cancel()
             self.opening = None
 
-    def add_session(self, number: SessionId, now: float) -> None:
+    def add_session(self, number: SessionId, now: float, first_seq: int = 1) -> None:
         self.failure = ""
-        session = Session(number, now, self._window)
+        session = Session(number, now, self._window, first_seq)
         session.engine = self._engine_in_need() or self.opener
         self._sessions.append(session)
 

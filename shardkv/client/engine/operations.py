@@ -17,7 +17,8 @@ result resolves the future. There is one task per frame, not per operation.
 rejection because of the group, the node or the load changed neither the data nor the session. After
 `UNKNOWN` or a timeout, the write may have been applied, so it may be resent only with the same
 number. `SESSION_EXPIRED` means *not applied* if all earlier attempts were answered, and *unknown*
-otherwise.
+otherwise. So does `SEQUENCE_STALE`, which an awaited write gets only if a rollback has given its
+session to another client (`raft/host/sessions.py`).
 
 **Overload.** An operation that an overloaded group cannot complete in time may fail before its
 deadline (`backlog.py`). Bulk operations instead get a new deadline for as long as the group reports
@@ -38,6 +39,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -45,7 +47,7 @@ from labrpc.calls import BULK, CONTROL, NORMAL
 from labrpc.errors import Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.mypyc_attributes import mypyc_attr
-from raft.types import GroupId
+from raft.types import GroupId, draw_first_seq
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId, View
 from shardkv.access.rules import parse_denial
@@ -86,6 +88,8 @@ from shardkv.util.backoff import Backoff, exponential_delay
 
 log = logging.getLogger("shardkv.operations")
 _OK: Final = Code.OK  # An enum lookup takes 60 ns, and this one is needed for every response.
+_SEQUENCE_STALE: Final = Answer(Code.SEQUENCE_STALE)
+_SESSION_EXPIRED: Final = Answer(Code.SESSION_EXPIRED)
 
 TIMEOUT_SECONDS: Final = 10.0
 """The default timeout of an operation."""
@@ -130,6 +134,7 @@ class Operations:
             `controller`, `routing`, `nodes` and `tracer`.
         method: The RPC method of the frames that go to leaders.
         link: The class of the links to leaders, which decides when a frame is sent.
+        first_seq: Returns the first sequence number of a new session. By default, `rng` draws it.
 
     Attributes:
         shared: The state that all engines of this client share.
@@ -150,6 +155,7 @@ class Operations:
         shared: SharedState | None = None,
         method: str = KV,
         link: type[LeaderLink] = LeaderLink,
+        first_seq: Callable[[], int] | None = None,
     ) -> None:
         self.method = method
         self._link_class = link
@@ -163,7 +169,8 @@ class Operations:
         self._pending: dict[Pending, None] = {}
         self._owns_view = shared is None
         if shared is None:
-            shared = SharedState(ClusterView(transport, controller, nodes, rng, routing), tracer)
+            view = ClusterView(transport, controller, nodes, rng, routing)
+            shared = SharedState(view, tracer, first_seq or partial(draw_first_seq, rng))
         self.shared = shared
         self._cluster_view = shared.view
         self._budget = shared.budget
@@ -655,7 +662,8 @@ class Operations:
             self._finish(pending, result)
             return
         else:
-            self._on_rejected(gid, pending, result)
+            rejection = _SESSION_EXPIRED if result == _SEQUENCE_STALE else result
+            self._on_rejected(gid, pending, rejection)
             return
         if self._parked or self._redirects:
             self._unpark(pending.shard)
@@ -685,14 +693,6 @@ class Operations:
                 self._park(pending)
             case Code.SESSION_EXPIRED:
                 self._on_session_expired(pending)
-            case Code.SEQUENCE_STALE:
-                # Only an abandoned write can fall below the floor, so no caller should be waiting.
-                self._fail(
-                    pending,
-                    OutcomeUnknown(
-                        "the write's sequence number was acknowledged before its result arrived"
-                    ),
-                )
             case Code.TOO_MANY_IDEMPOTENCY_KEYS if pending.maybe_applied:
                 self._fail(
                     pending, OutcomeUnknown("the shard has reached its limit of idempotency keys")
@@ -756,7 +756,7 @@ class Operations:
         sessions = self._sessions[pending.shard]
         if sessions.opening is pending:
             sessions.opening = None
-        sessions.add_session(session, self._loop.time())
+        sessions.add_session(session, self._loop.time(), self.shared.first_seq())
         if not pending.future.done():  # If it was cancelled, the next write uses the session.
             pending.future.set_result(None)
         self._drain_session_waiters(pending.shard, sessions)

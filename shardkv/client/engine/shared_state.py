@@ -52,8 +52,12 @@ class Tracer(Protocol):
 class SharedState:
     """One client's cluster view, known leaders, in-flight budget and tracing hook."""
 
-    def __init__(self, view: ClusterView, tracer: Tracer | None) -> None:
+    def __init__(
+        self, view: ClusterView, tracer: Tracer | None, first_seq: Callable[[], int]
+    ) -> None:
         self.view = view
+        self.first_seq = first_seq
+        """Returns the first sequence number of a new session."""
         self.leaders = Leaders(view.members, view.refresh)
         self.budget = Budget()
         self.may_shed = True
