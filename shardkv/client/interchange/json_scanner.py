@@ -45,6 +45,10 @@ def _reject_constant(name: str) -> NoReturn:
     raise ValueError(f"{name} is not allowed")
 
 
+def _trailing_comma(bracket: str, line: int) -> MalformedFile:
+    return MalformedFile(f"invalid JSON: trailing comma before {quoted(bracket)}; remove it", line)
+
+
 _DECODER: Final = json.JSONDecoder(
     parse_int=_discard,
     parse_float=_discard,
@@ -94,6 +98,7 @@ class Scanner:
                 is_cut = error.pos + _LOOKAHEAD > len(self._buffer)
                 if (is_cut or error.msg.startswith("Unterminated")) and self._read_more():
                     continue
+                self._check_no_trailing_comma(error.pos)
                 line = self.line + error.doc.count("\n", self._at, error.pos)
                 reason = error.msg.removesuffix(" at").removesuffix(" starting").lower()
                 raise MalformedFile(f"invalid JSON: {reason}", line) from None
@@ -129,10 +134,12 @@ class Scanner:
             self._at += 1
             return
         while True:
-            self.peek()
             yield self.line
             if self._expect("," + brackets[1]) != ",":
                 return
+            comma_line = self.line
+            if self.peek() == brackets[1]:
+                raise _trailing_comma(brackets[1], comma_line)
 
     def members(self) -> Iterator[tuple[int, Value, Value]]:
         """Consume an object, and yield the line, name and value of each member."""
@@ -142,6 +149,13 @@ class Scanner:
             name = self.value()
             self._expect(":")
             yield line, name, self.value()
+
+    def _check_no_trailing_comma(self, error_at: int) -> None:
+        """Name a comma that made the decoder fail. Before Python 3.13, it blames the bracket."""
+        before = self._buffer[self._at : error_at].rstrip()
+        bracket = self._buffer[error_at : error_at + 1]
+        if before.endswith(",") and bracket in {"]", "}"}:
+            raise _trailing_comma(bracket, self.line + before.count("\n"))
 
     def _expect(self, allowed: str) -> str:
         line = self.line  # A missing comma or bracket belongs to the line before the whitespace.

@@ -165,7 +165,10 @@ REJECTED = [
     (RECORD + '{"key":"a","key":"b","value":1}', 2, "appears twice"),
     ('{\n"a": 1,\n"b": NaN}', 3, "NaN"),
     ('{\n"a": "\\ud800"}', 2, "surrogate"),
-    ('{\n"a": 1,\n}', 3, "expected a name"),
+    ('{\n"a": 1,\nb}', 3, "expected a name"),
+    ('{\n"a": 1,\n}', 2, "trailing comma before '}'"),
+    ('[\n{"key": "a", "value": 1},\n]', 2, "trailing comma before ']'"),
+    ('{"a":\n[1,\n]}', 2, "trailing comma"),
     ('{"a": 1}\nx', 2, "after the end"),
     ('{"a": ' + "[" * 100_000, 1, "nested too deeply"),
 ]
