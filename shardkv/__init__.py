@@ -118,7 +118,7 @@ if TYPE_CHECKING:
     from shardkv.protocol.lists import Listed, ListEntry
     from shardkv.settings.tls import TlsFiles
     from shardkv.settings.values import ConfigError
-    from shardkv.sync import Store, connect, open
+    from shardkv.sync import Store, connect, open, wait_until_closed
     from shardkv.transactions import (
         Add,
         AtLeast,
@@ -216,7 +216,7 @@ __all__ += ["TlsFiles"]
 _provided_by("shardkv.settings.tls")
 __all__ += ["ConfigError"]
 _provided_by("shardkv.settings.values")
-__all__ += ["Store", "connect", "open"]
+__all__ += ["Store", "connect", "open", "wait_until_closed"]
 _provided_by("shardkv.sync")
 __all__ += ["Add", "AtLeast", "TxnCheck", "TxnResult", "TxnWrite", "Value", "Version"]
 __all__ += ["Done"]  # older name

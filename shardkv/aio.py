@@ -85,11 +85,13 @@ _LAZY: Final = {
 NAME: Final = CLIENT
 IDENTITY_SECONDS: Final = 2.0
 """Timeout for verifying the client's credentials with one node before trying the next."""
+CLOSED_SECONDS: Final = 30.0
+"""The default timeout of `wait_until_closed`. A node's shutdown may take ten seconds."""
 
 
 def __dir__() -> list[str]:
     """Return the public names. An `__all__` would remove existing names from `import *`."""
-    return ["Opening", "Store", "Transaction", "connect", "open", *_LAZY]
+    return ["Opening", "Store", "Transaction", "connect", "open", "wait_until_closed", *_LAZY]
 
 
 if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
@@ -194,6 +196,39 @@ def open(  # The name deliberately mirrors the builtin.
     from shardkv.node import embedded  # Loads the server, which clients do not need.
 
     return Opening(embedded.open_store(embedded.directory_of(path), shards=shards, timeout=seconds))
+
+
+async def wait_until_closed(path: str | PathLike[str], *, timeout: float = CLOSED_SECONDS) -> None:
+    """Wait until no process has a store open, so that its directory can be copied or removed.
+
+    The node of a shared store exits as soon as it has no clients. This call closes no client, and
+    does not keep a program from opening the store again afterward.
+
+    Args:
+        path: The store's directory.
+        timeout: How long to wait, in seconds. Use 0 to check once.
+
+    Raises:
+        StoreInUse: The store was still open after `timeout`, in this process or another one.
+        InvalidArgument: `path` is not a directory.
+        DataUnusable: This user cannot access the store.
+    """
+    pauses = pauses_until_closed(path, timeout)
+    try:
+        for seconds in pauses:
+            await asyncio.sleep(seconds)
+    finally:
+        pauses.close()
+
+
+def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[float, None, None]:
+    """Import the implementation of `wait_until_closed`, and return its generator."""
+    if IS_CLIENT_ONLY:
+        raise InvalidArgument(needs_wsl("an embedded store"))
+    with fork_safe():
+        from shardkv.node.shared import closing
+
+    return closing.pauses_until_closed(path, timeout)
 
 
 def shared_store_class() -> "type[SharedStore]":

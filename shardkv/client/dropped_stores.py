@@ -8,10 +8,14 @@ import gc
 import time
 import weakref
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, ParamSpec, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 
 from shardkv.client.loop_thread import RunningStore, unreleased_stores
 from shardkv.errors import StoreInUse
+
+if TYPE_CHECKING:
+    from shardkv.client.idle_clients import IdleClients
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -46,11 +50,20 @@ class WhenFreed:
 
 
 class StoreHandle:
-    """The `LoopCaller` of a store and of every object from it. Freeing it closes the store."""
+    """The `LoopCaller` of a store and of every object from it. Freeing it closes the store.
 
-    def __init__(self, running: RunningStore[Any]) -> None:
+    Args:
+        idle_clients: Takes over the client instead, so that the next handle can reuse it.
+    """
+
+    def __init__(
+        self, running: RunningStore[Any], idle_clients: "IdleClients | None" = None
+    ) -> None:
         self.running = running
-        self._closer = WhenFreed(running.close_dropped)
+        if idle_clients is None:
+            self._closer = WhenFreed(running.close_dropped)
+        else:
+            self._closer = WhenFreed(partial(idle_clients.keep, running))
 
     def __call__(
         self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs

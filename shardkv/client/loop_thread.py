@@ -33,6 +33,7 @@ from shardkv.client.blocking import Cleanup
 from shardkv.client.engine.operation import consume_exception
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
+from shardkv.util.lazy_import import fork_safe
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -262,6 +263,11 @@ class LoopThread(threading.Thread):
 
     def start_loop(self) -> None:
         """Start the thread and wait for its loop. Raise the error if it cannot be created."""
+        if "uwsgi" in sys.modules:  # The server puts it there before it loads an application.
+            with fork_safe():
+                from shardkv.client.hosts import check_uwsgi
+
+            check_uwsgi(sys.modules["uwsgi"])
         if green_threads.is_monkey_patched():
             green_threads.start_thread(self.run)
         else:
@@ -462,7 +468,7 @@ class RunningStore(Generic[Client]):
     def can_block(self) -> bool:
         """Return whether the store is open, and this thread may wait for the real network."""
         return (
-            self._is_usable()
+            self.is_usable()
             and simulation_hooks.simulator is None
             and not _must_not_wait_for(self._thread)
         )
@@ -521,15 +527,21 @@ class RunningStore(Generic[Client]):
         """Whether closing has finished."""
         return self not in _unreleased
 
-    def _is_usable(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> bool:
+    def is_usable(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> bool:
+        """Return whether the store is open in this process, which is not shutting down."""
         # The default argument outlives this module's globals during interpreter shutdown.
         return not is_finalizing() and not self.is_closed and os.getpid() == self.process
 
     def schedule(self, cleanup: Callable[[], Awaitable[object]]) -> None:
         """Start a cleanup without waiting, unless the store is closed. A failure is logged."""
-        if self._is_usable():
+        if self.is_usable():
             with contextlib.suppress(RuntimeError):  # Another thread has just closed the loop.
                 self._thread.loop.call_soon_threadsafe(self._start_cleanup, cleanup)
+
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        """Call a function on the loop of a cluster client after a delay. Any thread may ask."""
+        loop = self._thread.loop
+        loop.call_soon_threadsafe(loop.call_later, seconds, callback)
 
     def _start_cleanup(self, cleanup: Callable[[], Awaitable[object]]) -> None:
         async def run() -> None:
@@ -560,7 +572,7 @@ class RunningStore(Generic[Client]):
         The program's own threads wait for an embedded store, because their next step may be to
         delete its directory or to pass it to another process.
         """
-        if not self._is_usable():
+        if not self.is_usable():
             return
         self._close_soon()
         is_own_thread = isinstance(threading.current_thread(), LoopThread | StorageThread)

@@ -77,7 +77,8 @@ LEVEL_POLL_SECONDS: Final = 0.002
 COPY_OUT_ADVICE: Final = "copy the keys to a new store before you close this one"
 RESTORE_ADVICE: Final = (
     "The store is unusable: restore its whole directory from a copy, or run `shardkv rescue "
-    "{directory} --to NEW_DIRECTORY`, which copies the keys that are still readable."
+    "{directory} --to NEW_DIRECTORY`, which copies the keys that are still readable. For the "
+    'steps, see "Back up, restore and move a store" in docs/embedded.md.'
 )
 
 

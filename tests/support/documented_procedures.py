@@ -25,6 +25,7 @@ PAGES = (
     "monitoring.md",
     "security.md",
     "python.md",
+    "embedded.md",
     "views.md",
     "data-model.md",
     "transactions.md",

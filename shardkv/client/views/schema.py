@@ -1,9 +1,9 @@
 """The mapping between a view's keys and values and the stored ones. This module performs no I/O."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from datetime import timedelta
-from types import EllipsisType
+from types import EllipsisType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
 from shardkv.client.engine.arguments import (
@@ -15,7 +15,7 @@ from shardkv.client.engine.arguments import (
 )
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.listing import ListPage
-from shardkv.client.views.codecs import Codec, codec_of
+from shardkv.client.views.codecs import BUILT_IN, Codec, codec_of
 from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.codec_errors import DecodeError, EncodeError
 from shardkv.coordination import Change
@@ -25,6 +25,7 @@ from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import KEEP, Keep
+from shardkv.util.lazy_import import load
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -63,6 +64,13 @@ class Schema(Generic[V]):
 
     def __str__(self) -> str:
         return f"{quoted(self.prefix)}, codec={self._codec_name}, ttl={self._ttl}"
+
+    def __reduce__(self) -> tuple[Callable[..., "Schema[Any]"], tuple[object, ...]]:
+        """Pickle a built-in codec or a module by its name, and any other codec as it is."""
+        if isinstance(self._codec, ModuleType):
+            return _with_module_codec, (self.prefix, self._codec.__name__, self._ttl)
+        is_built_in = self._codec is BUILT_IN.get(self._codec_name)
+        return Schema, (self.prefix, self._codec_name if is_built_in else self._codec, self._ttl)
 
     def bound(self, key: object) -> bytes:
         """Prepend the prefix to a key, or to a part of one that limits a listing."""
@@ -184,3 +192,7 @@ def check_modified(key: str, old: object, new: object) -> None:
             f"the function passed to modify() returned None for key {quoted(key)}; return the "
             "new value, or use put() to store None"
         )
+
+
+def _with_module_codec(prefix: bytes, module: str, ttl: Ttl) -> Schema[Any]:
+    return Schema(prefix, load(module), ttl)

@@ -2,6 +2,7 @@
 
 `client.py` connects to the node, and uses `launcher.py` to start one if none is running.
 `server.py` serves an embedded node on a Unix socket, in the process of `process/shared_node.py`.
+`closing.py` makes a node without clients exit at once, and waits for that.
 They coordinate through the two locks of `datadir/shared_files.py`.
 
 Invariants:

@@ -232,7 +232,7 @@ def test_store_copies_to_itself_and_cannot_be_pickled(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "s") as kv:
         assert copy.copy(kv) is kv
         assert copy.deepcopy({"store": kv})["store"] is kv
-        with pytest.raises(TypeError, match="open a separate one in each process"):
+        with pytest.raises(TypeError, match="open a directory with shared=True"):
             pickle.dumps(kv)
 
 
