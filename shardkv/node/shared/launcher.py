@@ -89,6 +89,12 @@ async def start_node(store: Path, shards: int | None, lock: DirectoryLock) -> bo
 
 def _spawn(store: Path, shards: int | None, lock: int, output: int) -> int:
     python = _interpreter()
+    if getattr(sys, "frozen", False) or not os.access(python, os.X_OK):
+        raise InvalidArgument(
+            f"{store}: cannot start the node of a shared store, because this program is frozen (as "
+            "by PyInstaller) or has no Python interpreter to run it. Use shardkv.open without "
+            "shared=True in a single process, or connect to a `shardkv node`"
+        )
     command = [python, "-P", "-c", _BOOTSTRAP, str(store), str(shards or 0), *_import_path()]
     variables = {name: text for name, text in environment().items() if name in _KEPT_VARIABLES}
     with ExitStack() as stack:
@@ -119,12 +125,27 @@ def _interpreter() -> str:
 
 
 def _import_path() -> list[str]:
-    """Return this process's `sys.path`, such that an application's modules hide none of ours."""
+    """Return this process's `sys.path`, such that an application's modules hide none of ours.
+
+    The script's directory and the entries that the application has put first go last. `PYTHONPATH`
+    stays ahead of site-packages, so that the node gets the same libraries as this process.
+    """
     root = str(Path(__file__).parents[3])
     standard = str(Path(os.__file__).parent)
-    entries = [str(Path(entry).absolute()) for entry in sys.path]
+    entries = _absolute(sys.path)
     start = entries.index(standard) if standard in entries else 0
-    return list(dict.fromkeys([standard, root, *entries[start:], *entries[:start]]))
+    variable = environment().get("PYTHONPATH")
+    preferred = {root, *_absolute(variable.split(os.pathsep) if variable else [])}
+    leading = [entry for entry in entries[:start] if entry in preferred]
+    return list(dict.fromkeys([standard, *leading, root, *entries[start:], *entries[:start]]))
+
+
+def _absolute(entries: list[str]) -> list[str]:
+    """Make paths absolute, as Python does at startup."""
+    try:
+        return [os.path.abspath(entry) for entry in entries]  # noqa: PTH100 - keeps symbolic links
+    except FileNotFoundError:  # The working directory was deleted, so relative paths lead nowhere.
+        return _absolute([entry for entry in entries if Path(entry).is_absolute()])
 
 
 async def _read_to_end(pipe: int) -> str:
