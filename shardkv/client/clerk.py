@@ -21,7 +21,7 @@ from functools import partial
 from itertools import islice, repeat, starmap
 from os import PathLike
 from random import Random
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn, TypeVar, cast, overload
 
 from labrpc.calls import BULK
 from labrpc.transport import Address, Transport
@@ -216,6 +216,19 @@ class Store(metaclass=WithMovedMembers):
 
     def __dir__(self) -> Iterable[str]:
         return without_moved(super().__dir__())
+
+    def __copy__(self) -> "Clerk":
+        """Return this client, which has no local data to copy."""
+        return self
+
+    def __deepcopy__(self, memo: object) -> "Clerk":
+        return self
+
+    def __reduce_ex__(self, protocol: object) -> NoReturn:
+        raise TypeError(
+            "an asyncio client cannot be pickled, because it belongs to its event loop. Pass the "
+            "endpoints or the directory instead, and open a client in each process"
+        )
 
     async def compact(self, *, timeout: float | None = None) -> int:
         """Free the disk space of deleted data in an embedded store now.

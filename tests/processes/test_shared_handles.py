@@ -1,6 +1,7 @@
 """Tests for pickled handles, `wait_until_closed`, and the programs that host a shared store."""
 
 import asyncio
+import copy
 import json
 import multiprocessing
 import os
@@ -108,6 +109,13 @@ def test_a_pickled_view_keeps_its_prefix_codec_and_ttl(codec, kv: shardkv.Store)
 
 
 def test_other_handles_refuse_to_be_pickled() -> None:
+    async def scenario() -> None:
+        async with shardkv.aio.open(":memory:") as client:
+            assert copy.copy(client) is copy.deepcopy(client) is client
+            with pytest.raises(TypeError, match="belongs to its event loop"):
+                pickle.dumps(client)
+
+    run(scenario())
     with shardkv.connect("127.0.0.1:1", user="web", password="hunter2", lazy=True) as cluster:
         for handle in (cluster, cluster.view("a/")):
             with pytest.raises(TypeError, match=r"shardkv\.connect in each process") as raised:
