@@ -210,7 +210,7 @@ async def wait_until_closed(path: str | PathLike[str], *, timeout: float = CLOSE
 
     Raises:
         StoreInUse: The store was still open after `timeout`, in this process or another one.
-        InvalidArgument: `path` is not a directory.
+        InvalidArgument: `path` is not a directory, or contains other files but no store.
         DataUnusable: This user cannot access the store.
     """
     pauses = pauses_until_closed(path, timeout)

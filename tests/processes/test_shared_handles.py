@@ -203,6 +203,25 @@ def test_waiting_rejects_bad_arguments_and_creates_nothing(store: Path) -> None:
     assert not list(store.parent.iterdir())
 
 
+def test_waiting_rejects_the_parent_of_a_store(store: Path) -> None:
+    """A success would tell the caller that the open store below it can be copied."""
+    with shardkv.open(store, shards=4), pytest.raises(shardkv.InvalidArgument, match="no store"):
+        shardkv.wait_until_closed(store.parent)
+    (store / "node.yaml").unlink()
+
+    shardkv.wait_until_closed(store)  # Restoring a damaged store starts with this call.
+
+
+def test_waiting_deletes_nothing_but_sockets(store: Path) -> None:
+    shared_files = store / DIRECTORY
+    (shared_files / "clients").mkdir(parents=True)
+    (shared_files / "socket.txt").write_text("notes")
+
+    shardkv.wait_until_closed(store)
+
+    assert (shared_files / "socket.txt").read_text() == "notes"
+
+
 def test_a_node_starts_after_the_working_directory_was_deleted(store: Path, monkeypatch) -> None:
     (working := store.with_name("working")).mkdir()
     monkeypatch.chdir(working)

@@ -1,5 +1,6 @@
 """Wait until no process has a store open, so that its directory can be copied, moved or removed."""
 
+import stat
 import time
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
@@ -11,11 +12,19 @@ from raft import file_checks
 from raft.errors import DataInUse
 from shardkv.client import simulation_hooks
 from shardkv.client.engine.arguments import positive_seconds
-from shardkv.datadir import node_directory, shared_files, store_path
+from shardkv.datadir import LOG_DATABASE, node_directory, shared_files, store_path
 from shardkv.datadir.shared_files import DirectoryLock
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse
+from shardkv.settings.sources import SETTINGS_FILE
 
 POLL_SECONDS: Final = 0.01
+_STORE_ENTRIES: Final = frozenset(
+    {
+        *(SETTINGS_FILE, LOG_DATABASE, shared_files.DIRECTORY),
+        *(node_directory.DATA_DATABASE, node_directory.LOCK_FILE),
+    }
+)
+"""Any one of these marks a store, because a damaged store may have lost the others."""
 
 
 def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[float, None, None]:
@@ -32,8 +41,7 @@ def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[
         return
     deadline = time.monotonic() + seconds
     try:
-        if not file_checks.is_dir(store):
-            raise InvalidArgument(f"{store} is not a directory; check the store's path")
+        _check_directory(store)
         with closing(_obstacles(store)) as obstacles:
             for obstacle in obstacles:
                 if time.monotonic() >= deadline:
@@ -44,6 +52,15 @@ def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[
             f"{store}: cannot check whether the store is closed: {error}; run this program as the "
             "store's owner"
         ) from error
+
+
+def _check_directory(store: Path) -> None:
+    """Reject a wrong path, such as a store's parent, which would always appear to be closed."""
+    if not file_checks.is_dir(store):
+        raise InvalidArgument(f"{store} is not a directory; check the store's path")
+    names = {entry.name for entry in file_checks.entries(store)} - store_path.PLACEHOLDERS
+    if names and names.isdisjoint(_STORE_ENTRIES):
+        raise InvalidArgument(f"{store} contains no store; check the store's path")
 
 
 def _obstacles(store: Path) -> Generator[str, None, None]:
@@ -81,5 +98,6 @@ def _stop_shared_node(store: Path) -> Iterator[str]:
         while not node.try_exclusive():
             yield node_remains
         for entry in file_checks.entries(files):
-            if entry.name.partition(".")[0] == shared_files.SOCKET:  # The node was killed.
-                (files / entry.name).unlink(missing_ok=True)
+            is_named_socket = entry.name.partition(".")[0] == shared_files.SOCKET
+            if is_named_socket and stat.S_ISSOCK(entry.lstat().st_mode):  # The node was killed.
+                entry.unlink(missing_ok=True)
