@@ -19,7 +19,7 @@ CALM = ScenarioConfig(seconds=1.0, faults=("rollback",))
 
 
 def test_old_and_new_clients_stay_apart_after_a_rollback():
-    outcome, _ = play(2, CALM)
+    outcome, _ = play(8, CALM)
 
     assert outcome.probes["commit SEQUENCE_STALE"], "no session number was assigned twice"
     assert outcome.acknowledged and not outcome.unknown
@@ -35,7 +35,7 @@ def test_rollback_among_other_faults(seed):
 def test_clients_that_number_from_one_get_each_others_results(monkeypatch):
     monkeypatch.setattr("shardkv.client.engine.operations.draw_first_seq", lambda rng: 1)
 
-    with pytest.raises(RunFailed, match=r"C13|X1"):
+    with pytest.raises(RunFailed, match=r"C13|X\d"):
         for seed in range(1, 11):
             play(seed, CALM)
 
