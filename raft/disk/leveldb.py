@@ -184,6 +184,7 @@ class LevelDB:
         self._db = open_database(path, options, create)
         source, sink = (None, written) if trust_log else (written, None)
         self._large = finish_opening(path, self._db, options, source, sink, not trust_log)
+        self._large.is_in_place = self._is_in_place
         self.on_unreadable: Callable[[UnreadableValue], None] | None = None
         """Called on the event loop before a read raises `UnreadableValue`."""
         self._is_closing = False
@@ -950,11 +951,14 @@ class LevelDB:
 
         It may not if the file is intact, as after a wrong permission or a move of the directory.
         """
+        return self._is_in_place() and self._large.allows_damage and is_damage(damage.__cause__)
+
+    def _is_in_place(self) -> bool:
+        """Return whether the path still leads to the directory that was opened."""
         try:
-            is_in_place = os.path.samestat(os.fstat(self.directory_fd), self.path.stat())
+            return os.path.samestat(os.fstat(self.directory_fd), self.path.stat())
         except OSError:
             return False
-        return is_in_place and self._large.allows_damage and is_damage(damage.__cause__)
 
     def _fail(self, error: BaseException) -> NoReturn:
         self._failed = error

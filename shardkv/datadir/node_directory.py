@@ -30,7 +30,7 @@ import os
 import shutil
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -38,6 +38,7 @@ from typing import Final
 from labrpc.system.durability import sync_directory
 from labrpc.system.processes import describe_lock_holder
 from raft import file_checks
+from raft.disk import missing_wal
 from raft.disk.large_values.links import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.leveldb_binding import binding
@@ -568,6 +569,13 @@ def _allow_batch_files_once_marked(
         log_disk.on_large_batch = data_disk.on_large_batch = mark
 
 
+def _promised_write(directory: Path) -> int:
+    """Return the write number that the log database must have reached, or 0 if it is unknown."""
+    with closing(PromiseFiles(directory)) as promises:
+        promise = find_promise(promises.slots).promise
+    return 0 if promise is None else promise.write_number
+
+
 async def open_databases(
     directory: Path,
     expected: NodeIdentity,
@@ -594,6 +602,9 @@ async def open_databases(
                 f"{directory / database}: missing from an initialized node. Restore it if it "
                 f"was moved. Otherwise: {REJOIN_ADVICE}"
             )
+    with location_check.as_data_unusable(directory):
+        if missing_wal.has_no_wal(directory / LOG_DATABASE):
+            missing_wal.check_tables_suffice(directory / LOG_DATABASE, _promised_write(directory))
     written = RecentValueFiles()
     log_disk = LevelDB.open(
         directory / LOG_DATABASE,

@@ -66,7 +66,7 @@ def check_access(path: Path, mode: int = os.R_OK) -> list[Damage]:
     if os.access(path, mode, effective_ids=True):  # It was created between the two calls.
         return []
     verb = "written" if os.access(path, os.R_OK, effective_ids=True) else "read"
-    advice = "Restore its owner, permissions and attributes"
+    advice = "Restore its owner, permissions and attributes (`chown`, `chmod`, `chattr`)"
     cause = f"cannot be {verb} by {describe_user()}"
     return [Damage(path, cause, advice=advice, blocks_writes=False)]
 

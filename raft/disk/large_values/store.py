@@ -108,6 +108,8 @@ class LargeValues:
     ) -> None:
         self.allows_damage: Final = allows_damage
         self._directory = path / DIRECTORY
+        self.is_in_place: Callable[[], bool] = lambda: True
+        """Whether the path still leads to this database. Otherwise, it may lead to another."""
         self._source = source
         self._sink = sink
         self.find_references = find_references
@@ -172,11 +174,9 @@ class LargeValues:
         Returns:
             The number of bytes added to the batch.
         """
+        if not (self.is_in_place() and file_checks.is_dir(self._directory.parent)):
+            return self._put_inline(key, value, put)
         if not file_checks.is_dir(self._directory):
-            is_database_gone = not file_checks.is_dir(self._directory.parent)
-            if is_database_gone and not value.startswith(REFERENCE_PREFIX):
-                put(key, value)  # A failure would end the process, which has the only copy.
-                return len(value)
             self._create_directory()
         number = self._next
         self._next += 1
@@ -190,6 +190,8 @@ class LargeValues:
             self.written_bytes += len(value)
         else:
             head = value[:HEAD_BYTES]
+        if not self.is_in_place():  # The file may have been created in another directory.
+            return self._put_inline(key, value, put)
         self._is_directory_dirty = True
         content = memoryview(value)[len(head) :]
         reference = Reference(number, begin, len(content), crc32(content), head).encode()
@@ -199,6 +201,13 @@ class LargeValues:
         self._track(key, number, len(value))
         self.needed[number] = file_checks.fingerprint(file.stat())
         return len(reference) + len(record) + len(INDEX_PREFIX)
+
+    def _put_inline(self, key: bytes, value: bytes, put: Put) -> int:
+        """Keep a value in LevelDB. A failure would end the process, which has the only copy."""
+        if value.startswith(REFERENCE_PREFIX):  # It would be mistaken for a reference.
+            raise FileNotFoundError(f"{self._directory.parent} was deleted, moved or replaced")
+        put(key, value)
+        return len(value)
 
     def put_together(self, rows: Mapping[bytes, bytes], put: Put) -> int:
         """Add rows to a batch, with their values in one file if they are large enough for that.
@@ -219,6 +228,8 @@ class LargeValues:
 
     def _put_batch_file(self, rows: Mapping[bytes, bytes], put: Put) -> bool:
         """Write and sync a batch file. Return False, with `put` unused, if it cannot be created."""
+        if not self.is_in_place():
+            return False
         number = self._next + BATCH_FLAG
         self._next += 1
         try:
@@ -233,7 +244,7 @@ class LargeValues:
         with open(file.descriptor, "wb", buffering=WRITE_BYTES, closefd=False) as stream:
             stream.writelines(pieces)
         sync_file(file.descriptor)
-        if not self._sync_new_entry():
+        if not (self._sync_new_entry() and self.is_in_place()):
             self._make_obsolete(number, location.begin)
             return False
         for key, begin, end, checksum in catalog.locations():
@@ -530,7 +541,8 @@ class LargeValues:
             for number in files:
                 self.open_files.forget(number)
                 with contextlib.suppress(OSError):  # the next startup retries
-                    self.file_path(number).unlink()
+                    if self.is_in_place():
+                        self.file_path(number).unlink()
             self._removals_done += 1
 
     def _track(self, key: bytes, number: int, size: int) -> None:
