@@ -378,7 +378,7 @@ async def connected(
     if (directory := named_directory(addresses)) is not None:
         store = store or shared_store_class()(directory)
         closing.callback(store.detach)
-        addresses, log_in = [store.ADDRESS], partial(store.connection, sender)
+        addresses, log_in = [store.ADDRESS], partial(store.connection, sender, timeout)
     else:
         client_tls, login = _credentials_for(addresses, tls, login)
         retry = again and not lazy  # The calls of a lazy client retry by themselves.
@@ -413,6 +413,7 @@ async def connected(
     if store is not None:
         internals_of(clerk).set_compactor(partial(store.compact, transport))
         internals_of(clerk).engine.shared.view.local_outage = store.outage
+        internals_of(clerk).engine.shared.storage_alarm = store.storage_alarm
     try:
         yield clerk
     finally:

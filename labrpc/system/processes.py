@@ -57,6 +57,36 @@ def _processes_from_ps() -> Iterator[tuple[int, int, int]]:
             yield int(pid), int(parent), int(group)
 
 
+def may_be_running(pid: int, argument: Path) -> bool:
+    """Return whether a process exists and, on Linux, has `argument` in its command line."""
+    return _has_argument(pid, argument) if sys.platform == "linux" else _exists(pid)
+
+
+def _has_argument(pid: int, argument: Path) -> bool:
+    return os.fsencode(argument) in _read_proc(pid, "cmdline").split(b"\0")
+
+
+def _exists(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, PermissionError) as error:
+        return isinstance(error, PermissionError)
+    return True
+
+
+def is_paused(pid: int) -> bool:
+    """Return whether a signal or a debugger has stopped a process. Only Linux can tell."""
+    fields = _read_proc(pid, "stat").rpartition(b")")[2] if sys.platform == "linux" else b""
+    return fields.startswith((b" T", b" t"))
+
+
+def _read_proc(pid: int, name: str) -> bytes:
+    try:
+        return Path(f"/proc/{pid}/{name}").read_bytes()
+    except OSError:  # The process has exited, or is hidden from this user.
+        return b""
+
+
 def process_descriptor(pid: int) -> int | None:
     """Return a descriptor that becomes readable when a process exits, or None if unsupported.
 

@@ -5,6 +5,7 @@
         socket          the node's Unix socket; `socket.1` takes its direct connections
         node.json       a `NodeInfo`, written before the socket opens
         node.log        the node's log
+        alarm           the damage for which the node rejects writes; usually empty
 
 None of this is data, and the kernel releases the locks however a process exits. A process that
 holds the clients' lock exclusively has proved that there is no client, which makes the node exit.
@@ -29,6 +30,7 @@ CLIENTS: Final = "clients"
 SOCKET: Final = "socket"
 INFO: Final = "node.json"
 LOG: Final = "node.log"
+ALARM: Final = "alarm"
 
 POLL_SECONDS: Final = 0.005
 TAKEOVER_SECONDS: Final = 30.0
@@ -97,10 +99,10 @@ class DirectoryLock:
         return is_exclusive
 
     def is_in_place(self) -> bool:
-        """Return whether the directory has been neither deleted nor moved."""
+        """Return whether the directory is still accessible under its path."""
         try:
             return os.path.samestat(os.fstat(self.descriptor), self._path.stat())
-        except (FileNotFoundError, NotADirectoryError):
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
             return False
 
     def close(self, *, unlock: bool = True) -> None:
@@ -108,6 +110,43 @@ class DirectoryLock:
         if os.getpid() == self._process:  # In a forked child, the number may be another lock's.
             with fork_safe():
                 release_lock(self.descriptor, unlock=unlock)
+
+
+class PublishedFiles:
+    """The files that a running node offers to clients. Create this once its socket is open."""
+
+    def __init__(self, store: Path) -> None:
+        directory = store / DIRECTORY
+        (directory / ALARM).unlink(missing_ok=True)
+        # An open file stays writable if the directory's permissions change.
+        self._alarm_file = os.open(directory / ALARM, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        self._alarm = ""
+        self._files = {path: _inode_of(path) for path in (directory / SOCKET, directory / INFO)}
+        self._files[directory / ALARM] = os.fstat(self._alarm_file).st_ino
+
+    def lost_file(self) -> Path | None:
+        """Return a file that was deleted or replaced, or None if all are in place."""
+        for path, inode in self._files.items():
+            if inode is None or _inode_of(path) != inode:
+                return path
+        return None
+
+    def publish_alarm(self, alarm: str) -> None:
+        """Tell clients why writes are rejected. The protocol reports only a full disk."""
+        if alarm != self._alarm:
+            self._alarm = alarm
+            length = os.pwrite(self._alarm_file, alarm.encode(errors="replace"), 0)
+            os.ftruncate(self._alarm_file, length)
+
+    def close(self) -> None:
+        close_now(self._alarm_file)
+
+
+def _inode_of(path: Path) -> int | None:
+    try:
+        return path.lstat().st_ino
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return None
 
 
 def create(store: Path, uid: int, gid: int) -> None:
@@ -140,7 +179,7 @@ def stop_idle_node(store: Path) -> bool:
             closing(DirectoryLock.of_clients(store)) as clients,
         ):
             return _wait_for_exit(node, clients)
-    except (FileNotFoundError, PermissionError):  # This user has never shared the store.
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # Not this user's node.
         return True
 
 

@@ -23,7 +23,9 @@ from raft.disk.process import error_text, open_files_hint
 from raft.disk.slot import FileSlot
 
 TAKEN_OVER: Final = "was replaced by another directory while it was in use"
-ACCESS_ADVICE: Final = "Check its type, owner and permissions, and the health of the disk"
+ACCESS_ADVICE: Final = (
+    "Check its type, owner and permissions (`chown`, `chmod`), and the health of the disk"
+)
 
 
 class StorageInspector:

@@ -31,7 +31,7 @@ def directory_of(path: str | PathLike[str]) -> Path | None:
     therefore takes precedence, so that its owner never gets an empty store in its place.
     """
     if os.fspath(path) != MEMORY:
-        return _expand_home(path).absolute()  # The working directory may change later.
+        return resolve(_expand_home(path))
     try:
         if not file_checks.is_dir(MEMORY):
             return None
@@ -49,6 +49,22 @@ def directory_of(path: str | PathLike[str]) -> Path | None:
         MEMORY,
     )
     return directory
+
+
+def resolve(directory: Path) -> Path:
+    """Return a path that no change of the working directory or of a symbolic link can redirect.
+
+    Databases create and delete files by path, so they would otherwise follow a link that is
+    switched to another store. A dangling link is kept: its target may be on a volume that is not
+    mounted, and no store must be created there.
+    """
+    directory = directory.absolute()
+    try:
+        return Path(os.path.realpath(directory, strict=True))
+    except OSError:  # Opening creates the directory, or reports why it cannot be used.
+        if directory == directory.parent:
+            return directory
+        return resolve(directory.parent) / directory.name
 
 
 def _expand_home(path: str | PathLike[str]) -> Path:
@@ -83,6 +99,11 @@ def prepare_directory(directory: Path) -> None:
         OSError: It cannot be read or created.
     """
     if not file_checks.is_dir(directory):
+        if file_checks.is_symlink(directory) and not file_checks.exists(directory):
+            raise DataUnusable(
+                f"{directory}: is a symbolic link to {directory.readlink()}, which does not "
+                "exist. Put the store back, or correct the link"
+            )
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         sync_directory(directory.parent)
     names = {entry.name for entry in file_checks.entries(directory)} - PLACEHOLDERS

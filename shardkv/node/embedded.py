@@ -7,13 +7,14 @@ an interrupted creation is completed when the store is next opened.
 """
 
 import asyncio
+import errno
 import logging
 import os
 import secrets
 import shlex
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from os import PathLike
 from pathlib import Path
@@ -40,9 +41,17 @@ from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.client.internals import internals_of
-from shardkv.datadir import in_place, node_directory, shard_count
+from shardkv.datadir import (
+    in_place,
+    location_check,
+    node_directory,
+    permissions,
+    shard_count,
+    store_path,
+)
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
+from shardkv.datadir.storage_inspector import TAKEN_OVER
 from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.store_path import check_shard_range, check_shards
 from shardkv.datadir.store_path import directory_of as directory_of
@@ -90,6 +99,8 @@ class EmbeddedNode(NamedTuple):
     assembly: GroupServices
     transport: InprocTransport
     has_failed: Callable[[], bool]
+    storage_alarm: Callable[[], str]
+    """Returns the damage for which writes are rejected, or "" if there is none."""
 
 
 @asynccontextmanager
@@ -140,7 +151,7 @@ async def open_node(
         opening = (
             _open_in_memory(shards, timeout)
             if path is None
-            else _open_on_disk(Path(path), shards, timeout, is_shared)
+            else _open_on_disk(store_path.resolve(Path(path)), shards, timeout, is_shared)
         )
         async with opening as node:
             yield node
@@ -184,6 +195,8 @@ async def _open_on_disk(
 ) -> AsyncIterator[EmbeddedNode]:
     async with AsyncExitStack() as stack:
         try:
+            with location_check.as_data_unusable(directory):
+                permissions.check(directory)
             if not node_directory.exists(directory):
                 loop = asyncio.get_running_loop()
                 await loop.run_in_executor(None, _create_directory, directory, shards)
@@ -234,6 +247,11 @@ async def _open_locked(
         )
     # A store opens no port, so a public address that was saved by `shardkv node` needs no TLS.
     file = directory / node_directory.SETTINGS_FILE
+    if not location_check.is_present(file):
+        raise DataUnusable(
+            f"{file}: is missing. Put it back, or create it with default settings: "
+            f"`echo 'node: {NODE}' > {shlex.quote(str(file))}`"
+        )
     settings = sources.load(flags={"insecure_listen": "true"}, file=file)
     check_shards(directory, shards, shard_count.read_saved(directory))
     failures = _StorageFailureHandler(directory)
@@ -355,7 +373,7 @@ async def _start_node(
     )
     closing.push_async_callback(internals_of(clerk).stop)
     closing.push_async_callback(failures.wait_closed)
-    return EmbeddedNode(clerk, cluster, assembly, transport, failures.has_failed)
+    return EmbeddedNode(clerk, cluster, assembly, transport, failures.has_failed, storage.alarm)
 
 
 class _StorageFailureHandler:
@@ -377,13 +395,26 @@ class _StorageFailureHandler:
         self._loop.call_soon_threadsafe(self._stop, failure)
 
     def _stop(self, failure: BaseException) -> None:
-        cause = _storage_error_message(failure, self._directory)
+        cause = self._describe(failure)
         log.critical("the store is closed: %s", cause)
         if self.host is not None:
             self.host.stop("the storage failed")
         if self.clerk is not None:
             closed = Closed(f"the store is closed because its storage failed: {cause}")
             self._closing.append(self._loop.create_task(internals_of(self.clerk).stop(closed)))
+
+    def _describe(self, failure: BaseException) -> str:
+        """Return the cause and the remedy. A directory that was only replaced is not damaged."""
+        if TAKEN_OVER in str(failure):
+            return (
+                f"{self._directory} {TAKEN_OVER}. Put the original back, or open the store again "
+                "to use the new directory"
+            )
+        if self._directory is not None and os.strerror(errno.EACCES) in str(failure):
+            with suppress(OSError):  # The failure itself is reported below.
+                if problem := permissions.first_problem(self._directory):
+                    return f"{problem}, and open the store again"
+        return _storage_error_message(failure, self._directory)
 
     def has_failed(self) -> bool:
         return bool(self._closing)

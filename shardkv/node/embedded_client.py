@@ -56,6 +56,7 @@ class EmbeddedClerk(Clerk):
         self._reads = reads
         self._pacer = pacer
         self._operations.shared.storage_alarm = storage_alarm
+        self._operations.shared.view.local_outage = storage_alarm
 
     async def get_row(
         self,

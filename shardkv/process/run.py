@@ -19,7 +19,7 @@ from typing import Final
 from raft.disk.records import NodeIdentity
 from raft.host.background import cancel_and_wait
 from shardkv import __version__
-from shardkv.datadir import node_directory
+from shardkv.datadir import node_directory, store_path
 from shardkv.node import promotion
 from shardkv.process import logs, restored
 from shardkv.process.checks import check_start
@@ -67,6 +67,7 @@ def run(
     Raises:
         DataUnusable, DataInUse, ConfigError, CannotListen: The node failed to start.
     """
+    directory = store_path.resolve(directory)
 
     def load() -> Settings:
         derived = _own_flags(directory, file) if derive_flags is None else derive_flags()

@@ -8,14 +8,14 @@ import os
 import pwd
 import signal
 import sys
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
 from raft.disk.leveldb_binding import binding
 from shardkv import version
 from shardkv.datadir import shared_files
-from shardkv.datadir.shared_files import DirectoryLock
+from shardkv.datadir.shared_files import DirectoryLock, PublishedFiles
 from shardkv.limits import MIB
 from shardkv.node.embedded import GROUP, EmbeddedNode, open_node
 from shardkv.node.shared.launcher import LOCK_DESCRIPTOR, report_for
@@ -91,10 +91,11 @@ async def _run(store: Path, shards: int | None) -> None:
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(open_node(store, shards=shards, is_shared=True))
         await stack.enter_async_context(serving(node, store))
+        files = stack.enter_context(closing(PublishedFiles(store)))
         _report(None)
         log.info("running", extra={"pid": os.getpid(), "version": version.__version__})
         tune_garbage_collector()
-        has_clients = await _wait_until_unwanted(node, clients)
+        has_clients = await _wait_until_unwanted(node, clients, files)
         loop.call_later(CLOSE_SECONDS, _exit, "the shutdown took too long", 1)
         if not has_clients:  # The sessions of short programs would otherwise pile up.
             await node.assembly.groups[GROUP].sessions.expire_all()
@@ -103,11 +104,13 @@ async def _run(store: Path, shards: int | None) -> None:
 def _watch_directory(loop: asyncio.AbstractEventLoop, clients: DirectoryLock) -> None:
     """Exit if the store is deleted or moved, because another store may soon have its path."""
     if not clients.is_in_place():
-        _exit("the store's directory was deleted or moved", status=1)
+        _exit("the store's directory was deleted, moved or made inaccessible", status=1)
     loop.call_later(CHECK_SECONDS, _watch_directory, loop, clients)
 
 
-async def _wait_until_unwanted(node: EmbeddedNode, clients: DirectoryLock) -> bool:
+async def _wait_until_unwanted(
+    node: EmbeddedNode, clients: DirectoryLock, files: PublishedFiles
+) -> bool:
     """Wait until the node should stop. Return whether it may have clients."""
     loop = asyncio.get_running_loop()
     signaled = asyncio.Event()
@@ -117,6 +120,14 @@ async def _wait_until_unwanted(node: EmbeddedNode, clients: DirectoryLock) -> bo
     while not signaled.is_set():
         if node.has_failed():
             _exit("the storage has failed", status=1)  # The next call starts another node.
+        alarm = node.storage_alarm()
+        try:
+            files.publish_alarm(alarm)
+        except OSError as error:  # The disk may be full. The node may have the only copy.
+            log.warning("cannot tell clients why writes are rejected: %s", error)
+        if lost := files.lost_file():
+            log.warning("%s was deleted or replaced, so a new node must take over", lost)
+            break
         if clients.try_exclusive():
             if loop.time() - used_at >= LINGER_SECONDS:
                 return False

@@ -15,6 +15,7 @@ import pytest
 
 import shardkv
 from labrpc.grpc.client.blocking import BlockingConnection
+from labrpc.system.processes import is_paused
 from shardkv.client.internals import internals_of
 from shardkv.datadir.shared_files import DIRECTORY, SOCKET, NodeInfo
 from tests.support.platforms import imitating, needs_linux
@@ -214,6 +215,25 @@ def test_callers_get_the_reason_why_the_node_cannot_start(store: Path) -> None:
             share(store)
         wait_for(reports_the_reason, "the reason")
         (store / "node.yaml").write_text(settings)
+        assert kv.add("n", 1) == 1
+
+
+@needs_linux("/proc")
+@pytest.mark.timing
+def test_a_paused_node_is_named_within_the_timeout(store: Path) -> None:
+    with share(store) as kv:
+        pid = NodeInfo.read(store).pid
+        message = rf"{store}: the store's node \(process {pid}\) is paused"
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            wait_for(lambda: is_paused(pid), "the pause")
+            with pytest.raises(shardkv.Unavailable, match=message):
+                kv.get("key", timeout=0.3)
+            (store / DIRECTORY / SOCKET).unlink()
+            with pytest.raises(shardkv.Unavailable, match=message):
+                shardkv.open(store, shared=True, timeout=1)
+        finally:
+            os.kill(pid, signal.SIGCONT)
         assert kv.add("n", 1) == 1
 
 

@@ -21,7 +21,8 @@ from shardkv.process import shared_node
 from shardkv.process.shared_node import CHECK_SECONDS, LINGER_SECONDS
 from tests.support.steady_loop import SteadyLoop, run_steadily
 
-HEALTHY: Any = SimpleNamespace(has_failed=lambda: False)
+HEALTHY: Any = SimpleNamespace(has_failed=lambda: False, storage_alarm=str)
+INTACT: Any = SimpleNamespace(publish_alarm=lambda _: None, lost_file=lambda: None)
 FAILED: Any = SimpleNamespace(has_failed=lambda: True)
 
 
@@ -60,7 +61,7 @@ def test_the_node_lingers_after_its_last_client_and_then_locks_clients_out(
     tmp_path: Path, clients: DirectoryLock
 ) -> None:
     async def main(client: DirectoryLock) -> None:
-        waiting = asyncio.create_task(shared_node._wait_until_unwanted(HEALTHY, clients))
+        waiting = asyncio.create_task(shared_node._wait_until_unwanted(HEALTHY, clients, INTACT))
         for _ in range(2):
             await let_pass(LINGER_SECONDS / 2)
             assert not waiting.done()
@@ -80,7 +81,7 @@ def test_the_node_yields_to_a_takeover_without_lingering(
     tmp_path: Path, clients: DirectoryLock
 ) -> None:
     async def main() -> None:
-        waiting = asyncio.create_task(shared_node._wait_until_unwanted(HEALTHY, clients))
+        waiting = asyncio.create_task(shared_node._wait_until_unwanted(HEALTHY, clients, INTACT))
         await let_pass(LINGER_SECONDS / 2)
         assert waiting.result() is True
 
@@ -91,7 +92,7 @@ def test_the_node_yields_to_a_takeover_without_lingering(
 
 def test_the_node_exits_when_its_storage_has_failed(clients: DirectoryLock) -> None:
     with pytest.raises(Exited, match="1: the storage has failed"):
-        run_steadily(shared_node._wait_until_unwanted(FAILED, clients))
+        run_steadily(shared_node._wait_until_unwanted(FAILED, clients, INTACT))
 
 
 @pytest.mark.parametrize("is_signaled", [False, True])
