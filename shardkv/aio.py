@@ -16,6 +16,7 @@ await kv.aclose()
 """
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -254,7 +255,7 @@ def _check_default_timeout(timeout: object) -> float:
 def parse_endpoints(endpoints: object) -> list[str]:
     """Parse `endpoints` into a list of unique addresses, or of one absolute directory."""
     if (directory := named_directory(endpoints)) is not None:
-        return [str(directory)]
+        return [os.path.realpath(directory)]  # A forked child must not follow a switched link.
     items = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     given = list(items) if isinstance(items, Iterable) else [items]
     texts = [address.strip() for address in given if isinstance(address, str)]

@@ -2,6 +2,7 @@
 
 import json
 import os
+import pickle
 import shutil
 import signal
 import subprocess
@@ -235,6 +236,18 @@ def test_a_paused_node_is_named_within_the_timeout(store: Path) -> None:
         finally:
             os.kill(pid, signal.SIGCONT)
         assert kv.add("n", 1) == 1
+
+
+def test_a_copy_of_a_handle_does_not_follow_a_switched_link(store: Path) -> None:
+    link = store.with_name("link")
+    link.symlink_to(store)
+    with share(store) as kv, shardkv.connect(link) as connected:
+        link.unlink()
+        link.symlink_to("elsewhere")
+
+        with pickle.loads(pickle.dumps(connected)) as copy:
+            copy.put("key", "value")
+        assert kv.get("key") == b"value"
 
 
 def test_bad_arguments_create_nothing(store: Path, monkeypatch: pytest.MonkeyPatch) -> None:
