@@ -58,7 +58,13 @@ def resolve(directory: Path) -> Path:
     switched to another store. A dangling link is kept: its target may be on a volume that is not
     mounted, and no store must be created there.
     """
-    directory = directory.absolute()
+    try:
+        directory = directory.absolute()
+    except FileNotFoundError:
+        raise InvalidArgument(
+            f"{directory}: is a relative path, and the working directory was deleted. Use an "
+            "absolute path, or change to a directory that exists"
+        ) from None
     try:
         return Path(os.path.realpath(directory, strict=True))
     except OSError:  # Opening creates the directory, or reports why it cannot be used.

@@ -230,6 +230,8 @@ def test_a_node_starts_after_the_working_directory_was_deleted(store: Path, monk
 
     with share(store) as kv:
         assert kv.add("n") == 1
+    with pytest.raises(shardkv.InvalidArgument, match="working directory was deleted"):
+        shardkv.open("./relative")
 
 
 def test_the_node_prefers_pythonpath_but_not_the_scripts_directory(monkeypatch) -> None:

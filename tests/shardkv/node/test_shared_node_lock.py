@@ -91,7 +91,9 @@ def test_the_node_keeps_the_lock_if_its_starter_times_out(
 def test_the_lock_is_released_if_the_node_cannot_be_spawned(
     tmp_path: Path, lock: DirectoryLock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys, "executable", str(tmp_path / "missing" / "python"))
+    not_a_program = tmp_path / "python"
+    not_a_program.touch(mode=0o755)
+    monkeypatch.setattr(sys, "executable", str(not_a_program))
 
     with pytest.raises(Unavailable, match="cannot start the store's node"):
         asyncio.run(launcher.start_node(tmp_path, None, lock))
