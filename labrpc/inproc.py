@@ -7,7 +7,7 @@ is delivered in the next event loop iteration. Nothing is lost, reordered or del
 import asyncio
 import logging
 
-from labrpc.calls import CALLER, Caller, describe_caller, useful_seconds
+from labrpc.calls import CALLER, OWN_PROCESS, Caller, describe_caller, useful_seconds
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
 
@@ -58,6 +58,16 @@ class InprocTransport:
                     f"{method} was canceled because the process is shutting down"
                 ) from None
             raise
+
+    async def call_inline(self, method: str, body: bytes, timeout: float) -> bytes:
+        """Like `call`, but run the handler in the caller's task, which must enforce `timeout`.
+
+        The call counts as the process's own, so it is not subject to admission control.
+        """
+        if self._closed:
+            raise Unreachable("the transport is closed")
+        caller = Caller(OWN_PROCESS, self._loop.time() + timeout)
+        return await self._handle(method, self.handlers[method], body, caller)
 
     async def _handle(
         self, method: str, handler: CallHandler, body: bytes, caller: Caller

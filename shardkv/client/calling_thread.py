@@ -35,7 +35,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from labrpc.calls import CONTROL, ControlMethod
 from labrpc.clock import monotonic
@@ -94,6 +94,8 @@ _OK: Final = Code.OK
 _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH, *OF_A_TRANSACTION)
 _NOT_SENT: Final = object()
 """The result of an attempt that could not borrow what it needs."""
+Begin: TypeAlias = Callable[[], asyncio.Future[Any]]
+"""Passes an operation to the engine. It must be called on the event loop."""
 
 
 class _Unfinished(NamedTuple):
@@ -365,9 +367,12 @@ class CallingThread:
                 begin = partial(self._resume, engine, pending, *result)
             else:
                 return result
-            return self._inbox.run(begin, partial(engine.abandon, pending))
+            return self._run_in_engine(engine, pending, begin)
         finally:
             self._threads.discard(thread)
+
+    def _run_in_engine(self, engine: Operations, pending: Pending, begin: Begin) -> Any:
+        return self._inbox.run(begin, partial(engine.abandon, pending))
 
     def _attempt_follower(
         self, pending: Pending, timeout: float | None

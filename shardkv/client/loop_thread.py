@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from functools import partial
+from math import inf
 from typing import Any, Final, Generic, ParamSpec, TypeVar, cast
 from weakref import WeakSet
 
@@ -443,8 +444,6 @@ class RunningStore(Generic[Client]):
         """
         if simulation_hooks.simulator is not None:
             simulation_hooks.simulator.check_call(is_client=self._is_client)
-        # Work submitted to a closed loop never runs, and its caller would wait forever. The check
-        # for a closed store and the submission therefore happen under one lock.
         if os.getpid() != self.process:
             raise Closed() if self.is_closed else Forked(forks.FORKED_MESSAGE)
         if sys.is_finalizing():
@@ -454,16 +453,27 @@ class RunningStore(Generic[Client]):
                 raise Closed() if self.is_closed else InvalidArgument(OWN_THREAD_MESSAGE)
             self.schedule(work)
             return cast(T, None)
+        return self._wait_for(self._submit_if_open(partial(work, *arguments, **kwargs)))
+
+    def run_within(self, seconds: float, work: Callable[[], Awaitable[T]]) -> T:
+        """Like `run`, but cancel the work and raise `TimeoutError` after `seconds`.
+
+        This costs less than a timer on the loop. The caller must have checked `can_block`.
+        """
+        return self._wait_for(self._submit_if_open(work), clock.monotonic() + seconds)
+
+    def _submit_if_open(self, work: Callable[[], Awaitable[T]]) -> LoopResult[T]:
+        # Work submitted to a closed loop never runs, and its caller would wait forever. The check
+        # for a closed store and the submission therefore happen under one lock.
         with self._lock:
             if self.is_closed:
                 raise Closed()
             try:
-                result = self._submit(work, *arguments, **kwargs)
+                return LoopResult(work, self._thread.loop, self._tasks)
             except RuntimeError:
                 if self.is_closed:  # A signal handler has just closed the store and its loop.
                     raise Closed() from None
                 raise
-        return self._wait_for(result)
 
     def can_block(self) -> bool:
         """Return whether the store is open, and this thread may wait for the real network."""
@@ -637,11 +647,14 @@ class RunningStore(Generic[Client]):
         assert task is not None
         self._lifecycle_tasks.append(task)
 
-    def _wait_for(self, result: LoopResult[T]) -> T:
+    def _wait_for(self, result: LoopResult[T], deadline: float = inf) -> T:
         try:
             self._waiting_threads.add(threading.get_ident())
-            while self._polls_for_signals and not result.wait(SIGNAL_CHECK_SECONDS):
-                pass
+            while self._polls_for_signals or deadline < inf:
+                if (remaining := deadline - clock.monotonic()) <= 0:
+                    raise TimeoutError
+                if result.wait(min(remaining, SIGNAL_CHECK_SECONDS)):
+                    break
             return result.result()
         except BaseException:
             result.cancel()  # For example after Ctrl-C. Cancel the operation on the loop too.

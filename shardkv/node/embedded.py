@@ -368,7 +368,6 @@ async def _start_node(
         timeout=timeout,
         cluster=cluster,
         reads=reads,
-        pacer=assembly.service.pacer,
         storage_alarm=storage.alarm,
     )
     closing.push_async_callback(internals_of(clerk).stop)

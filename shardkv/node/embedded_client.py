@@ -1,11 +1,7 @@
-"""The clients of an embedded store, which bypass the transport for single gets and plain writes.
+"""The clients of an embedded store.
 
-Gets and small blocking listings are served by `EmbeddedReads`.
-
-A blocking write goes through the request engine as usual, which
-numbers it and enforces its timeout, but its first attempt is proposed without a frame. The link
-receives the result as if it had sent that frame, so a retry reuses the sequence number, and the
-write is applied at most once.
+Gets and small blocking listings are served by `EmbeddedReads`. A blocking write makes its first
+attempt as in a cluster client (`calling_thread.py`), on a connection that calls the node's handler.
 """
 
 import asyncio
@@ -14,27 +10,26 @@ from functools import partial
 from sys import is_finalizing
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from labrpc.errors import Unknown
+from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
-from raft.errors import OutcomeUnknown
-from shardkv.client.blocking import LoopCaller
-from shardkv.client.calling_thread import CallingThread
+from shardkv.client.calling_thread import Begin, CallingThread
 from shardkv.client.clerk import Clerk, reject_file_head
 from shardkv.client.engine.arguments import encode_key, positive_seconds
-from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.internals import internals_of
 from shardkv.consistency import LINEARIZABLE, Consistency, reading
-from shardkv.group.server.write_pacing import WritePacer
+from shardkv.errors import Closed, possibly_applied
 from shardkv.node.embedded_reads import EmbeddedReads
-from shardkv.protocol.command_codec import decode
-from shardkv.protocol.commands import Mutation
 from shardkv.protocol.compact_lists import CompactPage, CompactRequest
-from shardkv.protocol.kv import FailureReason, Proposal, Reply, Status
-from shardkv.types import Answer, Row
+from shardkv.types import Row
 
 if TYPE_CHECKING:
+    from labrpc.grpc.client.blocking_pool import BlockingPool
     from shardkv.client.blocking_lists import FetchPages
+    from shardkv.client.loop_thread import RunningStore
     from shardkv.client.usage_reports import HotReport
 
 GETS_PER_YIELD: Final = 8
@@ -48,13 +43,11 @@ class EmbeddedClerk(Clerk):
         self,
         *args: Any,
         reads: EmbeddedReads,
-        pacer: WritePacer,
         storage_alarm: Callable[[], str],
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
         self._reads = reads
-        self._pacer = pacer
         self._operations.shared.storage_alarm = storage_alarm
         self._operations.shared.view.local_outage = storage_alarm
 
@@ -87,15 +80,45 @@ class EmbeddedClerk(Clerk):
         return await super().hot(prefix, limit=limit, timeout=timeout)
 
 
+class _OwnNode:
+    """Takes the place of a `BlockingPool` and of its connections. Any thread may use it."""
+
+    is_reply_due = False
+    used_at = 0.0
+
+    def __init__(self, transport: InprocTransport, running: "RunningStore[Clerk]") -> None:
+        self._transport = transport
+        self._running = running
+
+    def borrow(self, to: Address) -> "_OwnNode | None":
+        return self if self._running.can_block() else None
+
+    def release(self, connection: object) -> None:
+        """Do nothing, because there are no connections to manage."""
+
+    maybe_grow = drop_idle = release
+
+    def call(self, method: str, body: bytes, timeout: float, *failover_options: object) -> bytes:
+        call = partial(self._transport.call_inline, method, body, timeout)
+        try:
+            return self._running.run_within(timeout, call)
+        except TimeoutError:
+            raise Unknown(f"no response to {method} within {timeout:g} s") from None
+        except Closed:
+            raise Unknown("the store was closed") from None
+
+
 class EmbeddedCalls(CallingThread):
     """The single-key calls of a blocking embedded store. Create it on the store's event loop."""
 
-    def __init__(self, clerk: Clerk, on_loop: LoopCaller, yield_gil: Callable[[], None]) -> None:
+    def __init__(self, running: "RunningStore[Clerk]") -> None:
+        clerk = running.client
         assert isinstance(clerk, EmbeddedClerk)
-        super().__init__(clerk, cast(Any, None), on_loop)  # Only `_run` would borrow connections.
+        transport = internals_of(clerk).engine.network.transport
+        assert isinstance(transport, InprocTransport)
+        super().__init__(clerk, cast("BlockingPool", _OwnNode(transport, running)), running.run)
         self._reads = clerk._reads
-        self._yield_gil = yield_gil
-        self._pacer = clerk._pacer
+        self._yield_gil = running.yield_gil
 
     def read_row(self, key: bytes) -> Row:
         return self._read(key, None)
@@ -110,8 +133,14 @@ class EmbeddedCalls(CallingThread):
                 return row
         return super()._read(key, timeout)
 
-    def _run(self, engine: Operations, pending: Pending, timeout: float | None) -> Any:
-        return self._on_loop(self._begin, engine, pending, timeout)
+    def _run_in_engine(self, engine: Operations, pending: Pending, begin: Begin) -> Any:
+        # Unlike that of a cluster client, this event loop ends when the store is closed.
+        try:
+            return self._on_loop(_abandon_if_cancelled, engine, pending, begin)
+        except Closed:
+            if pending.op is None or not pending.send_count:
+                raise
+        raise possibly_applied("the store was closed")
 
     def _read_pages(self, request: CompactRequest, seconds: float) -> CompactPage | None:
         if is_finalizing():
@@ -124,49 +153,10 @@ class EmbeddedCalls(CallingThread):
     def _page_source(self) -> "FetchPages":
         return self._read_pages
 
-    def _begin(
-        self, engine: Operations, pending: Pending, timeout: float | None
-    ) -> asyncio.Future[Any]:
-        """Submit an operation to the engine, and take a plain write back from its link's queue."""
-        pending.future = self._loop.create_future()
-        engine.submit(pending, timeout).add_done_callback(lambda _: engine.abandon(pending))
-        is_plain = type(pending) is Pending and pending.read_session is None
-        if is_plain and pending.session is not None and (route := engine.borrow_route(pending)):
-            link, leader = route
-            for queued in link.drain_queue():
-                if queued is not pending or not self._propose(link, leader, pending):
-                    link.enqueue(queued)
-        return pending.future
 
-    def _propose(self, link: LeaderLink, leader: Address, write: Pending) -> bool:
-        """Propose a write and return True, unless it may have to be paced or rejected."""
-        server, data = self._reads.server, cast(bytes, write.to_wire())
-        if self._pacer.is_active or not server.is_durable():
-            return False
-        command = cast(Mutation, decode(data))
-        has_disk_space = server.has_disk_space()
-        if server.proposal_filter.check(command, has_disk_space=has_disk_space) is not None:
-            return False
-        write.send_count, write.in_flight = 1, True
-        proposed = server.rsm.submit_frame((data,), (command,))
-        proposed.add_done_callback(partial(_on_outcome, server.is_durable, link, leader, write))
-        self._reads.count((Proposal(data, command),))
-        return True
-
-
-def _on_outcome(
-    is_durable: Callable[[], bool],
-    link: LeaderLink,
-    leader: Address,
-    write: Pending,
-    proposed: asyncio.Future[list[object]],
-) -> None:
-    """Pass an outcome of `submit_frame` to the link. Only one of its errors is not definite."""
-    (outcome,) = proposed.result()
-    if not is_durable():
-        outcome = OutcomeUnknown("the store's files are damaged")
-    failure = FailureReason.UNKNOWN if isinstance(outcome, OutcomeUnknown) else FailureReason.BUSY
-    reply = Reply(Status.ANSWERED, results=(outcome if isinstance(outcome, Answer) else failure,))
-    write.in_flight = False
-    if not write.future.done():
-        link.resume(write, Attempt(leader, 0, reply, 0.0))
+def _abandon_if_cancelled(
+    engine: Operations, pending: Pending, begin: Begin
+) -> asyncio.Future[Any]:
+    future = begin()
+    future.add_done_callback(lambda _: engine.abandon(pending))
+    return future

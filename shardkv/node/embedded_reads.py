@@ -15,7 +15,7 @@ signal handler may call the store, close it or raise an exception at any point.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final, cast
 
 from raft.disk.data_store import ReplicaData
@@ -24,7 +24,7 @@ from raft.errors import Unavailable
 from raft.ports import Reader
 from shardkv.group.server.compact_lists import read_indexed
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.traffic_sampler import Sampled, TrafficSampler
+from shardkv.group.server.traffic_sampler import TrafficSampler
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.protocol.compact_lists import CompactPage, CompactRequest
 from shardkv.types import Row
@@ -88,13 +88,9 @@ class EmbeddedReads:
         self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(SAMPLE_SECONDS, self.sample)
         served, self.served = self.served, []
-        self.count(served)
-
-    def count(self, operations: Sequence[Sampled]) -> None:
-        """Pass operations that needed no frame to the sampler. Call this on the event loop."""
-        self._sampler.skip -= len(operations)
+        self._sampler.skip -= len(served)
         if self._sampler.skip < 0:
-            self._sampler.sample(operations, operations, self.server.routing)
+            self._sampler.sample(served, served, self.server.routing)
 
     def close(self) -> None:
         self._timer.cancel()

@@ -263,7 +263,7 @@ def test_results_and_errors_are_those_of_the_ordinary_path(kv: shardkv.Store) ->
 
 
 @pytest.mark.slow
-def test_hot_counts_gets_and_puts_that_had_no_frame(kv: shardkv.Store) -> None:
+def test_hot_counts_puts_and_gets_that_had_no_frame(kv: shardkv.Store) -> None:
     for _ in range(10):
         kv.get("read")
         kv.put("k", "")
@@ -448,7 +448,7 @@ def test_a_store_built_around_another_client_can_use_sockets() -> None:
 # Writes
 
 
-def test_a_plain_write_needs_one_hand_off_and_no_frame(
+def test_a_write_needs_one_hand_off_and_no_link(
     kv: shardkv.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     call, methods = InprocTransport.call, []
@@ -487,7 +487,7 @@ def test_a_write_whose_first_attempt_fails_is_applied_once(
 ) -> None:
     rsm = reads_of(kv).server.rsm
 
-    def failing(*arguments: Any) -> asyncio.Future[list[object]]:
+    def failing(*arguments: Any, **_: object) -> asyncio.Future[list[object]]:
         monkeypatch.undo()
         if error is raft.errors.OutcomeUnknown:
             rsm.submit_frame(*arguments)
@@ -583,10 +583,11 @@ def test_a_full_disk_rejects_puts_but_not_gets_and_deletes(
 @pytest.mark.slow
 def test_a_blocking_write_is_paced_by_compaction_debt(on_disk: shardkv.Store) -> None:
     gauge = reads_of(on_disk).server.replica.store._disk.debt_gauge
+    handler = on_disk._wrapped._operations.network.transport.handlers[KV]
     gauge._queue_share = lambda: 0.99
     call_on_loop(on_disk, gauge.on_debt)
 
     on_disk.put("k", bytes(20_000))
 
-    assert on_disk._wrapped._pacer.queue.waited_seconds > 0.1
+    assert handler.__self__.pacer.queue.waited_seconds > 0.1
     assert on_disk.get("k") == bytes(20_000)
