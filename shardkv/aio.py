@@ -184,8 +184,8 @@ def open(  # The name deliberately mirrors the builtin.
 
     Raises:
         StoreInUse: The store is already open, and that call or this one lacks `shared=True`.
-        DataUnusable: The directory does not contain a store, or its data is corrupt. Nothing was
-            changed.
+        DataUnusable: The directory does not contain a store, or damage was found. Nothing was
+            changed. Most data of a large store is verified only after it has opened.
         InvalidArgument: `shards` is out of range or differs from that of the existing store.
     """
     if IS_CLIENT_ONLY:

@@ -37,7 +37,7 @@ import os
 import re
 import weakref
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain
 from math import inf
@@ -386,6 +386,14 @@ class LevelDB:
         """Return the reference that LevelDB stores for a key, if any."""
         stored = self._db.get(key, None, verify_checksums=True)
         return decode_reference(stored) if stored and stored.startswith(REFERENCE_PREFIX) else None
+
+    def written_rows(self, lo: bytes, hi: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+        """Yield the stored rows that have left the write buffer.
+
+        Unlike other reads, this raises the binding's errors, and does not fail the database.
+        """
+        with contextlib.closing(self._db.raw_iterator(verify_checksums=True)) as raw:
+            yield from rows_from(raw, lo, hi)
 
     # Reading
 

@@ -1,6 +1,6 @@
 """LevelDB tuning options for a node's log and data databases."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 MIB: Final = 1024 * 1024
@@ -43,6 +43,8 @@ LOG_OPTIONS: Final = LevelDBOptions(cache_bytes=8 * MIB, open_batch_files_max=8)
 """Options for the Raft log, which is written in key order, deleted soon, and read in ranges that
 are rarely read twice.
 """
+EMBEDDED_LOG_OPTIONS: Final = replace(LOG_OPTIONS, write_buffer_bytes=4 * MIB)
+"""The same for an embedded store, whose program waits while LevelDB replays the WAL."""
 DATA_OPTIONS: Final = LevelDBOptions(
     write_buffer_bytes=32 * MIB,
     cache_bytes=8 * MIB,

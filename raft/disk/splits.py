@@ -19,6 +19,7 @@ The log database needs no repair, because no release took a snapshot of it.
 """
 
 import logging
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import pairwise
@@ -37,6 +38,7 @@ log = logging.getLogger("raft.disk.leveldb")
 CHECKED_FILE: Final = "SPLITS-CHECKED"
 """Identifies the MANIFEST that this version has created. LevelDB starts a new one whenever it opens
 a database, so a match shows that no older release has opened it since. The file may be lost.
+Without it, an embedded store also verifies all rows as it opens (`shardkv/datadir/row_check.py`).
 """
 
 
@@ -49,7 +51,7 @@ def repairing_splits(path: Path) -> Iterator[None]:
         OSError: A file cannot be read or written.
     """
     states: dict[bytes, bytes | None] = {}
-    if not _is_checked(path):
+    if not is_checked(path):
         version = read_version(path)
         states = read_states(path, version, find_splits(version))
         if states:
@@ -61,10 +63,23 @@ def repairing_splits(path: Path) -> Iterator[None]:
             "have returned before this upgrade; see docs/upgrading.md",
             path, len(states),
         )  # fmt: skip
+    record_check(path)
+
+
+def record_check(path: Path) -> None:
+    """Let the next start skip the check, unless an older release opens the database first."""
     try:
         (path / CHECKED_FILE).write_bytes(_manifest_identity(path))
     except OSError as error:  # The next start only repeats the check.
         log.debug("cannot write %s: %s", path / CHECKED_FILE, error)
+
+
+def forget_check(directory_fd: int) -> None:
+    """Make the next start repeat the check. This works on a full disk and in a moved directory."""
+    try:
+        os.unlink(CHECKED_FILE, dir_fd=directory_fd)
+    except OSError as error:
+        log.debug("cannot delete %s: %s", CHECKED_FILE, error)
 
 
 def read_version(path: Path) -> Version:
@@ -116,7 +131,8 @@ def _write_wal(path: Path, version: Version, states: Mapping[bytes, bytes | None
         wal.write(encode_record(b"".join(batch)))
 
 
-def _is_checked(path: Path) -> bool:
+def is_checked(path: Path) -> bool:
+    """Return whether a database that is not open was checked, and no older release has used it."""
     try:
         checked = (path / CHECKED_FILE).read_bytes()
     except OSError as error:

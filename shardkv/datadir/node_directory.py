@@ -38,10 +38,11 @@ from typing import Final
 from labrpc.system.durability import sync_directory
 from labrpc.system.processes import describe_lock_holder
 from raft import file_checks
-from raft.disk import missing_wal
+from raft.disk import missing_wal, splits
 from raft.disk.large_values.links import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.leveldb_binding import binding
+from raft.disk.leveldb_options import EMBEDDED_LOG_OPTIONS
 from raft.disk.log_store import LogStore
 from raft.disk.process import (
     OnFailure,
@@ -61,7 +62,7 @@ from raft.disk.records import (
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable, UnreadableValue
-from raft.types import NodeId
+from raft.types import GroupId, NodeId
 from shardkv.datadir import LOG_DATABASE as LOG_DATABASE
 from shardkv.datadir import (
     access_file,
@@ -73,7 +74,7 @@ from shardkv.datadir import (
 )
 from shardkv.datadir.cluster_file import replace_file
 from shardkv.datadir.disk_space import directory_bytes
-from shardkv.datadir.row_check import verify_all_rows
+from shardkv.datadir.row_check import needs_check_at_open, verify_all_rows
 from shardkv.datadir.storage_inspector import StorageInspector
 from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.stored_level import check_levels
@@ -510,6 +511,8 @@ class NodeDatabases:
     monitor: StorageMonitor
     unreadable: Sequence[UnreadableValue]
     """One damaged value of each group that had any at startup."""
+    are_rows_verified: bool = True
+    """Whether the startup has read all rows. Otherwise, `background_check.py` must."""
 
     @property
     def alarms(self) -> tuple[str, ...]:
@@ -576,6 +579,23 @@ def _promised_write(directory: Path) -> int:
     return 0 if promise is None else promise.write_number
 
 
+def _was_checked(path: Path) -> bool:
+    """Return whether neither an older release nor known damage calls for a check of all rows."""
+    try:
+        return splits.is_checked(path)
+    except (OSError, DataUnusable):  # Opening the database reports it.
+        return False
+
+
+async def _verify_until_passed(disk: LevelDB, gids: Collection[GroupId]) -> list[UnreadableValue]:
+    """Verify all rows. If that fails or is interrupted, the next start verifies them again."""
+    splits.forget_check(disk.directory_fd)
+    unreadable = await verify_all_rows(disk, gids)
+    if not unreadable:
+        splits.record_check(disk.path)
+    return unreadable
+
+
 async def open_databases(
     directory: Path,
     expected: NodeIdentity,
@@ -583,6 +603,7 @@ async def open_databases(
     compression: str = table.NO_COMPRESSION,
     bloom_filter_bits: int = 0,
     on_failure: OnFailure = abort_process,
+    is_embedded: bool = False,
 ) -> NodeDatabases:
     """Open both databases and verify them against the promise.
 
@@ -591,6 +612,8 @@ async def open_databases(
         bloom_filter_bits: Bloom filter bits per key in those tables, or 0 for no filter.
         on_failure: Called on the first failed write or sync. If it returns, the database raises
             `StorageFailed` for that write and every later one.
+        is_embedded: Whether to keep the WAL short, and to skip the check of all rows if there is no
+            sign of damage.
 
     Raises:
         DataUnusable: A database is damaged, truncated or missing, belongs to another node, or is
@@ -608,7 +631,7 @@ async def open_databases(
     written = RecentValueFiles()
     log_disk = LevelDB.open(
         directory / LOG_DATABASE,
-        LOG_OPTIONS,
+        EMBEDDED_LOG_OPTIONS if is_embedded else LOG_OPTIONS,
         trust_log=True,
         on_failure=on_failure,
         written=written,
@@ -622,6 +645,7 @@ async def open_databases(
             compression=None if compression == table.NO_COMPRESSION else compression,
             bloom_filter_bits=bloom_filter_bits,
         )
+        was_checked = is_embedded and _was_checked(directory / DATA_DATABASE)
         data_disk = LevelDB.open(
             directory / DATA_DATABASE,
             options,
@@ -634,7 +658,10 @@ async def open_databases(
         data_disk.on_large_value = log_store.mark_large_values
         _allow_batch_files_once_marked(log_store, log_disk, data_disk)
         gids = [record.gid for record in log_store.replicas()]
-        unreadable = await verify_all_rows(data_disk, gids)
+        with location_check.as_data_unusable(directory):
+            verifies_rows = not was_checked or needs_check_at_open(data_disk)
+        verify = _verify_until_passed if is_embedded else verify_all_rows
+        unreadable = await verify(data_disk, gids) if verifies_rows else []
         await check_levels(log_store, data_disk)
         with location_check.as_data_unusable(directory):
             inspector = StorageInspector(directory / LOCK_FILE, log_disk, data_disk, promises.slots)
@@ -645,4 +672,6 @@ async def open_databases(
         await log_disk.close()
         promises.close()
         raise
-    return NodeDatabases(log_disk, data_disk, log_store, promises, monitor, unreadable)
+    return NodeDatabases(
+        log_disk, data_disk, log_store, promises, monitor, unreadable, verifies_rows
+    )

@@ -1,11 +1,18 @@
-"""The check of all rows of the data database at startup."""
+"""The check of all rows of the data database.
+
+A cluster node checks them at startup. An embedded store must open in constant time, so it does that
+only if `needs_check_at_open`, and otherwise in the background (`background_check.py`). No read
+depends on either check, because each read verifies its own checksum.
+"""
 
 import asyncio
 import logging
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Final
 
 from raft.disk.data_store import ReplicaData
+from raft.disk.file_formats.manifest import table_name
 from raft.disk.large_values.references import REFERENCE_PREFIX
 from raft.disk.leveldb import LevelDB
 from raft.disk.records import REJOIN_ADVICE
@@ -22,6 +29,21 @@ LAST_KEY: Final = b"\xff" * 32
 ROWS_PER_CHECK: Final = 16
 YIELD_SECONDS: Final = 0.02
 PROGRESS_SECONDS: Final = 5.0
+SMALL_BYTES: Final = 1024 * 1024
+"""Verifying a database of up to this size takes only a few milliseconds."""
+
+
+def needs_check_at_open(disk: LevelDB) -> bool:
+    """Return whether a database is small, or the status of its files suggests damage."""
+    large, tables = disk.large_values, disk.live_tables()
+    if sum(tables.values()) + large.size(b"", LAST_KEY) <= SMALL_BYTES:
+        return True
+    for number, size in tables.items():
+        with suppress(FileNotFoundError):  # LevelDB found it, so a compaction has just deleted it.
+            if (disk.path / table_name(number)).stat().st_size != size:
+                return True
+    is_file_missing = any(number not in large.needed for number, _ in large.files_by_key.values())
+    return is_file_missing or bool(large.unlisted_files)
 
 
 async def verify_all_rows(disk: LevelDB, gids: Collection[GroupId]) -> list[UnreadableValue]:
@@ -54,6 +76,20 @@ async def verify_all_rows(disk: LevelDB, gids: Collection[GroupId]) -> list[Unre
     return list(values.unreadable.values())
 
 
+def is_live(disk: LevelDB, gids: Collection[GroupId], key: bytes) -> bool:
+    """Return whether a row matters. Garbage is deleted without reading its values."""
+    if not key.startswith(ROWS):
+        return True
+    gid, install, row_key = split_row_key(key)
+    if gid not in gids:
+        return False
+    data = ReplicaData(disk, gid)
+    try:
+        return data.install == install and (gid == CONTROLLER or not is_garbage(data, row_key))
+    except UnreadableValue:  # The shard's record is damaged too.
+        return True
+
+
 class _ValueCheck:
     """Reads the values that are stored in files."""
 
@@ -70,19 +106,9 @@ class _ValueCheck:
         except UnreadableValue as damage:
             if not key.startswith(ROWS):
                 raise DataUnusable(f"{damage}. {REJOIN_ADVICE}") from damage
-            gid, install, row_key = split_row_key(key)
-            if gid not in self.unreadable and self._is_live(gid, install, row_key):
+            gid = split_row_key(key)[0]
+            if gid not in self.unreadable and is_live(self._disk, self._gids, key):
                 self.unreadable[gid] = damage
-
-    def _is_live(self, gid: GroupId, install: int, key: bytes) -> bool:
-        """Return whether a row matters. Garbage is deleted without reading its values."""
-        if gid not in self._gids:
-            return False
-        data = ReplicaData(self._disk, gid)
-        try:
-            return data.install == install and (gid == CONTROLLER or not is_garbage(data, key))
-        except UnreadableValue:  # The shard's record is damaged too.
-            return True
 
     def forget_unused_files(self) -> None:
         """Give up the damaged batch files to which, as the whole scan has shown, no row refers."""

@@ -46,6 +46,8 @@ class StorageInspector:
         self._value_directories = [
             (disk, disk.path / references.DIRECTORY) for disk in (log_disk, data_disk)
         ]
+        self.row_damage: Damage | None = None
+        """What `background_check.py` has found inside files whose status looks intact."""
         self.cpu_seconds = 0.0
         """The cost of the last inspection."""
 
@@ -114,5 +116,7 @@ class StorageInspector:
         for slot in self._slots:
             yield from slot.inspect()
         yield from self._lock.inspect()
+        if (row_damage := self.row_damage) is not None:
+            yield row_damage
         if thorough:
             yield from check_file_creation(self.directory)

@@ -54,7 +54,7 @@ POLL_SECONDS: Final = 2.0
 CPU_SHARE: Final = 0.005
 """Inspections that only follow a change to a directory use at most this share of the time."""
 ALARM_CPU_SHARE: Final = 0.05
-"""The same for those that look whether reported damage has been undone."""
+"""The same for those that look whether reported damage has been undone, and for the rows' check."""
 SETTLE_SECONDS: Final = 0.05
 """The pause before a repair, in which a command such as `rm -r` or `mv` can finish."""
 SETTLE_ROUNDS: Final = 10
@@ -120,6 +120,12 @@ class StorageMonitor:
         """Check and repair the files, and return what would still make a restart fail."""
         await wait_shielded(self._start_check(thorough=True))
         return list(self.alarms)
+
+    async def set_row_damage(self, damage: Damage | None) -> None:
+        """Raise the alarm for unreadable rows, or clear it."""
+        if damage != self._inspector.row_damage:
+            self._inspector.row_damage = damage
+            await self.restart_problems()
 
     async def close(self) -> None:
         """Repair what can be repaired, and stop. The databases must still be open."""

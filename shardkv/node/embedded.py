@@ -27,6 +27,7 @@ from labrpc.clock import is_frozen
 from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
 from raft.core.config import RaftConfig
+from raft.disk import splits
 from raft.disk.leveldb import LevelDB
 from raft.disk.log_store import LogStore
 from raft.disk.memory import MemoryDisk, MemorySlot
@@ -38,7 +39,7 @@ from raft.host.sender import FrameSender
 from raft.types import GroupUuid
 from shardctrler.commands import JoiningGroup
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses
+from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses, ShardId
 from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
 from shardkv.client.internals import internals_of
 from shardkv.datadir import (
@@ -49,6 +50,7 @@ from shardkv.datadir import (
     shard_count,
     store_path,
 )
+from shardkv.datadir.background_check import BackgroundCheck, start_of_shard
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.reopen_reserve import ReopenReserve
 from shardkv.datadir.storage_inspector import TAKEN_OVER
@@ -76,6 +78,13 @@ log = logging.getLogger("shardkv.embedded")
 
 MEMORY_COMPACTION: Final = CompactionConfig(log_bytes_max=1024 * 1024, keep_entries=0)
 """An in-memory store keeps its Raft log short: flushes are free, and there are no followers."""
+DISK_COMPACTION: Final = CompactionConfig(
+    log_bytes_max=2 * 1024 * 1024, log_entries_max=2_000, keep_entries=0
+)
+"""Bounds the log that `open` verifies and replays after a crash."""
+CLOSED_LOG_BYTES_MAX: Final = 64 * 1024
+"""`close` truncates a longer log. Replaying a shorter one is cheaper than the flush."""
+CHECKPOINT_SECONDS: Final = 5.0
 BOOTSTRAP_SECONDS: Final = 30.0
 STARTUP_EXPIRY_SECONDS: Final = 1.0
 """How long opening may spend deleting keys that expired while the store was closed.
@@ -85,9 +94,9 @@ Any remaining keys are deleted soon afterward.
 LEVEL_POLL_SECONDS: Final = 0.002
 COPY_OUT_ADVICE: Final = "copy the keys to a new store before you close this one"
 RESTORE_ADVICE: Final = (
-    "The store is unusable: restore its whole directory from a copy, or run `shardkv rescue "
-    "{directory} --to NEW_DIRECTORY`, which copies the keys that are still readable. For the "
-    'steps, see "Back up, restore and move a store" in docs/embedded.md.'
+    "restore its whole directory from a copy, or run `shardkv rescue {directory} --to "
+    "NEW_DIRECTORY`, which copies the keys that are still readable. For the steps, see "
+    '"Back up, restore and move a store" in docs/embedded.md.'
 )
 
 
@@ -136,8 +145,8 @@ async def open_node(
 
     Raises:
         StoreInUse: The store is already open, in this process or another one.
-        DataUnusable: The directory contains something else, or the data is damaged. Nothing was
-            changed.
+        DataUnusable: The directory contains something else, or damage was found. Nothing was
+            changed. Most rows of a large store are verified only after it has opened.
         InvalidArgument: The number of shards is out of range or does not match the store.
         ImportError: The store is on disk, and no LevelDB binding is installed.
     """
@@ -185,8 +194,11 @@ async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[E
 def _storage_error_message(error: BaseException, path: str | PathLike[str] | None) -> str:
     """Return a storage error's message with its advice adapted to an embedded store."""
     text = str(error).replace(node_directory.NEW_NODE_HINT, "open a new store")
-    advice = RESTORE_ADVICE.format(directory=shlex.quote(os.fspath(path or "")))
-    return text.replace(REJOIN_ADVICE, advice)
+    return text.replace(REJOIN_ADVICE, f"The store is unusable: {_restore_advice(path)}")
+
+
+def _restore_advice(path: str | PathLike[str] | None) -> str:
+    return RESTORE_ADVICE.format(directory=shlex.quote(os.fspath(path or "")))
 
 
 @asynccontextmanager
@@ -264,8 +276,10 @@ async def _open_locked(
                 compression=settings.config.compression,
                 bloom_filter_bits=settings.config.bloom_filter_bits,
                 on_failure=failures.on_failure,
+                is_embedded=True,
             )
             closing.push_async_callback(databases.close)
+            closing.enter_context(failures.watching(databases))
             if databases.unreadable:  # There is no other replica from which to repair it.
                 raise raft.errors.DataUnusable(f"{databases.unreadable[0]}. {REJOIN_ADVICE}")
             databases.data_disk.on_unreadable = databases.data_disk.abort
@@ -284,6 +298,7 @@ async def _open_locked(
                 databases.data_disk,
                 nshards,
                 has_disk_space,
+                DISK_COMPACTION,
                 is_shared=is_shared,
                 monitor=databases.monitor,
             )
@@ -297,9 +312,37 @@ async def _open_locked(
             # Every startup flushes the data. If the caller deleted or moved a file during that
             # flush, the storage would fail before the monitor could repair or report the damage.
             await node.assembly.wait_for_stored_level(BOOTSTRAP_SECONDS)
+            closing.push_async_callback(_checkpoint, failures.host, databases)
+            if not databases.are_rows_verified:
+                closing.push_async_callback(_start_check(directory, databases, nshards).close)
         yield node
     finally:
         await run_shielded(closing.aclose())  # a half-closed store could not be reopened
+
+
+def _start_check(
+    directory: Path, databases: node_directory.NodeDatabases, nshards: int
+) -> BackgroundCheck:
+    """Start verifying the rows that opening has skipped."""
+    disk, advice = databases.data_disk, f"Close the store, and {_restore_advice(directory)}"
+    check = BackgroundCheck(disk, (CONTROLLER, GROUP), databases.monitor, advice)
+    check.start(start_of_shard(disk, GROUP, ShardId(secrets.randbelow(nshards))))
+    return check
+
+
+async def _checkpoint(host: Host, databases: node_directory.NodeDatabases) -> None:
+    """Flush the data and truncate a long log, which the next `open` would verify and replay.
+
+    This is optional, so it is skipped if the flush might fail. A damaged store also keeps its log
+    for `shardkv rescue`.
+    """
+    disks = databases.log_disk, databases.data_disk
+    if host.log_bytes(GROUP) <= CLOSED_LOG_BYTES_MAX or databases.alarms:
+        return
+    if host.has_disk_space() and all(d.can_create_files() and not d.has_failed for d in disks):
+        with suppress(StorageFailed, TimeoutError):  # The database reports its own failure.
+            async with asyncio.timeout(CHECKPOINT_SECONDS):
+                await host.compact()
 
 
 class _Storage(NamedTuple):
@@ -388,6 +431,22 @@ class _StorageFailureHandler:
         self.clerk: Clerk | None = None
         self._loop = asyncio.get_running_loop()
         self._closing: list[asyncio.Task[None]] = []
+        self._data_disk: LevelDB | None = None
+
+    @contextmanager
+    def watching(self, databases: node_directory.NodeDatabases) -> Iterator[None]:
+        """After a failure or an alarm in this block, make the next `open` verify every row."""
+        self._data_disk = databases.data_disk
+        try:
+            yield
+        finally:
+            if databases.alarms or databases.data_disk.has_failed:
+                self._distrust_rows()
+            self._data_disk = None
+
+    def _distrust_rows(self) -> None:
+        if self._data_disk is not None:
+            splits.forget_check(self._data_disk.directory_fd)
 
     def on_failure(self, failure: BaseException) -> None:
         """Start closing the store. This may be called from any thread."""
@@ -396,6 +455,7 @@ class _StorageFailureHandler:
     def _stop(self, failure: BaseException) -> None:
         cause = self._describe(failure)
         log.critical("the store is closed: %s", cause)
+        self._distrust_rows()  # A shared store's node exits without closing the databases.
         if self.host is not None:
             self.host.stop("the storage failed")
         if self.clerk is not None:

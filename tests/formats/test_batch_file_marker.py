@@ -72,7 +72,10 @@ def write_batch_files(store: Path) -> set[Path]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", some(reversed(BEFORE_BATCH_FILES)))
-def test_older_release_refuses_batch_files_and_loses_nothing(tmp_path: Path, release: str) -> None:
+def test_older_release_refuses_batch_files_and_loses_nothing(
+    tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shardkv.node.embedded.CLOSED_LOG_BYTES_MAX", sys.maxsize)  # as in a crash
     source, store = tmp_path / "source", tmp_path / "store"
     version_of(RELEASES[release], source)
 

@@ -31,7 +31,7 @@ from shardkv.settings.values import ConfigError
 from shardkv.util.lazy_import import fork_safe
 
 START_SECONDS: Final = 300.0
-"""How long a node may take to start. It verifies all of its data first."""
+"""How long a node may take to start. It may have to verify all of its data first."""
 EXIT_SECONDS: Final = 1.0
 """How long even a caller with a shorter timeout waits for a node that may be exiting."""
 INFO_POLL_SECONDS: Final = 0.05

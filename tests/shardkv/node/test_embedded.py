@@ -206,12 +206,12 @@ def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("values", "size", "pattern", "expected"),
     [
-        (600, 90_000, "data/*.ldb", "checksum mismatch"),  # enough data to be flushed into tables
-        (1, 900_000, "log/large/*", "wrong length or checksum"),
+        (100, 900, "data/*.ldb", "checksum mismatch"),  # enough data to be flushed at close
+        (1, 900_000, "data/large/*", "wrong length or checksum"),
     ],
     ids=["a table", "a large value"],
 )
-def test_corrupt_data_raises_data_unusable(
+def test_corrupt_data_of_a_small_store_raises_data_unusable(
     tmp_path: Path, values: int, size: int, pattern: str, expected: str
 ) -> None:
     path = tmp_path / "store"
@@ -219,7 +219,7 @@ def test_corrupt_data_raises_data_unusable(
         for number in range(values):
             kv.put(f"{number}", os.urandom(size))
     for file in path.glob(pattern):  # Any one table may be left over from a compaction.
-        if len(content := bytearray(file.read_bytes())) >= size:
+        if len(content := bytearray(file.read_bytes())) >= values * size:
             content[len(content) // 2] ^= 1
             file.write_bytes(content)
 
