@@ -37,7 +37,7 @@ from shardkv.client.txn.optimistic import Transaction as Transaction
 from shardkv.errors import InvalidArgument
 from shardkv.util.closing import run_shielded
 from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
-from shardkv.util.lazy_import import fork_safe, load
+from shardkv.util.lazy_import import fork_safe, importing_many, load
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -194,7 +194,8 @@ def open(  # The name deliberately mirrors the builtin.
     if shared:
         store = shared_store_class().to_open(path, shards)
         return Opening(connected(str(store.directory), seconds, None, store=store))
-    from shardkv.node import embedded  # Loads the server, which clients do not need.
+    with importing_many():
+        from shardkv.node import embedded  # Loads the server, which clients do not need.
 
     return Opening(embedded.open_store(embedded.directory_of(path), shards=shards, timeout=seconds))
 
@@ -236,7 +237,7 @@ def shared_store_class() -> "type[SharedStore]":
     """Import the client of shared stores, which the client-only distribution lacks."""
     if IS_CLIENT_ONLY:
         raise InvalidArgument(needs_wsl("an embedded store"))
-    with fork_safe():
+    with importing_many():
         from shardkv.node.shared.client import SharedStore
 
     return SharedStore

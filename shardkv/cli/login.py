@@ -24,7 +24,7 @@ from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.request import Request, cluster_options, print_result, run
 from shardkv.client import credentials
 from shardkv.client.credentials import Login, fetch_identity
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.errors import InvalidCredentials, TokenExpired, Unavailable
 from shardkv.protocol.access import Identity
 from shardkv.settings import sources

@@ -15,7 +15,7 @@ from typing import Final
 from shardctrler.codec import BadConfig, decode_access, encode_access
 from shardctrler.types import NO_ACCESS, Access
 from shardkv.access.table import OPEN, UserIndex, decode_table
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.errors import InvalidArgument
 
 log = logging.getLogger("shardkv.access")

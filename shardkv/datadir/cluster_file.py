@@ -5,7 +5,6 @@ the layout that was requested at bootstrap. It is replaced atomically (write, fs
 is never partially written, even after a crash.
 """
 
-import os
 import re
 from dataclasses import asdict, dataclass
 from io import StringIO
@@ -14,9 +13,9 @@ from typing import Final
 
 from ruamel.yaml import YAML
 
-from labrpc.system.durability import sync_directory, sync_file
 from raft.core.membership import VOTERS_MAX
 from shardkv.datadir import CLUSTER_FILE
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.limits import SAFE_REPLICAS
 from shardkv.settings import table, values, yaml_file
 from shardkv.settings.yaml_file import YamlValue
@@ -106,23 +105,6 @@ class ClusterFile:
     def write(self, directory: Path) -> None:
         """Replace `directory/cluster.yaml` atomically and durably."""
         replace_file(directory / NAME, self.render())
-
-
-def replace_file(path: Path, content: str | bytes, *, mode: int = 0o666) -> None:
-    """Replace the file at `path` with `content` atomically and durably.
-
-    Args:
-        mode: The file's permissions, subject to the umask.
-    """
-    temp = path.with_name(path.name + ".new")
-    temp.unlink(missing_ok=True)  # a file left by a crash may have wider permissions
-    handle = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
-    with os.fdopen(handle, "wb") as stream:
-        stream.write(content.encode() if isinstance(content, str) else content)
-        stream.flush()
-        sync_file(stream.fileno())
-    temp.replace(path)
-    sync_directory(path.parent)
 
 
 def read(path: Path) -> ClusterFile:

@@ -63,16 +63,16 @@ from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable, UnreadableValue
 from raft.types import GroupId, NodeId
-from shardkv.datadir import LOG_DATABASE as LOG_DATABASE
 from shardkv.datadir import (
+    CLUSTER_FILE,
     access_file,
-    cluster_file,
     location_check,
     node_secret,
     shard_count,
     shared_files,
 )
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir import LOG_DATABASE as LOG_DATABASE
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.disk_space import directory_bytes
 from shardkv.datadir.row_check import needs_check_at_open, verify_all_rows
 from shardkv.datadir.storage_inspector import StorageInspector
@@ -85,6 +85,7 @@ from shardkv.settings.table import ConfigError
 
 log = logging.getLogger("shardkv.nodedir")
 
+SETTINGS_HEADING: Final = "Settings for this node. Run `shardkv node --help` to list all keys."
 LOG_FILE: Final = "node.log"
 AUDIT_FILE: Final = "audit.log"
 LOCK_FILE: Final = "LOCK"
@@ -241,8 +242,7 @@ def write_new_node(
     """Create the directory `temp` with a new node's files. See `create` for the arguments."""
     temp.mkdir(mode=0o700)
     asyncio.run(_create_databases(temp, NodeIdentity(cluster, NodeId(str(settings["node"])))))
-    heading = "Settings for this node. Run `shardkv node --help` to list all keys."
-    replace_file(temp / SETTINGS_FILE, sources.render(settings, heading))
+    replace_file(temp / SETTINGS_FILE, sources.render(settings, SETTINGS_HEADING))
     shard_count.save(temp, int(str(settings.get("shards", SHARDS_DEFAULT))))
     if secret:
         node_secret.write(temp, secret)
@@ -408,7 +408,7 @@ class NodeLock:
             DataInUse: Another process is using the directory.
         """
         if not exists(directory):
-            if location_check.is_present(directory / cluster_file.NAME):
+            if location_check.is_present(directory / CLUSTER_FILE):
                 raise DataUnusable(
                     f"{directory}: contains a whole cluster, with one subdirectory per node; "
                     f"run it with `shardkv up --data {directory}`"

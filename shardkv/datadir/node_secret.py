@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from shardkv.access.tokens import node_proof
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError
 

@@ -12,7 +12,7 @@ from labrpc.system.files import describe_user
 from raft import file_checks
 from shardkv.datadir import LOG_DATABASE
 from shardkv.errors import DataUnusable
-from shardkv.settings.sources import SETTINGS_FILE
+from shardkv.settings import SETTINGS_FILE
 
 _READ_WRITE: Final = os.R_OK | os.W_OK
 _DATABASES: Final = (LOG_DATABASE, "data")

@@ -33,7 +33,7 @@ from raft.types import GroupId
 from shardctrler.codec import BadConfig, decode_config
 from shardctrler.machine import stored_shard_count
 from shardctrler.types import CONTROLLER
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.stored_level import logged_commands
 from shardkv.group.statemachine.rows import CONFIG_KEY, RowDamaged, decode_config_row
 from shardkv.protocol.admin import NodeStatus

@@ -11,7 +11,7 @@ from raft import file_checks
 from shardkv.datadir import LOG_DATABASE
 from shardkv.errors import DataUnusable, InvalidArgument
 from shardkv.limits import SHARDS_MAX
-from shardkv.settings.sources import SETTINGS_FILE
+from shardkv.settings import SETTINGS_FILE
 
 log = logging.getLogger("shardkv.embedded")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from shardkv.access.table import TIME_MAX, TOKEN_ID_BYTES
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.atomic_file import replace_file
 
 log = logging.getLogger("shardkv.access")
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from labrpc.address_book import book_of
 from labrpc.transport import Address, Transport
@@ -29,7 +29,6 @@ from shardctrler.machine import ControllerMachine
 from shardctrler.server import ControllerServer
 from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
 from shardkv.client.clerk import Clerk
-from shardkv.client.engine.deliveries import Deliveries
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.cluster.backup.service import BackupService
 from shardkv.cluster.backup.transaction_pause import pause_transactions
@@ -60,9 +59,6 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.node.controller_redirect import ControllerRedirect
 from shardkv.node.debt_reports import DebtReporter
 from shardkv.node.file_gc import FileGarbageCollector
-from shardkv.node.hinted_handoff.queue import HintedWriteQueue
-from shardkv.node.hinted_handoff.replicas import Replicas
-from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.node.stored_sizes import StoredSizes
@@ -74,6 +70,9 @@ from shardkv.protocol.monitoring import Moves
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
 from shardkv.routing import SlotRouting
+
+if TYPE_CHECKING:
+    from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 
 log = logging.getLogger("shardkv.assembly")
 
@@ -278,13 +277,19 @@ class GroupServices:
         prefixes: Sequence[str],
         *,
         wall_ms: Callable[[], int],
-    ) -> HintedWriteQueue:
+    ) -> "HintedWriteQueue":
         """Start hinted handoff: accept writes without a quorum, and deliver the stored ones.
 
         Args:
             disk: Storage that syncs every write.
             prefixes: The key prefixes that accept hinted writes.
         """
+        # Imported here, because an embedded store has no hinted handoff.
+        from shardkv.client.engine.deliveries import Deliveries
+        from shardkv.node.hinted_handoff.queue import HintedWriteQueue
+        from shardkv.node.hinted_handoff.replicas import Replicas
+        from shardkv.node.hinted_handoff.service import HintedHandoffService
+
         self.hint_queue = HintedWriteQueue(
             str(self.host.node),
             prefixes,

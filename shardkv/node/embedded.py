@@ -243,8 +243,34 @@ def _in_use_error(directory: Path, error: DataInUse) -> StoreInUse:
 
 def _create_directory(directory: Path, shards: int | None) -> None:
     """Create the store's directory. Call this in a thread: it blocks and runs an event loop."""
-    settings = {"node": str(NODE), "shards": shards if shards is not None else SHARDS_DEFAULT}
+    settings = _initial_settings(shards)
     in_place.ensure_created(directory, cluster=secrets.token_bytes(16), settings=settings)
+
+
+def _initial_settings(shards: int | None) -> dict[str, object]:
+    return {"node": str(NODE), "shards": shards if shards is not None else SHARDS_DEFAULT}
+
+
+def _load_settings(directory: Path, shards: int | None) -> Settings:
+    """Return a store's settings. Only a file that was edited needs the slow YAML library."""
+    file = directory / node_directory.SETTINGS_FILE
+    if not location_check.is_present(file):
+        raise DataUnusable(
+            f"{file}: is missing. Put it back, or create it with default settings: "
+            f"`echo 'node: {NODE}' > {shlex.quote(str(file))}`"
+        )
+    # A store opens no port, so a public address that was saved by `shardkv node` needs no TLS.
+    flags = {"insecure_listen": "true"}
+    initial = _initial_settings(shards)
+    unedited = sources.render(initial, node_directory.SETTINGS_HEADING).encode()
+    with suppress(OSError):  # `load` explains it.
+        if file.stat().st_size == len(unedited) and file.read_bytes() == unedited:
+            given = {
+                key: sources.RawValue(str(value), str(file), "file")
+                for key, value in initial.items()
+            }
+            return sources.load(flags=flags, fallback=given)
+    return sources.load(flags=flags, file=file)
 
 
 @asynccontextmanager
@@ -257,15 +283,9 @@ async def _open_locked(
             f"{directory}: belongs to node {identity.node} of a cluster; start it with "
             "`shardkv node`, or open another directory"
         )
-    # A store opens no port, so a public address that was saved by `shardkv node` needs no TLS.
-    file = directory / node_directory.SETTINGS_FILE
-    if not location_check.is_present(file):
-        raise DataUnusable(
-            f"{file}: is missing. Put it back, or create it with default settings: "
-            f"`echo 'node: {NODE}' > {shlex.quote(str(file))}`"
-        )
-    settings = sources.load(flags={"insecure_listen": "true"}, file=file)
-    check_shards(directory, shards, shard_count.read_saved(directory))
+    saved_shards = shard_count.read_saved(directory)
+    settings = _load_settings(directory, saved_shards)
+    check_shards(directory, shards, saved_shards)
     failures = _StorageFailureHandler(directory)
     closing = AsyncExitStack()  # closes in reverse order
     try:

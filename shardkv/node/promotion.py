@@ -17,7 +17,7 @@ from raft.disk.log_store import LogStore
 from raft.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, Term
 from shardctrler.types import CONTROLLER
 from shardkv.datadir import location_check, node_directory, node_secret
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.node_directory import ENDPOINTS_FILE, NODES_FILE, RESTARTS_FILE, SETTINGS_FILE
 from shardkv.datadir.offline import last_membership
 from shardkv.errors import DataUnusable

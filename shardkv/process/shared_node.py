@@ -22,6 +22,7 @@ from shardkv.node.shared.launcher import LOCK_DESCRIPTOR, report_for
 from shardkv.node.shared.server import serving
 from shardkv.process import logs
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
+from shardkv.settings import yaml_file  # noqa: F401 - the store's owner may be unable to import it
 from shardkv.util.text_files import WIDE_ENCODINGS
 
 log = logging.getLogger("shardkv.shared")

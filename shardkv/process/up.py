@@ -69,6 +69,7 @@ from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replication_factor import record_initial_replication
 from shardkv.cluster.backup.replication import complete_restore
 from shardkv.datadir import access_file, cluster_file, location_check, node_directory, node_secret
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.datadir.membership import known_membership
 from shardkv.errors import ShardKVError, Unavailable
@@ -414,7 +415,7 @@ class Launcher:
                 deadline = asyncio.get_running_loop().time() + START_SECONDS
                 await join_initial_groups(client, operator, initial_groups, deadline=deadline)
                 await self._wait_for_user_table(deadline)
-                cluster_file.replace_file(marker, "Step 4 of `shardkv up` is done.\n")
+                replace_file(marker, "Step 4 of `shardkv up` is done.\n")
             await wait_for_groups(client, operator, deadline=deadline)
             await record_initial_replication(
                 client,

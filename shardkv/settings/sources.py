@@ -3,7 +3,6 @@
 python -m shardkv.settings.sources        # prints config.example.yaml
 """
 
-import difflib
 import json
 import re
 import sys
@@ -12,6 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from shardkv.settings import SETTINGS_FILE as SETTINGS_FILE
 from shardkv.settings.env import PREFIX, carriage_return_hint
 from shardkv.settings.env import environment as environment
 from shardkv.settings.env import flag as flag
@@ -28,9 +28,6 @@ from shardkv.settings.table import (
 from shardkv.settings.values import OFF, did_you_mean, split_address
 from shardkv.settings.values import ConfigError as ConfigError
 from shardkv.util.text import quoted
-
-SETTINGS_FILE: Final = "node.yaml"
-"""Name of the configuration file in a node's data directory."""
 
 PORT_OFFSETS: Final = {"peer": 1, "http": 2}
 """The default offsets of the peer and HTTP ports from the client port."""
@@ -170,6 +167,8 @@ def _typo_warnings(environment: Mapping[str, str]) -> list[str]:
     found = []
     for name in sorted(environment):
         if name.startswith(PREFIX) and name not in known and not _KUBERNETES_VARIABLE.search(name):
+            import difflib  # Only this warning needs it.
+
             near = difflib.get_close_matches(name, known, n=1, cutoff=0.93)
             if near:
                 found.append(f"{name} is not a setting and is ignored; did you mean {near[0]}?")

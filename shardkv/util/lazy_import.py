@@ -5,6 +5,8 @@ child inherits a half-initialized module and its lock, but not the thread that w
 fork therefore waits until no other thread is inside `fork_safe`.
 """
 
+import gc
+
 # logging holds its lock across a fork, and an import may need that lock. Fork hooks run in reverse
 # order of registration, so importing logging first makes our hook wait before the lock is taken.
 import logging  # noqa: F401
@@ -44,9 +46,25 @@ def fork_safe() -> Iterator[None]:
         _importing.remove(thread)
 
 
+@contextmanager
+def importing_many() -> Iterator[None]:
+    """Like `fork_safe`, but also pause the garbage collector.
+
+    Modules allocate many objects and free few, so collections would take a sixth of the time.
+    """
+    with fork_safe():
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            yield
+        finally:
+            if was_enabled:
+                gc.enable()
+
+
 def load(name: str) -> ModuleType:
     """Import a module and return it."""
-    with fork_safe():
+    with importing_many():
         return import_module(name)
 
 

@@ -2,9 +2,11 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+import shardkv
 from tests.support.processes import Cluster, environment
 
 LIBRARY = """
@@ -48,3 +50,36 @@ def test_a_put_and_a_get_load_only_what_they_need(cluster: Cluster, program: str
 
     assert "shardkv.client.clerk" in modules
     assert [name for name in UNWANTED if name in modules] == []
+
+
+def modules_of_a_get(store: Path, *, shared: bool) -> list[str]:
+    program = f"import sys, shardkv\nwith shardkv.open(sys.argv[1], shared={shared}) as kv: "
+    command = [sys.executable, "-c", f"{program}kv.get('key')\n{END}", str(store)]
+    return subprocess.check_output(command, env=environment(), text=True, timeout=60).split()
+
+
+@pytest.mark.slow
+def test_an_embedded_get_loads_only_what_it_needs(tmp_path: Path) -> None:
+    shardkv.open(tmp_path).close()
+    unwanted = (
+        *("grpc", "google.protobuf", "ruamel", "rich", "difflib", "labrpc.grpc.transport"),
+        *("shardkv.node.hinted_handoff", "shardkv.datadir.cluster_file", "shardkv.redis"),
+    )
+
+    modules = modules_of_a_get(tmp_path, shared=False)
+
+    assert "shardkv.node.embedded" in modules
+    assert [name for name in unwanted if name in modules] == []
+
+
+@pytest.mark.slow
+def test_a_shared_get_loads_only_what_it_needs(tmp_path: Path) -> None:
+    needed = ("raft.core", "raft.disk", "shardkv.node")  # These packages hold its locks and client.
+    unwanted = [*(name for name in UNWANTED if name not in needed), "raft.disk.leveldb"]
+
+    with shardkv.open(tmp_path, shared=True):
+        modules = modules_of_a_get(tmp_path, shared=True)
+    shardkv.wait_until_closed(tmp_path)
+
+    assert "shardkv.node.shared.client" in modules
+    assert [name for name in unwanted if name in modules] == []

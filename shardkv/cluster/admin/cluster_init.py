@@ -23,6 +23,7 @@ from shardctrler.types import CONTROLLER
 from shardkv import limits
 from shardkv.cluster.admin.bootstrap import GroupSpec, count_disjoint_groups, place_groups
 from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.datadir.membership import holds_node, known_membership
 from shardkv.settings import sources, values
@@ -196,7 +197,7 @@ def prepare_cluster(plan: ClusterOptions) -> ClusterFile:
         requested = new_cluster_file(plan, secrets.token_hex(16))
         check_directory_empty(plan.data)
         check_ports(requested)
-        cluster_file.replace_file(unfinished, requested.render())
+        replace_file(unfinished, requested.render())
     secret = node_secret.find_or_generate(plan.data / name for name in requested.nodes)
     for name, place in requested.nodes.items():
         ensure_node_directory(

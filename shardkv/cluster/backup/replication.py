@@ -23,7 +23,7 @@ from shardctrler.replication_factor import ReplicationFactors
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replica_moves import groups_of
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.settings.table import ConfigError
 

@@ -88,6 +88,7 @@ from shardkv.cluster.backup.manifest import GroupFile, Manifest
 from shardkv.cluster.backup.replication import RestorePlan
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.datadir import access_file, cluster_file, node_directory, node_secret
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine.epochs import EPOCH_SIZE, config_of_version, epoch_start
@@ -321,8 +322,8 @@ def _populate_nodes(
         own = staging / name / node_directory.SETTINGS_FILE
         if settings:
             carried_over = sources.render(settings, "Settings restored from the backup.")
-            cluster_file.replace_file(own, own.read_text("utf-8") + carried_over)
-        cluster_file.replace_file(staging / name / cluster_file.RESTORED, "")
+            replace_file(own, own.read_text("utf-8") + carried_over)
+        replace_file(staging / name / cluster_file.RESTORED, "")
     bootstraps = {
         GroupId(gid): _group_bootstrap(GroupId(gid), nodes[0], file)
         for gid, nodes in ((0, file.controller), *file.groups.items())
@@ -393,7 +394,7 @@ def reserve_config(root: str, known: int, progress: Callable[[str], None]) -> in
         records.mkdir(mode=0o700, parents=True, exist_ok=True)
         found = [re.fullmatch(rf"{root}\.restore-(\d+)", one.name) for one in records.iterdir()]
         known = max([known, *(int(one[1]) for one in found if one)])
-        cluster_file.replace_file(records / f"{root}.restore-{known + CONFIGS_SKIPPED}", "")
+        replace_file(records / f"{root}.restore-{known + CONFIGS_SKIPPED}", "")
         if epoch_start(ConfigNumber(known + CONFIGS_SKIPPED)) >= 2**53:
             progress(
                 "warning: new versions exceed 2^53, which JavaScript rounds. If earlier restores "

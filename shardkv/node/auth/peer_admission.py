@@ -58,7 +58,7 @@ from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.commands import RegisterNode, Request, UpdateMembers, decode_command
 from shardkv.access.rpc_table import NODES_ONLY
-from shardkv.datadir.cluster_file import replace_file
+from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.node_directory import read_nodes_file
 from shardkv.node.peer_directories import NODES_FILE as NODES_FILE
 from shardkv.settings.tls_contexts import covers

@@ -26,7 +26,7 @@ from shardkv.datadir.shared_files import POLL_SECONDS, DirectoryLock, NodeInfo
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import DataUnusable, InvalidArgument, ShardKVError, Unavailable
 from shardkv.node.shared.launcher import start_node
-from shardkv.settings.sources import SETTINGS_FILE
+from shardkv.settings import SETTINGS_FILE
 from shardkv.settings.values import ConfigError
 from shardkv.util.lazy_import import fork_safe
 

@@ -15,7 +15,7 @@ from shardkv.client.engine.arguments import positive_seconds
 from shardkv.datadir import LOG_DATABASE, node_directory, shared_files, store_path
 from shardkv.datadir.shared_files import DirectoryLock
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse
-from shardkv.settings.sources import SETTINGS_FILE
+from shardkv.settings import SETTINGS_FILE
 
 POLL_SECONDS: Final = 0.01
 _STORE_ENTRIES: Final = frozenset(

@@ -1,6 +1,7 @@
 """Tests that the package's lazy imports behave like eager ones."""
 
 import ast
+import gc
 import importlib
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
+from shardkv.util.lazy_import import importing_many
 
 
 def output_of(program: str, *arguments: str) -> str:
@@ -118,3 +120,16 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 @pytest.mark.slow
 def test_a_child_can_use_a_name_that_another_thread_was_loading_at_the_fork() -> None:
     assert output_of(FORK_DURING_IMPORT) == "0\n"
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_importing_pauses_the_garbage_collector_and_restores_its_state(is_enabled: bool) -> None:
+    was_enabled = gc.isenabled()
+    (gc.enable if is_enabled else gc.disable)()
+    try:
+        with pytest.raises(ImportError), importing_many():
+            assert not gc.isenabled()
+            importlib.import_module("shardkv.no_such_module")
+        assert gc.isenabled() == is_enabled
+    finally:
+        (gc.enable if was_enabled else gc.disable)()
