@@ -416,6 +416,8 @@ async def connected(
         internals_of(clerk).set_compactor(partial(store.compact, transport))
         internals_of(clerk).engine.shared.view.local_outage = store.outage
         internals_of(clerk).engine.shared.storage_alarm = store.storage_alarm
+        if tracer_provider is None:  # A traced get must reach the engine, which records its span.
+            internals_of(clerk).cached_row = store.rows.get
     try:
         yield clerk
     finally:

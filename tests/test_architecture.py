@@ -52,6 +52,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "labrpc/system/accepting.py",
         "labrpc/system/sockets.py",
         "labrpc/system/syn_filter.py",
+        "labrpc/system/shared_memory.py",
         "labrpc/system/tcp.py",
         "simulator/applications/socket_guard.py",
         "shardkv/*",

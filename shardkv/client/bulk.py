@@ -34,7 +34,7 @@ from shardkv.limits import KEY_BYTES_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.commands import KEEP_TTL_MS, BatchWrite, Op, Participant
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT
-from shardkv.types import KEEP, KeyVersion
+from shardkv.types import KEEP, KeyVersion, Row
 
 CONCURRENT_BYTES_MAX: Final = OPERATIONS_BYTES_MAX // 8
 """The bytes that one bulk call may have in flight, so that other callers are not rejected."""
@@ -48,6 +48,28 @@ _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 
 PutRow: TypeAlias = tuple[Any, Any, Any]
 """The `key`, `value` and `ttl` arguments of a put."""
+
+
+def get_cached_values(
+    cached_row: Callable[[bytes], Row | None], keys: Iterable[Any]
+) -> tuple[dict[Any, bytes | None], list[Any]]:
+    """Look keys up in a shared store's memory. Return their values, and the keys that remain.
+
+    The dictionary has the remaining keys too, to keep the order. It is left to `get_values` to
+    raise the error for a file or an invalid key.
+    """
+    values: dict[Any, bytes | None] = {}
+    missing = []
+    for key in keys:
+        try:
+            row = cached_row(encode_key(key))
+        except ShardKVError:
+            missing.append(key)
+            continue
+        value = values[key] = None if row is None else row.value
+        if row is None or (value is not None and value.startswith(HEAD)):
+            missing.append(key)
+    return values, missing
 
 
 async def get_values(engine: Operations, keys: Iterable[Any], timeout: Any) -> list[bytes | None]:

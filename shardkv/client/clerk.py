@@ -342,6 +342,12 @@ class Store(metaclass=WithMovedMembers):
         the same as for `get`.
         """
         how = reading(consistency, max_age)
+        cached_row = self._internals.cached_row
+        if cached_row is not None and how.consistency is _LINEARIZABLE and session is None:
+            name = encode_key(key)
+            if not self._hints.tracks_reads and (cached := cached_row(name)) is not None:
+                await self._finish_cached_read(timeout)
+                return reject_file_head(name, cached)
         future = self._loop.create_future()
         if how.consistency is _LINEARIZABLE:
             pending = Pending(future, encode_key(key))
@@ -362,6 +368,13 @@ class Store(metaclass=WithMovedMembers):
         if (value := row[0]) is not None and value.startswith(HEAD):
             raise IsAFile(encode_key(key))
         return row
+
+    async def _finish_cached_read(self, timeout: float | None) -> None:
+        """Make the checks that the engine would, and let other tasks run beside a polling loop."""
+        self._operations.check_open()
+        if timeout is not None:
+            positive_seconds(timeout)
+        await asyncio.sleep(0)
 
     async def put(
         self,
@@ -531,13 +544,18 @@ class Store(metaclass=WithMovedMembers):
         wanted = collection_items(keys)
         is_plain = consistency == _LINEARIZABLE and max_age is None and session is None
         if is_plain and not self._hints.tracks_reads and self._operations.shared.tracer is None:
-            from shardkv.client.bulk import get_values  # Imported on first use.
+            from shardkv.client.bulk import get_cached_values, get_values  # Imported on first use.
 
             values: dict[Key, bytes | None] = {}
             for begin in range(0, len(wanted), CONCURRENT_KEYS_MAX):
                 wave = wanted[begin : begin + CONCURRENT_KEYS_MAX]
+                missing: Sequence[Key] = wave
+                if (cached_row := self._internals.cached_row) is not None:
+                    found, missing = get_cached_values(cached_row, wave)
+                    values.update(found)
+                    await self._finish_cached_read(timeout)
                 values.update(
-                    zip(wave, await get_values(self._operations, wave, timeout), strict=True)
+                    zip(missing, await get_values(self._operations, missing, timeout), strict=True)
                 )
             return values
 

@@ -137,6 +137,8 @@ class ClientInternals:
         self.key_queues = KeyQueues()
         """Queues in which this client's transaction functions wait for contended keys."""
         self.hints = HintedClient(engine, cluster, nodes, rng)
+        self.cached_row: Callable[[bytes], Row | None] | None = None
+        """Returns a key's current row if a shared store has it in shared memory. Thread-safe."""
         self.close_callback: Callable[[], Awaitable[object]] | None = None
         self.compactor: Callable[[float | None], Awaitable[int]] | None = None
         # Each of these is created on first use.

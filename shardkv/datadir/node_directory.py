@@ -427,6 +427,12 @@ class NodeLock:
                     f"{directory}: in use as a shared store; stop the programs that have it open"
                 ) from None
             self._acquire(directory)
+        if takes_over:  # The node of a shared store waits by itself.
+            try:
+                shared_files.wait_for_lease(directory)
+            except BaseException:
+                self.release()
+                raise
 
     def _acquire(self, directory: Path) -> None:
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC

@@ -3,6 +3,7 @@
     .shardkv-shared/    accessible only to the store's owner; locked while a node starts or runs
         clients/        empty; every client holds a shared lock on it
         socket          the node's Unix socket; `socket.1` takes its direct connections
+        socket.rows     hands out the shared memory from which clients serve gets
         node.json       a `NodeInfo`, written before the socket opens
         node.log        the node's log
         alarm           the damage for which the node rejects writes; usually empty
@@ -28,10 +29,13 @@ from shardkv.util.lazy_import import fork_safe
 DIRECTORY: Final = ".shardkv-shared"
 CLIENTS: Final = "clients"
 SOCKET: Final = "socket"
+ROWS_SOCKET: Final = "socket.rows"
 INFO: Final = "node.json"
 LOG: Final = "node.log"
 ALARM: Final = "alarm"
 
+LEASE_SECONDS: Final = 0.1
+"""How long clients may read a node's shared memory after it has last found its directory."""
 POLL_SECONDS: Final = 0.005
 TAKEOVER_SECONDS: Final = 30.0
 _CLIENT_SIGHTINGS: Final = 10
@@ -169,6 +173,17 @@ def create(store: Path, uid: int, gid: int) -> None:
             os.fchmod(child, 0o700)  # `chmod -R` or a copy may have widened it.
     finally:
         close_now(parent)
+
+
+def wait_for_lease(store: Path) -> None:
+    """Wait until no client reads the memory of a killed node. Call this with the data locked."""
+    try:
+        with closing(DirectoryLock.of_clients(store)) as clients:
+            has_clients = not clients.try_exclusive()
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # Not this user's clients.
+        return
+    if has_clients:
+        time.sleep(LEASE_SECONDS)
 
 
 def stop_idle_node(store: Path) -> bool:

@@ -8,17 +8,20 @@ import os
 import pwd
 import signal
 import sys
+import time
 from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
+from labrpc.clock import monotonic
 from raft.disk.leveldb_binding import binding
 from shardkv import version
 from shardkv.datadir import shared_files
-from shardkv.datadir.shared_files import DirectoryLock, PublishedFiles
+from shardkv.datadir.shared_files import LEASE_SECONDS, DirectoryLock, PublishedFiles
 from shardkv.limits import MIB
 from shardkv.node.embedded import GROUP, EmbeddedNode, open_node
 from shardkv.node.shared.launcher import LOCK_DESCRIPTOR, report_for
+from shardkv.node.shared.row_server import RowServer
 from shardkv.node.shared.server import serving
 from shardkv.process import logs
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
@@ -88,9 +91,15 @@ def _exit(reason: str, status: int = 0) -> NoReturn:
 async def _run(store: Path, shards: int | None) -> None:
     loop = asyncio.get_running_loop()
     clients = DirectoryLock.of_clients(store)
-    _watch_directory(loop, clients)
+    rows = RowServer()
+    _watch_directory(loop, clients, rows)
+    # The previous node's lease must end before this one changes anything. That node had exited or
+    # lost the directory before this process began, which is at least its CPU time ago.
+    await asyncio.sleep(LEASE_SECONDS - time.thread_time())
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(open_node(store, shards=shards, is_shared=True))
+        stack.enter_context(rows.sharing(node.assembly.groups[GROUP].server, node.cluster))
+        _renew_lease(clients, rows)
         await stack.enter_async_context(serving(node, store))
         files = stack.enter_context(closing(PublishedFiles(store)))
         _report(None)
@@ -102,11 +111,20 @@ async def _run(store: Path, shards: int | None) -> None:
             await node.assembly.groups[GROUP].sessions.expire_all()
 
 
-def _watch_directory(loop: asyncio.AbstractEventLoop, clients: DirectoryLock) -> None:
+def _watch_directory(
+    loop: asyncio.AbstractEventLoop, clients: DirectoryLock, rows: RowServer
+) -> None:
+    _renew_lease(clients, rows)
+    loop.call_later(CHECK_SECONDS, _watch_directory, loop, clients, rows)
+
+
+def _renew_lease(clients: DirectoryLock, rows: RowServer) -> None:
     """Exit if the store is deleted or moved, because another store may soon have its path."""
+    before_check = monotonic()  # A pause after the check must not extend the lease.
     if not clients.is_in_place():
+        rows.revoke()
         _exit("the store's directory was deleted, moved or made inaccessible", status=1)
-    loop.call_later(CHECK_SECONDS, _watch_directory, loop, clients)
+    rows.renew(before_check)
 
 
 async def _wait_until_unwanted(

@@ -10,6 +10,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -103,7 +104,8 @@ def test_calls_move_to_direct_connections(store: Path) -> None:
     with share(store) as kv:
         pool = internals_of(kv._wrapped).engine.network.transport.blocking_pool()
 
-        connection = wait_for(lambda: kv.get("key") or pool.borrow("embedded"), "a connection")
+        keys = map(str, count())  # A repeated get would come from shared memory.
+        connection = wait_for(lambda: kv.get(next(keys)) or pool.borrow("embedded"), "a connection")
 
         assert type(connection) is BlockingConnection
 

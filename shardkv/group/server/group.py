@@ -593,8 +593,11 @@ class GroupServer:
             result = self.machine.get(rows, shard, operation.key)
             if isinstance(result, Answer):
                 result = self.machine.with_owner_hint(result, shard)
-            elif result.value is not None:
-                bytes_left -= len(result.value)
+            else:
+                if result.value is not None:
+                    bytes_left -= len(result.value)
+                if self.rsm.row_observer is not None:
+                    self.rsm.row_observer.on_read(operation.key, result)
             results[at] = result
         return due, bytes_left
 

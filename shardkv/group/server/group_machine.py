@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from raft.host.batcher import Batcher
 from raft.host.rsm import ReplicatedStateMachine
@@ -11,6 +12,20 @@ from raft.types import Entry, Index
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import ExpireKeys
+from shardkv.types import Row
+
+
+class RowObserver(Protocol):
+    """Keeps a copy of rows outside the replica (`node/shared/row_mirror.py`)."""
+
+    def on_read(self, key: bytes, row: Row) -> None:
+        """Called with the row that a get has just found in the applied state."""
+
+    def on_batch(self, rows: Rows) -> None:
+        """Called when a batch has been applied, before any reply or change event reveals it."""
+
+    def on_reset(self) -> None:
+        """Called when a snapshot replaces the rows, and when the replica stops."""
 
 
 class GroupStateMachine(ReplicatedStateMachine):
@@ -48,6 +63,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         """Called with each batch's writes while keys are indexed (`key_index/`)."""
         self.on_reset: Callable[[], None] | None = None
         """Called when a snapshot replaces the rows, and when the replica stops."""
+        self.row_observer: RowObserver | None = None
         self.on_chunks_applied: Callable[[float, int], object] | None = None
         """Called with the duration and the size in bytes of each batch that staged shard data."""
         self.measures_expiry = False
@@ -72,6 +88,8 @@ class GroupStateMachine(ReplicatedStateMachine):
         started = self._meter.clock()
         chunks_before = self._store.chunks_staged
         super().apply(entries, rows)
+        if self.row_observer is not None:
+            self.row_observer.on_batch(rows)
         if self.on_writes is not None:
             self.on_writes(rows.writes())
         seconds = self._meter.clock() - started
@@ -107,10 +125,15 @@ class GroupStateMachine(ReplicatedStateMachine):
                 batch.set_result(None)
 
     def reload(self, rows: Reader) -> None:
-        if self.on_reset is not None:
-            self.on_reset()
+        self._notify_reset()
         super().reload(rows)
         self._notify_clock_listeners()
+
+    def _notify_reset(self) -> None:
+        if self.row_observer is not None:
+            self.row_observer.on_reset()
+        if self.on_reset is not None:
+            self.on_reset()
 
     def _notify_clock_listeners(self) -> None:
         for listener in self._clock_listeners:
@@ -125,8 +148,7 @@ class GroupStateMachine(ReplicatedStateMachine):
 
     def on_stop(self) -> None:
         super().on_stop()
-        if self.on_reset is not None:
-            self.on_reset()
+        self._notify_reset()
         self.notify_listeners()
 
     def notify_listeners(self) -> None:

@@ -5,6 +5,10 @@
 `closing.py` makes a node without clients exit at once, and waits for that.
 They coordinate through the two locks of `datadir/shared_files.py`.
 
+Clients serve repeated gets from shared memory. `row_table.py` has its layout and invariants, and
+`row_mirror.py` keeps it current. `row_server.py` hands it to `row_client.py`, and `calls.py` reads
+it on the calling thread.
+
 Invariants:
 
 - **Two nodes never open the data.** A node takes the directory's `NodeLock`, as every other does.

@@ -26,6 +26,7 @@ from shardkv.datadir.shared_files import POLL_SECONDS, DirectoryLock, NodeInfo
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import DataUnusable, InvalidArgument, ShardKVError, Unavailable
 from shardkv.node.shared.launcher import start_node
+from shardkv.node.shared.row_client import RowClient
 from shardkv.settings import SETTINGS_FILE
 from shardkv.settings.values import ConfigError
 from shardkv.util.lazy_import import fork_safe
@@ -55,6 +56,7 @@ class SharedStore:
         self, directory: Path, *, may_create: bool = False, shards: int | None = None
     ) -> None:
         self.directory = store_path.resolve(directory)
+        self.rows = RowClient()
         self._cluster = ""  # in hexadecimal, once attached
         self._awaits_info = False
         self._may_create = may_create
@@ -103,6 +105,7 @@ class SharedStore:
         self._may_create = False
         self._cluster = info.cluster
         cluster = bytes.fromhex(info.cluster)
+        self.rows.start(self._files / shared_files.ROWS_SOCKET, cluster)
         return cluster, partial(GrpcTransport, cluster, sender, open_socket=self._open_socket)
 
     async def connection(self, sender: str, timeout: float = TIMEOUT_SECONDS) -> Connection:
@@ -124,6 +127,7 @@ class SharedStore:
             return ""
 
     def detach(self) -> None:
+        self.rows.stop()  # Only a client may read the table (`shared_files.wait_for_lease`).
         if self._membership is not None:
             self._membership.close()
             self._membership = None

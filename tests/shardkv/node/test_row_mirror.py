@@ -1,0 +1,126 @@
+"""Check that a row table follows a real state machine through every kind of write."""
+
+import asyncio
+from collections import Counter
+from random import Random
+
+import pytest
+
+from raft.ports import Rows
+from shardkv import Add, Delete, Put
+from shardkv.client.clerk import Clerk
+from shardkv.group.server.group import GroupServer
+from shardkv.group.statemachine.rows import generation_prefix
+from shardkv.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.node.embedded import GROUP, open_node
+from shardkv.node.shared.row_mirror import RowMirror
+from shardkv.node.shared.row_table import TableReader, TableWriter
+from shardkv.types import LOCKED
+from tests.support.steady_loop import run_steadily
+
+KEYS = [b"%c/%d" % (prefix, number) for prefix in b"ab" for number in range(4)]
+
+
+class Checked:
+    """A table that is compared with the state machine after each batch."""
+
+    def __init__(self, server: GroupServer) -> None:
+        memory = bytearray(16 * 1024)
+        table = TableWriter(memory, 1)
+        table.renew(0.0)
+        self.reader = TableReader(lambda: 0.0, lambda: None)
+        self.reader.use(memory)
+        self.server = server
+        self.seen: Counter[str] = Counter()
+        self.wrong: list[object] = []
+        server.rsm.row_observer = self.mirror = RowMirror(server, table)
+        server.rsm.on_applied = self.compare  # Change events are sent from here.
+
+    def compare(self, rows: Rows, index: int) -> None:
+        for key in KEYS:
+            actual = self.server.machine.get(rows, self.server.routing(key), key)
+            cached = self.reader.get(key)
+            self.seen["locked"] += actual is LOCKED
+            self.seen["hit"] += cached is not None
+            if cached not in (None, actual):
+                self.wrong.append((index, key, cached, actual))
+
+
+async def write(kv: Clerk, kind: str, rng: Random) -> None:
+    key, other = rng.sample(KEYS, 2)
+    value = b"%d" % rng.randrange(1000)
+    match kind:
+        case "put":
+            await kv.put(key, value, idempotency_key=rng.choice([None, rng.randbytes(8)]))
+        case "append":
+            await kv.append(key, b"0")
+        case "delete":
+            await kv.delete(key)
+        case "put_many":
+            await kv.put_many(dict.fromkeys(KEYS, value))
+        case "transaction":
+            await kv.txn([], [Add(key, 1), Delete(other)])
+        case "large transaction":
+            filler = [Put(f"c/{number}", "") for number in range(TRANSACTION_OPERATIONS_MAX)]
+            await kv.txn([], [Put(key, value), Delete(other), *filler])
+        case "prefix":
+            await kv.delete_prefix(key[:2])
+        case "expiry":
+            await kv.put(key, value, ttl=0.01)
+            while await kv.get(key) is not None:  # noqa: ASYNC110 - no event reports it
+                await asyncio.sleep(0.005)
+
+
+KINDS = (
+    *("put", "append", "delete", "put_many"),
+    *("transaction", "large transaction", "prefix", "expiry"),
+)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_the_table_has_only_rows_that_a_get_would_return(seed: int) -> None:
+    rng = Random(seed)
+
+    async def main() -> None:
+        async with open_node(None, shards=2, timeout=60) as node:
+            kv, table = node.clerk, Checked(node.assembly.groups[GROUP].server)
+            for kind in ("put_many", *rng.sample(KINDS, len(KINDS)), *rng.choices(KINDS[:5], k=8)):
+                for _ in range(20):  # A large transaction finishes in the background.
+                    await kv.get_many(KEYS)  # These go through a frame, as a client's misses do.
+                    if None not in map(table.reader.get, KEYS):
+                        break
+                else:
+                    pytest.fail("the table does not fill")
+                await write(kv, kind, rng)
+                assert not table.wrong, kind
+            assert table.seen["locked"]
+            assert table.seen["hit"]
+
+    run_steadily(main())
+
+
+def test_a_put_updates_its_key_and_keeps_the_others() -> None:
+    async def main() -> None:
+        async with open_node(None, shards=1, timeout=60) as node:
+            kv, table = node.clerk, Checked(node.assembly.groups[GROUP].server)
+            await kv.get_many(KEYS)
+            version = await kv.put(KEYS[0], "new", ttl=100, idempotency_key="once")
+            assert table.reader.get(KEYS[0]) == (b"new", version)
+            assert None not in map(table.reader.get, KEYS)
+        assert not any(map(table.reader.get, KEYS)), "the replica has stopped"
+
+    run_steadily(main())
+
+
+@pytest.mark.parametrize("row_key", [b"c", b"z" * 11 + b"t", generation_prefix(0, 1) + b"z"])
+def test_an_unfamiliar_row_empties_the_table(row_key: bytes) -> None:
+    async def main() -> None:
+        async with open_node(None, shards=1, timeout=60) as node:
+            table = Checked(server := node.assembly.groups[GROUP].server)
+            await node.clerk.get_many(KEYS)
+            rows = server.replica.store.overlay()
+            rows.put(row_key, b"")
+            table.mirror.on_batch(rows)
+            assert not any(map(table.reader.get, KEYS))
+
+    run_steadily(main())
