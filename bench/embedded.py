@@ -72,7 +72,8 @@ def open_sqlite(path: Path) -> Iterator[Subject]:
         db.execute("CREATE TABLE IF NOT EXISTS kv (key TEXT PRIMARY KEY, value BLOB) WITHOUT ROWID")
 
         def get(key: str) -> object:
-            return db.execute("SELECT value FROM kv WHERE key = ?", (key,)).fetchone()[0]
+            row = db.execute("SELECT value FROM kv WHERE key = ?", (key,)).fetchone()
+            return None if row is None else row[0]
 
         def put(key: str, value: bytes) -> None:
             db.execute("REPLACE INTO kv VALUES (?, ?)", (key, value))

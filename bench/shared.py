@@ -1,11 +1,16 @@
 """Measure a store that several processes share, beside sqlite3 and diskcache.
 
     python -m bench.shared [--keys 10000] [--rounds 5] [--seconds 1] [--processes 1 8]
+                           [--operations put get mix miss]
 
 The stores are set up as in `bench.embedded`, so every write is synced, but shardkv is opened with
 `shared=True`. In each round, the processes put or get random keys on every store in turn, one call
 at a time. A call that is still waiting at the end is completed and counted. A process that waits
 long makes few calls, so read the maximum latency together with p99.
+
+`mix` has 10% puts. `miss` gets keys that do not exist and were never read, so shardkv must ask its
+node. CPU time includes that node. Every key is read once beforehand, which fills shardkv's shared
+memory. From about 250,000 keys on, the data exceeds that memory.
 
 `shared_startup.py` measures the time to open the store, and the memory of its node.
 """
@@ -24,13 +29,14 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+import shardkv
 from bench.embedded import DISKCACHE, SQLITE, VALUE_BYTES
-from bench.generators.shared_worker import STORES, Load, Timings, key_of, serve
-from bench.measuring import about, median, quantile, save
+from bench.generators.shared_worker import PUT_SHARES, STORES, Load, Timings, key_of, serve
+from bench.measuring import about, median, precise_cpu_seconds, quantile, save
 from bench.shared_startup import measure_startup, stop_shared_node
 from bench.stores import OURS
+from shardkv.datadir.shared_files import NodeInfo
 
-OPERATIONS: Final = ("put", "get")
 START_DELAY_SECONDS: Final = 0.02
 """The time in which every process receives its load, so that they start together."""
 
@@ -41,6 +47,11 @@ def load_keys(place: Path, keys: int, rng: Random) -> None:
         with start(place / name) as subject:
             subject.put_many(values)
             subject.after_load()
+
+
+def read_all_keys(place: Path, keys: int) -> None:
+    with shardkv.connect(place / OURS) as kv:
+        kv.get_many(map(key_of, range(keys)))
 
 
 @contextmanager
@@ -61,16 +72,21 @@ def worker(place: Path, keys: int) -> Iterator[Connection]:
 
 
 def measure(
-    workers: Sequence[Connection], store: str, operation: str, seconds: float
+    workers: Sequence[Connection], node: int, store: str, operation: str, seconds: float
 ) -> dict[str, float]:
-    """Return the total rate of the workers, and the latencies of all their calls."""
+    """Return the total rate of the workers, and the latencies and CPU time of their calls."""
+    node_before = precise_cpu_seconds(node)
     begin = time.time() + START_DELAY_SECONDS
     for pipe in workers:
         pipe.send(Load(store, operation, begin, begin + seconds))
     timings: list[Timings] = [pipe.recv() for pipe in workers]
+    cpu_seconds = sum(one.cpu_seconds for one in timings)
+    if store == OURS:
+        cpu_seconds += precise_cpu_seconds(node) - node_before
     took = sorted(latency for one in timings for latency in one.latencies)
     return {
         "rate": len(took) / (max(one.end for one in timings) - begin),
+        "cpu_us": cpu_seconds / len(took) * 1e6,
         "p50_ms": quantile(took, 0.5) * 1000,
         "p99_ms": quantile(took, 0.99) * 1000,
         "max_ms": took[-1] * 1000,
@@ -78,13 +94,14 @@ def measure(
 
 
 def run(
-    workers: Sequence[Connection], options: argparse.Namespace, rng: Random
+    workers: Sequence[Connection], node: int, options: argparse.Namespace, rng: Random
 ) -> Iterator[dict[str, Any]]:
-    for operation, count in product(OPERATIONS, options.processes):
+    for operation, count in product(options.operations, options.processes):
         rounds: dict[str, list[dict[str, float]]] = {name: [] for name in STORES}
         for _ in range(1 + options.rounds):  # The first round warms up, and is not reported.
             for name in rng.sample(list(STORES), len(STORES)):
-                rounds[name].append(measure(workers[:count], name, operation, options.seconds))
+                figures = measure(workers[:count], node, name, operation, options.seconds)
+                rounds[name].append(figures)
         for name, (_, *seen) in rounds.items():
             show(f"{operation} x{count} {name}", seen)
             yield {"operation": operation, "processes": count, "store": name, "rounds": seen}
@@ -101,6 +118,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0, help="time per round and store")
     parser.add_argument("--processes", type=int, nargs="+", default=[1, 8])
+    parser.add_argument("--operations", nargs="+", choices=PUT_SHARES, default=[*PUT_SHARES])
     parser.add_argument("--out", default="shared", help="name of the result file")
     options = parser.parse_args(arguments)
     if min(options.keys, options.rounds, options.seconds, *options.processes) <= 0:
@@ -118,7 +136,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
                 stack.enter_context(worker(place, options.keys))
                 for _ in range(max(options.processes))
             ]
-            rows = list(run(workers, options, rng))
+            read_all_keys(place, options.keys)
+            rows = list(run(workers, NodeInfo.read(place / OURS).pid, options, rng))
     versions = {SQLITE: sqlite3.sqlite_version, DISKCACHE: version(DISKCACHE)}
     save(options.out, options, about=machine, startup=startup, rows=rows, versions=versions)
 
