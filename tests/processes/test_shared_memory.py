@@ -53,7 +53,9 @@ def warm(kv: shardkv.Store, key: str) -> None:
 
 
 def has_mapping() -> bool:
-    return "shardkv-rows" in Path("/proc/self/maps").read_text()
+    """Return whether a client has mapped a table. Other tests leave nodes' writable mappings."""
+    lines = Path("/proc/self/maps").read_text().splitlines()
+    return any("shardkv-rows" in line and " r--s " in line for line in lines)
 
 
 def write(kv: shardkv.Store, board: memoryview) -> None:

@@ -9,6 +9,7 @@ import logging
 import socket
 from contextlib import suppress
 from math import inf
+from mmap import mmap
 from pathlib import Path
 from typing import Final
 from weakref import WeakSet
@@ -80,6 +81,7 @@ class RowClient:
             with fork_safe():
                 label = table_label(self._cluster, clock_identity())
                 if (memory := receive_mapping(request, label)) is not None:
+                    _mappings.add(memory)
                     self._reader.use(memory)
         except OSError as error:
             log.debug("cannot map the store's shared memory: %s", error)
@@ -95,12 +97,15 @@ class RowClient:
 
 
 _started: Final[WeakSet[RowClient]] = WeakSet()
+_mappings: Final[WeakSet[mmap]] = WeakSet()
 
 
 def _unmap_in_child() -> None:
     """A forked child is not a client until it connects, and it may become another user."""
     for client in _started:
         client._forget()
+    for memory in _mappings:  # The stack frames of the parent's other threads may refer to these.
+        memory.close()
 
 
 register_at_fork(after_in_child=_unmap_in_child)
