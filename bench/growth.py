@@ -35,6 +35,7 @@ from bench.measuring import cpu_seconds, median, memory_megabytes, save
 from shardkv import aio
 from shardkv.cli.bench import BenchSummary, Measurements, ValueGenerator, Workload, measure
 from shardkv.client.clerk import Clerk
+from shardkv.datadir.disk_space import directory_bytes
 from shardkv.process.event_loop import loop_factory
 
 SMALL: Final = 10_000
@@ -128,11 +129,8 @@ def memory(running: Running) -> dict[str, list[float]]:
 
 def disk_megabytes(running: Running) -> dict[str, float]:
     """Return the sizes of the first node's two databases, in MB."""
-    sizes = {}
-    for name in ("data", "log"):
-        files = (running.directory(0) / name).rglob("*")
-        sizes[name] = sum(file.stat().st_size for file in files if file.is_file()) / MEGABYTE
-    return sizes
+    node = running.directory(0)
+    return {name: directory_bytes(node / name) / MEGABYTE for name in ("data", "log")}
 
 
 def step(

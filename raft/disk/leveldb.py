@@ -29,6 +29,7 @@ Performance:
   finds its row in the first table it checks.
 - Unsynced writes gain nothing from reaching LevelDB one at a time. They are buffered in memory
   (`write_buffer.py`), and the writer thread writes them in large batches.
+- LevelDB 1.22 blocks all calls while it deletes files, so a thread frees them (`second_links.py`).
 """
 
 import asyncio
@@ -103,6 +104,7 @@ from raft.disk.process import (
     to_storage_error,
 )
 from raft.disk.range_heads import Range, RangeHead, first_rows
+from raft.disk.second_links import SecondLinks
 from raft.disk.splits import repairing_splits
 from raft.disk.worker import Worker, resolve_future
 from raft.disk.write_buffer import MISSING, Batch, WriteBuffer, merge_writes
@@ -146,6 +148,10 @@ QUIET_ROWS: Final = 1000
 are worth their cost. At that rate, new rows fill a table only every 15 minutes.
 """
 GROWTH_BYTES: Final = MIB
+LINKS_FROM_BYTES: Final = MIB
+"""Until a process has written this much, LevelDB is far from filling a memtable, so only a manual
+compaction needs second links. A short program thus spends no time on them.
+"""
 DIRECTORY_POLL_SECONDS: Final = 0.1
 _TABLE_SIZE: Final = re.compile(rb"\n (\d+):(\d+)\[")  # in the property `leveldb.sstables`
 
@@ -197,6 +203,7 @@ class LevelDB:
         self._window_start = self._busy_at = perf_counter()  # see `_count_rows`
         self._window_rows = 0
         self._worker = Worker(f"leveldb-{path.name}")
+        self._links = SecondLinks(path, self.directory_fd, binding().deletes_under_mutex)
         self._preallocator = WalPreallocator(path, self._is_usable)
         self._buffer = WriteBuffer()
         self._priority_check_at = options.write_buffer_bytes / 2  # see `_check_priority`
@@ -249,6 +256,7 @@ class LevelDB:
             self.path,
             self._db,
             self._worker,
+            links=self._links,
             submit_buffer=self._submit_buffer,
             guarded=self._guard,
             can_create_files=self._is_usable,
@@ -278,6 +286,7 @@ class LevelDB:
                 self._worker,
                 self._reclaimer,
                 self._rewriter,
+                self._links,
                 guarded=self._guard,
                 buffered=lambda: self._buffer.bytes + self._queued_bytes,
                 submit_buffer=self._submit_buffer,
@@ -707,6 +716,7 @@ class LevelDB:
         self._preallocator.release()
         self._large.close()
         self._db.close()
+        self._links.close()
         release_lock(self.directory_fd)
         release_lock(self._lock_fd)
 
@@ -888,6 +898,8 @@ class LevelDB:
     # Batch files
 
     def _after_batch(self) -> None:
+        if self.space.written >= LINKS_FROM_BYTES:
+            self._links.keep()
         written = self.space.written + self._large.written_bytes
         if written >= self._growth_at and self.on_growth is not None:
             self._growth_at = written + GROWTH_BYTES

@@ -39,6 +39,11 @@ class Binding(NamedTuple):
     Error: type[Exception]
     CorruptionError: type[Exception]
 
+    @property
+    def deletes_under_mutex(self) -> bool:
+        """Whether reads and writes wait while LevelDB deletes files. See `second_links.py`."""
+        return tuple(map(int, self.leveldb_version.split("."))) < (1, 23)
+
     def __str__(self) -> str:
         return f"{self.name} {self.version} (LevelDB {self.leveldb_version})"
 

@@ -818,8 +818,9 @@ def run(*, base_port: int, keep: Path | None, report: Callable[[str], None]) -> 
 
 
 def _disk_usage(directory: Path) -> int:
-    """Return the disk usage of a directory tree."""
-    return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*"))
+    """Return the disk usage of a directory tree. A file with several hard links counts once."""
+    files = [path.lstat() for path in directory.rglob("*")]
+    return sum({file.st_ino: file.st_blocks * 512 for file in files}.values())
 
 
 async def _run(directory: Path, base_port: int, report: Callable[[str], None]) -> int:

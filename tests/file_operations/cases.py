@@ -25,6 +25,7 @@ _ONLY_ON_NODES: Final = (
 STORE_KINDS: Final = (
     *(kind for kind in inventory.KINDS if kind not in _ONLY_ON_NODES),
     *("data/set-aside", "new"),
+    *inventory.SECOND_LINKS,
 )
 SOCKET: Final = f"{shared_files.DIRECTORY}/{shared_files.SOCKET}"
 SHARED_KINDS: Final = (

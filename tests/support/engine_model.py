@@ -297,8 +297,8 @@ class EngineWorkload:
         await self._disk.flush()
         self._undo.clear()
         self._record_levels()
-        files = self._disk.path.glob("*/*")
-        self.coverage.file_suffixes |= {file.suffix for file in files if file.suffix != ".log"}
+        files = self._disk.path.glob("large/*")
+        self.coverage.file_suffixes |= {file.suffix for file in files}
 
     def _record_levels(self) -> None:
         self.coverage.levels = max(self.coverage.levels, levels_with_tables(self._disk), key=len)

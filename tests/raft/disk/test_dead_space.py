@@ -15,6 +15,7 @@ from raft.disk.dead_space import Table, parse_tables
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.leveldb_files import SET_ASIDE
 from raft.disk.leveldb_space import CompactionDeferred
+from shardkv.datadir.disk_space import directory_bytes
 
 ROWS = 8000
 
@@ -28,10 +29,6 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def key_of(number: int) -> bytes:
     return b"d" + bytes(17) + bytes([number % 8]) + b"a/long/shared/prefix/" * 2 + b"%06d" % number
-
-
-def bytes_in(path: Path) -> int:
-    return sum(file.stat().st_size for file in path.rglob("*") if file.is_file())
 
 
 def tables_in(path: Path) -> list[Path]:
@@ -101,10 +98,10 @@ def test_dead_space_is_found_after_a_restart_and_freed(
         disk = LevelDB.open(
             tmp_path, replace(DATA_OPTIONS, compression=compression), trust_log=False
         )
-        before = bytes_in(tmp_path)
+        before = directory_bytes(tmp_path)
         assert 0.6 < await dead_share(disk) < 0.95
         assert await compact(disk) > before * 0.6
-        assert bytes_in(tmp_path) < before * 0.35
+        assert directory_bytes(tmp_path) < before * 0.35
         assert await dead_share(disk) < 0.25
         assert list(disk.range(b"", b"\xff")) == rows
         await disk.close()
@@ -121,7 +118,7 @@ def test_a_table_that_holds_rows_and_their_tombstones_is_freed(tmp_path: Path) -
         await disk.sync([(key_of(n), None) for n in range(1, ROWS)])
         await disk.space.flush()
         await compact(disk)
-        assert bytes_in(tmp_path) < 100_000
+        assert directory_bytes(tmp_path) < 100_000
         await disk.sync([(b"later", b"row")])
         await disk.close()
         disk = LevelDB.open(tmp_path, LOG_OPTIONS, trust_log=True)
@@ -181,7 +178,7 @@ def test_obsolete_large_values_and_the_old_wal_are_deleted(tmp_path: Path) -> No
             await disk.space.drain_buffer()
         assert disk.space.obsolete_bytes == 500_000
         await disk.space.flush()
-        assert bytes_in(tmp_path) < 100_000
+        assert directory_bytes(tmp_path) < 100_000
         await disk.close()
 
     asyncio.run(main())
