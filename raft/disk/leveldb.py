@@ -46,6 +46,7 @@ from pathlib import Path
 from time import perf_counter, thread_time
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from raft.disk import bulk_loads
 from raft.disk.compaction_debt import DebtMeter
 from raft.disk.delete_runs import is_cleanup_batch
 from raft.disk.large_values.links import RecentValueFiles
@@ -84,7 +85,7 @@ from raft.disk.leveldb_options import (
     MIB,
     LevelDBOptions,
 )
-from raft.disk.leveldb_reclaim import Reclaimer
+from raft.disk.leveldb_reclaim import KEY_MAX, Reclaimer
 from raft.disk.leveldb_rows import (
     KEYSPACE_END,
     read_head,
@@ -206,6 +207,7 @@ class LevelDB:
         self._links = SecondLinks(path, self.directory_fd, binding().deletes_under_mutex)
         self._preallocator = WalPreallocator(path, self._is_usable)
         self._buffer = WriteBuffer()
+        self._load_detector = bulk_loads.LoadDetector()
         self._priority_check_at = options.write_buffer_bytes / 2  # see `_check_priority`
         self._queued_bytes = 0  # bytes queued for the writer thread
         self.backpressure: asyncio.Future[None] | None = None
@@ -788,6 +790,10 @@ class LevelDB:
         batch = self._buffer.freeze()
         if batch is not None:
             self._queued_bytes += size
+            self._large.is_loading = (
+                self._load_detector.record(size, perf_counter())
+                and self._reclaimer.size(b"", KEY_MAX) >= bulk_loads.TABLE_BYTES_MIN
+            )
             self.debt_gauge.measure_soon()
             self.space.written += size
             self._worker.submit(

@@ -31,7 +31,7 @@ def fill_batch(
         The approximate size of the batch in the WAL, and its number of deletes.
     """
     own_files, samples = large.files_by_key, large.batch_files.samples
-    inline_below = large.batch_threshold
+    inline_below = large.bulk_threshold if large.is_loading or retired else large.batch_threshold
     shared: dict[bytes, bytes] = {}
     size, deletes = RECORD_BYTES, 0
     for number, (key, value) in enumerate(rows, 1):

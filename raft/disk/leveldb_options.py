@@ -34,6 +34,8 @@ class LevelDBOptions:
     """The minimum size of a value that is stored in its own file. See `large_values/`."""
     batch_value_bytes: int = 1024
     """The minimum size of a value that is stored in a batch file."""
+    bulk_value_bytes: int = 256
+    """The same during a sustained load. See `bulk_loads.py`."""
     batch_file_bytes: int = LARGE_BYTES
     """A batch gets a file if such values add up to this size. A file costs two more fsyncs."""
     open_batch_files_max: int = 1000

@@ -9,7 +9,8 @@ immutable files in the database's directory, and LevelDB stores a short *referen
   file that the log database wrote (`links.py`).
 - If a batch has at least 128 KiB of other values of 1 KiB or more, they share a *batch file*,
   `large/NUMBER.batch` (`batch_format.py`). Such a file can be partly dead. `batch_index.py`
-  estimates how much of it is, and `rewriter.py` frees that space.
+  estimates how much of it is, and `rewriter.py` frees that space. During a sustained load, values
+  of 256 bytes are large enough (`raft/disk/bulk_loads.py`).
 
 **Invariant: every reference that can be read points to a complete file.** `store.py` ensures it:
 

@@ -117,6 +117,10 @@ class LargeValues:
         """The minimum size of a value that has its own file."""
         self.batch_threshold = min(options.batch_value_bytes, self.threshold)
         """The minimum size of a value in a batch file."""
+        self.bulk_threshold = min(options.bulk_value_bytes, self.batch_threshold)
+        """The same during a sustained load, and for values that are already in a batch file."""
+        self.is_loading = False
+        """Whether there is such a load. The event loop sets this, and any value is safe."""
         self._batch_file_bytes = maxsize if options.compression else options.batch_file_bytes
         self.is_compressed = options.compression is not None
         self.allows_batch_files = False
