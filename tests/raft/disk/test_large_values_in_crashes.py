@@ -59,8 +59,8 @@ class CrashWorkload:
             self._files.add(node)
         self._look(f"{place} was synced")
 
-    def link(self, file: Path, to: Path) -> None:
-        self._link(file, to)
+    def link(self, file: Path, to: Path, **options) -> None:
+        self._link(file, to, **options)
         self._look(f"{to} was linked")
 
     def _look(self, after: str) -> None:

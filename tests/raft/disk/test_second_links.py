@@ -21,10 +21,12 @@ from raft.disk import leveldb, second_links
 from raft.disk.integrity.tables import Tables
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.leveldb_binding import Binding, binding
+from raft.disk.leveldb_options import MIB
 from raft.disk.second_links import DIRECTORY, IDLE_SECONDS, SecondLinks
 from raft.errors import DataUnusable
 from shardkv.datadir.disk_space import directory_bytes
 from tests.support.processes import wait_for
+from tests.support.small_disk import small_disk
 from tests.support.versions import RELEASE_0_8, version_of
 
 pytestmark = pytest.mark.patches
@@ -334,6 +336,26 @@ def test_reads_and_writes_continue_while_a_compaction_frees_its_files(
         await disk.close()
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_deletes_free_space_on_a_disk_that_fills_up_while_there_are_links(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(second_links, "FREE_BYTES_MIN", 64 * MIB)
+    rows = {f"row {number}": os.urandom(900) for number in range(5000)}
+    with small_disk(tmp_path, 128 * MIB) as disk, shardkv.open(disk.path / "store") as kv:
+        kv.put_many(rows)
+        kv.compact()
+        assert linked(disk.path / "store" / "data")
+        disk.fill(percent_left=50)
+        free = disk.free
+
+        kv.delete_prefix("row")
+        kv.compact()
+
+        assert not list(disk.path.glob(f"store/*/{DIRECTORY}"))
+        assert disk.free > free + 4_000_000
 
 
 def test_linked_files_count_once(directory) -> None:
