@@ -154,7 +154,7 @@ def test_a_replaced_file_gets_a_new_link(directory) -> None:
     assert contents == ["restored"]
 
 
-def test_other_files_among_the_links_are_kept(directory, caplog) -> None:
+def test_other_files_among_the_links_are_kept(directory) -> None:
     links = directory.link()
     others = [directory.path / DIRECTORY / name for name in (TABLE, "notes.link", "1.ldb.1.link~")]
     for file in others:
@@ -164,7 +164,15 @@ def test_other_files_among_the_links_are_kept(directory, caplog) -> None:
     links.close()
 
     assert set((directory.path / DIRECTORY).iterdir()) == set(others)
-    assert "you can delete it" in caplog.text
+
+
+def test_an_unusable_directory_is_reported_once(directory, caplog) -> None:
+    (directory.path / DIRECTORY).touch()
+
+    directory.link().close()
+
+    (record,) = caplog.records
+    assert record.levelno == logging.WARNING and str(directory.path / DIRECTORY) in record.message
 
 
 def test_a_symbolic_link_to_other_links_is_not_followed(directory, tmp_path: Path) -> None:
