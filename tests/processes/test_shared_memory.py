@@ -28,7 +28,7 @@ from tests.support.platforms import needs_linux
 from tests.support.processes import wait_for
 from tests.support.shared_stores import kill_node, without_leftovers
 
-pytestmark = [needs_linux("sealed shared memory"), pytest.mark.release]
+pytestmark = needs_linux("sealed shared memory")
 
 KEYS = [f"key/{number}" for number in range(6)]
 ACKNOWLEDGED, HITS, STOP = range(3)
