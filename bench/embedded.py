@@ -1,6 +1,6 @@
 """Measure the embedded store beside sqlite3 and diskcache, with every write synced.
 
-    python -m bench.embedded [--keys 100000] [--rounds 15] [--scale 1]
+    python -m bench.embedded [--keys 100000] [--rounds 15] [--scale 1] [--large-keys 1000000]
 
 All three stores run in this process, in one temporary directory, and hold the same keys with values
 of 100 bytes. In each round, one thread runs each operation on every store in turn. CPU time is that
@@ -14,6 +14,8 @@ of the whole process, so it includes the background threads of `shardkv.open`.
 
 A bulk put is one transaction in sqlite3 and diskcache. diskcache cannot list a prefix. Every write
 has a new value, because SQLite does not sync a write that changes nothing.
+
+Afterward, `opening.py` opens each store in fresh processes, and one with `--large-keys` keys.
 """
 
 import argparse
@@ -30,6 +32,7 @@ from typing import Any, Final, NamedTuple
 
 import shardkv
 from bench.measuring import median, quantile, save
+from bench.opening import measure_growth, measure_opening
 from bench.stores import OURS
 
 SQLITE: Final = "sqlite3"
@@ -202,18 +205,23 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--keys", type=int, default=100_000, help="keys in each store")
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--scale", type=float, default=1.0, help="factor on the calls per round")
+    parser.add_argument("--large-keys", type=int, default=1_000_000, help="keys of the large store")
     parser.add_argument("--out", default="embedded", help="name of the result file")
     options = parser.parse_args(arguments)
     if options.keys < BULK_KEYS or options.keys % BULK_KEYS or options.rounds < 1:
         parser.error(f"--keys must be a positive multiple of {BULK_KEYS}, and --rounds positive")
-    with ExitStack() as stack:
-        place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-embedded-")))
-        subjects = {
-            name: stack.enter_context(start(place / name)) for name, start in STORES.items()
-        }
-        rows = run(subjects, options)
+    with tempfile.TemporaryDirectory(prefix="bench-embedded-") as directory:
+        place = Path(directory)
+        with ExitStack() as stack:
+            subjects = {
+                name: stack.enter_context(start(place / name)) for name, start in STORES.items()
+            }
+            rows = run(subjects, options)
+        opened = measure_opening({name: (name, place / name) for name in STORES}, options.rounds)
+        rows += [{"operation": "open", "store": name, "rounds": opened[name]} for name in STORES]
+        growth = measure_growth(place, options.large_keys, VALUE_BYTES, options.rounds)
     versions = {SQLITE: sqlite3.sqlite_version, DISKCACHE: version(DISKCACHE)}
-    save(options.out, options, rows=rows, versions=versions)
+    save(options.out, options, rows=rows, growth=growth, versions=versions)
 
 
 if __name__ == "__main__":

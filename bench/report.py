@@ -123,7 +123,10 @@ def main() -> None:
 def published() -> Results:
     """Read the result files."""
     paths = {name: RESULTS / f"{name}.json" for name in SECTIONS}
-    return {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
+    found = {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
+    if "embedded" in found:  # One table has the results of both.
+        found["embedded"]["shared"] = found["shared"]
+    return found
 
 
 def page(results: Results) -> str:
