@@ -29,9 +29,10 @@ def embedded(found: Found) -> Section:
     yield "## Embedded store\n"
     versions, options, shared = found["versions"], found["about"]["options"], found["shared"]
     yield (
-        "Gets and bulk writes are about as cheap as in sqlite3, or cheaper. Single puts, listings "
-        "and starting a process cost several times more. The table shows CPU time per call in "
-        "microseconds, including background threads and a shared store's node.\n"
+        "Gets and bulk writes are about as cheap as in sqlite3, or cheaper. Single puts and "
+        "listings cost several times more, and starting a process or missing shared memory far "
+        "more. The table shows CPU time per call in microseconds, including background threads and "
+        "a shared store's node.\n"
     )
     head = ("Operation", *STORES, f"Against {SQLITE}")
     yield table(head, [*_lines(found), *_shared_lines(shared)])

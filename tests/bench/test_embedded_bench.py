@@ -8,16 +8,19 @@ import pytest
 
 from bench import embedded
 from bench.pages.embedded import embedded as section
+from bench.report import published
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_small_run_yields_a_complete_section(tmp_path: Path) -> None:
-    embedded.main(["--keys=1000", "--rounds=1", "--scale=0.01", f"--out={tmp_path / 'found'}"])
+    small = ["--keys=1000", "--large-keys=2000", "--rounds=1", "--scale=0.01"]
+    embedded.main([*small, f"--out={tmp_path / 'found'}"])
 
-    *_, table = section(json.loads((tmp_path / "found.json").read_text()))
+    found = json.loads((tmp_path / "found.json").read_text())
+    [table] = [each for each in section(found | {"shared": published()["shared"]}) if "|" in each]
 
     cells = [line.split("|")[2:-1] for line in table.splitlines()[2:]]
-    assert [sum(cell.strip() != "" for cell in line) for line in cells] == [5, 5, 5, 3]
+    assert [sum(cell.strip() != "" for cell in line) for line in cells] == [4, 4, 4, 3, *[4] * 9]
 
 
 def test_wrong_results_end_the_benchmark() -> None:

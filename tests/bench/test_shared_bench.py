@@ -22,7 +22,7 @@ def test_a_small_run_yields_a_complete_section(
 
     tables = [block for block in section(json.loads(out.read_text())) if block.startswith("|")]
 
-    assert [len(table.splitlines()[2:]) for table in tables] == [3, 12]
+    assert [len(table.splitlines()[2:]) for table in tables] == [3]
 
 
 def test_a_missing_key_ends_the_benchmark() -> None:
