@@ -123,6 +123,7 @@ if TYPE_CHECKING:
         Add,
         AtLeast,
         Done,
+        Range,
         TxnCheck,
         TxnResult,
         TxnWrite,
@@ -218,7 +219,7 @@ __all__ += ["ConfigError"]
 _provided_by("shardkv.settings.values")
 __all__ += ["Store", "connect", "open", "wait_until_closed"]
 _provided_by("shardkv.sync")
-__all__ += ["Add", "AtLeast", "TxnCheck", "TxnResult", "TxnWrite", "Value", "Version"]
+__all__ += ["Add", "AtLeast", "Range", "TxnCheck", "TxnResult", "TxnWrite", "Value", "Version"]
 __all__ += ["Done"]  # older name
 _provided_by("shardkv.transactions")
 __all__ += ["Append", "BatchOperation", "Delete", "KEEP", "Keep", "KeyVersion", "Put", "Row"]

@@ -17,6 +17,7 @@ await kv.aclose()
 
 import asyncio
 import os
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -410,6 +411,7 @@ async def connected(
         nodes=(lambda: controller.endpoints) if store is None else None,
         new_transport=found.new_transport,
         clock=awake_or_asleep,
+        wall_clock=time.time,
     )
     closing.push_async_callback(internals_of(clerk).stop)
     if store is not None:

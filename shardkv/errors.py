@@ -66,6 +66,8 @@ from shardkv.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
     KEY_BYTES_MIN,
+    RANGE_BYTES_MAX,
+    RANGE_KEYS_MAX,
     RETRY_SECONDS,
     TRANSACTION_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
@@ -733,7 +735,7 @@ class DataUnusable(ShardKVError):
     """
 
 
-OF_A_TRANSACTION: Final = (Code.CHECK_FAILED, Code.NOT_A_NUMBER)
+OF_A_TRANSACTION: Final = (Code.CHECK_FAILED, Code.NOT_A_NUMBER, Code.RANGE_TOO_LARGE)
 """Rejections that are specific to transactions and also reveal the state of a key."""
 OF_AN_OPERATION: Final = (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
 """Rejections that include the index of the operation when they refer to a batch."""
@@ -757,6 +759,11 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
         case Code.CHECK_FAILED:
             check, version, *_ = details
             return CheckFailed(check, KeyVersion(version))
+        case Code.RANGE_TOO_LARGE:
+            return InvalidArgument(
+                f"the ranges of a transaction are limited to {RANGE_KEYS_MAX} keys and "
+                f"{RANGE_BYTES_MAX} bytes of values, including internal rows; narrow the range"
+            )
         case Code.NOT_A_NUMBER:
             return _with_operation(NotANumber(), details)
         case Code.IDEMPOTENCY_KEY_REUSED:

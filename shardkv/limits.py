@@ -40,6 +40,13 @@ LARGE_TRANSACTION_BYTES_MAX: Final = 16 * MIB
 
 They bound how long its keys stay locked. Only the client checks them.
 """
+RANGE_KEYS_MAX: Final = 10_000
+RANGE_BYTES_MAX: Final = 16 * MIB
+"""Limits on the keys and values in all ranges that one transaction checks."""
+RESERVED_RANGES_MAX: Final = 64
+"""The number of ranges that one transaction can reserve. Further ones are only checked."""
+RESERVATION_SECONDS_MAX: Final = 10.0
+"""The longest time for which a client that has crashed can defer the writers of a range."""
 PARTS_MAX: Final = 1024
 """Maximum number of prepared parts in a shard. Each piece of a large transaction is one.
 

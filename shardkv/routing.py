@@ -62,6 +62,19 @@ class SlotRouting:
         return range(-(-shard * SLOTS // self.nshards), -(-(shard + 1) * SLOTS // self.nshards))
 
 
+def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
+    """Return the shard of all keys with this prefix, or None if they may be in several shards.
+
+    A key's tag is the non-empty text between its first `{` and the next `}`. If the prefix contains
+    a complete tag, no suffix can change it.
+    """
+    if not isinstance(routing, SlotRouting):
+        return None
+    start = prefix.find(b"{")
+    end = prefix.find(b"}", start + 1)
+    return routing(prefix) if start >= 0 and end > start + 1 else None
+
+
 @lru_cache(maxsize=8)  # A simulated cluster has dozens of identical routings.
 def _shards_of_slots(nshards: int) -> tuple[ShardId, ...]:
     return tuple(ShardId(slot * nshards // SLOTS) for slot in range(SLOTS))

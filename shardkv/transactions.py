@@ -4,6 +4,7 @@ The other writes are `Put`, `Append` and `Delete` from `shardkv/types.py`. See
 `docs/transactions.md` for usage.
 """
 
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import NamedTuple, TypeAlias
 
@@ -47,6 +48,25 @@ class AtLeast(NamedTuple):
     number: int
 
 
+class Range(NamedTuple):
+    """A transaction check that a range holds exactly the given keys, at the given versions.
+
+    Keys that have the form of an internal row, such as a lock's claim, are ignored.
+
+    Attributes:
+        prefix: The prefix of the keys in the range.
+        versions: The version of every key in the range, as from `snapshot` or `list`. If None, the
+            range must be empty.
+        start: The lowest key in the range.
+        end: The range has only keys below this one.
+    """
+
+    prefix: bytes | str = b""
+    versions: Mapping[bytes, int] | Mapping[str, int] | None = None
+    start: bytes | str | None = None
+    end: bytes | str | None = None
+
+
 class Add(NamedTuple):
     """A transaction write that adds to an integer stored as decimal text.
 
@@ -64,7 +84,7 @@ class Add(NamedTuple):
     ttl: float | timedelta | Keep | None = None
 
 
-TxnCheck: TypeAlias = Version | Value | AtLeast
+TxnCheck: TypeAlias = Version | Value | AtLeast | Range
 TxnWrite: TypeAlias = BatchOperation | Add
 
 

@@ -9,6 +9,8 @@ from typing import Final, NamedTuple, NewType, TypeAlias
 
 import msgpack
 
+from shardkv.limits import SLOTS
+
 KeyVersion = NewType("KeyVersion", int)
 """The version of a key: 0 while the key does not exist, and higher after each write.
 
@@ -70,6 +72,7 @@ class Code(IntEnum):
     LOCK_CONFLICT = 6
     ABORTED = 7  # (): an outcome query arrived before the commit and aborted the transaction
     SUPERSEDED = 8  # (): the client of this hinted write has since written the key again
+    RANGE_TOO_LARGE = 9  # (): the transaction's ranges hold more than one command may read
     # Rejections by the session table, which are never recorded.
     SESSION_EXPIRED = 10  # (): the shard has permanently dropped the session
     SEQUENCE_STALE = 11  # (): the client already acknowledged it, so its result is gone
@@ -132,6 +135,12 @@ LOCKED: Final = Answer(Code.SEQUENCE_OVER_WINDOW, (0,))
 
 It reuses a code that clients of all versions retry after a delay. The window of 0 distinguishes it
 from a full window.
+"""
+DEFERRED: Final = Answer(Code.SHARD_NOT_LOCAL, (SLOTS,))
+"""The response when a leader lets an older request go first (`group/server/reservations.py`).
+
+It is for clients that may hold locks, and so must not wait. It reuses a code after which clients of
+all versions resolve the transaction, release their locks and retry. No shard has this number.
 """
 
 

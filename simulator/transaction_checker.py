@@ -23,6 +23,7 @@ from shardkv.protocol.commands import (
     Finish,
     ForgetOutcomes,
     Prepare,
+    Reserve,
     ResolveOutcome,
     Transaction,
     TransactionId,
@@ -101,7 +102,7 @@ class TransactionChecker:
             case Finish():
                 held = self.map.parts_of(command.id, command.shard)
                 return {command.shard: list(held[0].versions) if held else []}
-            case ResolveOutcome() | ForgetOutcomes():
+            case ResolveOutcome() | ForgetOutcomes() | Reserve():
                 return {}
 
     def check_applied(

@@ -27,7 +27,7 @@ a row, so `shardkv/group/server/authorization.py` performs them.
 from collections.abc import Sequence
 from typing import assert_never
 
-from shardkv.access.permissions import DELETE_PREFIX, READ, WRITE, KeyPermissions
+from shardkv.access.permissions import DELETE_PREFIX, LIST, READ, WRITE, KeyPermissions
 from shardkv.access.rules import denial_error, require_permission
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.commands import (
@@ -48,6 +48,7 @@ from shardkv.protocol.commands import (
     OpenSessionFor,
     Prepare,
     RenewTtls,
+    Reserve,
     ResolveOutcome,
 )
 from shardkv.protocol.files import decode_record, is_chunk_key, is_record_key
@@ -104,6 +105,9 @@ def _authorize_command(permissions: KeyPermissions, command: ClientRequest) -> N
                 _authorize_transaction(permissions, part.checks, part.writes)
         case Prepare():
             _authorize_transaction(permissions, command.checks, command.writes)
+        case Reserve():
+            for reserved in command.ranges:
+                require_permission(permissions, LIST, reserved.prefix)
         case RenewTtls():
             ttls = command.ttls or (None,) * len(command.keys)
             for (key, _), ttl in zip(command.keys, ttls, strict=True):
@@ -122,7 +126,9 @@ def _authorize_transaction(
     permissions: KeyPermissions, checks: Sequence[Check], writes: Sequence[BatchWrite | Addition]
 ) -> None:
     for check in checks:
-        if not (check.kind is CheckKind.VERSION and _is_file_key(check.key)):
+        if check.kind is CheckKind.RANGE:
+            require_permission(permissions, LIST, check.key)
+        elif not (check.kind is CheckKind.VERSION and _is_file_key(check.key)):
             require_permission(permissions, READ, check.key)
     for write in writes:
         if not (permissions.writes and _puts_chunk(write)):

@@ -129,7 +129,7 @@ def txn(request: Request, consistency: str | None, **given: Any) -> None:
 def _run_transaction(
     request: Request,
     consistency: str | None,
-    checks: Sequence[TxnCheck],
+    checks: Sequence[Version | Value | AtLeast],
     changes: Sequence[TxnWrite],
 ) -> TxnResult:
     async def commit(store: "Clerk") -> TxnResult:
@@ -143,7 +143,7 @@ def _run_transaction(
 
 
 def _with_key_in_error(
-    error: ShardKVError, checks: Sequence[TxnCheck], changes: Sequence[TxnWrite]
+    error: ShardKVError, checks: Sequence[Version | Value | AtLeast], changes: Sequence[TxnWrite]
 ) -> Exception:
     """Add the affected key to an error's message."""
     if isinstance(error, CheckFailed):

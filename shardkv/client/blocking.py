@@ -11,6 +11,7 @@ A transaction function runs in the caller's thread. So do its reads and its comm
 has `DirectCalls`.
 """
 
+import builtins
 import inspect
 import threading
 from collections.abc import (
@@ -50,9 +51,11 @@ from shardkv.client.txn.optimistic import (
     must_yield,
     release_turn,
     try_commit,
-    wait_for_turn,
+    wait_to_rerun,
 )
+from shardkv.client.txn.ranges import RangeListing, to_range
 from shardkv.errors import CheckFailed, Closed, InvalidArgument, ShardKVError
+from shardkv.protocol.lists import ListEntry
 from shardkv.types import Row
 
 P = ParamSpec("P")
@@ -186,8 +189,8 @@ class Transaction(BufferedWrites):
     valid only inside the function and in its thread.
     """
 
-    def __init__(self, read: Callable[[bytes], Row]) -> None:
-        self._read = read
+    def __init__(self, reads: "_Reads") -> None:
+        self._reads = reads
         self._thread = threading.get_ident()
         self.notes = ReadWriteSet()
 
@@ -199,7 +202,7 @@ class Transaction(BufferedWrites):
         rw_set = self._checked_set()
         name = encode_key(key)
         if (row := rw_set.lookup(name)) is None:
-            row = rw_set.rows[name] = self._read(name)
+            row = rw_set.rows[name] = self._reads.get_row(name)
         return default if row.value is None else row.value
 
     def __getitem__(self, key: bytes | str) -> bytes | None:
@@ -208,6 +211,28 @@ class Transaction(BufferedWrites):
 
     def __contains__(self, key: bytes | str) -> bool:
         return self[key] is not None
+
+    def list(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> "builtins.list[ListEntry]":
+        """Return the keys in a range, with their values and versions.
+
+        The arguments are those of `Store.list`. The transaction commits only if no key in the range
+        has been added, changed or deleted since. If `limit` is reached, the keys after the last one
+        returned do not count. The result includes the transaction's own writes, with version 0.
+
+        Raises:
+            InvalidArgument: The transaction has listed more than 10,000 keys or 16 MiB.
+        """
+        rw_set = self._checked_set()
+        listing = rw_set.begin_listing(to_range(prefix, start, end, reverse), reverse, limit)
+        return rw_set.end_listing(listing, self._reads.fill(listing))
 
     def _checked_set(self) -> ReadWriteSet:
         if threading.get_ident() != self._thread:
@@ -218,12 +243,63 @@ class Transaction(BufferedWrites):
 
 
 class DirectCalls(NamedTuple):
-    """A client's blocking `get_row` and `txn`, which avoid the event loop when they can."""
+    """A client's blocking calls, which avoid the event loop when they can."""
 
     get_row: Callable[..., Row]
+    list: Callable[..., Iterator[ListEntry]]
     txn: Callable[..., object]
     are_usable: Callable[[], bool]
     """False after a fork or a close, for which the `LoopCaller` raises the error."""
+
+
+class _Reads:
+    """The reads of one transaction function, across its attempts.
+
+    Attributes:
+        errors: What they have raised, including what another greenlet has thrown into this one.
+    """
+
+    def __init__(
+        self,
+        on_loop: LoopCaller,
+        clerk: TransactionStore,
+        direct: DirectCalls | None,
+        retry_policy: RetryPolicy,
+    ) -> None:
+        self._on_loop = on_loop
+        self._clerk = clerk
+        self._direct = direct
+        self._retry_policy = retry_policy
+        self.errors: list[Exception] = []
+
+    def get_row(self, key: bytes) -> Row:
+        direct, seconds = self._direct, self._retry_policy.remaining
+        try:
+            if direct is not None and direct.are_usable():
+                return direct.get_row(key, timeout=seconds)
+            return self._on_loop(self._clerk.get_row, key, timeout=seconds)
+        except Exception as error:
+            self.errors.append(error)
+            raise
+
+    def fill(self, listing: RangeListing) -> int:
+        """Add the store's rows to a listing, and return the transaction's ticket."""
+        reservations = self._retry_policy.reservations_for(self._clerk._internals)
+        try:
+            if reservations.is_reserving:
+                self._on_loop(reservations.reserve, listing.range.bounds)
+            for options in listing.requests():
+                for row in self._list(**options, timeout=self._retry_policy.remaining):
+                    listing.add(row)
+        except Exception as error:
+            self.errors.append(error)
+            raise
+        return reservations.ticket
+
+    def _list(self, **options: Any) -> Iterator[ListEntry]:
+        if self._direct is not None and self._direct.are_usable():
+            return self._direct.list(**options)
+        return iterate_on_loop(self._on_loop, self._clerk.list(**options))
 
 
 def transact(
@@ -236,20 +312,10 @@ def transact(
     """Run a transaction function in this thread. See `optimistic.transact`."""
     retry_policy = clerk._internals.retry_policy(timeout)
     has_waited = False
-    raised_in_reads: list[Exception] = []
-
-    def read(key: bytes) -> Row:
-        try:
-            if direct is not None and direct.are_usable():
-                return direct.get_row(key, timeout=retry_policy.remaining)
-            return on_loop(clerk.get_row, key, timeout=retry_policy.remaining)
-        except Exception as error:  # Including one that another greenlet has thrown into this one.
-            raised_in_reads.append(error)
-            raise
-
+    reads = _Reads(on_loop, clerk, direct, retry_policy)
     try:
         while True:
-            transaction = Transaction(read)
+            transaction = Transaction(reads)
             rw_set, failure = transaction.notes, None
             try:
                 result = function(transaction)
@@ -263,7 +329,7 @@ def transact(
             except ShardKVError:
                 raise  # Store errors are not caused by inconsistent reads, so do not validate them.
             except Exception as error:
-                if error in raised_in_reads or is_interrupt(error):
+                if error in reads.errors or is_interrupt(error):
                     raise  # Nor are these, and a retry would swallow them.
                 failure = error
             finally:
@@ -274,7 +340,7 @@ def transact(
                     raise failure
                 return result
             has_waited = True
-            on_loop(wait_for_turn, clerk._internals.key_queues, rw_set.keys, retry_policy)
+            on_loop(wait_to_rerun, clerk._internals.key_queues, rw_set, retry_policy)
     finally:
         if has_waited:
             _release_turn(on_loop, clerk, retry_policy)

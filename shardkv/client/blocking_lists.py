@@ -33,7 +33,6 @@ from shardkv.client.listing import (
     ReadArguments,
     bytes_wanted,
     check_position,
-    pinned_shard,
     rows_wanted,
 )
 from shardkv.client.selection import Selection, select
@@ -49,6 +48,7 @@ from shardkv.protocol.compact_lists import (
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.internal_keys import are_ordinary, form_of
 from shardkv.protocol.lists import LIST_ROWS_MAX, ListEntry
+from shardkv.routing import pinned_shard
 
 PAUSE_SECONDS: Final = 1.0
 """After a wasted attempt, listings use the event loop for this long.

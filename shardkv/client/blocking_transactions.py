@@ -37,12 +37,10 @@ from shardkv.client.txn.transaction import (
     to_operations,
     to_wire_check,
     to_wire_write,
-    transaction_method,
 )
 from shardkv.client.txn.transactions import Replan, Transactions
 from shardkv.errors import NotOneShard
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.protocol.kv import KV_6
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.types import BatchOperation, KeyVersion
 
@@ -121,7 +119,7 @@ class BlockingTransactions:
 
     def engine_for(self, pending: TransactionPending) -> Transactions:
         """Return a transaction's engine, which the event loop creates on first use."""
-        method = KV_6 if pending.is_large else transaction_method(pending.writes)
+        method = pending.method
         engine = self._engines.get(method)
         if engine is None:
             engine = self._engines[method] = self._on_loop(self._create_engine, method)
@@ -149,8 +147,11 @@ class BlockingTransactions:
             with shared.tracer.span(pending, shared.contexts):
                 return self._transact(pending, timeout)
         engine = self.engine_for(pending)
-        if pending.is_large:
-            return self._on_loop(_transact_large, engine, pending, timeout)
+        routing, config = shared.view.routing, shared.view.config
+        if pending.ranges and routing is not None and config is not None:
+            pending.plan_ranges(routing, len(config.shards), shared.new_ticket)
+        if pending.is_large or (pending.ranges and not pending.ticket):
+            return self._on_loop(_transact_on_loop, engine, pending, timeout)
         started, seconds = monotonic(), engine.resolve_timeout(timeout)
         if not engine.is_known_cross_group(pending) or not seconds > 0:
             try:
@@ -165,11 +166,11 @@ class BlockingTransactions:
         return self._internals.transaction_engine(method)
 
 
-async def _transact_large(
+async def _transact_on_loop(
     engine: Transactions, pending: TransactionPending, timeout: float | None
 ) -> TxnResult:
     engine.check_open()
-    return await engine.transact_large(pending, timeout, None)
+    return await engine.transact(pending, timeout)
 
 
 async def _coordinate(

@@ -54,7 +54,7 @@ from shardkv.client.listing import ListPage, ReadArguments
 from shardkv.client.moved_members import WithMovedMembers, without_moved
 from shardkv.client.selection import select
 from shardkv.client.txn.optimistic import Transaction, transact
-from shardkv.client.txn.snapshots import snapshot
+from shardkv.client.txn.snapshots import snapshot, snapshot_range
 from shardkv.client.txn.transaction import (
     to_operations,
     to_wire_check,
@@ -167,6 +167,7 @@ class Store(metaclass=WithMovedMembers):
         clock: Callable[[], float] | None = None,
         tracer: Tracer | None = None,
         first_seq: Callable[[], int] | None = None,
+        wall_clock: Callable[[], float] | None = None,
     ) -> None:
         """Create a client on the running loop. Programs use `open` or `connect` instead.
 
@@ -186,6 +187,8 @@ class Store(metaclass=WithMovedMembers):
             tracer: Records a span for each operation, or None to disable tracing.
             first_seq: Returns the first sequence number of a new session. By default, `rng`
                 draws it.
+            wall_clock: Returns the Unix time, by which waiting transactions of different clients
+                take turns. If None, the loop's clock is used.
         """
         self._loop = asyncio.get_running_loop()
         self._operations = Operations(
@@ -200,6 +203,7 @@ class Store(metaclass=WithMovedMembers):
             first_seq=first_seq,
         )
         self._operations.shared.new_transport = new_transport
+        self._operations.shared.wall_clock = wall_clock or self._loop.time
         self._cluster = cluster
         self._internals = ClientInternals(
             self._operations,
@@ -887,8 +891,8 @@ class Store(metaclass=WithMovedMembers):
         as `put`.
 
         Args:
-            checks: `KeyVersion`, `Value` and `AtLeast` conditions on the state before the
-            transaction.
+            checks: `Version`, `Value`, `AtLeast` and `Range` conditions on the state before the
+                transaction.
             writes: `Put`, `Append`, `Delete` and `Add` operations, each of which sees the effects
                 of those before it. If empty, only the checks are evaluated.
             session: A session, as for `put`.
@@ -976,22 +980,56 @@ class Store(metaclass=WithMovedMembers):
         self._operations.check_open()
         return await transact(self, function, timeout)
 
+    @overload
     async def snapshot(
         self, keys: Iterable[Key], *, timeout: float | None = None
-    ) -> dict[Key, Row]:
-        """Read up to 512 keys at a single point in time.
+    ) -> dict[Key, Row]: ...
+    @overload
+    async def snapshot(
+        self,
+        *,
+        prefix: bytes | str | None = None,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        timeout: float | None = None,
+    ) -> dict[bytes, Row]: ...
+    async def snapshot(
+        self,
+        keys: Iterable[Any] | None = None,
+        *,
+        prefix: bytes | str | None = None,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        timeout: float | None = None,
+    ) -> dict[Any, Row]:
+        """Read up to 512 keys, or a range of up to 10,000, at a single point in time.
 
         This is cheapest if one group serves all keys.
 
+        Args:
+            keys: The keys to read. Pass either these or a range.
+            prefix: Read the keys that start with this.
+            start: Read only keys that are greater than or equal to this one.
+            end: Read only keys that are less than this one.
+            timeout: The timeout in seconds.
+
         Returns:
             A dictionary that maps each key to its value and version, or to `Row(None, 0)` if the
-            key does not exist.
+            key does not exist. For a range, it has the existing keys, as bytes and in order.
 
         Raises:
             InvalidArgument: A key is invalid, there are too many keys, the keys total more than
                 960 KiB, or their values more than 16 MiB.
             Unavailable: No response arrived in time, or the keys kept changing.
         """
+        has_range = prefix is not None or start is not None or end is not None
+        if has_range == (keys is not None):
+            raise InvalidArgument("pass either keys, or a range with prefix, start or end")
+        if keys is None:
+            self._operations.check_open()
+            return await snapshot_range(
+                self, b"" if prefix is None else prefix, start, end, timeout
+            )
         unique = dict.fromkeys(collection_items(keys))
         names = {key: encode_key(key) for key in unique}
         if not names:

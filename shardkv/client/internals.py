@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import timedelta
 from itertools import starmap
 from random import Random
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from labrpc.transport import Address
 from shardctrler.types import ShardConfig, ShardId
@@ -34,8 +34,10 @@ from shardkv.client.listing import ReadArguments
 from shardkv.client.selection import select
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy
+from shardkv.client.txn.ranges import shards_of
 from shardkv.client.txn.transaction import (
     AnchoredPending,
+    Condition,
     Write,
     build_transaction,
     to_operations,
@@ -64,13 +66,14 @@ from shardkv.protocol.commands import (
     IdempotencyKey,
     Op,
     Participant,
+    Reserve,
     check_transaction,
     needs_fine_grained_ttl,
 )
 from shardkv.protocol.hinted_handoff import (
     HintedWriteResult,
 )
-from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, TtlResult, TtlRow
+from shardkv.protocol.kv import KV_3, KV_4, KV_6, KV_8, TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
@@ -173,7 +176,7 @@ class ClientInternals:
         if failure is not None and not self.engine.shared.failure:
             self.engine.shared.failure = str(failure)
         ttl = self._ttl.get(KV_3), self._ttl.get(KV_4)
-        for client in (*ttl, self._txn.get(KV_2), self._txn.get(KV_6), self._range_deletes):
+        for client in (*ttl, *self._txn.values(), self._range_deletes):
             if client is not None:
                 await client.close()
         self.engine.stop()
@@ -329,14 +332,14 @@ class ClientInternals:
 
     def transact(
         self,
-        checks: tuple[Check, ...],
+        checks: tuple[Condition, ...],
         writes: tuple[Write, ...],
         session: ReadSession | None,
         timeout: float | None,
     ) -> Awaitable[TxnResult]:
         """Run a transaction whose checks and writes are already in their wire form."""
         pending = build_transaction(self._loop.create_future(), checks, writes)
-        client = self._transaction_client(KV_6) if pending.is_large else self.engine_for(writes)
+        client = self.transaction_engine(pending.method)
         pending.read_session = check_session(session, self.cluster)
         return client.transact(pending, timeout)
 
@@ -351,10 +354,27 @@ class ClientInternals:
         conditions = tuple(starmap(to_wire_check, enumerate(to_operations(checks, "checks"))))
         changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
         pending = AnchoredPending(self._loop.create_future(), conditions, changes, home)
-        if pending.is_large:
-            return await self._transaction_client(KV_6).transact(pending, timeout)
+        if pending.is_large or pending.ranges:
+            return await self._transaction_client(pending.method).transact(pending, timeout)
         client = self.ttl_client(needs_fine_grained_ttl(changes))
         return await client.engine.transact(pending, timeout)
+
+    def new_ticket(self) -> int:
+        """Return the ticket of a transaction that starts now. Thread-safe."""
+        return self.engine.shared.new_ticket()
+
+    async def group_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]:
+        """Return one shard of each group that can have a key with this prefix."""
+        routing = await self.engine.routing(timeout)
+        assert self.config is not None, "the routing is set with the first configuration"
+        owners = self.engine.locate(shards_of(prefix, routing, len(self.config.shards)))
+        return [*{gid: shard for shard, gid in owners.items()}.values()]
+
+    def send_reservations(
+        self, commands: Sequence[Reserve], seconds: float
+    ) -> "asyncio.Future[list[Any]]":
+        """See `Transactions.send_reservations`."""
+        return self._transaction_client(KV_8).send_reservations(commands, seconds)
 
     async def read_locked(
         self,
@@ -396,7 +416,7 @@ class ClientInternals:
         return self._transaction_client(method)
 
     def _transaction_client(self, method: str) -> Transactions:
-        """Return the engine for small (`KV_2`) or large (`KV_6`) transactions."""
+        """Return the engine for small (`KV_2`), large (`KV_6`) or range (`KV_8`) transactions."""
         self.engine.check_open()
         if method not in self._txn:
             self._txn[method] = self.engine.sibling_engine(Transactions, method, TransactionLink)

@@ -77,7 +77,7 @@ from shardkv.protocol.ranges import (
     encode_range,
 )
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, ReadRejection
-from shardkv.routing import Routing, SlotRouting
+from shardkv.routing import Routing, SlotRouting, pinned_shard
 from shardkv.util.backoff import Backoff
 
 BUFFER_BYTES_MAX: Final = 4 * MIB
@@ -112,19 +112,6 @@ class ListOptions(NamedTuple):
     bounds: Bounds = WHOLE_PREFIX
     elapsed: float = 0.0
     """The part of the first round's timeout that an attempt on the calling thread has used."""
-
-
-def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
-    """Return the shard of all keys with this prefix, or None if they may be in several shards.
-
-    A key's tag is the non-empty text between its first `{` and the next `}`. If the prefix contains
-    a complete tag, no suffix can change it.
-    """
-    if not isinstance(routing, SlotRouting):
-        return None
-    start = prefix.find(b"{")
-    end = prefix.find(b"}", start + 1)
-    return routing(prefix) if start >= 0 and end > start + 1 else None
 
 
 class _Unsupported(Exception):

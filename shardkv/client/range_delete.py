@@ -30,7 +30,6 @@ from shardkv.client.engine.priority import prioritized
 from shardkv.client.engine.range_step import StepPending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.key_range import KeyRange
-from shardkv.client.listing import pinned_shard
 from shardkv.client.row_delete import RowDeleter
 from shardkv.client.selection import select
 from shardkv.client.stores import KeyStore
@@ -48,6 +47,7 @@ from shardkv.protocol.kv import Result
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.range_delete_codec import FORMAT, StepResult
 from shardkv.protocol.ranges import prefix_end
+from shardkv.routing import pinned_shard
 from shardkv.transactions import Version
 from shardkv.types import Answer, Code, Delete
 

@@ -45,7 +45,6 @@ from shardkv.client.listing import (
     ListOptions,
     PageFetcher,
     _check_prefix,
-    pinned_shard,
     scan_visible,
 )
 from shardkv.client.user_keys import UserLists
@@ -64,7 +63,7 @@ from shardkv.protocol.change_feed import (
 from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ListEntry
-from shardkv.routing import Routing, SlotRouting
+from shardkv.routing import Routing, SlotRouting, pinned_shard
 from shardkv.types import ABSENT, Answer, KeyVersion, Row
 from shardkv.util.backoff import Backoff
 

@@ -5,10 +5,11 @@ checked on decoding, first by the server that admits the command and again by ea
 applies it. Keys and rows in a command are bytes, and are preserved exactly.
 
 This module implements format 1. Format 2 is in `transaction_codec.py`, formats 3 and 4 are in
-`two_phase_codec.py` and `ttl_codec.py`, format 5 is in `hinted_codec.py`, and formats 6 and 7 are
-in `range_delete_codec.py` and `two_phase_codec.py`. A group accepts a format only after all nodes
-support it. A command of a newer format or kind raises `StopReplica`, because a replica that guessed
-its meaning or skipped it would diverge from the others.
+`two_phase_codec.py` and `ttl_codec.py`, format 5 is in `hinted_codec.py`, formats 6 and 7 are in
+`range_delete_codec.py` and `two_phase_codec.py`, and format 8 is in `range_codec.py`. A group
+accepts a format only after all nodes support it. A command of a newer format or kind raises
+`StopReplica`, because a replica that guessed its meaning or skipped it would diverge from the
+others.
 
 Results (`types.Answer`) are also encoded, because sessions and idempotency records store them.
 `decode_answer` decodes them.
@@ -41,6 +42,7 @@ from shardkv.limits import (
 )
 from shardkv.protocol import (
     hinted_codec,
+    range_codec,
     range_delete_codec,
     transaction_codec,
     ttl_codec,
@@ -95,7 +97,7 @@ from shardkv.protocol.fields import (
 from shardkv.types import Answer, Code, KeyVersion, SessionId
 
 FORMAT: Final = 1
-NEWEST_FORMAT: Final = range_delete_codec.DEFERRING_FORMAT
+NEWEST_FORMAT: Final = range_codec.FORMAT
 """The newest command format that this version can read, and so its highest feature level."""
 _ROW_KEY_BYTES_MAX: Final = KEY_BYTES_MAX + 16  # a row key within a shard: a kind and a key
 _ROW_BYTES_MAX: Final = VALUE_BYTES_MAX + 64  # a value and its header (`statemachine/rows.py`)
@@ -145,6 +147,7 @@ _PLAIN: Final[tuple[Codec, ...]] = (
     *two_phase_codec.PLAIN,
     *ttl_codec.PLAIN,
     *hinted_codec.PLAIN,
+    *range_codec.PLAIN,
 )  # fmt: skip
 _HEADS: Final = {each.kind: each.head for each in _PLAIN}
 _FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
@@ -401,6 +404,9 @@ _NEWER_DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = 
     (hinted_codec.FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
     (range_delete_codec.FORMAT, _CHUNK): _decode_chunk,
     (range_delete_codec.FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
+    **range_codec.DECODERS,
+    (range_codec.FORMAT, _CHUNK): _decode_chunk,
+    (range_codec.FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
     (range_delete_codec.DEFERRING_FORMAT, _CHUNK): _decode_chunk,
     (range_delete_codec.DEFERRING_FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
     **{head: read for _, head, read in _PLAIN if head[0] != FORMAT},

@@ -316,14 +316,33 @@ class CheckKind(IntEnum):
     VERSION = 1  # the key has this version; 0 means absent, and None means any existing version
     VALUE = 2  # the key has this value
     AT_LEAST = 3  # the value is a number and at least this; an absent key counts as 0
+    RANGE = 4  # the key is a prefix, and the shard's range within it has this `RangeState`
+
+
+class RangeState(NamedTuple):
+    """The bounds of a range, and what one shard holds in it (`statemachine/range_checks.py`)."""
+
+    start: bytes
+    end: bytes | None
+    keys: int
+    """The number of keys."""
+    digest: bytes
+    """The digest of the keys and their versions (`range_checks.digest_of`)."""
 
 
 class Check(NamedTuple):
-    """A condition on a key that must hold for a transaction to commit."""
+    """A condition on a key or a range that must hold for a transaction to commit."""
 
     kind: CheckKind
     key: bytes
-    operand: int | bytes | None
+    operand: int | bytes | RangeState | None
+
+
+def operand_bytes(operand: int | bytes | RangeState | None) -> int:
+    """Return the number of bytes that a check's operand counts toward the limits."""
+    if isinstance(operand, RangeState):
+        return len(operand.start) + len(operand.end or b"") + len(operand.digest)
+    return len(operand) if isinstance(operand, bytes) else 0
 
 
 class Addition(NamedTuple):
@@ -392,6 +411,8 @@ class Commit(NamedTuple):
     parts: tuple[Participant, ...]
     participants: tuple[ShardId, ...] = ()
     idempotency_key: IdempotencyKey | None = None
+    ticket: int = 0
+    """The transaction's age for `server/reservations.py`, or 0. A range check requires one."""
 
     @property
     def id(self) -> TransactionId:
@@ -409,6 +430,7 @@ class Commit(NamedTuple):
         for part in self.parts:
             for check in part.checks:
                 operand = check.operand
+                assert not isinstance(operand, RangeState), "guaranteed by the codec"
                 value = operand if isinstance(operand, bytes) else b"%d" % (operand or 0)
                 kind = -check.kind if operand is None else check.kind
                 hasher.update(b" %d %d %d " % (kind, len(check.key), len(value)))
@@ -442,6 +464,12 @@ class Prepare(NamedTuple):
     writes: tuple[BatchWrite | Addition, ...]
     is_piece: bool = False
     """Whether this is a piece of a large transaction. Any shard may hold several of those."""
+    ticket: int = 0
+    """See `Commit.ticket`."""
+
+    @property
+    def part(self) -> Participant:
+        return Participant(self.shard, self.checks, self.writes)
 
     @property
     def digest(self) -> bytes:
@@ -486,6 +514,29 @@ class ForgetOutcomes(NamedTuple):
 
     shard: ShardId
     ids: tuple[TransactionId, ...] = ()
+
+
+class ReservedRange(NamedTuple):
+    """The keys that start with `prefix` and satisfy `start <= key < end`."""
+
+    prefix: bytes
+    start: bytes
+    end: bytes | None
+
+
+class Reserve(NamedTuple):
+    """Defer the younger writers of these ranges in the whole group that serves `shard`.
+
+    Only the leader acts on it (`server/reservations.py`), and applying it changes nothing. It
+    replaces the ticket's earlier ranges. Without ranges, it ends the ticket's reservations.
+    """
+
+    shard: ShardId
+    ticket: int
+    lease_ms: int = 0
+    is_exclusive: bool = False
+    """Whether the transaction expects to write, so that younger readers are deferred too."""
+    ranges: tuple[ReservedRange, ...] = ()
 
 
 class WithShardTimes(NamedTuple):
@@ -701,7 +752,7 @@ TtlCommand: TypeAlias = WithShardTimes | ExpireKeys | RenewTtls
 """The commands that implement TTLs."""
 MigrationStep: TypeAlias = Chunk | Install | Freeze | RestartTransfer | RecoverMigration | Drop
 """The commands that implement shard migration."""
-Transaction: TypeAlias = Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes
+Transaction: TypeAlias = Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes | Reserve
 """The commands that implement transactions."""
 ClientRequest: TypeAlias = (
     Mutation | HintedWrite | Batch | DeleteRange | OpenSession | OpenSessionFor | Transaction
@@ -723,6 +774,8 @@ def unlocks_keys(command: ClientRequest) -> bool:
     """
     if isinstance(command, Commit):
         return bool(command.participants)
+    if isinstance(command, Reserve):
+        return not command.ranges
     return isinstance(command, Finish | ResolveOutcome | ForgetOutcomes | RenewTtls)
 
 
@@ -793,8 +846,11 @@ def check_transaction(
     for _, checks, writes in parts:
         count += len(checks) + len(writes)
         for _, key, operand in checks:
-            check_key(key)
             length += len(key)
+            if isinstance(operand, RangeState):
+                length += operand_bytes(operand)
+                continue
+            check_key(key)
             if isinstance(operand, bytes):
                 check_value(operand)
                 length += len(operand)

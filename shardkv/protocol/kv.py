@@ -67,7 +67,7 @@ from shardkv.protocol.commands import (
     RenewTtls,
 )
 from shardkv.protocol.fields import GID_MAX, T, array, decode_key, integer, octets, text
-from shardkv.protocol.transaction_codec import LARGE_FORMAT
+from shardkv.protocol.transaction_codec import LARGE_FORMAT, TICKET_FORMAT
 from shardkv.protocol.ttl_codec import FORMAT as TTL_FORMAT
 from shardkv.protocol.ttl_codec import oldest_format, shards_needing_clock
 from shardkv.types import Answer, Code, KeyVersion, Row
@@ -90,7 +90,13 @@ KV_4: Final = "kv.4"
 """Like `KV_3`, but also for format 4."""
 KV_6: Final = "kv.6"
 """Like `KV_4`, but also for the large transactions of format 6."""
-LEVELS: Final = {KV_2: 2, KV_3: 3, KV_4: 4, KV_6: 6}
+KV_8: Final = "kv.8"
+"""Like `KV_6`, but also for range checks and reservations.
+
+Once a group has deferred a transaction, every node reads format 8. The transaction may then carry a
+ticket with the method that it started with.
+"""
+LEVELS: Final = {KV_2: 2, KV_3: 3, KV_4: 4, KV_6: 6, KV_8: 8}
 """The feature level that a group needs for the commands of each RPC method."""
 
 FORMAT: Final = 1
@@ -389,7 +395,9 @@ def _decode_txn_operation(row: object, method: str) -> Operation:
         needed = oldest_format(command) if isinstance(command, (Commit, Prepare, RenewTtls)) else 0
         if method == KV_2 and not (isinstance(command, Commit) and needed == 2):
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_3}")
-        if needed >= LARGE_FORMAT and method != KV_6:
+        if needed == TICKET_FORMAT:
+            return _new(Proposal, (row, command))
+        if needed >= LARGE_FORMAT and LEVELS[method] < LARGE_FORMAT:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_6}")
         if needed > TTL_FORMAT and method == KV_3:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_4}")
@@ -423,7 +431,7 @@ def _encode_result(result: Result) -> tuple[object, ...]:
     return (result,)
 
 
-_TTL_METHODS: Final = (KV_3, KV_4, KV_6)
+_TTL_METHODS: Final = (KV_3, KV_4, KV_6, KV_8)
 _CLIENT_COMMANDS: Final = (Mutation, Batch, OpenSession, HintedWrite, DeleteRange)
 _TRANSACTION_COMMANDS: Final = (*get_args(commands.Transaction), RenewTtls)
 _STATUSES: Final = tuple(Status)

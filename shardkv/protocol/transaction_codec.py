@@ -61,6 +61,8 @@ See `needs_fine_grained_ttl`.
 """
 LARGE_FORMAT: Final = 6
 """The format of the `Prepare` and `Commit` of a large transaction (`two_phase_codec.py`)."""
+TICKET_FORMAT: Final = 8
+"""The format of a `Prepare` or `Commit` that has a ticket (`range_codec.py`)."""
 RAISE: Final = 13
 COMMIT: Final = 31
 _ADD: Final = 5
@@ -71,7 +73,7 @@ _CHECK_VERSION: Final = CheckKind.VERSION
 _VERSION: Final = int(CheckKind.VERSION)
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 _OPS: Final = {int(op): op for op in Op}
-_CHECKS: Final = {int(kind): kind for kind in CheckKind}
+_CHECKS: Final = {int(kind): kind for kind in CheckKind if kind is not CheckKind.RANGE}
 
 
 def raise_fields(command: RaiseFeatureLevel) -> tuple[Any, ...]:
@@ -84,7 +86,9 @@ def commit_format(command: Commit) -> int:
     The command is always encoded in this format, so a group can use it to decide whether every node
     can read the command.
     """
-    home, _, _, _, parts, participants, digest = command
+    home, _, _, _, parts, participants, digest, ticket = command
+    if ticket:
+        return TICKET_FORMAT
     if not parts:
         return LARGE_FORMAT
     oldest = TWO_PHASE_FORMAT if participants or digest is not None else FORMAT
@@ -101,9 +105,20 @@ def commit_format(command: Commit) -> int:
 
 def commit_fields(command: Commit) -> tuple[Any, ...]:
     """Return the fields to pack for a `Commit`."""
-    shard, session, seq, floor, parts, participants, digest = command
-    rows = [(part.shard, part.checks, write_rows(part.writes)) for part in parts]
-    return (commit_format(command), COMMIT, shard, session, seq, floor, rows, participants, digest)
+    shard, session, seq, floor, parts, participants, digest, ticket = command
+    rows = [(part.shard, part.checks, part.writes and write_rows(part.writes)) for part in parts]
+    fields = (
+        commit_format(command),
+        COMMIT,
+        shard,
+        session,
+        seq,
+        floor,
+        rows,
+        participants,
+        digest,
+    )
+    return (*fields, ticket) if ticket else fields
 
 
 def write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]:
@@ -122,12 +137,12 @@ def _decode_commit(fields: list[Any]) -> Commit:
     if plain is not None and has_valid_sequence(session, seq, floor) and plain[0].shard == home:
         home = plain[0].shard  # a true int, whereas 9.0 and True only compare equal to one
         if fields[0] == FORMAT and participants == [] and digest is None:
-            return _new(Commit, (home, session, seq, floor, plain, (), None))
+            return _new(Commit, (home, session, seq, floor, plain, (), None, 0))
         if fields[0] == TWO_PHASE_FORMAT and participants and digest is None:
-            others = _decode_participants(participants, [part.shard for part in plain])
-            return _new(Commit, (home, session, seq, floor, plain, others, None))
+            others = decode_participants(participants, [part.shard for part in plain])
+            return _new(Commit, (home, session, seq, floor, plain, others, None, 0))
         if fields[0] == TWO_PHASE_FORMAT and participants == [] and digest is None:
-            command = _new(Commit, (home, session, seq, floor, plain, (), None))
+            command = _new(Commit, (home, session, seq, floor, plain, (), None, 0))
             if commit_format(command) == TWO_PHASE_FORMAT:
                 return command
     if type(rows) is not list:
@@ -137,16 +152,11 @@ def _decode_commit(fields: list[Any]) -> Commit:
     parts = tuple([_decode_part(row, fields[0]) for row in rows])
     check_transaction(parts)
     shards = [part.shard for part in parts]
-    rest = shards[1:]
-    if shards[0] != home or (rest and rest != sorted(set(rest) - {home}, reverse=True)):
-        raise BadCommand(
-            "parts must have distinct shards: the home shard first, then the others in "
-            "descending order"
-        )
+    check_part_order(home, shards)
     if fields[0] == FORMAT:
         if participants != [] or digest is not None:
             raise _unsupported("cross-group transaction or idempotency key in format 2")
-        if rest and rest[0] > home:
+        if len(shards) > 1 and shards[1] > home:
             raise BadCommand("in format 2, the home shard must be the highest shard")
     command = Commit(
         shards[0],
@@ -154,12 +164,22 @@ def _decode_commit(fields: list[Any]) -> Commit:
         integer("seq", seq, 1),
         integer("floor", floor, 0, seq),
         parts,
-        _decode_participants(participants, shards) if participants != [] else (),
+        decode_participants(participants, shards) if participants != [] else (),
         None if digest is None else _decode_commit_key(digest, shards, participants),
     )
     if fields[0] != FORMAT and commit_format(command) != fields[0]:  # format 2 was checked above
         raise BadCommand(f"this transaction must be encoded in format {commit_format(command)}")
     return command
+
+
+def check_part_order(home: Any, shards: Sequence[ShardId]) -> None:
+    """Raise `BadCommand` unless the parts of a `Commit` are in the required order."""
+    rest = [*shards[1:]]
+    if shards[0] != home or (rest and rest != sorted(set(rest) - {home}, reverse=True)):
+        raise BadCommand(
+            "parts must have distinct shards: the home shard first, then the others in "
+            "descending order"
+        )
 
 
 def has_valid_sequence(session: Any, seq: Any, floor: Any) -> bool:
@@ -234,7 +254,7 @@ def decode_simple_parts(rows: Any, allows_ttl: bool = False) -> tuple[Participan
     return tuple(parts) if parts and left >= 0 and length >= 0 else None
 
 
-def _decode_participants(participants: Any, shards: Sequence[ShardId]) -> tuple[ShardId, ...]:
+def decode_participants(participants: Any, shards: Sequence[ShardId]) -> tuple[ShardId, ...]:
     if type(participants) is not list or len(participants) > TRANSACTION_OPERATIONS_MAX:
         raise BadCommand("the participant shards must be a list")
     found = [shard_id(other) for other in participants]
@@ -268,12 +288,12 @@ def checks_and_writes(
     if len(checks) + len(writes) > TRANSACTION_OPERATIONS_MAX:
         raise TransactionCount(len(checks) + len(writes))
     return (
-        tuple([_decode_check(each) for each in checks]),
-        tuple([_decode_write(each, version) for each in writes]),
+        tuple([decode_check(each) for each in checks]),
+        tuple([decode_write(each, version) for each in writes]),
     )
 
 
-def _decode_check(row: Any) -> Check:
+def decode_check(row: Any) -> Check:
     number, key, operand = expect_fields(row, "check", 3)
     kind = _CHECKS.get(integer("check", number, 1))
     if kind is None:
@@ -290,7 +310,7 @@ def _decode_check(row: Any) -> Check:
     return Check(kind, key, operand)
 
 
-def _decode_write(row: Any, version: int) -> BatchWrite | Addition:
+def decode_write(row: Any, version: int) -> BatchWrite | Addition:
     # Fast path for unconditional puts, which are most writes. Every replica decodes every write.
     if type(row) is list and len(row) == 5 and type(row[0]) is int and row[0] == _PUT:
         _, key, value, if_version, ttl = row

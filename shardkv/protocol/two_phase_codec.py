@@ -64,6 +64,7 @@ from shardkv.protocol.transaction_codec import (
     COMMIT,
     FINE_TTL_FORMAT,
     LARGE_FORMAT,
+    TICKET_FORMAT,
     checks_and_writes,
     decode_simple_parts,
     expect_fields,
@@ -79,20 +80,22 @@ _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 
 def prepare_format(command: Prepare) -> int:
     """Return the oldest format that can represent the command."""
+    if command.ticket:
+        return TICKET_FORMAT
     if command.is_piece:
-        part = Participant(command.shard, command.checks, command.writes)
-        length = check_transaction((part,), length_max=FENCED_KEY_BYTES_MAX)
+        length = check_transaction((command.part,), length_max=FENCED_KEY_BYTES_MAX)
         return OVERSIZE_FORMAT if length > TRANSACTION_BYTES_MAX else LARGE_FORMAT
     return FINE_TTL_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
 
 
 def _prepare_fields(command: Prepare) -> tuple[Any, ...]:
-    shard, session, seq, floor, id_, home_floor, checks, writes, _ = command
+    shard, session, seq, floor, id_, home_floor, checks, writes, is_piece, ticket = command
     txn = (*id_, home_floor)
-    return (
+    fields = (
         prepare_format(command),
         PREPARE, shard, session, seq, floor, txn, checks, write_rows(writes),
     )  # fmt: skip
+    return (*fields, is_piece, ticket) if ticket else fields
 
 
 def _decode_prepare(fields: list[Any]) -> Prepare:
@@ -112,7 +115,8 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
         and (home != shard or is_piece)
     ):  # the common case
         id_ = _new(TransactionId, (home, home_session, home_seq))
-        return _new(Prepare, (shard, session, seq, floor, id_, home_floor, *plain[0][1:], is_piece))
+        numbers = shard, session, seq, floor, id_, home_floor
+        return _new(Prepare, (*numbers, *plain[0][1:], is_piece, 0))
     part = Participant(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
     length_max = FENCED_KEY_BYTES_MAX if is_oversize else TRANSACTION_BYTES_MAX
     length = check_transaction((part,), length_max=length_max)

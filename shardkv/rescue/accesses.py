@@ -61,6 +61,8 @@ def accesses_of(command: Command) -> Iterator[Access]:
 
 
 def _check(shard: ShardId, check: Check) -> Access:
+    if check.kind is CheckKind.RANGE:  # Its digest can match only if no row of the range is lost.
+        return Access(shard, check.key, False)
     if check.kind is CheckKind.VERSION:
         compares = bool(check.operand)
         return Access(shard, check.key, False, needs_version=True, compares_version=compares)

@@ -10,7 +10,6 @@ from shardkv.access.permissions import KeyPermissions
 from shardkv.client.interchange.csv_escapes import escape_row, unescape
 from shardkv.client.interchange.native import add_prefix
 from shardkv.client.interchange.redis_segments import parse_head
-from shardkv.client.listing import pinned_shard
 from shardkv.client.recipes.lock_queue import claim_prefix
 from shardkv.client.selection import select
 from shardkv.group.statemachine.range_delete import _may_be_deleted
@@ -28,7 +27,7 @@ from shardkv.redis.data.pubsub_registrations import Topic, decode_key, registrat
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.keyspace_commands import literal_prefix
-from shardkv.routing import SlotRouting, hash_tag, slot_of
+from shardkv.routing import SlotRouting, hash_tag, pinned_shard, slot_of
 from tests.support.internal_rows import ID, collection
 from tests.support.key_names import BYTES, NAMES
 

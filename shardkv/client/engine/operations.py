@@ -170,7 +170,7 @@ class Operations:
         self._owns_view = shared is None
         if shared is None:
             view = ClusterView(transport, controller, nodes, rng, routing)
-            shared = SharedState(view, tracer, first_seq or partial(draw_first_seq, rng))
+            shared = SharedState(view, tracer, first_seq or partial(draw_first_seq, rng), rng)
         self.shared = shared
         self._cluster_view = shared.view
         self._budget = shared.budget

@@ -6,8 +6,10 @@ needs upgrading. State that describes the client as a whole exists only once, an
 engines also share their sessions (`Operations._sessions_in`).
 """
 
+import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from random import Random
 from typing import Final, Protocol
 
 from labrpc.transport import Transport
@@ -20,6 +22,7 @@ OPERATIONS_MAX: Final = 16_384
 """The number of operations that one client may have in flight. The next one is rejected."""
 OPERATIONS_BYTES_MAX: Final = 64 * 1024 * 1024
 """The total size of the operations that one client may have in flight."""
+TICKET_RANDOM_BITS: Final = 18
 
 
 class Budget:
@@ -53,9 +56,16 @@ class SharedState:
     """One client's cluster view, known leaders, in-flight budget and tracing hook."""
 
     def __init__(
-        self, view: ClusterView, tracer: Tracer | None, first_seq: Callable[[], int]
+        self,
+        view: ClusterView,
+        tracer: Tracer | None,
+        first_seq: Callable[[], int],
+        rng: Random,
     ) -> None:
         self.view = view
+        self._rng = rng
+        self.wall_clock: Callable[[], float] = asyncio.get_running_loop().time
+        """Returns seconds on a clock that roughly agrees with those of the other clients."""
         self.first_seq = first_seq
         """Returns the first sequence number of a new session."""
         self.leaders = Leaders(view.members, view.refresh)
@@ -71,6 +81,11 @@ class SharedState:
         """Returns the damage for which an embedded store rejects writes, if there is any."""
         self.failure = ""
         """Why the client has stopped, or "" if it is running or the program closed it."""
+
+    def new_ticket(self) -> int:
+        """Return a number that orders transactions by their start, and rarely repeats."""
+        milliseconds = max(1, int(self.wall_clock() * 1000))
+        return (milliseconds << TICKET_RANDOM_BITS) + self._rng.getrandbits(TICKET_RANDOM_BITS)
 
     def describe_close(self, outcome: str) -> str:
         """Return the error message for an operation that ends because the client is closing."""

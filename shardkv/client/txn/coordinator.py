@@ -49,7 +49,7 @@ from shardkv.errors import (
 from shardkv.limits import KIB
 from shardkv.protocol.commands import Check, CheckKind, Participant, TransactionId
 from shardkv.transactions import TxnResult
-from shardkv.types import Answer, Code
+from shardkv.types import DEFERRED, Answer, Code
 from shardkv.util.backoff import exponential_delay
 
 PREPARE_SECONDS: Final = 1.0
@@ -76,6 +76,7 @@ _DECIDED: Final = frozenset(
         Code.VERSION_MISMATCH,
         Code.VALUE_TOO_LONG,
         Code.NOT_A_NUMBER,
+        Code.RANGE_TOO_LARGE,
         Code.SESSION_EXPIRED,
     }
 )
@@ -122,6 +123,8 @@ class AllocatedId(NamedTuple):
 
     id: TransactionId
     floor: int
+    ticket: int = 0
+    """The ticket that the attempt's commands carry. The coordinator adds it."""
 
 
 class PrepareAll(NamedTuple):
@@ -250,6 +253,8 @@ class Coordinator:
         deadline: The caller's deadline. It is moved forward if the caller cancels.
         rng: The RNG for backoff jitter.
         size: The number of bytes that one step may have to transfer while keys are locked.
+        ticket: The ticket of a transaction that checks ranges (`group/server/reservations.py`).
+        new_ticket: Returns one for any other transaction, once a leader has deferred it.
     """
 
     def __init__(
@@ -261,7 +266,12 @@ class Coordinator:
         deadline: float,
         rng: Random,
         size: int = 0,
+        ticket: int = 0,
+        new_ticket: Callable[[], int] = int,
     ) -> None:
+        self._ticket = ticket
+        self._new_ticket = new_ticket
+        self._checks_ranges = ticket != 0
         self.deadline = deadline
         self._parts = tuple(shares)
         self._writes = writes
@@ -328,6 +338,8 @@ class Coordinator:
         allocated = yield AllocateId(self._home)
         if isinstance(allocated, ShardKVError):
             return self._abort_error(local, allocated)
+        if self._ticket:
+            allocated = allocated._replace(ticket=self._ticket)
         tally = WriteResults(self._writes)
         is_ready, error = True, None
         self._shed = []
@@ -391,6 +403,8 @@ class Coordinator:
 
         None stands for `Unavailable`.
         """
+        if self._checks_ranges:
+            return Unavailable(f"{reason}: nothing was done")
         first, *others = sorted(self._parts, key=_caller_order)
         for share in others:
             local, there = groups[first.part.shard], groups[share.part.shard]
@@ -430,6 +444,10 @@ class Coordinator:
             return None
         if isinstance(reply, ShardKVError):
             return reply
+        if reply == DEFERRED:
+            self._ticket = self._ticket or self._new_ticket()
+            self._failure = "older transactions had reserved a range with its keys"
+            return None
         if reply.code in _TRANSIENT:
             self._failure = "the transaction's shards moved during the attempt"
             return None
@@ -461,7 +479,7 @@ class Coordinator:
         reply = yield from self._await_home(commit)
         committed = isinstance(reply, Answer) and reply.code is Code.OK
         if not isinstance(reply, Answer) or reply.code not in _DECIDED:  # W1, W3
-            self._home_part_only = True
+            self._home_part_only = self._home_part_only or reply != DEFERRED
             settled = yield from self._await_home(QueryOutcome(allocated, self._remaining))
             if not isinstance(settled, Answer) or settled.code is not Code.OK:
                 yield Release(allocated)
@@ -521,6 +539,6 @@ def _caller_order(share: ShardPart) -> tuple[bool, tuple[int, ...], tuple[int, .
 
 def _is_version_sensitive(check: Check) -> bool:
     """Return whether any write to the key would invalidate the check."""
-    return check.kind is CheckKind.VALUE or (
+    return check.kind in (CheckKind.VALUE, CheckKind.RANGE) or (
         check.kind is CheckKind.VERSION and bool(check.operand)
     )

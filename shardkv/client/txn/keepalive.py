@@ -23,7 +23,7 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.operation import Pending
 from shardkv.client.txn.coordinator import KeepAlive
 from shardkv.client.txn.transaction import PreparePending
-from shardkv.protocol.commands import Check, CheckKind, Participant
+from shardkv.protocol.commands import Check, CheckKind, Participant, RangeState
 
 KEEPALIVE_SECONDS: Final = 0.5
 """The interval between keepalives. A leader waits at least four times as long."""
@@ -40,8 +40,11 @@ class KeepAliveEngine(Protocol):
 
 
 def keepalive_part(part: Participant) -> Participant:
-    """Return a part for the same shard that requires a key to be both absent and present (W9)."""
+    """Return a part for the same shard whose checks can never hold (W9)."""
     key = part.checks[0].key if part.checks else part.writes[0].key
+    if part.checks and part.checks[0].kind is CheckKind.RANGE:  # No range from "" to "" has a key.
+        impossible = Check(CheckKind.RANGE, key, RangeState(b"", b"", 1, b""))
+        return Participant(part.shard, (impossible,), ())
     return Participant(
         part.shard, (Check(CheckKind.VERSION, key, 0), Check(CheckKind.VERSION, key, None)), ()
     )
@@ -78,11 +81,12 @@ class KeepAliveTimer:
         if self._loop.time() >= self._until or self._result.done():  # W10
             return
         engine = self._engine()
-        (id_, floor), parts, _, are_pieces = self._step
+        (id_, floor, ticket), parts, _, are_pieces = self._step
         groups = engine.locate([part.shard for part in parts])
         # One keepalive covers all of a group's shards.
         for part in {groups[part.shard]: part for part in reversed(parts)}.values():
             future = self._loop.create_future()
-            prepare = PreparePending(future, id_, floor, keepalive_part(part), None, are_pieces)
+            impossible = keepalive_part(part)
+            prepare = PreparePending(future, id_, floor, impossible, None, are_pieces, ticket)
             prepare.priority = CONTROL
             engine.start(prepare, SEND_SECONDS)

@@ -39,7 +39,7 @@ from shardkv.limits import (
     TRANSACTION_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
 )
-from shardkv.protocol.commands import BatchWrite, Check, Participant, TransactionId
+from shardkv.protocol.commands import BatchWrite, Check, Participant, TransactionId, operand_bytes
 
 PIECE_OPERATIONS: Final = TRANSACTION_OPERATIONS_MAX
 """The number of checks and writes at which a piece is full."""
@@ -58,8 +58,8 @@ def _operation_bytes(operation: Check | Write) -> int:
     """Return the number of bytes that a check or write counts toward the limits."""
     if isinstance(operation, BatchWrite):
         return len(operation.key) + len(operation.value)
-    if isinstance(operation, Check) and isinstance(operation.operand, bytes):
-        return len(operation.key) + len(operation.operand)
+    if isinstance(operation, Check):
+        return len(operation.key) + operand_bytes(operation.operand)
     return len(operation.key)
 
 
@@ -182,6 +182,8 @@ class LargeCoordinator(WaitingCoordinator):
     def _unsupported_error(
         self, reason: str, groups: Mapping[ShardId, GroupId]
     ) -> ShardKVError | None:
+        if self._checks_ranges:
+            return super()._unsupported_error(reason, groups)
         return Unavailable(
             f"a transaction above {TRANSACTION_OPERATIONS_MAX} checks and writes or "
             f"{TRANSACTION_BYTES_MAX} bytes must wait until every node is upgraded ({reason}): "

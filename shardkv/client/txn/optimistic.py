@@ -8,22 +8,30 @@ writes are buffered. At the end, one transaction validates all versions and appl
 another client wrote one of the keys first, the function runs again on the new state. Its side
 effects outside `t` must therefore be safe to repeat.
 
+A listing is recorded as a range check (`ranges.py`). After a conflict, the function also reserves
+its ranges, which takes the place of a turn in the client's key queues (`reservations.py`).
+
 A function may raise because it read an inconsistent mix of states. Its reads are therefore
 validated in that case too, and the exception propagates only if they were consistent.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+import builtins
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from random import Random
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 
 from shardkv.client.engine.arguments import encode_key, to_bytes, to_ttl_ms
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.key_queues import KeyQueues
+from shardkv.client.txn.ranges import ListedTotals, RangeListing, RangeRead, to_range
+from shardkv.client.txn.reservations import RangeReservations, ReservingClient
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value
+from shardkv.protocol.files import is_head
+from shardkv.protocol.lists import ListEntry
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
 from shardkv.types import KEEP, Delete, Keep, KeyVersion, Put, Row
 from shardkv.util.backoff import exponential_delay
@@ -46,6 +54,10 @@ class ReadWriteSet:
     def __init__(self) -> None:
         self.rows: dict[bytes, Row] = {}
         """The rows as they were read from the store."""
+        self.ranges: list[RangeRead] = []
+        """The ranges that were listed, each with the keys and versions that it held."""
+        self._listed: dict[bytes, Row] = {}  # Their rows, which need no check of their own.
+        self._totals: ListedTotals | None = None
         self._written: dict[bytes, Put | Delete] = {}
         self._is_finished = False
 
@@ -67,7 +79,7 @@ class ReadWriteSet:
         """
         write = self._written.get(key)
         if write is None:
-            return self.rows.get(key)
+            return self.rows.get(key) or self._listed.get(key)
         value = to_bytes(write.value, "value") if isinstance(write, Put) else None
         return Row(value, KeyVersion(0))
 
@@ -84,10 +96,29 @@ class ReadWriteSet:
         name = encode_key(key)
         self._written[name] = Delete(name)
 
+    def begin_listing(self, read: RangeRead, reverse: bool, limit: int | None) -> RangeListing:
+        """Start a listing, which sees the writes that have been buffered so far."""
+        self._totals = self._totals or ListedTotals()
+        written = {
+            key: to_bytes(write.value, "value") if isinstance(write, Put) else None
+            for key, write in self._written.items()
+        }
+        return RangeListing(read, reverse, limit, written, self._totals)
+
+    def end_listing(self, listing: RangeListing, ticket: int) -> list[ListEntry]:
+        """Record the check that covers a listing, and return its rows."""
+        entries, read = listing.finish()
+        self.ranges.append(read._replace(ticket=ticket))
+        for key, version, value in entries:
+            if version and not is_head(value):  # A get of a file must still raise `IsAFile`.
+                self._listed.setdefault(key, Row(value, version))
+        return entries
+
     @property
     def checks(self) -> tuple[TxnCheck, ...]:
-        """Checks that every key that was read still has the same version."""
-        return tuple([Version(key, row.version) for key, row in self.rows.items()])
+        """Checks that every key and range that was read is unchanged."""
+        versions = [Version(key, row.version) for key, row in self.rows.items()]
+        return (*versions, *cast("list[TxnCheck]", self.ranges))
 
     @property
     def writes(self) -> tuple[TxnWrite, ...]:
@@ -101,7 +132,7 @@ class ReadWriteSet:
     @property
     def is_single_read(self) -> bool:
         """Whether the attempt read at most one key and wrote none, and so needs no validation."""
-        return len(self.rows) <= 1 and not self._written
+        return len(self.rows) <= 1 and not self._written and not self.ranges
 
 
 class RetryPolicy:
@@ -126,6 +157,14 @@ class RetryPolicy:
         It is set on the loop, because a caller in another thread may be interrupted before it
         receives the turn.
         """
+        self.reservations: RangeReservations | None = None
+        """Set by `reservations_for`, once a transaction function lists a range."""
+
+    def reservations_for(self, client: ReservingClient) -> RangeReservations:
+        """Return the ticket and the reservations that all attempts share."""
+        if self.reservations is None:
+            self.reservations = RangeReservations(client, self._clock, lambda: self._deadline)
+        return self.reservations
 
     @property
     def remaining(self) -> float:
@@ -176,7 +215,7 @@ class RetryPolicy:
         return seconds
 
 
-class TransactionInternals(Protocol):
+class TransactionInternals(ReservingClient, Protocol):
     """The members of `ClientInternals` that a transaction function or a snapshot needs."""
 
     key_queues: KeyQueues
@@ -192,6 +231,7 @@ class TransactionStore(Protocol):
     def _internals(self) -> TransactionInternals: ...
 
     async def get_row(self, key: bytes, *, timeout: float | None) -> Row: ...
+    def list(self, *arguments: Any, **options: Any) -> AsyncIterator[ListEntry]: ...
     async def txn(
         self, checks: Sequence[TxnCheck], writes: Sequence[TxnWrite] = ..., *,
         session: ReadSession | None = ..., timeout: float | None = ...,
@@ -235,8 +275,9 @@ class Transaction(BufferedWrites):
     `del t[key]` buffer a write until the commit. The object is valid only inside the function.
     """
 
-    def __init__(self, read: Callable[[bytes], Awaitable[Row]]) -> None:
-        self._read = read
+    def __init__(self, clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
+        self._clerk = clerk
+        self._retry_policy = retry_policy
         self.notes = ReadWriteSet()
 
     async def get(self, key: bytes | str, default: Any = None) -> Any:
@@ -247,7 +288,7 @@ class Transaction(BufferedWrites):
         rw_set = self._checked_set()
         name = encode_key(key)
         if (row := rw_set.lookup(name)) is None:
-            row = await self._read(name)
+            row = await self._clerk.get_row(name, timeout=self._retry_policy.remaining)
             rw_set.check_open()
             row = rw_set.rows.setdefault(name, row)  # The first of concurrent reads wins.
         return default if row.value is None else row.value
@@ -255,17 +296,55 @@ class Transaction(BufferedWrites):
     def __getitem__(self, key: bytes | str) -> Awaitable[bytes | None]:
         return self.get(key)
 
+    async def list(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> "builtins.list[ListEntry]":
+        """Return the keys in a range, with their values and versions.
+
+        The arguments are those of `Store.list`. The transaction commits only if no key in the range
+        has been added, changed or deleted since. If `limit` is reached, the keys after the last one
+        returned do not count. The result includes the transaction's own writes, with version 0.
+
+        Raises:
+            InvalidArgument: The transaction has listed more than 10,000 keys or 16 MiB.
+        """
+        rw_set, policy = self._checked_set(), self._retry_policy
+        listing = rw_set.begin_listing(to_range(prefix, start, end, reverse), reverse, limit)
+        reservations = policy.reservations_for(self._clerk._internals)
+        if reservations.is_reserving:
+            await reservations.reserve(listing.range.bounds)
+        for options in listing.requests():
+            async for row in self._clerk.list(**options, timeout=policy.remaining):
+                listing.add(row)
+        rw_set.check_open()
+        return rw_set.end_listing(listing, reservations.ticket)
+
 
 async def transact(
-    clerk: TransactionStore, function: Callable[[Transaction], Awaitable[T]], timeout: float | None
+    clerk: TransactionStore,
+    function: Callable[[Transaction], Awaitable[T]],
+    timeout: float | None,
+    *,
+    reserves_at_once: bool = False,
 ) -> T:
-    """Run the function until it commits without a conflict. See `Clerk.transact`."""
+    """Run the function until it commits without a conflict. See `Clerk.transact`.
+
+    Args:
+        reserves_at_once: Whether even the first attempt reserves ranges that span groups. This
+            suits a function that takes no time of its own.
+    """
     retry_policy = clerk._internals.retry_policy(timeout)
+    if reserves_at_once:
+        retry_policy.reservations_for(clerk._internals).is_reserving = True
     try:
         while True:
-            transaction = Transaction(
-                lambda key: clerk.get_row(key, timeout=retry_policy.remaining)
-            )
+            transaction = Transaction(clerk, retry_policy)
             rw_set, failure = transaction.notes, None
             try:
                 result = await _check_awaitable(function(transaction))
@@ -280,9 +359,9 @@ async def transact(
                 if failure is not None:
                     raise failure
                 return result
-            await wait_for_turn(clerk._internals.key_queues, rw_set.keys, retry_policy)
+            await wait_to_rerun(clerk._internals.key_queues, rw_set, retry_policy)
     finally:
-        clerk._internals.key_queues.release(retry_policy.turn)
+        await release_turn(clerk, retry_policy)
 
 
 def _check_awaitable(given: Awaitable[T]) -> Awaitable[T]:
@@ -301,7 +380,7 @@ def build_commit(rw_set: ReadWriteSet, failure: Exception | None) -> CommitReque
     The writes of a function that raised are dropped.
     """
     writes = rw_set.writes if failure is None else ()
-    if rw_set.is_single_read or not (rw_set.rows or writes):
+    if rw_set.is_single_read or not (rw_set.rows or rw_set.ranges or writes):
         return None
     return rw_set.checks, writes
 
@@ -311,10 +390,11 @@ def must_yield(turns: KeyQueues, request: CommitRequest, retry_policy: RetryPoli
 
     Any thread may call this. Turns only provide fairness, so an outdated result is harmless.
     """
-    if retry_policy.turn or not turns.has_holders:
+    if retry_policy.turn or not turns.has_holders or retry_policy.reservations is not None:
         return False
     checks, writes = request
-    return turns.is_contended([_key_bytes(each.key) for each in (*checks, *writes)])
+    keyed: list[Any] = [*checks, *writes]
+    return turns.is_contended([each.key for each in keyed])
 
 
 async def try_commit(
@@ -331,8 +411,20 @@ async def try_commit(
     return True
 
 
+async def wait_to_rerun(turns: KeyQueues, rw_set: ReadWriteSet, retry_policy: RetryPolicy) -> None:
+    """After a conflict, wait until a function may run again. Raises as `wait_for_turn` does."""
+    if retry_policy.reservations is None:
+        await wait_for_turn(turns, rw_set.keys, retry_policy)
+        return
+    # Holding a turn while waiting for a reservation, or the reverse, could form a cycle.
+    turns.release(retry_policy.turn)
+    retry_policy.turn = ()
+    retry_policy.reservations.on_conflict(has_written=bool(rw_set.writes))
+    await asyncio.sleep(retry_policy.next_backoff())
+
+
 async def wait_for_turn(turns: KeyQueues, keys: Sequence[bytes], retry_policy: RetryPolicy) -> None:
-    """After a conflict, wait until the function may run again with a turn on its keys.
+    """After a conflict, wait for a turn on these keys.
 
     Raises:
         Unavailable: The deadline has passed.
@@ -354,10 +446,7 @@ async def wait_for_turn(turns: KeyQueues, keys: Sequence[bytes], retry_policy: R
 
 
 async def release_turn(clerk: TransactionStore, retry_policy: RetryPolicy) -> None:
-    """Release the turn of a function that runs in another thread."""
+    """Release a function's turn and its reservations. This never waits."""
     clerk._internals.key_queues.release(retry_policy.turn)
-
-
-def _key_bytes(key: bytes | str) -> bytes:
-    assert isinstance(key, bytes), "recorded keys must be bytes"
-    return key
+    if retry_policy.reservations is not None:
+        retry_policy.reservations.release()

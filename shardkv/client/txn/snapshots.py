@@ -45,9 +45,16 @@ from shardkv.client.txn.coordinator import (
     RunInBackground,
     Step,
 )
-from shardkv.client.txn.optimistic import RetryPolicy, TransactionStore
+from shardkv.client.txn.optimistic import RetryPolicy, TransactionStore, transact
 from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, split_by_shard
-from shardkv.errors import CheckFailed, InvalidArgument, OutcomeUnknown, SessionError, ShardKVError
+from shardkv.errors import (
+    CheckFailed,
+    InvalidArgument,
+    OutcomeUnknown,
+    SessionError,
+    ShardKVError,
+    Unavailable,
+)
 from shardkv.file_errors import IsAFile
 from shardkv.limits import SNAPSHOT_BYTES_MAX
 from shardkv.protocol.commands import Check, CheckKind, Participant
@@ -106,6 +113,25 @@ async def snapshot(
                 await clerk.txn(checks, timeout=retry_policy.remaining)
                 return rows
         await asyncio.sleep(retry_policy.next_backoff())
+
+
+async def snapshot_range(
+    clerk: TransactionStore,
+    prefix: bytes | str,
+    start: bytes | str | None,
+    end: bytes | str | None,
+    timeout: float | None,
+) -> dict[bytes, Row]:
+    """Implement `Clerk.snapshot` for a range, as a transaction that only lists it."""
+    try:
+        listed = await transact(
+            clerk, lambda t: t.list(prefix, start=start, end=end), timeout, reserves_at_once=True
+        )
+    except OutcomeUnknown as unknown:  # It writes nothing.
+        raise Unavailable(f"the snapshot was not confirmed: {unknown.cause or unknown}") from None
+    rows = {entry.key: Row(entry.value, entry.version) for entry in listed}
+    _reject_file_heads([*rows], [*rows.values()])
+    return rows
 
 
 def _reject_file_heads(keys: Sequence[bytes], rows: list[Row]) -> list[Row]:

@@ -25,6 +25,7 @@ from shardkv.client.engine.arguments import (
 )
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.txn.ranges import RangeRead, check_key_count, to_range_read
 from shardkv.errors import ONE_SHARD_RULE, InvalidArgument, NotOneShard, ShardKVError
 from shardkv.limits import (
     INTEGER_MAX,
@@ -47,19 +48,24 @@ from shardkv.protocol.commands import (
     Op,
     Participant,
     Prepare,
+    RangeState,
+    Reserve,
     ResolveOutcome,
     TransactionId,
     check_transaction,
+    operand_bytes,
 )
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.kv import KV_2, KV_3, KV_4, OPERATION_OVERHEAD_BYTES
+from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, KV_8, OPERATION_OVERHEAD_BYTES
 from shardkv.routing import Routing
-from shardkv.transactions import Add, AtLeast, TxnResult, Value, Version
+from shardkv.transactions import Add, AtLeast, Range, TxnResult, Value, Version
 from shardkv.types import LOCKED, Answer, Append, Code, Delete, Put
 
 T = TypeVar("T")
 
 Write: TypeAlias = BatchWrite | Addition
+Condition: TypeAlias = Check | RangeRead
+"""A validated check. A `RangeRead` becomes one `Check` for each shard."""
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 _VERSION: Final = CheckKind.VERSION
 _new: Final = tuple.__new__  # Twice as fast as a NamedTuple's constructor.
@@ -80,15 +86,23 @@ _ShardLists: TypeAlias = tuple[list[Check], list[int], list[Write], list[int]]
 
 
 def split_by_shard(
-    checks: Sequence[Check], writes: Sequence[Write], routing: Routing
+    checks: Sequence[Condition], writes: Sequence[Write], routing: Routing, nshards: int = 0
 ) -> tuple[ShardPart, ...]:
-    """Partition a transaction by shard. The highest shard comes first and is the home shard."""
+    """Partition a transaction by shard. The highest shard comes first and is the home shard.
+
+    Args:
+        nshards: The number of shards. Only a transaction with ranges needs it.
+    """
     by_shard: dict[ShardId, _ShardLists] = {}
-    for at, check in enumerate(checks):
-        shard = routing(check[1])
-        lists = by_shard.get(shard) or by_shard.setdefault(shard, ([], [], [], []))
-        lists[0].append(check)
-        lists[1].append(at)
+    for at, condition in enumerate(checks):
+        for shard, check in (
+            condition.checks_by_shard(routing, nshards).items()
+            if isinstance(condition, RangeRead)
+            else ((routing(condition.key), condition),)
+        ):
+            lists = by_shard.get(shard) or by_shard.setdefault(shard, ([], [], [], []))
+            lists[0].append(check)
+            lists[1].append(at)
     for at, write in enumerate(writes):
         shard = routing(write.key)
         lists = by_shard.get(shard) or by_shard.setdefault(shard, ([], [], [], []))
@@ -141,7 +155,7 @@ def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
     return answer
 
 
-Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes
+Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve
 
 
 class TransactionPending(Pending):
@@ -154,13 +168,15 @@ class TransactionPending(Pending):
         "is_committed",
         "is_large",
         "parts",
+        "ranges",
+        "ticket",
         "writes",
     )
 
     def __init__(
         self,
         future: "asyncio.Future[Any]",
-        checks: tuple[Check, ...],
+        checks: tuple[Condition, ...],
         writes: tuple[Write, ...],
         length: int | None = None,
     ) -> None:
@@ -169,8 +185,10 @@ class TransactionPending(Pending):
         Args:
             length: The total size of the keys and values, if it has already been validated.
         """
+        self.ranges = [each for each in checks if isinstance(each, RangeRead)] if checks else []
+        self.ticket = 0  # Set by `plan_ranges`.
         if length is None:
-            length = check_transaction([Participant(NO_SHARD, checks, writes)])
+            length = check_transaction([Participant(NO_SHARD, _once_each(checks), writes)])
         super().__init__(future, (writes[0] if writes else checks[0]).key, _PUT)
         self.checks = checks
         self.writes = writes
@@ -179,12 +197,29 @@ class TransactionPending(Pending):
         # A configuration in which one group has all keys.
         self.colocated_in: ShardConfig | None = None
         self.is_committed = False  # Known to have committed, but the versions are not known yet.
-        count = len(checks) + len(writes)
+        self._set_size(len(checks) + len(writes), length)
+
+    def _set_size(self, count: int, length: int) -> None:
         self.size = OPERATION_OVERHEAD_BYTES * count + length
         self.is_large = count > TRANSACTION_OPERATIONS_MAX or length > TRANSACTION_BYTES_MAX
 
+    def plan_ranges(self, routing: Routing, nshards: int, new_ticket: Callable[[], int]) -> None:
+        """Divide the ranges among the shards, which decides the transaction's size.
+
+        A transaction with ranges needs this before it is routed.
+        """
+        check_key_count(sum([len(each.versions) for each in self.ranges]))
+        self.ticket = self.ranges[0].ticket or new_ticket()
+        self.parts = split_by_shard(self.checks, self.writes, routing, nshards)
+        parts = [share.part for share in self.parts]
+        length = check_transaction(
+            parts, LARGE_TRANSACTION_OPERATIONS_MAX, LARGE_TRANSACTION_BYTES_MAX
+        )
+        self._set_size(sum([len(part.checks) for part in parts]) + len(self.writes), length)
+
     def locate_shard(self, routing: Routing) -> ShardId:
-        self.parts = split_by_shard(self.checks, self.writes, routing)
+        if not self.ranges:
+            self.parts = split_by_shard(self.checks, self.writes, routing)
         return self.parts[0].part.shard
 
     def home_first_parts(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
@@ -207,7 +242,27 @@ class TransactionPending(Pending):
         assert session is not None, "a write must have a sequence number"
         parts = tuple([share.part for share in self.parts])
         numbers = session.number, self.seq, session.floor
-        return encode(_new(Commit, (self.shard, *numbers, parts, (), self.idempotency_key)))
+        details = parts, (), self.idempotency_key, self.ticket
+        return encode(_new(Commit, (self.shard, *numbers, *details)))
+
+    @property
+    def method(self) -> str:
+        """The oldest RPC method that can carry the transaction."""
+        if self.ranges:
+            return KV_8
+        return KV_6 if self.is_large else transaction_method(self.writes)
+
+
+def _once_each(checks: Sequence[Condition]) -> tuple[Check, ...]:
+    """Return the checks with one for each range, whatever the number of shards."""
+    return tuple(
+        [
+            Check(CheckKind.RANGE, each.key, RangeState(each.start, each.end, 0, b""))
+            if isinstance(each, RangeRead)
+            else each
+            for each in checks
+        ]
+    )
 
 
 def transaction_method(writes: Sequence[Write]) -> str:
@@ -320,7 +375,7 @@ class FinishPending(ControlPending):
 class PreparePending(Pending):
     """A `Prepare`, which is deduplicated like a write by the client's session in its shard."""
 
-    __slots__ = ("home_floor", "id", "is_piece", "part")
+    __slots__ = ("home_floor", "id", "is_piece", "part", "ticket")
 
     def __init__(
         self,
@@ -330,8 +385,10 @@ class PreparePending(Pending):
         part: Participant,
         session: ReadSession | None = None,
         is_piece: bool = False,
+        ticket: int = 0,
     ) -> None:
         super().__init__(future, b"", _PUT)
+        self.ticket = ticket
         self.read_session = session
         self.id = transaction
         self.home_floor = home_floor
@@ -358,6 +415,7 @@ class PreparePending(Pending):
                 checks,
                 writes,
                 self.is_piece,
+                self.ticket,
             )
         )
 
@@ -381,7 +439,7 @@ def _part_bytes(part: Participant) -> int:
     _, checks, writes = part
     size = OPERATION_OVERHEAD_BYTES * (len(checks) + len(writes))
     for _, key, operand in checks:
-        size += len(key) + (len(operand) if isinstance(operand, bytes) else 0)
+        size += len(key) + operand_bytes(operand)
     for write in writes:
         size += len(write.key) + (len(write.value) if isinstance(write, BatchWrite) else 0)
     return size
@@ -409,7 +467,7 @@ class AnchoredPending(TransactionPending):
     def __init__(
         self,
         future: "asyncio.Future[Any]",
-        checks: tuple[Check, ...],
+        checks: tuple[Condition, ...],
         writes: tuple[Write, ...],
         anchor: bytes,
     ) -> None:
@@ -429,7 +487,7 @@ class AnchoredPending(TransactionPending):
 
 # Argument validation
 
-_SINGLE: Final = (Version, Value, AtLeast, Put, Append, Delete, Add)
+_SINGLE: Final = (Version, Value, AtLeast, Range, Put, Append, Delete, Add)
 
 
 def to_operations(given: Iterable[T], what: str) -> tuple[T, ...]:
@@ -446,7 +504,7 @@ def to_operations(given: Iterable[T], what: str) -> tuple[T, ...]:
     return collection_items(given, what, "[Version(...)]" if what == "checks" else "[Put(...)]")
 
 
-def to_wire_check(at: int, check: object) -> Check:
+def to_wire_check(at: int, check: object) -> Condition:
     """Convert the check at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = check
     match check:
@@ -459,9 +517,14 @@ def to_wire_check(at: int, check: object) -> Check:
         case AtLeast():
             key, number = fields
             return Check(CheckKind.AT_LEAST, to_bytes(key, "key"), check_integer(number))
+        case Range():
+            return to_range_read(at, fields)
+        case RangeRead():  # A transaction function has listed it.
+            return check
         case _:
             raise InvalidArgument(
-                f"check {at} must be a Version, a Value or an AtLeast, not {type(check).__name__}"
+                f"check {at} must be a Version, a Value, an AtLeast or a Range, not "
+                f"{type(check).__name__}"
             )
 
 
@@ -527,13 +590,13 @@ def check_integer(number: object) -> int:
 
 
 def build_transaction(
-    future: "asyncio.Future[Any]", checks: Sequence[Check], writes: Sequence[Write]
+    future: "asyncio.Future[Any]", checks: Sequence[Condition], writes: Sequence[Write]
 ) -> TransactionPending:
     """Build a pending transaction. Raise `InvalidArgument` if it exceeds a limit."""
     return TransactionPending(future, tuple(checks), tuple(writes), _check_large(checks, writes))
 
 
-def _check_large(checks: Sequence[Check], writes: Sequence[Write]) -> int:
+def _check_large(checks: Sequence[Condition], writes: Sequence[Write]) -> int:
     """Validate a transaction that may take several commands, and return its size in bytes."""
-    parts = [Participant(ShardId(0), tuple(checks), tuple(writes))]
+    parts = [Participant(ShardId(0), _once_each(checks) if checks else (), tuple(writes))]
     return check_transaction(parts, LARGE_TRANSACTION_OPERATIONS_MAX, LARGE_TRANSACTION_BYTES_MAX)

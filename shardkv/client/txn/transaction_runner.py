@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
@@ -56,6 +56,8 @@ from shardkv.protocol.commands import Commit, Finish, ForgetOutcomes, ResolveOut
 from shardkv.protocol.kv import KV_3, Result
 from shardkv.transactions import TxnResult
 from shardkv.types import LOCKED, Answer, Code
+
+T = TypeVar("T")
 
 PROBE_SECONDS: Final = 1.0
 """How long a group may take to find that all nodes now support two-phase commit.
@@ -254,7 +256,7 @@ class TransactionRunner:
         self.key_queues = KeyQueues()
         self.runs: dict[_Run, None] = {}
         """The runs that have not finished."""
-        self._tasks: dict[asyncio.Task[None], None] = {}
+        self._tasks: dict[asyncio.Task[Any], None] = {}
         self._budget = budget
         self._forgettable: dict[ShardId, list[TransactionId]] = {}
         self._forget_timer: asyncio.TimerHandle | None = None
@@ -283,13 +285,14 @@ class TransactionRunner:
             self._budget.operations -= 1
             self._budget.size -= size
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine in the background."""
+    def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+        """Run a coroutine in the background. Closing waits briefly for it."""
         task = self.loop.create_task(work)
         self._tasks[task] = None
         task.add_done_callback(self._on_task_done)
+        return task
 
-    def _on_task_done(self, task: "asyncio.Task[None]") -> None:
+    def _on_task_done(self, task: "asyncio.Task[Any]") -> None:
         del self._tasks[task]
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error  # This is a bug, so let the loop's exception handler report it.
@@ -494,10 +497,12 @@ class _Run:
         return self._send_all((pending,), self._remaining, self._on_id_allocated)
 
     def _prepare_all(self, step: PrepareAll) -> Any:
-        (transaction, floor), parts, seconds, are_pieces = step
+        (transaction, floor, ticket), parts, seconds, are_pieces = step
         loop, session = self._runner.loop, self._read_session
         prepares = [
-            PreparePending(loop.create_future(), transaction, floor, part, session, are_pieces)
+            PreparePending(
+                loop.create_future(), transaction, floor, part, session, are_pieces, ticket
+            )
             for part in parts
         ]
         for prepare in prepares:  # Earlier steps may have used up most of the caller's time.
@@ -631,8 +636,9 @@ class _Run:
         engine, loop = self._runner.engine, self._runner.loop
         commit = self._commit
         if commit is None or commit.future.done():
-            home, session, seq = step.allocated.id
-            command = Commit(home, session, seq, step.allocated.floor, step.parts, step.others)
+            (home, session, seq), floor, ticket = step.allocated
+            ticket = ticket if step.parts else 0  # A leader has no reason to defer the others.
+            command = Commit(home, session, seq, floor, step.parts, step.others, None, ticket)
             commit = self._commit = CommitPending(loop.create_future(), command)
             commit.read_session, commit.on_timeout = self._read_session, self._on_commit_done
             engine.start(commit, step.seconds, self._on_commit_done)

@@ -13,10 +13,12 @@ Transactions use their own RPC methods and frames, which an older node rejects a
 operations are unaffected, because they have separate links and backoffs.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from labrpc.calls import CONTROL, NORMAL
 from labrpc.transport import Transport
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
@@ -36,7 +38,7 @@ from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
 from shardkv.errors import CheckFailed, NotOneShard, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.limits import FENCED_KEY_BYTES_MAX, TRANSACTION_BYTES_MAX
-from shardkv.protocol.commands import ResolveOutcome
+from shardkv.protocol.commands import Reserve, ResolveOutcome
 from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code, Row
@@ -64,9 +66,13 @@ class Transactions(Operations):
         if self._tracer is not None and pending not in self._contexts:
             with self._tracer.span(pending, self._contexts):
                 return await self.transact(pending, timeout)
+        started = self._loop.time()
+        if pending.ranges and not pending.ticket:
+            routing = await self.routing(timeout)
+            assert self.config is not None, "the routing is set with the first configuration"
+            pending.plan_ranges(routing, len(self.config.shards), self.shared.new_ticket)
         if pending.is_large:
             return await self.transact_large(pending, timeout, None)
-        started = self._loop.time()
         seconds = self.resolve_timeout(timeout)
         if not self.is_known_cross_group(pending) or not seconds > 0:
             try:
@@ -92,6 +98,8 @@ class Transactions(Operations):
             deadline=deadline,
             rng=self._rng,
             size=pending.size,
+            ticket=pending.ticket,
+            new_ticket=self.shared.new_ticket,
         )
         return self._get_runner().transact(coordinator, pending.read_session, pending.size)
 
@@ -116,7 +124,13 @@ class Transactions(Operations):
         pieces = [piece for share in pending.parts for piece in split_into_pieces(share, limit)]
         more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
         coordinator = (
-            LargeCoordinator(pieces, pending.writes, **more)
+            LargeCoordinator(
+                pieces,
+                pending.writes,
+                ticket=pending.ticket,
+                new_ticket=self.shared.new_ticket,
+                **more,
+            )
             if read is None
             else LockedRead(pieces, read, **more)
         )
@@ -173,6 +187,16 @@ class Transactions(Operations):
         return LockedSnapshot(
             keys, seen, read, routing, clock=self._loop.time, deadline=deadline, rng=self._rng
         )
+
+    def send_reservations(
+        self, commands: Sequence[Reserve], seconds: float
+    ) -> "asyncio.Future[list[Any]]":
+        """Send the commands in the background. The result has each one's response or error."""
+        pendings = [ControlPending(self._loop.create_future(), command) for command in commands]
+        for pending, command in zip(pendings, commands, strict=True):
+            pending.priority = NORMAL if command.ranges else CONTROL
+        runner = self._get_runner()
+        return runner.spawn(runner.run_all(pendings, seconds))
 
     async def close(self) -> None:
         """Close the engine, after briefly trying to send the outcomes that unlock keys."""

@@ -342,6 +342,26 @@ class TransactionView(Generic[V]):
         data = await self._transaction[stored]
         return default if data is None else self._schema.decode(stored, data)
 
+    async def scan(
+        self,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> list[tuple[str, V]]:
+        """Return the keys in a range, with their values, as `View.scan` selects them.
+
+        The transaction commits only if the range is unchanged. See `Transaction.list`.
+        """
+        schema = self._schema
+        bounds = [None if bound is None else schema.bound(bound) for bound in (start, end)]
+        rows = await self._transaction.list(
+            schema.bound(prefix), start=bounds[0], end=bounds[1], reverse=reverse, limit=limit
+        )
+        return [schema.item(row) for row in rows]
+
     def put(self, key: str, value: V, *, ttl: WriteTtl = ...) -> None:
         """Set the value of a key when the transaction commits. `ttl` is as for `View.put`."""
         stored = self._schema.key(key)

@@ -61,6 +61,7 @@ from shardkv.protocol.commands import (
     OpenSession,
     OpenSessionFor,
     Prepare,
+    Reserve,
 )
 from shardkv.protocol.compact_lists import LIST_COMPACT, decode_compact
 from shardkv.protocol.export_pages import LIST_EXPORT
@@ -424,7 +425,7 @@ def _sessions_used(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
         yield from [((each.home, each.session), _EXPIRED) for each in command.ids]
     elif isinstance(command, Finish):
         yield (command.id.home, command.id.session), _EXPIRED
-    elif not isinstance(command, OpenSession | OpenSessionFor):
+    elif not isinstance(command, OpenSession | OpenSessionFor | Reserve):
         if command.session:  # a TTL renewal has no session
             yield (command.shard, command.session), _EXPIRED
         if isinstance(command, Prepare):

@@ -42,16 +42,24 @@ from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.key_index.index import KeyIndex
 from shardkv.group.server.node_services import NodeServices, always
+from shardkv.group.server.range_fairness import RangeFairness, Writer
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import HOLD_SECONDS, KIB, MIB, VALUE_BYTES_MAX
-from shardkv.protocol import hinted_codec, migration, range_delete_codec, two_phase_codec
+from shardkv.protocol import (
+    hinted_codec,
+    migration,
+    range_codec,
+    range_delete_codec,
+    two_phase_codec,
+)
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import (
     Addition,
     Batch,
     BatchWrite,
     Check,
+    CheckKind,
     ClientRequest,
     Commit,
     DeleteRange,
@@ -63,6 +71,7 @@ from shardkv.protocol.commands import (
     OpenSessionFor,
     Prepare,
     RenewTtls,
+    Reserve,
     TransactionId,
     unlocks_keys,
 )
@@ -99,8 +108,8 @@ class ProposalFilter:
 
     Shard ownership and key locks are checked here only to save log space; the state machine checks
     them again on apply. Key-to-shard routing and free disk space are checked only here. The filter
-    also rejects commands above the group's feature level, and defers `Prepare` while a backup
-    starts. Each replica has one instance.
+    also rejects commands above the group's feature level, defers `Prepare` while a backup starts,
+    and lets older requests on a range go first (`reservations.py`). Each replica has one instance.
 
     Args:
         replica: Provides the rows that the state machine has applied.
@@ -111,6 +120,8 @@ class ProposalFilter:
         self._routing = routing
         self._replica = replica
         self._loop = asyncio.get_running_loop()
+        self.fairness = RangeFairness(machine, self._loop.time)
+        self._reservations = self.fairness.reservations
         self._paused_until = 0.0  # loop time in seconds
         self.on_prepare: Callable[[TransactionId], None] | None = None
         """Called for each `Prepare` that arrives, which shows that its client is alive."""
@@ -129,7 +140,11 @@ class ProposalFilter:
         if isinstance(command, Mutation):
             if self._routing(command.key) != command.shard or command.shard >= machine.nshards:
                 return _BAD_COMMAND
-            if has_disk_space and machine.can_fast_admit(command.shard):
+            if (
+                has_disk_space
+                and machine.can_fast_admit(command.shard)
+                and self._reservations.is_idle
+            ):
                 return None  # the common case
         elif command.shard >= machine.nshards or not self._is_routed_correctly(command):
             return _BAD_COMMAND
@@ -139,18 +154,21 @@ class ProposalFilter:
         if machine.level < NEWEST_FORMAT and machine.level < _format_of(command):
             # A member that does not support the format would stop.
             return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
-        if isinstance(command, Mutation | Batch | Commit):
-            conflict = self._check_conflicts(command)
-            if conflict is not None and machine.is_fresh(self._replica.store.reader, command):
-                return conflict
-        elif isinstance(command, DeleteRange):
-            if machine.is_unsafe_at_level(self._replica.store.reader, command):
-                return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
-        elif isinstance(command, Prepare):
+        if isinstance(command, Reserve):
+            return self.fairness.reserve(command)
+        if isinstance(command, Prepare):
             if self.on_prepare is not None:
                 self.on_prepare(command.id)
             if self._loop.time() < self._paused_until:
                 return LOCKED  # only new parts are deferred; existing ones can still finish
+        if isinstance(command, Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare):
+            conflict = self._check_conflicts(command)
+            if conflict is not None and machine.is_fresh(self._replica.store.reader, command):
+                return conflict
+        if isinstance(command, DeleteRange) and machine.is_unsafe_at_level(
+            self._replica.store.reader, command
+        ):
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
         return (
             None
             if has_disk_space or is_allowed_when_disk_full(command)
@@ -161,13 +179,20 @@ class ProposalFilter:
         """Return whether `shard` is valid and served by this group."""
         return shard < self._machine.nshards and self._machine.serves(shard)
 
-    def _check_conflicts(self, command: Mutation | Batch | Commit) -> Answer | None:
-        """Return a new command's rejection because of a lock or a missing shard, or None."""
+    def _check_conflicts(self, command: Writer) -> Answer | None:
+        """Return a new command's rejection for a missing shard, a reservation or a lock, if any."""
         if isinstance(command, Commit):
             for part in command.parts[1:]:
                 if not self._machine.serves(part.shard):
                     return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
-        return None if self._machine.passes_lock_check(command) else LOCKED
+        if self.fairness.is_relevant(command):
+            if not self._machine.is_fresh(self._replica.store.reader, command):
+                return None  # A duplicate must not leave a reservation that nobody ends.
+            if (deferral := self.fairness.check(command)) is not None:
+                return deferral
+        if isinstance(command, Mutation | Batch | Commit):
+            return None if self._machine.passes_lock_check(command) else LOCKED
+        return None
 
     def _is_routed_correctly(self, command: ClientRequest) -> bool:
         """Return whether every key of a command routes to the shard named for it."""
@@ -194,8 +219,9 @@ class ProposalFilter:
                 return True
 
     def _all_route_to(self, shard: int, keyed: Sequence[BatchWrite | Addition | Check]) -> bool:
-        for each in keyed:  # noqa: SIM110 - `all` would cost a generator step for each key
-            if self._routing(each.key) != shard:
+        for each in keyed:
+            # A range check applies to the keys of whichever shard it is sent to.
+            if self._routing(each.key) != shard and each[0] is not CheckKind.RANGE:
                 return False
         return True
 
@@ -208,6 +234,8 @@ def _format_of(command: ClientRequest) -> int:
         return hinted_codec.FORMAT
     if isinstance(command, DeleteRange):
         return range_delete_codec.format_of(command)
+    if isinstance(command, Reserve):
+        return range_codec.FORMAT
     if isinstance(command, OpenSessionFor):
         return 1  # users require format 4 on every node, and older nodes are then rejected
     return 1 if isinstance(command, Mutation | Batch | OpenSession) else two_phase_codec.FORMAT
@@ -331,7 +359,9 @@ class GroupServer:
         self._is_saturated = services.is_saturated
         self._uses_leases = replica.core.uses_leases
         self.key_index = KeyIndex(replica, rsm, machine, services.key_indexes)
-        self.key_expirer = KeyExpirer(replica, rsm, machine, services.now, services.wall)
+        self.key_expirer = KeyExpirer(
+            replica, rsm, machine, self.proposal_filter.fairness, services.now, services.wall
+        )
         rsm.listen_to_clocks(self.key_expirer.update_anchors)
         self.transfers = TransferSource(
             replica, rsm, machine, feed, rsm.notify_listeners, self.key_expirer.record_time

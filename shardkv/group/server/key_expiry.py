@@ -51,7 +51,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from raft.errors import NotLeader, RaftError
 from raft.host.background import start_background_task, wait_shielded
@@ -60,6 +60,7 @@ from raft.ports import Reader
 from raft.types import Term
 from shardctrler.types import ShardId
 from shardkv.group.server.group_machine import GroupStateMachine
+from shardkv.group.server.range_fairness import RangeFairness
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.ttl import NEVER, TtlEntry
 from shardkv.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
@@ -71,6 +72,9 @@ from shardkv.types import Answer, Code
 
 TICK_SECONDS: Final = 0.25
 """Interval at which the steady clock is read while any shard has a clock."""
+DEFERRED_SECONDS: Final = 0.05
+"""The pause after a range has held back the expiry of a key."""
+DueKeys: TypeAlias = Mapping[ShardId, Sequence[bytes]]
 STEP_SECONDS_MAX: Final = 0.5
 """Maximum advance of the steady clock per reading."""
 
@@ -204,9 +208,11 @@ class KeyExpirer:
         replica: Replica,
         rsm: GroupStateMachine,
         machine: StoreMachine,
+        fairness: RangeFairness,
         now: Callable[[], float] | None = None,
         wall: Callable[[], int] | None = None,
     ) -> None:
+        self._fairness = fairness
         self._replica = replica
         self._rsm = rsm
         self._machine = machine
@@ -467,12 +473,14 @@ class KeyExpirer:
         while self._can_advance_time and (
             shards := self._due_shards()[: self._batch_keys // SHARD_KEYS_MIN]
         ):
+            limit = max(self._batch_keys // len(shards), 1)
+            if deferred := self._deferred_shards(shards, min(limit, EXPIRE_KEYS_MAX)):
+                await self._expire_around(deferred, limit)
+                continue
             spent_before, started = self._rsm.expiry_seconds, self._loop.time()
             self._rsm.measures_expiry = True
             try:
-                done = await self._propose_expire(
-                    dict.fromkeys(shards, ()), max(self._batch_keys // len(shards), 1)
-                )
+                done = await self._propose_expire(dict.fromkeys(shards, ()), limit)
             finally:
                 self._rsm.measures_expiry = False
             if not done:
@@ -485,6 +493,31 @@ class KeyExpirer:
             elif took < target / 2:
                 self._batch_keys = min(self._batch_keys * 2, KEYS_MAX)
             await asyncio.sleep(took)
+
+    def _deferred_shards(self, shards: Sequence[ShardId], limit: int) -> DueKeys:
+        """Return the shards in which a range holds back due keys, each with its other due keys.
+
+        Expiry takes its turn like any other write (`reservations.py`).
+        """
+        deferred: dict[ShardId, Sequence[bytes]] = {}
+        for shard in filter(self._fairness.may_defer_expiry, shards):
+            ttls = self._machine.ttl_table(shard)
+            assert ttls is not None, "a shard with due keys is served here"
+            due = ttls.due_keys(self._replica.store.reader, self._cutoff(shard), limit)
+            if (free := self._fairness.admit_expiry(shard, due)) is not None:
+                deferred[shard] = free[:RENEW_KEYS_MAX]
+        return deferred
+
+    async def _expire_around(self, deferred: DueKeys, limit: int) -> None:
+        """Expire the keys that no range holds back, in all shards, and pause."""
+        others = [shard for shard in self._due_shards() if shard not in deferred]
+        deferred = {**deferred, **self._deferred_shards(others, min(limit, EXPIRE_KEYS_MAX))}
+        if unhindered := [shard for shard in others if shard not in deferred]:
+            await self._propose_expire(dict.fromkeys(unhindered, ()), limit)
+        named = {shard: keys for shard, keys in deferred.items() if keys}
+        if named and self._can_advance_time:
+            await self._propose_expire(named, 0)
+        await asyncio.sleep(DEFERRED_SECONDS)
 
     async def record_time(self, only: ShardId | None = None) -> None:
         """Record the current time of every shard that has keys with a TTL, or only of one."""

@@ -24,7 +24,14 @@ from shardkv.group.server.write_pacing import stored_bytes
 from shardkv.limits import BYTES_PER_COST, REPORTED_DELAY_SECONDS, RETRY_SECONDS
 from shardkv.protocol import migration
 from shardkv.protocol.admin import BadAdmin
-from shardkv.protocol.commands import DeleteRange
+from shardkv.protocol.commands import (
+    ClientRequest,
+    Commit,
+    DeleteRange,
+    Mutation,
+    Prepare,
+    RangeState,
+)
 from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import (
     KV,
@@ -32,6 +39,7 @@ from shardkv.protocol.kv import (
     KV_3,
     KV_4,
     KV_6,
+    KV_8,
     LEVEL_TOO_LOW,
     LEVELS,
     BadFrame,
@@ -53,12 +61,16 @@ _FEATURE_NAMES: Final = {
     KV_3: "TTLs, locks and cross-group transactions",
     KV_4: "writes that keep a key's TTL and sub-second TTLs",
     KV_6: "large transactions",
+    KV_8: "ranges in transactions",
 }
 INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
 _THIS_NODE: Final = Caller(OWN_PROCESS)
 FRAME_COST: Final = 1
 """The admission cost of a frame in addition to that of its operations."""
 DELETED_KEYS_PER_COST: Final = 2
+CHECKED_ROWS_PER_COST: Final = 16
+SEEK_ROWS: Final = 3
+"""Finding a range in one shard takes as long as checking this many rows."""
 SLICED_BYTES_MIN: Final = 4096
 """Smaller frames are decoded at once, because they take little longer than waiting would."""
 
@@ -176,19 +188,19 @@ class StoreService:
         if not server.rsm.is_leader:  # A redirect costs no more than a rejection.
             return Reply(Status.NOT_LEADER, server.machine.config_number, server.leader())
         size = len(frame.operations)
-        write_bytes = delete_cost = 0
+        write_bytes = scan_cost = 0
         for operation in frame.operations:
             if type(operation) is Proposal:
                 write_bytes += len(operation.data)
-                if type(operation.command) is DeleteRange:
-                    delete_cost += operation.command.keys_max // DELETED_KEYS_PER_COST
+                if type(operation.command) is not Mutation:
+                    scan_cost += _scan_cost(operation.command)
         if write_bytes and method in LEVELS and server.machine.level < LEVELS[method]:
             await self._require_feature_level(server, frame, method)
 
         queue = self.write_queue if write_bytes else self.read_queue
         ticket = None
         if caller.source is not OWN_PROCESS:  # HTTP and gRPC requests have passed their own queues.
-            cost = FRAME_COST + size + write_bytes // BYTES_PER_COST + delete_cost
+            cost = FRAME_COST + size + write_bytes // BYTES_PER_COST + scan_cost
             ticket = queue.try_admit(cost, caller)
             # Commands that unlock keys never wait, even if their frame has other commands too.
             if ticket is None and frame.is_urgent:
@@ -320,6 +332,18 @@ def decode_or_refuse(decode: Callable[[bytes], T], body: bytes) -> T:
         return decode(body)
     except (BadFrame, BadAdmin) as error:
         raise Refused(INVALID_ARGUMENT, str(error)) from None
+
+
+def _scan_cost(command: ClientRequest) -> int:
+    """Return the admission cost of the ranges that a command deletes or checks."""
+    if isinstance(command, DeleteRange):
+        return command.keys_max // DELETED_KEYS_PER_COST
+    if not isinstance(command, Commit | Prepare) or not command.ticket:
+        return 0
+    parts = command.parts if isinstance(command, Commit) else [command.part]
+    states = [check.operand for part in parts for check in part.checks]
+    rows = sum([SEEK_ROWS + state.keys for state in states if isinstance(state, RangeState)])
+    return rows // CHECKED_ROWS_PER_COST
 
 
 def _with_delay(reply: Reply, seconds: float) -> Reply:

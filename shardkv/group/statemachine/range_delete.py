@@ -23,12 +23,12 @@ feature level, which rises through the log. Entries that were logged at level 6 
 """
 
 import re
-from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from raft.disk.range_heads import heads
 from raft.ports import Reader, Rows
+from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import (
     DATA,
     DATA_KEY_BYTES,
@@ -48,12 +48,8 @@ from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, is_segment_k
 BYTES_PER_KEY: Final = 4 * KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
 _OPEN_BRACE: Final = ord("{")
-_AFTER_HIDDEN: Final = after_prefix(HIDDEN)
 _HEADS: Final = (TREE_HEAD, LEGACY_HEAD)
 _CLAIM_AT_LEVEL_6: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
-
-Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
-"""Returns the rows between two keys."""
 
 
 class _Action(Enum):
@@ -180,10 +176,3 @@ def _may_be_deleted(key: bytes, level: int) -> bool:
     if form is None or form.level > level:
         return True
     return form.classify(key, None, None) is not RowKind.INTERNAL
-
-
-def visible_rows(scan: Scan, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Scan `[lo, hi)` without reading the hidden keys, which may be gigabytes."""
-    for begin, end in ((lo, min(hi, base + HIDDEN)), (max(lo, base + _AFTER_HIDDEN), hi)):
-        if begin < end:
-            yield from scan(begin, end)

@@ -74,6 +74,7 @@ from shardkv.protocol.commands import (
     RaiseFeatureLevel,
     RecoverMigration,
     RenewTtls,
+    Reserve,
     ResolveOutcome,
     RestartTransfer,
     TrackKeys,
@@ -105,6 +106,7 @@ ShardCommand: TypeAlias = (
     | Finish
     | ResolveOutcome
     | ForgetOutcomes
+    | Reserve
     | ExpireKeys
     | RenewTtls
     | OpenSession
@@ -328,6 +330,8 @@ class StoreMachine(OwnedShards):
                 return two_phase_commit.settle(self, held, command, rows)
             case ForgetOutcomes():
                 return two_phase_commit.forget(self, held, command, rows)
+            case Reserve():
+                return DONE
             case ExpireKeys():
                 return ttl_commands.expire(self, held, command, rows)
             case RenewTtls():
@@ -623,7 +627,9 @@ class StoreMachine(OwnedShards):
             and would_damage_collection(self.shards[command.shard], command, rows)
         )
 
-    def is_fresh(self, rows: Reader, command: Mutation | Batch | Commit | DeleteRange) -> bool:
+    def is_fresh(
+        self, rows: Reader, command: Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare
+    ) -> bool:
         """Return whether a command is new. A retry must get its result through the log."""
         sessions = self.shards[command.shard].sessions
         digest = command.digest

@@ -8,13 +8,15 @@ slot, so that deleted rows do not build up a long range of tombstones:
 ===============  ===================================================================================
 `p` u16 slot     a prepared part: format, transaction ID, the session's floor in the home shard, the
                  checked keys, and [operation, key, value, version, ttl, due] for each write. The
-                 format is 2 for a piece, which requires feature level 6, and otherwise 1
+                 format is 2 for a piece, which requires feature level 6, and otherwise 1. A part
+                 that locks ranges has format 3, which requires level 8 and adds whether it is a
+                 piece, and [lo, hi or nil] for each range
 `o` u16 slot     a commit record: format, transaction ID, the participant shards
 ===============  ===================================================================================
 """
 
 from bisect import insort
-from collections.abc import Iterable
+from collections.abc import Sequence
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -25,7 +27,8 @@ from shardctrler.types import ShardId
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.limits import OUTCOMES_MAX, PARTS_MAX
 from shardkv.protocol.command_codec import pack
-from shardkv.protocol.commands import Addition, BatchWrite, Check, Op, TransactionId
+from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op, TransactionId
+from shardkv.protocol.range_checks import KEYS_END, Span, checked_spans, is_covered
 from shardkv.types import SessionId
 
 _COMMIT_RECORDS: Final = b"o"
@@ -34,6 +37,10 @@ _END: Final = b"q"
 _SLOT: Final = Struct(">H")
 _FORMAT: Final = 1
 _PIECE_FORMAT: Final = 2
+_RANGES_FORMAT: Final = 3
+_PART_FIELDS: Final = ((_FORMAT, 4), (_PIECE_FORMAT, 4), (_RANGES_FORMAT, 6))
+_COMMIT_RECORD_FIELDS: Final = ((_FORMAT, 2),)
+_RANGE: Final = CheckKind.RANGE
 CACHED_BYTES_MAX: Final = 1024
 """Maximum total size of the keys and values of a part that is cached in memory."""
 CACHED_KEYS_MAX: Final = 32
@@ -69,6 +76,8 @@ class PreparedPart(NamedTuple):
     checked: tuple[bytes, ...]
     writes: tuple[PreparedWrite, ...]
     is_piece: bool = False
+    ranges: tuple[Span, ...] = ()
+    """The ranges that it has checked."""
 
     def encode(self) -> bytes:
         return encode_part(self)
@@ -89,6 +98,7 @@ class TransactionTable:
         "commit_records",
         "parts",
         "pieces",
+        "range_locks",
         "with_ttl",
         "write_locks",
     )
@@ -107,8 +117,10 @@ class TransactionTable:
         self._cached_parts: dict[TransactionId, PreparedPart] = {}  # cache of the small parts
         self.commit_records: dict[TransactionId, tuple[ShardId, ...]] = {}
         """The commit records, each with its participant shards."""
-        self.write_locks: dict[bytes, None] = {}
-        """The write-locked keys."""
+        self.write_locks: dict[bytes, TransactionId] = {}
+        """The write-locked keys, each with the transaction that will write it."""
+        self.range_locks: list[tuple[TransactionId, bytes, bytes]] = []
+        """The locked ranges, each as its transaction and its bounds (`range_checks.py`)."""
         self._read_locks: dict[bytes, int] = {}  # key -> number of parts that read-lock it
         self._part_slots = _SlotAllocator()
         self._commit_slots = _SlotAllocator()
@@ -140,28 +152,65 @@ class TransactionTable:
 
     def is_locked(self, key: bytes) -> bool:
         """Return whether the key is locked, so that a write to it must wait."""
-        return key in self.write_locks or key in self._read_locks
+        return key in self.write_locks or key in self._read_locks or self.is_range_locked(key)
+
+    def is_range_locked(self, key: bytes, own: TransactionId | None = None) -> bool:
+        """Return whether a transaction other than `own` has locked a range with this key (R4)."""
+        for id_, lo, hi in self.range_locks:
+            if lo <= key < hi and id_ != own:
+                return is_covered(key)
+        return False
+
+    def has_range_lock_on(self, spans: Sequence[Span], own: TransactionId | None) -> bool:
+        """Return whether a transaction other than `own` has locked a part of these ranges."""
+        return any(
+            lo < end and start < hi and id_ != own
+            for id_, lo, hi in self.range_locks
+            for start, end in spans
+        )
+
+    def has_write_lock_in(self, spans: Sequence[Span], own: TransactionId | None) -> bool:
+        """Return whether a transaction other than `own` will write in these ranges (R3)."""
+        return any(
+            lo <= key < hi and id_ != own and is_covered(key)
+            for lo, hi in spans
+            for key, id_ in self.write_locks.items()
+        )
 
     def has_conflict(
-        self, checks: Iterable[Check], writes: Iterable[BatchWrite | Addition]
+        self,
+        checks: Sequence[Check],
+        writes: Sequence[BatchWrite | Addition],
+        own: TransactionId | None = None,
     ) -> bool:
-        """Return whether a transaction's checks or writes conflict with the locks held here."""
+        """Return whether a transaction's checks or writes conflict with the locks held here.
+
+        Args:
+            own: The transaction's ID, if the shard may hold other pieces of it.
+        """
         if not self.parts:
             return False
         written, checked = self.write_locks, self._read_locks
         return bool(
-            [check for check in checks if check.key in written]
+            [check for check in checks if check.key in written and check.kind is not _RANGE]
             or [write for write in writes if write.key in written or write.key in checked]
+            or (
+                self.range_locks
+                and [each for each in writes if self.is_range_locked(each.key, own)]
+            )
+            or (written and checks and self.has_write_lock_in(checked_spans(checks), own))
         )
 
     def _lock(self, part: PreparedPart) -> None:
         self.parts[part.id] = part.home_floor
         for write in part.writes:
-            self.write_locks[write.key] = None
+            self.write_locks[write.key] = part.id
             if write.ttl > 0:
                 self.with_ttl.add(part.id)
         for key in part.checked:
             self._read_locks[key] = self._read_locks.get(key, 0) + 1
+        for lo, hi in part.ranges:
+            self.range_locks.append((part.id, lo, hi))
 
     # Prepared parts
 
@@ -187,7 +236,8 @@ class TransactionTable:
         self._lock(part)
 
     def _add_piece(self, piece: PreparedPart, slot: int) -> None:
-        smallest = min([*piece.checked, *[write.key for write in piece.writes]])
+        starts = [lo for lo, _ in piece.ranges]
+        smallest = min([*piece.checked, *starts, *[write.key for write in piece.writes]])
         insort(self.pieces.setdefault(piece.id, []), (smallest, slot))
 
     def pop_part(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
@@ -210,6 +260,8 @@ class TransactionTable:
             self._read_locks[checked] -= 1
             if not self._read_locks[checked]:
                 del self._read_locks[checked]
+        for lo, hi in part.ranges:
+            self.range_locks.remove((id_, lo, hi))
         return part
 
     # Commit records
@@ -270,25 +322,33 @@ class _SlotAllocator:
 
 def _is_small(part: PreparedPart) -> bool:
     """Return whether a part is small enough to cache. A shard holds up to `PARTS_MAX`."""
-    if len(part.checked) + len(part.writes) > CACHED_KEYS_MAX:
+    if len(part.checked) + len(part.writes) + len(part.ranges) > CACHED_KEYS_MAX:
         return False
     left = CACHED_BYTES_MAX
     for key in part.checked:
         left -= len(key)
     for write in part.writes:
         left -= len(write.key) + len(write.value)
+    for lo, hi in part.ranges:
+        left -= len(lo) + len(hi)
     return left >= 0
 
 
 def encode_part(part: PreparedPart) -> bytes:
-    return msgpack.packb((_PIECE_FORMAT if part.is_piece else _FORMAT, *part[:-1]))
+    if not part.ranges:
+        return msgpack.packb((_PIECE_FORMAT if part.is_piece else _FORMAT, *part[:4]))
+    ranges = [(lo, None if hi == KEYS_END else hi) for lo, hi in part.ranges]
+    return msgpack.packb((_RANGES_FORMAT, *part[:5], ranges))
 
 
 def decode_part(key: bytes, row: bytes) -> PreparedPart:
-    version, id_, home_floor, checked, writes = _unpack_fields(key, row, 4, _PIECE_FORMAT)
+    version, id_, home_floor, checked, writes, *more = _unpack_fields(key, row, _PART_FIELDS)
     prepared = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
-    is_piece = version != _FORMAT
-    return PreparedPart(_decode_id(id_), home_floor, tuple(checked), tuple(prepared), is_piece)
+    is_piece, bounds = more or (version == _PIECE_FORMAT, ())
+    ranges = tuple([(lo, KEYS_END if hi is None else hi) for lo, hi in bounds])
+    return PreparedPart(
+        _decode_id(id_), home_floor, tuple(checked), tuple(prepared), is_piece, ranges
+    )
 
 
 def encode_commit_record(id_: TransactionId, participants: tuple[ShardId, ...]) -> bytes:
@@ -296,7 +356,7 @@ def encode_commit_record(id_: TransactionId, participants: tuple[ShardId, ...]) 
 
 
 def decode_commit_record(key: bytes, row: bytes) -> tuple[TransactionId, tuple[ShardId, ...]]:
-    _, id_, participants = _unpack_fields(key, row, 2, _FORMAT)
+    _, id_, participants = _unpack_fields(key, row, _COMMIT_RECORD_FIELDS)
     return _decode_id(id_), tuple(participants)
 
 
@@ -305,8 +365,11 @@ def _decode_id(fields: list[Any]) -> TransactionId:
     return TransactionId(ShardId(home), SessionId(session), seq)
 
 
-def _unpack_fields(key: bytes, row: bytes, count: int, newest: int) -> list[Any]:
-    """Return the format number and the `count` fields after it, without validating their contents.
+def _unpack_fields(key: bytes, row: bytes, counts: Sequence[tuple[int, int]]) -> list[Any]:
+    """Return the format number and the fields after it, without validating their contents.
+
+    Args:
+        counts: Each valid format, with its number of fields.
 
     Raises:
         RowDamaged: The row is empty, or has the wrong format or number of fields.
@@ -314,6 +377,6 @@ def _unpack_fields(key: bytes, row: bytes, count: int, newest: int) -> list[Any]
     if not row:
         raise RowDamaged(key, row)
     fields = msgpack.unpackb(row)
-    if type(fields) is not list or fields[0] not in (_FORMAT, newest) or len(fields) != 1 + count:
+    if type(fields) is not list or not fields or (fields[0], len(fields) - 1) not in counts:
         raise RowDamaged(key, row)
     return fields

@@ -35,6 +35,7 @@ from raft.disk.overlay import Overlay
 from raft.ports import Reader, Rows
 from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.ownership import OwnedShards
+from shardkv.group.statemachine.range_checks import RangeChecker
 from shardkv.group.statemachine.rows import (
     decode_row,
     encode_row,
@@ -46,11 +47,11 @@ from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     Addition,
     BatchWrite,
-    Check,
     CheckKind,
     Commit,
     Op,
     Participant,
+    RangeState,
 )
 from shardkv.types import ABSENT, Answer, Code
 
@@ -64,19 +65,15 @@ Puts: TypeAlias = tuple[BatchWrite, ...]
 
 def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -> Answer:
     """Evaluate all checks and apply all writes, or reject permanently without side effects."""
-    before = 0
-    for shard, checks, _ in parts:
-        if checks:
-            data_prefix = machine.shards[shard].data_prefix
-            failed_check = first_failed_check(rows, data_prefix, checks)
-            if failed_check is not None:
-                return Answer(Code.CHECK_FAILED, (before + failed_check[0], failed_check[1]))
-            before += len(checks)
+    if (rejection := failed_check(machine, parts, rows)) is not None:
+        return rejection
     if _are_plain_puts(machine, parts):  # nothing else can fail, so no overlay is needed
         versions: list[int] = []
         for shard, _, writes in parts:
-            versions += _put_all(machine.shards[shard], cast(Puts, writes), rows)
+            if writes:
+                versions += _put_all(machine.shards[shard], cast(Puts, writes), rows)
         return Answer(_OK, tuple(versions))
+    parts = tuple([part for part in parts if part.writes])
     if len(parts) == 1 and len(parts[0].writes) == 1:
         held, write = machine.shards[parts[0].shard], parts[0].writes[0]
         if held.changes is None and write.ttl_ms != KEEP_TTL_MS:
@@ -141,7 +138,7 @@ def _are_plain_puts(machine: OwnedShards, parts: tuple[Participant, ...]) -> boo
     however often the transaction writes it.
     """
     for shard, _, writes in parts:
-        if machine.shards[shard].changes is not None or not are_puts(writes):
+        if writes and (machine.shards[shard].changes is not None or not are_puts(writes)):
             return False
     return True
 
@@ -209,26 +206,38 @@ def parse_integer(value: bytes | None) -> int | None:
     return number if -INTEGER_MAX <= number <= INTEGER_MAX else None
 
 
-def first_failed_check(
-    rows: Reader, data_prefix: bytes, checks: Sequence[Check]
-) -> tuple[int, int] | None:
-    """Return the zero-based position of the first failed check and its key's version, or None."""
-    for at, (kind, key, operand) in enumerate(checks):
-        row_key = data_prefix + key
-        data = rows.get(row_key)
-        if kind is _VERSION:  # the most common check
-            version = 0 if data is None else row_version(row_key, data)
-            if version != operand and (operand is not None or not version):
-                return at, version
-            continue
-        value, version = ABSENT if data is None else decode_row(row_key, data)
-        match kind:
-            case CheckKind.VALUE:
-                is_true = value == operand
-            case CheckKind.AT_LEAST:
-                number = parse_integer(value)
-                assert isinstance(operand, int), "guaranteed by the codec"
-                is_true = number is not None and number >= operand
-        if not is_true:
-            return at, version
+def failed_check(machine: OwnedShards, parts: Sequence[Participant], rows: Reader) -> Answer | None:
+    """Return the rejection for the first check that fails, or None if all hold.
+
+    A check's position counts the checks of all earlier parts.
+    """
+    at = 0
+    ranges: RangeChecker | None = None
+    for shard, checks, _ in parts:
+        data_prefix = machine.shards[shard].data_prefix
+        for kind, key, operand in checks:
+            if isinstance(operand, RangeState):
+                ranges = ranges or RangeChecker(rows)
+                code = ranges.check(data_prefix, key, operand)
+                if code is not _OK:
+                    return Answer(code, (at, 0) if code is Code.CHECK_FAILED else ())
+            elif (version := _failing_version(rows, data_prefix + key, kind, operand)) is not None:
+                return Answer(Code.CHECK_FAILED, (at, version))
+            at += 1
     return None
+
+
+def _failing_version(
+    rows: Reader, row_key: bytes, kind: CheckKind, operand: int | bytes | None
+) -> int | None:
+    """Return the key's version if a check of it fails, and None if it holds."""
+    data = rows.get(row_key)
+    if kind is _VERSION:  # the most common check
+        version = 0 if data is None else row_version(row_key, data)
+        return None if version == operand or (operand is None and version) else version
+    value, version = ABSENT if data is None else decode_row(row_key, data)
+    if kind is CheckKind.VALUE:
+        return None if value == operand else version
+    number = parse_integer(value)
+    assert isinstance(operand, int), "guaranteed by the codec"
+    return None if number is not None and number >= operand else version

@@ -231,6 +231,16 @@ class TtlTable:
 
     # Expiry
 
+    def due_keys(self, rows: Reader, time: int, limit: int) -> list[bytes]:
+        """Return the first keys that `expire` would examine at `time`."""
+        keys: list[bytes] = []
+        for index_key, _ in rows.range(self._index_lo, self._index_hi):
+            check_at, key = self._parse_index_key(index_key)
+            if check_at > time or len(keys) == limit:
+                break
+            keys.append(key)
+        return keys
+
     def expire(
         self,
         rows: Rows,

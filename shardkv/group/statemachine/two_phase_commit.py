@@ -57,6 +57,8 @@ READ (key was checked)     allowed    waits          allowed              reject
 WRITE (write is pending)   waits      waits          rejected             rejected
 =========================  =========  =============  ===================  ===================
 
+A checked range has a READ lock on all of its keys, present or not (`range_checks.py`).
+
 A transaction within one group is a `Commit` without participants (`transactions.py`).
 `transaction_table.py` stores the prepared parts, locks and commit records.
 """
@@ -83,6 +85,7 @@ from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     Addition,
     BatchWrite,
+    CheckKind,
     Commit,
     Finish,
     ForgetOutcomes,
@@ -92,13 +95,15 @@ from shardkv.protocol.commands import (
     PreparedId,
     ResolveOutcome,
 )
-from shardkv.protocol.transaction_codec import LARGE_FORMAT, commit_format
+from shardkv.protocol.range_checks import checked_spans
+from shardkv.protocol.transaction_codec import commit_format
 from shardkv.protocol.ttl_codec import oldest_format
 from shardkv.types import DONE, LOCKED, Answer, Code, SessionId
 
 _LOCK_CONFLICT: Final = Answer(Code.LOCK_CONFLICT)
 _OK: Final = Code.OK  # looking up an enum member takes 60 ns
 _PUT: Final = Op.PUT
+_RANGE: Final = CheckKind.RANGE
 
 
 # The home shard (coordinator)
@@ -108,7 +113,7 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
     """Apply a transaction atomically and at most once, and record the decision."""
     if machine.level < two_phase_codec.FORMAT and machine.level < commit_format(command):
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
-    if not command.parts and machine.level < LARGE_FORMAT:
+    if (command.ticket or not command.parts) and machine.level < commit_format(command):
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not home.serves:
         return machine.not_served(home)
@@ -203,7 +208,9 @@ def forget(machine: OwnedShards, home: HeldShard, command: ForgetOutcomes, rows:
 
 def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
     """Check and lock the keys and store the pending writes, or reject the part permanently."""
-    needed = oldest_format(command) if command.is_piece else two_phase_codec.FORMAT
+    needed = two_phase_codec.FORMAT
+    if command.is_piece or command.ticket:
+        needed = oldest_format(command)
     if machine.level < needed:
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     id_ = command.id
@@ -231,11 +238,10 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     id_ = command.id
     writes = command.writes
     is_piece = command.is_piece
-    if not txns.can_add_part(id_, is_piece) or txns.has_conflict(command.checks, writes):
+    if not txns.can_add_part(id_, is_piece) or txns.has_conflict(command.checks, writes, id_):
         return _LOCK_CONFLICT
-    failed_check = transactions.first_failed_check(rows, held.data_prefix, command.checks)
-    if failed_check is not None:
-        return Answer(Code.CHECK_FAILED, failed_check)
+    if (rejection := transactions.failed_check(machine, (command.part,), rows)) is not None:
+        return rejection
     highest = held.highest, held.highest_deleted
     details: list[int] = []
     prepared: list[PreparedWrite] = []
@@ -255,8 +261,9 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
             prepared.append(_to_prepared_write(write, new, held.ttls.time))
     if highest != (held.highest, held.highest_deleted):
         held.store_versions(rows)
-    checked = tuple(sorted({check.key for check in command.checks})) if command.checks else ()
-    part = PreparedPart(id_, command.home_floor, checked, tuple(prepared), is_piece)
+    checked = tuple(sorted({key for kind, key, _ in command.checks if kind is not _RANGE}))
+    ranges = tuple(checked_spans(command.checks)) if command.ticket else ()
+    part = PreparedPart(id_, command.home_floor, checked, tuple(prepared), is_piece, ranges)
     txns.add_part(rows, part)
     held.update_fast_paths()
     machine.parts_prepared += 1

@@ -38,7 +38,7 @@ from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.usage import LIMIT_DEFAULT
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
+from shardkv.transactions import Range, TxnCheck, TxnResult, TxnWrite
 from shardkv.types import BatchOperation, KeyVersion, Row
 
 Key = TypeVar("Key", bound=bytes | str)
@@ -170,7 +170,10 @@ class AuthorizedClerk:
         timeout: float | None = None,
     ) -> TxnResult:
         all_checks, all_writes = list(checks), list(writes)
-        self._authorize_all(READ, [check.key for check in all_checks])
+        self._authorize_all(READ, [each.key for each in all_checks if not isinstance(each, Range)])
+        for check in all_checks:
+            if isinstance(check, Range):
+                self._authorize_range(check.prefix, {"start": check.start, "end": check.end})
         self._authorize_all(WRITE, [write.key for write in all_writes])
         return await self.clerk.txn(all_checks, all_writes, session=session, timeout=timeout)
 

@@ -4,7 +4,6 @@ from itertools import permutations, product
 
 import pytest
 
-from shardkv.client.listing import pinned_shard
 from shardkv.client.recipes.lock_queue import (
     NAME_BYTES_MAX,
     ClaimValidity,
@@ -13,7 +12,7 @@ from shardkv.client.recipes.lock_queue import (
 )
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import ListEntry
-from shardkv.routing import SlotRouting
+from shardkv.routing import SlotRouting, pinned_shard
 from shardkv.types import KeyVersion
 
 TTL = 20.0

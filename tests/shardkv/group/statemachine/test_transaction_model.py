@@ -16,7 +16,7 @@ from shardkv.group.statemachine import execution, transactions, two_phase_commit
 from shardkv.group.statemachine.change_log import ChangeTrackingRows
 from shardkv.group.statemachine.rows import encode_row
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.group.statemachine.transactions import first_failed_check
+from shardkv.group.statemachine.transactions import _failing_version
 from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.commands import (
     Check,
@@ -93,7 +93,7 @@ def what_another_shard_gets_is_not_copied(patch: pytest.MonkeyPatch) -> None:
 
 
 def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(transactions, "first_failed_check", lambda rows, prefix, checks: None)
+    patch.setattr(transactions, "failed_check", lambda machine, parts, rows: None)
 
 
 def refusals_keep_the_versions_in_memory(patch: pytest.MonkeyPatch) -> None:
@@ -138,5 +138,5 @@ def test_at_least_check_holds_only_for_numbers() -> None:
         rows = MemoryRows({} if value is None else {b"k": encode_row(1, value)})
         check = Check(CheckKind.AT_LEAST, b"k", least)
 
-        holds = first_failed_check(rows, b"", [check]) is None
+        holds = _failing_version(rows, b"k", check.kind, least) is None
         assert holds == is_true(check, Row(value, KeyVersion(1))), (value, least)

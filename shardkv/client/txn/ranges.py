@@ -1,0 +1,194 @@
+"""Range reads in transactions: what a listing returns, and the checks that cover it.
+
+`statemachine/range_checks.py` states the invariant and the rules that the labels refer to. This
+module performs no I/O.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from shardctrler.types import ShardId
+from shardkv.client.engine.arguments import check_version, encode_key
+from shardkv.client.selection import select
+from shardkv.errors import InvalidArgument
+from shardkv.limits import RANGE_BYTES_MAX, RANGE_KEYS_MAX
+from shardkv.protocol.commands import Check, CheckKind, RangeState, ReservedRange
+from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.lists import ListEntry
+from shardkv.protocol.range_checks import digest_of, is_covered, span_of
+from shardkv.routing import Routing, pinned_shard
+from shardkv.types import KeyVersion
+from shardkv.util.text import quoted
+
+ADVICE = "narrow the range, or work through it in several transactions with `limit`"
+
+
+class RangeRead(NamedTuple):
+    """A validated range check, before it is divided among the shards.
+
+    Attributes:
+        key: The longest prefix of all keys in the range, which decides the permission.
+        versions: The keys that the range must hold, in order, each with its version.
+        ticket: The ticket of the transaction function that read it, or 0 if there is none.
+    """
+
+    key: bytes
+    start: bytes
+    end: bytes | None
+    versions: Sequence[tuple[bytes, int]] = ()
+    ticket: int = 0
+
+    @property
+    def bounds(self) -> ReservedRange:
+        return ReservedRange(self.key, self.start, self.end)
+
+    def checks_by_shard(self, routing: Routing, nshards: int) -> Mapping[ShardId, Check]:
+        """Return a check for every shard that can have a key in the range (R1)."""
+        seen: dict[ShardId, list[tuple[bytes, int]]] = {}
+        for pair in self.versions:
+            seen.setdefault(routing(pair[0]), []).append(pair)
+        checks = dict.fromkeys(shards_of(self.key, routing, nshards), self._check(()))
+        checks.update({shard: self._check(versions) for shard, versions in seen.items()})
+        return checks
+
+    def _check(self, versions: Sequence[tuple[bytes, int]]) -> Check:
+        state = RangeState(self.start, self.end, len(versions), digest_of(versions))
+        return Check(CheckKind.RANGE, self.key, state)
+
+
+def shards_of(prefix: bytes, routing: Routing, nshards: int) -> Sequence[ShardId]:
+    """Return the shards that can have a key with this prefix."""
+    pinned = pinned_shard(routing, prefix)
+    return [*map(ShardId, range(nshards))] if pinned is None else [pinned]
+
+
+def to_range(prefix: Any, start: Any, end: Any, reverse: Any = False) -> RangeRead:
+    """Validate the arguments that select a range, and return it without keys."""
+    selection = select(prefix, start, end, reverse)
+    if selection.scope.startswith(HIDDEN):
+        raise InvalidArgument("a transaction cannot read a range of the store's reserved keys")
+    return RangeRead(selection.scope, selection.bounds.start, selection.bounds.end)
+
+
+def to_range_read(at: int, check: Any) -> RangeRead:
+    """Validate the `Range` at index `at` of a transaction's checks."""
+    read = to_range(check.prefix, check.start, check.end)
+    given = {} if check.versions is None else check.versions
+    if not isinstance(given, Mapping):
+        raise InvalidArgument(
+            f"check {at}: versions must map keys to their versions, not be {type(given).__name__}"
+        )
+    check_key_count(len(given))
+    lo, hi = span_of(*read.bounds)
+    versions: dict[bytes, int] = {}
+    for name, number in given.items():
+        key, version = encode_key(name), check_version(number)
+        if not lo <= key < hi:
+            raise InvalidArgument(f"check {at}: the key {quoted(key)} is outside the range")
+        if not version or versions.setdefault(key, version) != version:
+            raise InvalidArgument(
+                f"check {at}: the key {quoted(key)} needs exactly one version above 0; leave out "
+                "a key that must not exist"
+            )
+    return read._replace(
+        versions=sorted([pair for pair in versions.items() if is_covered(pair[0])])
+    )
+
+
+def check_key_count(keys: int) -> None:
+    if keys > RANGE_KEYS_MAX:
+        raise InvalidArgument(
+            f"the ranges of a transaction are limited to {RANGE_KEYS_MAX} keys; {ADVICE}"
+        )
+
+
+class ListedTotals:
+    """What one attempt of a transaction function has listed so far."""
+
+    def __init__(self) -> None:
+        self.keys = 0
+        self._bytes = 0
+
+    def add(self, row: ListEntry) -> None:
+        """Count a row, and raise `InvalidArgument` if it exceeds a limit."""
+        self.keys += 1
+        self._bytes += len(row.value or b"")
+        check_key_count(self.keys)
+        if self._bytes > RANGE_BYTES_MAX:
+            raise InvalidArgument(
+                f"the ranges of a transaction are limited to {RANGE_BYTES_MAX} bytes of values; "
+                f"{ADVICE}"
+            )
+
+
+class RangeListing:
+    """One call of `Transaction.list`.
+
+    The caller lists the store with each of `requests`, passes the rows to `add`, and then calls
+    `finish`.
+
+    Args:
+        written: The transaction's own writes, with None for a delete.
+    """
+
+    def __init__(
+        self,
+        read: RangeRead,
+        reverse: bool,
+        limit: int | None,
+        written: Mapping[bytes, bytes | None],
+        totals: ListedTotals,
+    ) -> None:
+        if limit is not None and (type(limit) is not int or limit < 1):
+            raise InvalidArgument(f"limit must be a positive integer or None, not {limit!r:.40}")
+        self.range = read
+        self._reverse = reverse
+        self._limit = limit
+        self._totals = totals
+        lo, hi = span_of(*read.bounds)
+        self._written = {key: value for key, value in written.items() if lo <= key < hi}
+        self._stored: list[ListEntry] = []
+        self._received = 0
+        self._last: bytes | None = None
+        self._kept = 0  # The stored rows that the transaction has not deleted.
+
+    def requests(self) -> Iterator[dict[str, Any]]:
+        """Yield the arguments for `Store.list`, until the rows that were added are enough."""
+        prefix, start, end = self.range.bounds
+        options = {"prefix": prefix, "start": start or None, "end": end, "reverse": self._reverse}
+        deletes = [*self._written.values()].count(None)
+        while self._limit is None or self._kept < self._limit:
+            # Without a limit, the store fetches whole pages. `add` ends a listing that is too long.
+            wanted = None if self._limit is None else self._limit - self._kept + deletes
+            before = self._received
+            yield {**options, "after": self._last, "limit": wanted, "values": True}
+            if self._received - before != wanted:
+                return
+
+    def add(self, row: ListEntry) -> None:
+        self._received += 1
+        self._last = row.key
+        self._totals.add(row)
+        if is_covered(row.key):
+            self._stored.append(row)
+            if self._written.get(row.key, b"") is not None:
+                self._kept += 1
+
+    def finish(self) -> tuple[list[ListEntry], RangeRead]:
+        """Return the result, including the transaction's writes, and the check that covers it."""
+        rows, read = self._stored, self.range
+        if self._written:
+            rows = [row for row in rows if row.key not in self._written]
+            rows += [
+                ListEntry(key, KeyVersion(0), value)
+                for key, value in self._written.items()
+                if value is not None
+            ]
+            rows.sort(key=lambda row: row.key, reverse=self._reverse)
+        if self._limit is not None and len(rows) >= self._limit:  # R7
+            rows = rows[: self._limit]
+            last = rows[-1].key
+            read = read._replace(start=last) if self._reverse else read._replace(end=last + b"\0")
+        lo, hi = span_of(*read.bounds)
+        versions = sorted([(row.key, row.version) for row in self._stored if lo <= row.key < hi])
+        return rows, read._replace(versions=versions)

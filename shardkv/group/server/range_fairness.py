@@ -1,0 +1,123 @@
+"""Applies the rule of `reservations.py` to a group's commands, and to the expiry of its keys."""
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import TypeAlias
+
+from shardctrler.types import ShardId
+from shardkv.group.server.reservations import Request, Reservations, key_span
+from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.protocol.commands import (
+    Batch,
+    Commit,
+    DeleteRange,
+    HintedWrite,
+    Mutation,
+    Prepare,
+    Reserve,
+    TransactionId,
+)
+from shardkv.protocol.range_checks import Span, checked_spans, is_covered, span_of
+from shardkv.types import DEFERRED, DONE, LOCKED, Answer
+
+Writer: TypeAlias = Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare
+"""The commands that write keys or lock ranges."""
+_Part: TypeAlias = tuple[ShardId, Sequence[Span], Sequence[Span]]
+"""A shard, and the ranges that a command reads and writes in it."""
+
+
+class RangeFairness:
+    """Decides which commands a leader defers. The commands' shards must exist."""
+
+    def __init__(self, machine: StoreMachine, clock: Callable[[], float]) -> None:
+        self._machine = machine
+        self.reservations = Reservations(clock)
+
+    def reserve(self, command: Reserve) -> Answer | None:
+        """Return the result of a `Reserve`, or None if it must go through the log.
+
+        The log makes its client wait for the writes that were admitted before it.
+        """
+        _, ticket, lease_ms, is_exclusive, ranges = command
+        if not ranges:
+            self.reservations.release(ticket)
+            return DONE
+        spans = [span_of(*each) for each in ranges]
+        request = Request(ticket, ticket, spans, spans if is_exclusive else ())
+        is_granted = self.reservations.reserve(request, lease_ms / 1000)
+        if is_granted is None:
+            return DONE
+        return None if is_granted else DEFERRED
+
+    def is_relevant(self, command: Writer) -> bool:
+        """Return False if `check` would certainly admit the command. This is much cheaper."""
+        if not self.reservations.is_idle:
+            return True
+        shards = self._machine.shards
+        if isinstance(command, Commit):
+            tables = [shards[part.shard].txns for part in command.parts]
+        else:
+            tables = [shards[command.shard].txns]
+        has_ticket = isinstance(command, Commit | Prepare) and command.ticket != 0
+        return any(each.range_locks or (has_ticket and each.write_locks) for each in tables)
+
+    def check(self, command: Writer) -> Answer | None:
+        """Return the response that defers a new command, or None if it may be proposed."""
+        parts = self._parts_of(command)
+        ticket = command.ticket if isinstance(command, Commit | Prepare) else 0
+        own = command.id if isinstance(command, Prepare) else None
+        reads = [*dict.fromkeys([span for _, spans, _ in parts for span in spans])]
+        writes = [span for _, _, spans in parts for span in spans]
+        # A write keeps its first key when it is retried with a new ID, or with a ticket.
+        owner: Hashable = writes[0] if writes else None
+        if ticket:
+            self.reservations.remove(owner)
+            owner = ticket, command.shard, owner
+        meets_lock = any(self._meets_lock(part, own) for part in parts)
+        if self.reservations.admit(Request(owner, ticket, reads, writes), meets_lock=meets_lock):
+            return None
+        holds_locks = own is not None or (isinstance(command, Commit) and command.participants)
+        return DEFERRED if holds_locks else LOCKED
+
+    def may_defer_expiry(self, shard: ShardId) -> bool:
+        """Return whether the expiry of a shard's keys must go through `admit_expiry`."""
+        return not self.reservations.is_idle or bool(self._machine.shards[shard].txns.range_locks)
+
+    def admit_expiry(self, shard: ShardId, keys: Sequence[bytes]) -> Sequence[bytes] | None:
+        """Return None if all these keys may expire now, and otherwise those that may."""
+        owner, txns = ("expiry", shard), self._machine.shards[shard].txns
+        waiting = [
+            key
+            for key in keys
+            if is_covered(key)
+            and (txns.is_range_locked(key) or not self.reservations.is_free(key, owner))
+        ]
+        request = Request(owner, 0, (), [key_span(key) for key in waiting])
+        if self.reservations.admit(request, meets_lock=bool(waiting)):
+            return None
+        return [key for key in keys if key not in waiting]
+
+    def _meets_lock(self, part: _Part, own: TransactionId | None) -> bool:
+        shard, reads, writes = part
+        txns = self._machine.shards[shard].txns
+        return txns.has_write_lock_in(reads, own) or txns.has_range_lock_on(writes, own)
+
+    def _parts_of(self, command: Writer) -> list[_Part]:
+        if isinstance(command, DeleteRange):
+            return [(command.shard, (), [span_of(command.prefix, command.start, command.end)])]
+        if isinstance(command, Mutation | HintedWrite):
+            return [(command.shard, (), _spans_of([command.key]))]
+        if isinstance(command, Batch):
+            return [(command.shard, (), _spans_of([write.key for write in command.writes]))]
+        parts = command.parts if isinstance(command, Commit) else [command.part]
+        return [
+            (shard, _non_empty(checked_spans(checks)), _spans_of([write.key for write in writes]))
+            for shard, checks, writes in parts
+        ]
+
+
+def _spans_of(keys: Sequence[bytes]) -> list[Span]:
+    return [key_span(key) for key in keys if is_covered(key)]
+
+
+def _non_empty(spans: Sequence[Span]) -> list[Span]:
+    return [(lo, hi) for lo, hi in spans if lo < hi]

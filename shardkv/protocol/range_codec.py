@@ -1,0 +1,184 @@
+"""Encoding of command format 8: transactions that have a ticket, and reservations.
+
+    [8, 13]                                                              RaiseFeatureLevel to 8
+    [8, 30, shard, session, seq, floor, [home, session, seq, floor], checks, writes,
+            whether it is a piece, ticket]                               Prepare
+    [8, 31, home, session, seq, floor, [part, ...], [other shard, ...], nil, ticket]     Commit
+    [8, 39, shard, ticket, lease in ms, whether it is exclusive,
+            [[prefix, start, end or nil], ...]]                          Reserve
+    check   as in format 2, or [4, prefix, [start, end or nil, number of keys, digest]]
+
+A `Prepare` or `Commit` has this format exactly if it has a ticket, and only then may it check a
+range. The other fields are those of format 3 (`two_phase_codec.py`), with any TTL of format 4 and
+the pieces of formats 6 and 7.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from shardkv.errors import BadCommand, TransactionCount
+from shardkv.limits import (
+    FENCED_KEY_BYTES_MAX,
+    KEY_BYTES_MAX,
+    RANGE_KEYS_MAX,
+    RESERVED_RANGES_MAX,
+    TRANSACTION_BYTES_MAX,
+    TRANSACTION_OPERATIONS_MAX,
+)
+from shardkv.protocol.commands import (
+    Check,
+    CheckKind,
+    Command,
+    Commit,
+    Participant,
+    Prepare,
+    RangeState,
+    Reserve,
+    ReservedRange,
+    TransactionId,
+    check_transaction,
+)
+from shardkv.protocol.fields import (
+    Codec,
+    array,
+    blob,
+    codec,
+    command_fields,
+    flag,
+    integer,
+    list_of,
+    octets,
+    session_id,
+    shard_id,
+    uint,
+)
+from shardkv.protocol.transaction_codec import (
+    COMMIT,
+    TICKET_FORMAT,
+    check_part_order,
+    decode_check,
+    decode_participants,
+    decode_write,
+    expect_fields,
+)
+from shardkv.protocol.two_phase_codec import PREPARE
+
+FORMAT: Final = TICKET_FORMAT
+_RESERVE: Final = 39
+_BOUND_BYTES_MAX: Final = KEY_BYTES_MAX + 1
+_DIGEST_BYTES: Final = 16
+_new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
+
+
+def _decode_end(end: object) -> bytes | None:
+    return None if end is None else octets("end", end, _BOUND_BYTES_MAX)
+
+
+def _decode_check(row: Any) -> Check:
+    kind, prefix, operand = expect_fields(row, "check", 3)
+    if type(kind) is not int or kind != CheckKind.RANGE:
+        return decode_check(row)
+    start, end, keys, digest = expect_fields(operand, "range", 4)
+    state = RangeState(
+        octets("start", start, _BOUND_BYTES_MAX),
+        _decode_end(end),
+        integer("number of keys", keys, 0, RANGE_KEYS_MAX),
+        octets("digest", digest, _DIGEST_BYTES),
+    )
+    return Check(CheckKind.RANGE, octets("prefix", prefix, KEY_BYTES_MAX), state)
+
+
+def _decode_parts(rows: Any, length_max: int = TRANSACTION_BYTES_MAX) -> tuple[Participant, ...]:
+    if type(rows) is not list:
+        raise BadCommand(f"parts must be an array, got {type(rows).__name__}")
+    parts: list[Participant] = []
+    count = 0
+    # Most shards have no key in a checked range, and therefore have identical checks.
+    empty_rows: object = None
+    empty_checks: tuple[Check, ...] = ()
+    for row in rows:
+        shard, check_rows, write_rows = expect_fields(row, "part", 3)
+        if type(check_rows) is not list or type(write_rows) is not list:
+            raise BadCommand("the checks and writes of a part must be arrays")
+        if not check_rows and not write_rows:
+            raise BadCommand("a part must have at least one check or write")
+        count += len(check_rows) + len(write_rows)
+        if count > TRANSACTION_OPERATIONS_MAX:
+            raise TransactionCount(count)
+        if check_rows == empty_rows:
+            checks = empty_checks
+        else:
+            checks = tuple([_decode_check(each) for each in check_rows])
+            if _are_empty_ranges(checks):
+                empty_rows, empty_checks = check_rows, checks
+        writes = tuple([decode_write(each, FORMAT) for each in write_rows]) if write_rows else ()
+        parts.append(_new(Participant, (shard_id(shard), checks, writes)))
+    check_transaction(parts, length_max=length_max)
+    return tuple(parts)
+
+
+def _are_empty_ranges(checks: Sequence[Check]) -> bool:
+    return all(isinstance(state, RangeState) and not state.keys for _, _, state in checks)
+
+
+def _decode_commit(fields: list[Any]) -> Commit:
+    home, session, seq, floor, rows, participants, idempotency_key, ticket = command_fields(
+        fields, "Commit", 8
+    )
+    if idempotency_key is not None:
+        raise BadCommand("a transaction with a ticket must not have an idempotency key")
+    parts = _decode_parts(rows)
+    shards = [part.shard for part in parts]
+    check_part_order(shard_id(home), shards)
+    return Commit(
+        shards[0],
+        session_id(session),
+        integer("seq", seq, 1),
+        integer("floor", floor, 0, seq),
+        parts,
+        decode_participants(participants, shards),
+        None,
+        integer("ticket", ticket, 1),
+    )
+
+
+def _decode_prepare(fields: list[Any]) -> Prepare:
+    shard, session, seq, floor, txn, checks, writes, piece_flag, ticket = command_fields(
+        fields, "Prepare", 9
+    )
+    home, home_session, home_seq, home_floor = expect_fields(txn, "transaction", 4)
+    is_piece = _piece_flag(piece_flag)
+    length_max = FENCED_KEY_BYTES_MAX if is_piece else TRANSACTION_BYTES_MAX
+    (part,) = _decode_parts([[shard, checks, writes]], length_max)
+    if home == shard and not is_piece:
+        raise BadCommand(
+            "a Prepare must not target the home shard, whose part belongs in the Commit"
+        )
+    return Prepare(
+        part.shard,
+        session_id(session),
+        integer("seq", seq, 1),
+        integer("floor", floor, 0, seq),
+        TransactionId(shard_id(home), session_id(home_session), integer("seq", home_seq, 1)),
+        integer("home floor", home_floor, 0, home_seq),
+        part.checks,
+        part.writes,
+        is_piece,
+        integer("ticket", ticket, 1),
+    )
+
+
+_piece_flag: Final = flag("piece flag")
+_reserved_range: Final = array(
+    ReservedRange, blob("prefix", KEY_BYTES_MAX), blob("start", _BOUND_BYTES_MAX), _decode_end
+)
+PLAIN: Final[tuple[Codec, ...]] = (
+    codec(
+        Reserve, FORMAT, _RESERVE, shard_id, uint("ticket", 1), uint("lease"),
+        flag("exclusive flag"), list_of("ranges", _reserved_range, 0, RESERVED_RANGES_MAX),
+    ),
+)  # fmt: skip
+DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
+    (FORMAT, PREPARE): _decode_prepare,
+    (FORMAT, COMMIT): _decode_commit,
+}
