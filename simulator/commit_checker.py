@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from shardkv.group.statemachine import execution
-from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Commit, Op
+from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.files import is_head
 from shardkv.types import Answer, Code
 
@@ -28,13 +28,17 @@ REJECTIONS: Final = (
 
 
 def find_violation(
-    command: Commit, answer: Answer, before: Mapping[bytes, State], after: Mapping[bytes, State]
+    checks: Iterable[Check],
+    writes: Iterable[Write],
+    answer: Answer,
+    before: Mapping[bytes, State],
+    after: Mapping[bytes, State],
 ) -> str:
-    """Describe what is wrong with a transaction's first application, or return "" if nothing is."""
-    checks = [check for part in command.parts for check in part.checks]
-    code, values = expected_result(
-        checks, [w for part in command.parts for w in part.writes], before
-    )
+    """Describe what is wrong with a transaction's first application, or return "" if nothing is.
+
+    `checks` are those of single keys. `range_model.py` evaluates the others.
+    """
+    code, values = expected_result(checks, writes, before)
     if answer.code is not Code.OK:
         if before != after:
             return "the transaction was rejected but modified a key"

@@ -211,6 +211,11 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "transactions are strictly serializable: some order is consistent with the final "
         "lists, with every client's reads and with real time [end of run]"
     ),
+    "X9": (
+        "when a transaction commits, every range that it read holds exactly the keys and "
+        "versions that it saw, in all shards of the map; a range check fails only if they differ "
+        "[every transaction step]"
+    ),
     # Coordination.
     "K1": (
         "no key expires before its TTL has elapsed in true time, allowing for clock drift and "

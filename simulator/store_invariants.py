@@ -76,8 +76,6 @@ from shardkv.protocol.commands import (
     DeleteRange,
     Drop,
     ExpireKeys,
-    Finish,
-    ForgetOutcomes,
     Freeze,
     HintedWrite,
     IdempotencyKey,
@@ -86,10 +84,8 @@ from shardkv.protocol.commands import (
     Mutation,
     Op,
     OpenSession,
-    Prepare,
     RaiseFeatureLevel,
     RecoverMigration,
-    ResolveOutcome,
     RestartTransfer,
     Transaction,
     WithShardTimes,
@@ -98,6 +94,7 @@ from shardkv.routing import SlotRouting
 from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, KeyVersion
 from simulator.history import Kind, Operation
 from simulator.observer import Observer
+from simulator.range_model import RangeModel
 from simulator.recovered_groups import KeyTimeline, OracleState, RecoveryOracle, State, TrackedGroup
 from simulator.rejection_checker import checking_rejections
 from simulator.transaction_checker import TransactionChecker
@@ -176,8 +173,10 @@ class StoreInvariants:
             observer=observer, now=self._now, groups=self._groups, serving=self._serving,
             answers=self._answers, by_token=self._by_token, keys=self._keys, effects=self.effects,
         )  # fmt: skip
-        self.recovery = RecoveryOracle(recalled, SlotRouting(nshards))
-        self.transactions = TransactionChecker(observer, self, self._now)
+        routing = SlotRouting(nshards)
+        self.recovery = RecoveryOracle(recalled, routing)
+        self.ranges = RangeModel(self._keys, self.state_of, routing)
+        self.transactions = TransactionChecker(observer, self, self._now, self.ranges)
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -288,7 +287,7 @@ class StoreInvariants:
             if type(decoded) is Batch:
                 self.waits.update(machine.gid, machine.config_number, machine.migrating)
             return answer
-        if isinstance(decoded, Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes):
+        if isinstance(decoded, Transaction):
             return self._apply_transaction(machine, group, (index, at), decoded, rows, execute)
         return self._apply_step(machine, group, (index, at), decoded, rows, execute)
 

@@ -9,6 +9,7 @@ from `transaction_map.py` for two-phase commit across groups.
 - X3: All responses for one sequence number agree, including those to a resolver.
 - X4: A transaction fails with a lock conflict if and only if another prepared transaction has
   locked one of its keys, or its home shard's outcome table is full.
+- X9: A range check passes if and only if the range holds in the map what its client saw.
 - C3: A retried transaction is not applied again.
 - S9: A transaction is processed only by a group that serves its shards.
 """
@@ -19,9 +20,11 @@ from typing import Final, Protocol
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.protocol.commands import (
+    Check,
     Commit,
     Finish,
     ForgetOutcomes,
+    Participant,
     Prepare,
     Reserve,
     ResolveOutcome,
@@ -32,6 +35,7 @@ from shardkv.types import LOCKED, Answer, Code
 from simulator import commit_checker
 from simulator.commit_checker import State, Write
 from simulator.observer import Observer
+from simulator.range_model import RangeClaim, RangeModel, split_checks
 from simulator.transaction_map import TransactionMap
 
 NOT_SERVED: Final = (
@@ -41,7 +45,9 @@ NOT_SERVED: Final = (
 SESSION_ERRORS: Final = (
     Code.SEQUENCE_STALE, Code.SESSION_EXPIRED, Code.SEQUENCE_OVER_WINDOW, Code.SEQUENCE_REUSED
 )  # fmt: skip
-FINAL: Final = (Code.OK, Code.LOCK_CONFLICT, Code.ABORTED, *commit_checker.REJECTIONS)
+FINAL: Final = (
+    Code.OK, Code.LOCK_CONFLICT, Code.ABORTED, Code.RANGE_TOO_LARGE, *commit_checker.REJECTIONS
+)  # fmt: skip
 ABORTED: Final = Answer(Code.ABORTED)
 
 Request = tuple[int, int, int]
@@ -82,23 +88,24 @@ class TransactionChecker:
     """Checks each transaction command the first time that any replica applies it."""
 
     def __init__(
-        self, observer: Observer, canonical: CanonicalState, now: Callable[[], float]
+        self,
+        observer: Observer,
+        canonical: CanonicalState,
+        now: Callable[[], float],
+        ranges: RangeModel,
     ) -> None:
         self._observer, self._canonical = observer, canonical
-        self.map = TransactionMap(observer.fail, canonical.state_of, now)
+        self.map = TransactionMap(observer.fail, canonical.state_of, now, ranges)
         self.on_step: Callable[[str], None] = _ignore_step
         """Called at each two-phase commit step with `prepare`, `commit`, `finish` or `forget`."""
 
     def keys(self, command: Transaction) -> dict[ShardId, list[bytes]]:
-        """Return the keys that a command touches, by shard."""
+        """Return the keys that a command names, by shard."""
         match command:
             case Commit():
-                return {
-                    part.shard: [each.key for each in (*part.checks, *part.writes)]
-                    for part in command.parts
-                }
+                return {part.shard: _named_keys(part) for part in command.parts}
             case Prepare():
-                return {command.shard: [each.key for each in (*command.checks, *command.writes)]}
+                return {command.shard: _named_keys(command.part)}
             case Finish():
                 held = self.map.parts_of(command.id, command.shard)
                 return {command.shard: list(held[0].versions) if held else []}
@@ -117,6 +124,8 @@ class TransactionChecker:
         """Check an applied command, given the state of its keys before and after it."""
         kind = type(command).__name__.lower()
         self._observer.probe(f"{kind} {answer.code.name}")
+        if isinstance(command, Reserve):
+            return  # It changes nothing, and safety does not depend on its result.
         what = f"group {gid}: {command} returned {answer} at index {index}"
         has_more = isinstance(command, Finish) and answer == LOCKED
         if not has_more and (answer.code in NOT_SERVED or answer.code in SESSION_ERRORS):
@@ -208,9 +217,13 @@ class TransactionChecker:
             for key, state in before.items():
                 if state != self._canonical.state_of(key):
                     self._observer.fail("X2", f"{what}: {key!r} does not match the map")
-        if violation := commit_checker.find_violation(command, answer, before, after):
+        checks, ranges = _split_checks(command)
+        if self.map.is_rejected_by_ranges(ranges, answer, what):
+            if before != after:
+                self._observer.fail("X1", f"{what}, but modified a key")
+        elif violation := commit_checker.find_violation(checks, writes, answer, before, after):
             self._observer.fail("X1", f"{what}: {violation}")
-        made = self.map.on_commit(command.id, command.participants, answer)
+        made = self.map.on_commit(command.id, command.participants, ranges, answer)
         if answer.code is Code.OK:
             self._canonical.record_writes(
                 gid, index, [*((write, after[write.key]) for write in writes), *made]
@@ -221,9 +234,22 @@ class TransactionChecker:
 
     def _lock_holder(self, command: Commit) -> TransactionId | None:
         """Return the transaction whose lock blocks this commit's checks or writes, or None."""
-        checks = [check for part in command.parts for check in part.checks]
         writes = [write for part in command.parts for write in part.writes]
-        return self.map.find_conflict(checks, writes, command.id)
+        return self.map.find_conflict(*_split_checks(command), writes, command.id)
+
+
+def _named_keys(part: Participant) -> list[bytes]:
+    checks, _ = split_checks(part.shard, part.checks)
+    return [each.key for each in (*checks, *part.writes)]
+
+
+def _split_checks(command: Commit) -> tuple[list[Check], list[RangeClaim]]:
+    """Return a commit's checks of single keys, and its checks of ranges."""
+    split = [split_checks(part.shard, part.checks) for part in command.parts]
+    return (
+        [check for checks, _ in split for check in checks],
+        [claim for _, claims in split for claim in claims],
+    )
 
 
 def _ignore_step(step: str) -> None:

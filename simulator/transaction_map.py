@@ -13,6 +13,8 @@ checked against that:
 - X4: No write modifies a key that another prepared transaction has locked, and no request fails
   because of a lock that does not exist.
 - X5: A commit record is discarded only after every participant has applied its writes.
+- X9: When a transaction commits, its ranges hold what its client saw (`range_model.py`). A checked
+  range locks all of its keys, present or not, and X4 applies to those locks too.
 
 The map shares no code with the state machine. It knows nothing of groups or logs, because prepared
 state migrates with its shard.
@@ -25,6 +27,7 @@ from typing import Final, NamedTuple
 from shardkv.protocol.commands import Addition, Check, TransactionId
 from shardkv.types import Answer, Code
 from simulator.commit_checker import REJECTIONS, State, Write, check_holds, expected_result
+from simulator.range_model import RangeClaim, RangeModel, split_checks
 
 PARTS_MAX: Final = 1024
 """The maximum number of prepared transactions per shard."""
@@ -36,10 +39,27 @@ class PreparedPart(NamedTuple):
     """The checks and writes that one shard has prepared for a transaction."""
 
     checks: tuple[Check, ...]
+    """The checks of single keys."""
+    ranges: tuple[RangeClaim, ...]
     writes: tuple[Write, ...]
     versions: dict[bytes, int]
     """The version that each written key will have, or 0 if it will be deleted."""
     since: float
+
+    def has_read_lock_on(self, key: bytes, shard: int | None) -> bool:
+        return any(check.key == key for check in self.checks) or any(
+            claim.shard == shard and claim.range.covers(key) for claim in self.ranges
+        )
+
+
+class Place(NamedTuple):
+    """Identifies a part. A shard finishes the parts of a transaction in this order."""
+
+    id: TransactionId
+    shard: int
+    smallest_key: bytes
+    """Empty if the part only checks ranges."""
+    arrival: int
 
 
 @dataclass(slots=True)
@@ -59,6 +79,7 @@ class TransactionMap:
         fail: Called with an invariant's ID and a description of its violation.
         state_of: Returns the state of a key in the map.
         now: Returns the current time.
+        ranges: Evaluates range checks in the map.
     """
 
     def __init__(
@@ -66,10 +87,12 @@ class TransactionMap:
         fail: Callable[[str, str], None],
         state_of: Callable[[bytes], State],
         now: Callable[[], float],
+        ranges: RangeModel,
     ) -> None:
-        self._fail, self._state_of, self._now = fail, state_of, now
-        self.parts: dict[tuple[TransactionId, int, bytes], PreparedPart] = {}
-        """The parts by transaction, shard and smallest key. A large transaction has several."""
+        self._fail, self._state_of, self._now, self._ranges = fail, state_of, now, ranges
+        self.parts: dict[Place, PreparedPart] = {}
+        """The prepared parts. A large transaction has several in one shard."""
+        self._arrivals = 0
         self.outcomes: dict[TransactionId, None] = {}
         """The transactions whose home shard keeps a commit record for unfinished participants."""
         self._records: dict[TransactionId, TransactionRecord] = {}
@@ -81,7 +104,7 @@ class TransactionMap:
         record = self._records.get(id_)
         return None if record is None else record.done
 
-    def _part_keys(self, id_: TransactionId, shard: int) -> list[tuple[TransactionId, int, bytes]]:
+    def _part_keys(self, id_: TransactionId, shard: int) -> list[Place]:
         """Return the keys in `parts` of a shard's parts, in the order in which it finishes them."""
         return sorted(place for place in self.parts if place[:2] == (id_, shard))
 
@@ -95,22 +118,46 @@ class TransactionMap:
         self, key: bytes, *, writes: bool, but: TransactionId | None = None
     ) -> TransactionId | None:
         """Return the transaction whose lock blocks a write or a check of `key`, or None."""
-        for (id_, _, _), held in self.parts.items():
-            if id_ != but and (
-                key in held.versions or (writes and any(check.key == key for check in held.checks))
-            ):
-                return id_
+        shard = self._ranges.shard_of(key) if self.parts else None
+        for place, held in self.parts.items():
+            is_read_locked = writes and held.has_read_lock_on(key, shard)
+            if place.id != but and (key in held.versions or is_read_locked):
+                return place.id
         return None
 
     def find_conflict(
-        self, checks: Iterable[Check], writes: Iterable[Write], id_: TransactionId
+        self,
+        checks: Iterable[Check],
+        ranges: Iterable[RangeClaim],
+        writes: Iterable[Write],
+        id_: TransactionId,
     ) -> TransactionId | None:
         """Return the transaction whose lock blocks these checks and writes, or None."""
         keys = [(check.key, False) for check in checks] + [(write.key, True) for write in writes]
         for key, changes in keys:
             if (other := self.lock_holder(key, writes=changes, but=id_)) is not None:
                 return other
+        for claim in ranges:
+            for place, held in self.parts.items():
+                is_rival = place.id != id_ and place.shard == claim.shard
+                if is_rival and any(map(claim.range.covers, held.versions)):
+                    return place.id
         return None
+
+    def is_rejected_by_ranges(
+        self, ranges: Sequence[RangeClaim], answer: Answer, what: str
+    ) -> bool:
+        """Check a response against a command's ranges, and return whether they justify it."""
+        if answer.code is Code.RANGE_TOO_LARGE:
+            if not self._ranges.exceed_limits(ranges):
+                self._fail("X9", f"{what}, but its ranges are within the limits")
+            return True
+        if answer.code is not Code.OK and answer.code not in REJECTIONS:
+            return False
+        false_claim = self._ranges.find_false_claim(ranges)
+        if false_claim and answer.code is not Code.CHECK_FAILED:
+            self._fail("X9", f"{what}, but {false_claim}")
+        return bool(false_claim)
 
     def check_unlocked(self, key: bytes, what: object) -> None:
         """Check that a write outside two-phase commit did not modify a locked key (X4)."""
@@ -133,18 +180,21 @@ class TransactionMap:
         `rows` is the state of its keys, which a prepare does not change.
         """
         what = f"{id_} in shard {shard} (result {answer})"
-        other = self.find_conflict(checks, writes, id_)
+        checks, ranges = split_checks(shard, checks)
+        other = self.find_conflict(checks, ranges, writes, id_)
         if answer.code is Code.LOCK_CONFLICT:
             if not writes and any(place[:2] == (id_, shard) for place in self.parts):
                 return  # A keepalive conflicts with its own transaction's part.
-            if other is None and sum(at == shard for _, at, _ in self.parts) < PARTS_MAX:
+            if other is None and sum(each.shard == shard for each in self.parts) < PARTS_MAX:
                 self._fail("X4", f"{what} hit a lock conflict, but none of its keys is locked")
             return
-        if answer.code is not Code.OK and answer.code not in REJECTIONS:
+        if answer.code not in (Code.OK, Code.RANGE_TOO_LARGE, *REJECTIONS):
             return
         if other is not None:
             self._fail("X4", f"{what} uses keys that are locked by {other}")
         self._compare(what, rows, "X2")
+        if self.is_rejected_by_ranges(ranges, answer, what):
+            return
         wanted = expected_result(checks, writes, rows)[0]
         if answer.code is not wanted:
             self._fail("X1", f"{what} should have returned {wanted.name}")
@@ -155,16 +205,24 @@ class TransactionMap:
             self._fail("X2", f"{what} was prepared after it committed")
         record.participants[shard] = None
         versions = dict(versions_of(writes, answer.details))
-        place = id_, shard, min(each.key for each in (*checks, *writes))
-        self.parts[place] = PreparedPart(tuple(checks), tuple(writes), versions, self._now())
+        self._arrivals += 1
+        smallest = min((each.key for each in (*checks, *writes)), default=b"")
+        self.parts[Place(id_, shard, smallest, self._arrivals)] = PreparedPart(
+            tuple(checks), tuple(ranges), tuple(writes), versions, self._now()
+        )
 
     def on_commit(
-        self, id_: TransactionId, others: Sequence[int], answer: Answer
+        self,
+        id_: TransactionId,
+        others: Sequence[int],
+        ranges: Sequence[RangeClaim],
+        answer: Answer,
     ) -> list[tuple[Write, State]]:
         """Record the home shard's first decision.
 
         Args:
             others: The shards that the commit lists as prepared participants.
+            ranges: The range checks of the commit itself.
 
         Returns:
             The participants' writes, each with the resulting state of its key.
@@ -174,6 +232,7 @@ class TransactionMap:
         if answer.code is not Code.OK:
             return []
         made: list[tuple[Write, State]] = []
+        claims = list(ranges)
         for shard in dict.fromkeys((*record.participants, *others)):
             held = self.parts_of(id_, shard)
             if not held:
@@ -186,6 +245,11 @@ class TransactionMap:
                 )
             for part in held:
                 made += self._resulting_writes(id_, part)
+                claims += part.ranges
+        if wrong := self._ranges.find_false_claim(claims) or self._ranges.find_unchecked_key(
+            claims
+        ):
+            self._fail("X9", f"{id_} committed, but {wrong}")
         if others:
             self.outcomes[id_] = None
         return made
@@ -259,7 +323,7 @@ class TransactionMap:
 
     def _unfinished_shards(self, id_: TransactionId) -> list[int]:
         """Return the participants that have not yet applied their writes."""
-        return [shard for (of, shard, _), held in self.parts.items() if of == id_ and held.writes]
+        return [at.shard for at, held in self.parts.items() if at.id == id_ and held.writes]
 
     def _record_decision(self, id_: TransactionId, done: bool, what: str) -> None:
         record = self._record(id_)
@@ -277,8 +341,8 @@ class TransactionMap:
     def leftovers(self) -> str:
         """Describe leftover transaction state, or return "" if there is none."""
         if self.parts:
-            (id_, shard, _), held = next(iter(self.parts.items()))
-            return f"shard {shard} has been prepared for {id_} since {held.since:.3f}"
+            place, held = next(iter(self.parts.items()))
+            return f"shard {place.shard} has been prepared for {place.id} since {held.since:.3f}"
         return (
             f"the commit record of {next(iter(self.outcomes))} is still stored"
             if self.outcomes

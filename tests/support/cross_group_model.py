@@ -50,6 +50,7 @@ from shardkv.protocol.commands import (
 from shardkv.transactions import TxnResult
 from shardkv.types import LOCKED, Answer, Code, SessionId
 from simulator.commit_checker import State, Write
+from simulator.range_model import RangeModel
 from simulator.serializability import Step, find_anomaly
 from simulator.transaction_checker import Request, TransactionChecker
 from tests.support.migration_model import ELSEWHERE, GIDS, SHARDS, Proposal, World
@@ -115,7 +116,8 @@ class CrossGroupWorld(World):
         self.calm = False
         self.states: dict[bytes, State] = {}
         self.first: dict[Request, Answer] = {}
-        self.judge = TransactionChecker(self, self, lambda: self.now)  # type: ignore[arg-type]
+        no_ranges = RangeModel((), self.state_of, lambda key: 0)
+        self.judge = TransactionChecker(self, self, lambda: self.now, no_ranges)  # type: ignore[arg-type]
         self.steps: dict[str, Step] = {}
         self.elements = 0
         self.conditions = Random(f"{seed}/conditions")

@@ -236,8 +236,8 @@ class TransactionTable:
         self._lock(part)
 
     def _add_piece(self, piece: PreparedPart, slot: int) -> None:
-        starts = [lo for lo, _ in piece.ranges]
-        smallest = min([*piece.checked, *starts, *[write.key for write in piece.writes]])
+        # No two pieces share a key, whereas the start of a range may be a key of another piece.
+        smallest = min([*piece.checked, *[write.key for write in piece.writes]], default=b"")
         insort(self.pieces.setdefault(piece.id, []), (smallest, slot))
 
     def pop_part(self, rows: Rows, id_: TransactionId) -> PreparedPart | None:
