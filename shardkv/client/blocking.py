@@ -54,6 +54,7 @@ from shardkv.client.txn.optimistic import (
     wait_to_rerun,
 )
 from shardkv.client.txn.ranges import RangeListing, to_range
+from shardkv.client.txn.reservations import Rerun
 from shardkv.errors import CheckFailed, Closed, InvalidArgument, ShardKVError
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Row
@@ -360,7 +361,7 @@ def _try_commit(
         return False
     try:
         direct.txn(*request, timeout=retry_policy.remaining)
-    except CheckFailed:
+    except (CheckFailed, Rerun):
         return False
     return True
 

@@ -843,17 +843,13 @@ def check_transaction(
         InvalidArgument: One operation fails one of the checks above.
     """
     count = length = 0
+    last_checks: tuple[Check, ...] = ()
+    checks_length = 0
     for _, checks, writes in parts:
         count += len(checks) + len(writes)
-        for _, key, operand in checks:
-            length += len(key)
-            if isinstance(operand, RangeState):
-                length += operand_bytes(operand)
-                continue
-            check_key(key)
-            if isinstance(operand, bytes):
-                check_value(operand)
-                length += len(operand)
+        if checks != last_checks:  # Most shards have the same check of a range.
+            last_checks, checks_length = checks, _check_checks(checks)
+        length += checks_length
         for write in writes:
             if isinstance(write, BatchWrite):
                 _, key, value, if_version, ttl_ms = write
@@ -873,4 +869,19 @@ def check_transaction(
         raise TransactionCount(count, limit=count_max)
     if length > length_max:
         raise TransactionTooLong(length, limit=length_max)
+    return length
+
+
+def _check_checks(checks: Sequence[Check]) -> int:
+    """Validate one shard's checks, and return their size in bytes."""
+    length = 0
+    for _, key, operand in checks:
+        length += len(key)
+        if isinstance(operand, RangeState):
+            length += operand_bytes(operand)
+            continue
+        check_key(key)
+        if isinstance(operand, bytes):
+            check_value(operand)
+            length += len(operand)
     return length

@@ -22,6 +22,7 @@ from shardkv.limits import (
     KEY_BYTES_MAX,
     RANGE_KEYS_MAX,
     RESERVED_RANGES_MAX,
+    SLOTS,
     TRANSACTION_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
 )
@@ -98,6 +99,8 @@ def _decode_parts(rows: Any, length_max: int = TRANSACTION_BYTES_MAX) -> tuple[P
     empty_checks: tuple[Check, ...] = ()
     for row in rows:
         shard, check_rows, write_rows = expect_fields(row, "part", 3)
+        if type(shard) is not int or not 0 <= shard < SLOTS:
+            shard_id(shard)  # raises
         if type(check_rows) is not list or type(write_rows) is not list:
             raise BadCommand("the checks and writes of a part must be arrays")
         if not check_rows and not write_rows:
@@ -112,7 +115,7 @@ def _decode_parts(rows: Any, length_max: int = TRANSACTION_BYTES_MAX) -> tuple[P
             if _are_empty_ranges(checks):
                 empty_rows, empty_checks = check_rows, checks
         writes = tuple([decode_write(each, FORMAT) for each in write_rows]) if write_rows else ()
-        parts.append(_new(Participant, (shard_id(shard), checks, writes)))
+        parts.append(_new(Participant, (shard, checks, writes)))
     check_transaction(parts, length_max=length_max)
     return tuple(parts)
 

@@ -23,7 +23,8 @@ These invariants hold despite lost or delayed messages and crashes:
 - **W5.** The home shard discards a transaction's outcome only after the last participant has
   finished.
 - **W11.** Every participant that may be prepared is told the outcome. One whose `Prepare` was shed
-  is not, because outcomes bypass admission control and would add to the overload.
+  is not, because outcomes bypass admission control and would add to the overload. Nor is one that
+  deferred every attempt of it.
 
 If the client dies, the group leaders complete the protocol (`server/abandoned_transactions.py`). A
 client that is only slow prevents that with keepalives (`keepalive.py`).
@@ -36,6 +37,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.engine.attempt_timeout import SLOW_LINK_BYTES
+from shardkv.client.txn.reservations import Rerun
 from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, translate_rejection
 from shardkv.errors import (
     NotOneShard,
@@ -255,6 +257,7 @@ class Coordinator:
         size: The number of bytes that one step may have to transfer while keys are locked.
         ticket: The ticket of a transaction that checks ranges (`group/server/reservations.py`).
         new_ticket: Returns one for any other transaction, once a leader has deferred it.
+        can_rerun: Whether a function has listed the ranges, so that a conflict raises `Rerun`.
     """
 
     def __init__(
@@ -268,7 +271,9 @@ class Coordinator:
         size: int = 0,
         ticket: int = 0,
         new_ticket: Callable[[], int] = int,
+        can_rerun: bool = False,
     ) -> None:
+        self._can_rerun = can_rerun
         self._ticket = ticket
         self._new_ticket = new_ticket
         self._checks_ranges = ticket != 0
@@ -353,7 +358,8 @@ class Coordinator:
                 return (yield from self._decide(allocated, found, remote, tally))
             error = self._abort_error(local, found)
         yield Release(allocated)  # W1: no `Commit` was sent with this ID, and none will be.
-        asked = [share for share in remote if share not in self._shed]
+        shed = {share.part.shard for share in self._shed}
+        asked = [share for share in remote if share.part.shard not in shed]
         yield RunInBackground(self._send_outcome(allocated.id, asked, committed=False))
         return error
 
@@ -371,9 +377,12 @@ class Coordinator:
         if self._transfer_seconds:
             yield self._keep_alive(allocated, remote, seconds)
         replies = yield PrepareAll(allocated, tuple([share.part for share in remote]), seconds)
-        if RequestShed in map(type, replies):
-            answered = zip(remote, replies, strict=True)
-            self._shed = [share for share, reply in answered if isinstance(reply, RequestShed)]
+        if RequestShed in map(type, replies) or DEFERRED in replies:
+            self._shed = [
+                share
+                for share, reply in zip(remote, replies, strict=True)
+                if isinstance(reply, RequestShed) or reply == DEFERRED
+            ]
         return self._check_prepared(remote, replies, tally)
 
     def _keep_alive(
@@ -444,6 +453,8 @@ class Coordinator:
             return None
         if isinstance(reply, ShardKVError):
             return reply
+        if self._can_rerun and (reply == DEFERRED or reply.code is Code.LOCK_CONFLICT):
+            return Rerun()
         if reply == DEFERRED:
             self._ticket = self._ticket or self._new_ticket()
             self._failure = "older transactions had reserved a range with its keys"

@@ -27,7 +27,7 @@ from shardkv.client.engine.arguments import encode_key, to_bytes, to_ttl_ms
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.ranges import ListedTotals, RangeListing, RangeRead, to_range
-from shardkv.client.txn.reservations import RangeReservations, ReservingClient
+from shardkv.client.txn.reservations import RangeReservations, Rerun, ReservingClient
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value
 from shardkv.protocol.files import is_head
@@ -406,7 +406,7 @@ async def try_commit(
     checks, writes = request
     try:
         await clerk.txn(checks, writes, timeout=retry_policy.remaining)
-    except CheckFailed:
+    except (CheckFailed, Rerun):
         return False
     return True
 

@@ -24,6 +24,14 @@ RELEASE_SECONDS: Final = 1.0
 """How long a release is retried. If it is lost, the reservation lapses."""
 
 
+class Rerun(ShardKVError):
+    """A function's commit met a lock or a reservation, and had no effect.
+
+    Retrying the commit would be wasted, because the ranges are probably about to change. The
+    function instead waits for a reservation, and then runs again.
+    """
+
+
 class ReservingClient(Protocol):
     """The members of `ClientInternals` that reservations need."""
 

@@ -246,6 +246,11 @@ class TransactionPending(Pending):
         return encode(_new(Commit, (self.shard, *numbers, *details)))
 
     @property
+    def can_rerun(self) -> bool:
+        """Whether a function has listed the ranges, and can run again instead of waiting."""
+        return any(read.ticket for read in self.ranges)
+
+    @property
     def method(self) -> str:
         """The oldest RPC method that can carry the transaction."""
         if self.ranges:

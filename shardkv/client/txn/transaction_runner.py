@@ -55,7 +55,7 @@ from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.protocol.commands import Commit, Finish, ForgetOutcomes, ResolveOutcome, TransactionId
 from shardkv.protocol.kv import KV_3, Result
 from shardkv.transactions import TxnResult
-from shardkv.types import LOCKED, Answer, Code
+from shardkv.types import DEFERRED, LOCKED, Answer, Code
 
 T = TypeVar("T")
 
@@ -190,6 +190,8 @@ class ControlOperations(Operations):
             # A backup defers new pieces until the prepared ones are finished, so waiting would
             # deadlock. As after a timeout, the coordinator aborts and makes another attempt.
             self._give_up(pending, "a backup is starting")
+        elif result == DEFERRED and isinstance(pending, PreparePending) and pending.maybe_sent:
+            self._finish(pending, Answer(Code.LOCK_CONFLICT))  # An earlier attempt may lock (W11).
         elif result.code is Code.FEATURE_LEVEL_TOO_LOW:
             self._park(pending)
         elif result.code is Code.SESSION_EXPIRED and isinstance(pending, ControlPending):

@@ -26,6 +26,7 @@ from shardctrler.types import NO_GROUP
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
+from shardkv.client.txn.reservations import Rerun
 from shardkv.client.txn.snapshots import HOME_LOCK_SECONDS, LockedSnapshot, Read
 from shardkv.client.txn.transaction import (
     AnchoredPending,
@@ -41,7 +42,7 @@ from shardkv.limits import FENCED_KEY_BYTES_MAX, TRANSACTION_BYTES_MAX
 from shardkv.protocol.commands import Reserve, ResolveOutcome
 from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import TxnResult
-from shardkv.types import Answer, Code, Row
+from shardkv.types import LOCKED, Answer, Code, Row
 
 
 @mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
@@ -98,10 +99,16 @@ class Transactions(Operations):
             deadline=deadline,
             rng=self._rng,
             size=pending.size,
-            ticket=pending.ticket,
-            new_ticket=self.shared.new_ticket,
+            **self._fairness_options(pending),
         )
         return self._get_runner().transact(coordinator, pending.read_session, pending.size)
+
+    def _fairness_options(self, pending: TransactionPending) -> dict[str, Any]:
+        return {
+            "ticket": pending.ticket,
+            "new_ticket": self.shared.new_ticket,
+            "can_rerun": pending.can_rerun,
+        }
 
     async def transact_large(
         self,
@@ -124,13 +131,7 @@ class Transactions(Operations):
         pieces = [piece for share in pending.parts for piece in split_into_pieces(share, limit)]
         more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
         coordinator = (
-            LargeCoordinator(
-                pieces,
-                pending.writes,
-                ticket=pending.ticket,
-                new_ticket=self.shared.new_ticket,
-                **more,
-            )
+            LargeCoordinator(pieces, pending.writes, **more, **self._fairness_options(pending))
             if read is None
             else LockedRead(pieces, read, **more)
         )
@@ -303,6 +304,8 @@ class Transactions(Operations):
         match result.code:
             case _ if type(pending) is ChunkPending and pending.is_split_by(result):
                 self._replan(pending)
+            case _ if result == LOCKED and pending.can_rerun and not pending.maybe_applied:
+                self._fail(pending, Rerun())
             case Code.SHARD_NOT_LOCAL:
                 pending.blocked_reason = (
                     f"group {gid} does not currently serve shard {result.shard}"

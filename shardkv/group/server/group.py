@@ -99,6 +99,7 @@ _BAD_COMMAND = Answer(Code.BAD_COMMAND)
 _ANSWERED: Final = Status.ANSWERED
 _NOT_LEADER: Final = FailureReason.NOT_LEADER
 _UNKNOWN: Final = FailureReason.UNKNOWN
+_RANGE: Final = CheckKind.RANGE
 _WRONG_GROUP: Final = Code.WRONG_GROUP
 _new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
 
@@ -221,7 +222,7 @@ class ProposalFilter:
     def _all_route_to(self, shard: int, keyed: Sequence[BatchWrite | Addition | Check]) -> bool:
         for each in keyed:
             # A range check applies to the keys of whichever shard it is sent to.
-            if self._routing(each.key) != shard and each[0] is not CheckKind.RANGE:
+            if each[0] is not _RANGE and self._routing(each.key) != shard:
                 return False
         return True
 
@@ -353,6 +354,7 @@ class GroupServer:
         self._loop = asyncio.get_running_loop()
         self._routing = routing
         self.proposal_filter = ProposalFilter(machine, routing, replica)
+        self._fairness = self.proposal_filter.fairness
         services = services or NodeServices()
         self.is_durable = services.is_durable
         self.reading = services.metrics.admission.reading
@@ -360,7 +362,7 @@ class GroupServer:
         self._uses_leases = replica.core.uses_leases
         self.key_index = KeyIndex(replica, rsm, machine, services.key_indexes)
         self.key_expirer = KeyExpirer(
-            replica, rsm, machine, self.proposal_filter.fairness, services.now, services.wall
+            replica, rsm, machine, self._fairness, services.now, services.wall
         )
         rsm.listen_to_clocks(self.key_expirer.update_anchors)
         self.transfers = TransferSource(
@@ -520,6 +522,8 @@ class GroupServer:
     def _to_result(self, outcome: object, proposal: Proposal) -> Result:
         """Convert an outcome of `ReplicatedStateMachine.submit_frame` to a client's result."""
         if isinstance(outcome, Answer):
+            if not self._fairness.reservations.is_idle:
+                self._fairness.on_applied(proposal.command, outcome)
             if outcome.code is _WRONG_GROUP:
                 return self.machine.with_owner_hint(outcome, proposal.command.shard)
             return outcome

@@ -8,6 +8,7 @@ from shardkv.group.server.reservations import Request, Reservations, key_span
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import (
     Batch,
+    ClientRequest,
     Commit,
     DeleteRange,
     HintedWrite,
@@ -17,7 +18,7 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.range_checks import Span, checked_spans, is_covered, span_of
-from shardkv.types import DEFERRED, DONE, LOCKED, Answer
+from shardkv.types import DEFERRED, DONE, LOCKED, Answer, Code
 
 Writer: TypeAlias = Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare
 """The commands that write keys or lock ranges."""
@@ -62,21 +63,24 @@ class RangeFairness:
 
     def check(self, command: Writer) -> Answer | None:
         """Return the response that defers a new command, or None if it may be proposed."""
-        parts = self._parts_of(command)
-        ticket = command.ticket if isinstance(command, Commit | Prepare) else 0
+        parts = _parts_of(command)
+        request = _request_of(command, parts)
+        if request.ticket and request.writes:  # An earlier attempt may have had no ticket.
+            self.reservations.remove(request.writes[0])
         own = command.id if isinstance(command, Prepare) else None
-        reads = [*dict.fromkeys([span for _, spans, _ in parts for span in spans])]
-        writes = [span for _, _, spans in parts for span in spans]
-        # A write keeps its first key when it is retried with a new ID, or with a ticket.
-        owner: Hashable = writes[0] if writes else None
-        if ticket:
-            self.reservations.remove(owner)
-            owner = ticket, command.shard, owner
         meets_lock = any(self._meets_lock(part, own) for part in parts)
-        if self.reservations.admit(Request(owner, ticket, reads, writes), meets_lock=meets_lock):
+        if self.reservations.admit(request, meets_lock=meets_lock):
             return None
-        holds_locks = own is not None or (isinstance(command, Commit) and command.participants)
-        return DEFERRED if holds_locks else LOCKED
+        return DEFERRED if _holds_locks(command) else LOCKED
+
+    def on_applied(self, command: ClientRequest, answer: Answer) -> None:
+        """End the reservation of a command, unless it has met a lock and will be retried."""
+        if (
+            isinstance(command, Writer)
+            and answer != LOCKED
+            and answer.code is not Code.LOCK_CONFLICT
+        ):
+            self.reservations.remove(_request_of(command, _parts_of(command)).owner)
 
     def may_defer_expiry(self, shard: ShardId) -> bool:
         """Return whether the expiry of a shard's keys must go through `admit_expiry`."""
@@ -91,28 +95,49 @@ class RangeFairness:
             if is_covered(key)
             and (txns.is_range_locked(key) or not self.reservations.is_free(key, owner))
         ]
-        request = Request(owner, 0, (), [key_span(key) for key in waiting])
-        if self.reservations.admit(request, meets_lock=bool(waiting)):
+        if not waiting:
+            self.reservations.remove(owner)
             return None
-        return [key for key in keys if key not in waiting]
+        request = Request(owner, 0, (), [key_span(key) for key in waiting])
+        self.reservations.admit(request, meets_lock=True)
+        return sorted({*keys} - {*waiting})
 
     def _meets_lock(self, part: _Part, own: TransactionId | None) -> bool:
         shard, reads, writes = part
         txns = self._machine.shards[shard].txns
         return txns.has_write_lock_in(reads, own) or txns.has_range_lock_on(writes, own)
 
-    def _parts_of(self, command: Writer) -> list[_Part]:
-        if isinstance(command, DeleteRange):
-            return [(command.shard, (), [span_of(command.prefix, command.start, command.end)])]
-        if isinstance(command, Mutation | HintedWrite):
-            return [(command.shard, (), _spans_of([command.key]))]
-        if isinstance(command, Batch):
-            return [(command.shard, (), _spans_of([write.key for write in command.writes]))]
-        parts = command.parts if isinstance(command, Commit) else [command.part]
-        return [
-            (shard, _non_empty(checked_spans(checks)), _spans_of([write.key for write in writes]))
-            for shard, checks, writes in parts
-        ]
+
+def _parts_of(command: Writer) -> list[_Part]:
+    if isinstance(command, DeleteRange):
+        return [(command.shard, (), [span_of(command.prefix, command.start, command.end)])]
+    if isinstance(command, Mutation | HintedWrite):
+        return [(command.shard, (), _spans_of([command.key]))]
+    if isinstance(command, Batch):
+        return [(command.shard, (), _spans_of([write.key for write in command.writes]))]
+    parts = command.parts if isinstance(command, Commit) else [command.part]
+    return [
+        (shard, _non_empty(checked_spans(checks)), _spans_of([write.key for write in writes]))
+        for shard, checks, writes in parts
+    ]
+
+
+def _request_of(command: Writer, parts: Sequence[_Part]) -> Request:
+    ticket = command.ticket if isinstance(command, Commit | Prepare) else 0
+    reads = [*dict.fromkeys([span for _, spans, _ in parts for span in spans])]
+    writes = [span for _, _, spans in parts for span in spans]
+    owner: Hashable = command.shard, command.session, command.seq
+    if _holds_locks(command):  # Its next attempt has a new ID, but the same keys.
+        first = writes[0] if writes else None
+        owner = (ticket, command.shard, first) if ticket else first
+    return Request(owner, ticket, reads, writes)
+
+
+def _holds_locks(command: Writer) -> bool:
+    """Return whether a command is a step of two-phase commit, whose client must not wait."""
+    return isinstance(command, Prepare) or (
+        isinstance(command, Commit) and bool(command.participants)
+    )
 
 
 def _spans_of(keys: Sequence[bytes]) -> list[Span]:

@@ -84,15 +84,17 @@ class Reservations:
         self.is_idle = True
 
     def admit(self, request: Request, *, meets_lock: bool) -> bool:
-        """Return True and end the request's reservation if it may proceed. Otherwise keep one."""
+        """Return whether a request may proceed. If not, keep a reservation for it.
+
+        An earlier reservation stays until `remove`, because the request may still meet a lock.
+        """
         now = self._clock()
         self._sweep(now)
         rank = self._rank_of(request, now)
-        if meets_lock or self._is_behind(request, rank, now):
+        must_wait = meets_lock or self._is_behind(request, rank, now)
+        if must_wait or request.owner in self._all:
             self._keep(request, rank, LEASE_SECONDS_MIN, now)
-            return False
-        self.remove(request.owner)
-        return True
+        return not must_wait
 
     def is_free(self, key: bytes, owner: Hashable) -> bool:
         """Return whether no reservation would defer a write of the key, and change nothing."""

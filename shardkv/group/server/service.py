@@ -341,8 +341,10 @@ def _scan_cost(command: ClientRequest) -> int:
     if not isinstance(command, Commit | Prepare) or not command.ticket:
         return 0
     parts = command.parts if isinstance(command, Commit) else [command.part]
-    states = [check.operand for part in parts for check in part.checks]
-    rows = sum([SEEK_ROWS + state.keys for state in states if isinstance(state, RangeState)])
+    rows = 0
+    for _, checks, _ in parts:
+        for _, _, state in checks:
+            rows += SEEK_ROWS + (state.keys if isinstance(state, RangeState) else 0)
     return rows // CHECKED_ROWS_PER_COST
 
 

@@ -24,21 +24,27 @@ This module evaluates the checks. `transaction_table.py` has the locks, and
 `shardkv/client/txn/ranges.py` the client's rules. `server/reservations.py` only adds fairness.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final
 
+from raft.disk.range_heads import Range, heads
 from raft.ports import Reader
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, after_prefix, row_version
 from shardkv.limits import MIB, RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.protocol.commands import RangeState
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.range_checks import digest_of, is_covered, span_of
+from shardkv.protocol.range_checks import digest_of, is_covered
 from shardkv.types import Code
 
 ROWS_MAX: Final = 2 * RANGE_KEYS_MAX
 """The rows that the checks of one command may read, including the internal ones that they skip."""
 BYTES_MAX: Final = RANGE_BYTES_MAX + 2 * MIB
 """The same in bytes. It allows for the rows' headers, and for a value that has been added."""
+HEAD_ROWS: Final = 16
+HEAD_BYTES: Final = MIB
+"""How much is read in advance, of each range and of all together."""
+_OK: Final = Code.OK  # looking up an enum member takes 60 ns
 _AFTER_HIDDEN: Final = after_prefix(HIDDEN)
 
 Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
@@ -46,21 +52,27 @@ Scan = Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]
 
 
 class RangeChecker:
-    """Evaluates the range checks of one command, whose cost it bounds."""
+    """Evaluates the range checks of one command, whose cost it bounds.
 
-    __slots__ = ("_bytes_left", "_rows", "_rows_left")
+    Args:
+        ranges: The row keys that bound each check, in the order of the calls to `check`.
+    """
 
-    def __init__(self, rows: Reader) -> None:
+    __slots__ = ("_bytes_left", "_heads", "_ranges", "_rows", "_rows_left")
+
+    def __init__(self, rows: Reader, ranges: Sequence[Range]) -> None:
         self._rows = rows
+        self._ranges = ranges
+        # One call for all shards costs a third of separate scans. It never affects a result.
+        firsts = [(lo, max(lo, min(hi, lo[:DATA_KEY_BYTES] + HIDDEN))) for lo, hi in ranges]
+        self._heads = heads(rows, firsts, HEAD_ROWS, HEAD_BYTES)
         self._rows_left = ROWS_MAX
         self._bytes_left = BYTES_MAX
 
-    def check(self, data_prefix: bytes, prefix: bytes, expected: RangeState) -> Code:
-        """Return OK, CHECK_FAILED or RANGE_TOO_LARGE. It reads at most one key too many."""
-        lo, hi = span_of(prefix, expected.start, expected.end)
+    def check(self, at: int, expected: RangeState) -> Code:
+        """Return OK, CHECK_FAILED or RANGE_TOO_LARGE. It stops at the first key too many."""
         found: list[tuple[bytes, int]] = []
-        scan = self._rows.range
-        for row_key, row in visible_rows(scan, data_prefix, data_prefix + lo, data_prefix + hi):
+        for row_key, row in self._rows_in(at):
             key = row_key[DATA_KEY_BYTES:]
             if is_covered(key):
                 if len(found) == expected.keys:
@@ -70,8 +82,21 @@ class RangeChecker:
             self._bytes_left -= len(row)
             if self._rows_left < 0 or self._bytes_left < 0:
                 return Code.RANGE_TOO_LARGE
-        is_same = len(found) == expected.keys and digest_of(found) == expected.digest
-        return Code.OK if is_same else Code.CHECK_FAILED
+        digest = digest_of(found) if found else b""
+        return (
+            _OK if len(found) == expected.keys and digest == expected.digest else Code.CHECK_FAILED
+        )
+
+    def _rows_in(self, at: int) -> Iterable[tuple[bytes, bytes]]:
+        lo, hi = self._ranges[at]
+        base = lo[:DATA_KEY_BYTES]
+        if at >= len(self._heads):
+            return visible_rows(self._rows.range, base, lo, hi)
+        rows, is_complete, _ = self._heads[at]
+        if is_complete and hi <= base + HIDDEN:
+            return rows
+        rest = max(lo, base + HIDDEN) if is_complete else rows[-1][0] + b"\0"
+        return chain(rows, visible_rows(self._rows.range, base, rest, hi))
 
 
 def visible_rows(scan: Scan, base: bytes, lo: bytes, hi: bytes) -> Iterator[tuple[bytes, bytes]]:

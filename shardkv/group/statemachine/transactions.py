@@ -32,6 +32,7 @@ from re import compile as pattern
 from typing import Final, TypeAlias, cast
 
 from raft.disk.overlay import Overlay
+from raft.disk.range_heads import Range
 from raft.ports import Reader, Rows
 from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.ownership import OwnedShards
@@ -47,12 +48,14 @@ from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     Addition,
     BatchWrite,
+    Check,
     CheckKind,
     Commit,
     Op,
     Participant,
     RangeState,
 )
+from shardkv.protocol.range_checks import Span, checked_spans
 from shardkv.types import ABSENT, Answer, Code
 
 _VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
@@ -211,20 +214,36 @@ def failed_check(machine: OwnedShards, parts: Sequence[Participant], rows: Reade
 
     A check's position counts the checks of all earlier parts.
     """
-    at = 0
+    at = range_at = 0
     ranges: RangeChecker | None = None
     for shard, checks, _ in parts:
-        data_prefix = machine.shards[shard].data_prefix
         for kind, key, operand in checks:
             if isinstance(operand, RangeState):
-                ranges = ranges or RangeChecker(rows)
-                code = ranges.check(data_prefix, key, operand)
+                ranges = ranges or RangeChecker(rows, _checked_rows(machine, parts))
+                code = ranges.check(range_at, operand)
                 if code is not _OK:
                     return Answer(code, (at, 0) if code is Code.CHECK_FAILED else ())
-            elif (version := _failing_version(rows, data_prefix + key, kind, operand)) is not None:
-                return Answer(Code.CHECK_FAILED, (at, version))
+                range_at += 1
+            else:
+                row_key = machine.shards[shard].data_prefix + key
+                if (version := _failing_version(rows, row_key, kind, operand)) is not None:
+                    return Answer(Code.CHECK_FAILED, (at, version))
             at += 1
     return None
+
+
+def _checked_rows(machine: OwnedShards, parts: Sequence[Participant]) -> list[Range]:
+    """Return the row keys that bound each range check."""
+    found: list[Range] = []
+    last: Sequence[Check] = ()
+    spans: Sequence[Span] = ()
+    for shard, checks, _ in parts:
+        if checks is not last:  # The shards without keys share their checks (`range_codec.py`).
+            last, spans = checks, checked_spans(checks)
+        base = machine.shards[shard].data_prefix
+        for lo, hi in spans:
+            found.append((base + lo, base + hi))
+    return found
 
 
 def _failing_version(

@@ -150,8 +150,9 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
 
 
 def has_lock_conflict(machine: OwnedShards, parts: Sequence[Participant]) -> bool:
+    shards = machine.shards
     for shard, checks, writes in parts:
-        txns = machine.shards[shard].txns
+        txns = shards[shard].txns
         if txns.parts and txns.has_conflict(checks, writes):
             return True
     return False
