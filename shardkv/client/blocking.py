@@ -190,8 +190,11 @@ class Transaction(BufferedWrites):
     valid only inside the function and in its thread.
     """
 
-    def __init__(self, reads: "_Reads") -> None:
-        self._reads = reads
+    def __init__(
+        self, read: Callable[[bytes], Row], fill: Callable[[RangeListing], int] | None = None
+    ) -> None:
+        self._read = read
+        self._fill = fill
         self._thread = threading.get_ident()
         self.notes = ReadWriteSet()
 
@@ -203,7 +206,7 @@ class Transaction(BufferedWrites):
         rw_set = self._checked_set()
         name = encode_key(key)
         if (row := rw_set.lookup(name)) is None:
-            row = rw_set.rows[name] = self._reads.get_row(name)
+            row = rw_set.rows[name] = self._read(name)
         return default if row.value is None else row.value
 
     def __getitem__(self, key: bytes | str) -> bytes | None:
@@ -232,8 +235,10 @@ class Transaction(BufferedWrites):
             InvalidArgument: The transaction has listed more than 10,000 keys or 16 MiB.
         """
         rw_set = self._checked_set()
+        if self._fill is None:
+            raise InvalidArgument("only the transaction that `transact` passes can list a range")
         listing = rw_set.begin_listing(to_range(prefix, start, end, reverse), reverse, limit)
-        return rw_set.end_listing(listing, self._reads.fill(listing))
+        return rw_set.end_listing(listing, self._fill(listing))
 
     def _checked_set(self) -> ReadWriteSet:
         if threading.get_ident() != self._thread:
@@ -316,7 +321,7 @@ def transact(
     reads = _Reads(on_loop, clerk, direct, retry_policy)
     try:
         while True:
-            transaction = Transaction(reads)
+            transaction = Transaction(reads.get_row, reads.fill)
             rw_set, failure = transaction.notes, None
             try:
                 result = function(transaction)

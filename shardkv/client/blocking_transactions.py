@@ -170,6 +170,7 @@ async def _transact_on_loop(
     engine: Transactions, pending: TransactionPending, timeout: float | None
 ) -> TxnResult:
     engine.check_open()
+    pending.future = asyncio.get_running_loop().create_future()  # It had only the placeholder.
     return await engine.transact(pending, timeout)
 
 

@@ -3,6 +3,7 @@
 import asyncio
 from itertools import product
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -114,12 +115,12 @@ def test_a_key_that_is_read_twice_at_once_has_one_value() -> None:
         async def main(pauses: tuple[int, int] = pauses) -> None:
             left = [*zip(pauses, (4, 5), strict=True)]
 
-            async def slowly(key: bytes) -> Row:
+            async def slowly(key: bytes, timeout: float) -> Row:
                 pause, version = left.pop(0)
                 await asyncio.sleep(pause)
                 return row(version)
 
-            transaction = Transaction(slowly)
+            transaction = Transaction(SimpleNamespace(get_row=slowly), SimpleNamespace(remaining=9))
             both = await asyncio.gather(transaction["a"], transaction["a"])
 
             ((key, version),) = transaction.notes.checks

@@ -11,7 +11,7 @@ import pytest
 import shardkv
 from shardkv import Row, aio
 from shardkv.client.blocking import transact
-from shardkv.client.txn.optimistic import wait_for_turn
+from shardkv.client.txn.optimistic import wait_to_rerun
 
 T = TypeVar("T")
 
@@ -94,7 +94,7 @@ def waits_for_its_turn(kv: shardkv.Store, strikes: Callable[[str], BaseException
     return transact(ask, kv._wrapped, change, 5)
 
 
-@pytest.mark.parametrize("when", ["wait_for_turn", "try_commit", "release_turn"])
+@pytest.mark.parametrize("when", ["wait_to_rerun", "try_commit", "release_turn"])
 def test_interrupted_transact_releases_its_keys(kv: shardkv.Store, when: str) -> None:
     """Ctrl-C between the loop's result and the caller must not leave the keys reserved forever."""
     left = [when]
@@ -155,7 +155,7 @@ def test_transact_times_out_after_repeated_conflicts(kv: shardkv.Store) -> None:
 
     def take_40_seconds_per_attempt(work: Any, *arguments: Any, **named: Any) -> Any:
         """A real deadline could pass during a read or a commit, which fail with other errors."""
-        if work is wait_for_turn:
+        if work is wait_to_rerun:
             arguments[-1]._deadline -= 40
         return ask(work, *arguments, **named)
 
@@ -260,3 +260,12 @@ def test_transact_rejects_sync_async_function_mismatch(kv: shardkv.Store, tmp_pa
 
     asyncio.run(ask())
     assert kv.get("kind") is None
+
+
+@pytest.mark.slow
+def test_a_range_check_can_be_the_first_call_of_a_blocking_client(tmp_path: Path) -> None:
+    """The client has no configuration yet, so the event loop must divide the range."""
+    for version in (1, 2):
+        with shardkv.open(tmp_path / "store") as store:
+            done = store.txn([shardkv.Range("none/")], [shardkv.Put("key", "")])
+            assert done.versions == (version,)
