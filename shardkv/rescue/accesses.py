@@ -17,7 +17,9 @@ from shardkv.protocol.commands import (
     Mutation,
     Op,
     Prepare,
+    RangeState,
 )
+from shardkv.protocol.range_checks import span_of
 
 
 class Access(NamedTuple):
@@ -32,6 +34,10 @@ class Access(NamedTuple):
     """Whether it matters which version the key has, or that it has none."""
     compares_version: bool = False
     """Whether it names a version other than 0."""
+    end: bytes | None = None
+    """For a range check, the upper bound. `key` is then the lower one."""
+    keys: int = 0
+    """For a range check, the number of keys that it expects."""
 
     @property
     def is_blind_put(self) -> bool:
@@ -61,8 +67,9 @@ def accesses_of(command: Command) -> Iterator[Access]:
 
 
 def _check(shard: ShardId, check: Check) -> Access:
-    if check.kind is CheckKind.RANGE:  # Its digest can match only if no row of the range is lost.
-        return Access(shard, check.key, False)
+    if isinstance(state := check.operand, RangeState):
+        lo, hi = span_of(check.key, state.start, state.end)
+        return Access(shard, lo, False, end=hi, keys=state.keys)
     if check.kind is CheckKind.VERSION:
         compares = bool(check.operand)
         return Access(shard, check.key, False, needs_version=True, compares_version=compares)

@@ -3,7 +3,8 @@
 The log holds commands, not their results, so damage can make a result impossible to compute:
 
 - *The command depends on a placeholder,* as an append or a conditional write does. It is skipped,
-  and every key that it writes becomes a placeholder, because it was applied whole or not at all.
+  and every key that it writes becomes a placeholder, because it was applied whole or not at all. A
+  range check depends on every key in its range, including those that a damaged table may hide.
 - *Its version is inexact.* A skipped command may have used up versions of its shard, so later puts
   there get lower ones than their clients were told. Such keys are *renumbered* in the end
   (`settling.py`), and a command that compares their versions is skipped too.
@@ -23,12 +24,14 @@ from raft.host.sessions import SequenceCheck
 from raft.types import Entry, EntryKind, GroupId, Index, Term
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
+from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import end_of_rows
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol import commands
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import Command, TransactionId
+from shardkv.protocol.range_checks import is_covered
 from shardkv.rescue.accesses import Access, accesses_of
 from shardkv.rescue.report import LostRange, Reason, Report
 from shardkv.rescue.rows import SalvagedRows, placeholder_in
@@ -155,6 +158,8 @@ class Replay:
         return self.rows.get(self.machine.shards[access.shard].data_prefix + access.key)
 
     def _is_undecidable(self, access: Access) -> bool:
+        if access.end is not None:
+            return self._is_range_undecidable(access, access.end)
         if not (access.needs_value or access.needs_version):
             return False
         if (unknown := placeholder_in(self._row(access))) is not None:
@@ -163,6 +168,22 @@ class Replay:
         # conditional write could be rescued.
         is_inexact = (access.shard, access.key) in self.renumbered and not self.has_lost_entries
         return access.compares_version and is_inexact
+
+    def _is_range_undecidable(self, check: Access, end: bytes) -> bool:
+        """Return whether a range check depends on a key whose existence or version is unknown."""
+        base = self.machine.shards[check.shard].data_prefix
+        lo, hi = base + check.key, base + end
+        is_in_doubt, existing = lo < hi and bool(self.rows.gaps_in(lo, hi)), 0
+        for row_key, row in visible_rows(self.rows.range, base, lo, hi):
+            if not is_covered(key := row_key.removeprefix(base)):
+                continue
+            unknown = placeholder_in(row)
+            existing += unknown is None or unknown.version != 0
+            if existing > check.keys:
+                return False  # The check has certainly failed.
+            version = Access(check.shard, key, False, needs_version=True, compares_version=True)
+            is_in_doubt = is_in_doubt or self._is_undecidable(version)
+        return is_in_doubt
 
     def _undecidable_renewals(self, command: commands.RenewTtls) -> Iterator[Access]:
         ttls = self.machine.shards[command.shard].ttls

@@ -160,3 +160,20 @@ def test_a_lost_manifest_fails_the_rescue_and_leaves_nothing(
         rescue(old, tmp_path / "new")
 
     assert list(tmp_path.iterdir()) == [old]
+
+
+def test_a_rejected_range_check_does_not_pass_because_its_key_is_lost(tmp_path: Path) -> None:
+    live, new = tmp_path / "live", tmp_path / "new"
+    with shardkv.open(live, shards=SHARDS) as kv:
+        kv.put_many(FIRST)
+    flush(live, trims_log=True)
+    with shardkv.open(live) as kv:
+        with pytest.raises(shardkv.CheckFailed):
+            kv.txn([shardkv.Range("key/0600")], [shardkv.Put("phantom", "")])
+        old = crash_image(live, tmp_path / "old")
+    flip_bit(old / "data", FIRST["key/0600"], "*.ldb")
+
+    rescue(old, new)
+
+    assert "phantom" not in rows_of(new)
+    assert lost_in(new)["phantom"] is Reason.UNDECIDED_WRITE

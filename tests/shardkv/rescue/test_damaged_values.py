@@ -17,6 +17,8 @@ from shardkv import aio
 from shardkv.group.statemachine.epochs import CONFIG_SPAN
 from shardkv.protocol.commands import (
     BatchWrite,
+    Check,
+    CheckKind,
     Commit,
     Configure,
     Freeze,
@@ -25,6 +27,7 @@ from shardkv.protocol.commands import (
     OpenSession,
     Participant,
     Prepare,
+    RangeState,
     TransactionId,
 )
 from shardkv.protocol.files import CHUNK_BYTES
@@ -185,6 +188,8 @@ def write_randomly(kv: shardkv.Store, rng: Random, keys: list[str]) -> None:
         lambda: kv.delete_prefix(key),
         lambda: kv.expire(key, 900),
         lambda: kv.txn([shardkv.Version(key, max(version, 0))], [shardkv.Put(other, value)]),
+        lambda: kv.transact(lambda t: t.put(other, value * len(t.list(key, limit=2)))),
+        lambda: kv.txn([shardkv.Range(key)], [shardkv.Put(other, value)]),
     ]
     with suppress(shardkv.VersionMismatch, shardkv.CheckFailed):
         rng.choice(writes)()
@@ -339,8 +344,9 @@ def test_a_lost_segment_takes_its_collection_and_no_other(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("outcome", ["committed", "aborted", "unknown"])
+@pytest.mark.parametrize("locks_range", [False, True])
 def test_a_prepared_transaction_ends_as_its_home_shard_decided(
-    outcome: str, tmp_path: Path
+    outcome: str, locks_range: bool, tmp_path: Path
 ) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     participant, home = map(SlotRouting(2), (b"b", b"a"))
@@ -351,6 +357,9 @@ def test_a_prepared_transaction_ends_as_its_home_shard_decided(
     session = 2  # The client above has used the first one in each shard.
     id_ = TransactionId(home, session, 1)
     prepare = Prepare(participant, session, 1, 1, id_, 1, (), (BatchWrite(Op.PUT, b"b", b"after"),))
+    if locks_range:
+        is_empty = Check(CheckKind.RANGE, b"", RangeState(b"c", None, 0, b""))
+        prepare = prepare._replace(checks=(is_empty,), ticket=1)
     part = Participant(home, (), (BatchWrite(Op.APPEND, b"a", b"!"),))
     commits = [] if outcome == "aborted" else [Commit(home, session, 1, 1, (part,), (participant,))]
     append_to_log(old, OpenSession(participant), OpenSession(home), prepare, *commits)
@@ -367,6 +376,8 @@ def test_a_prepared_transaction_ends_as_its_home_shard_decided(
     assert ({key: value for key, (value, _) in rows_of(new).items()}, lost_in(new)) == expected[
         outcome
     ]
+    with shardkv.open(new) as kv:
+        kv.put_many({f"d{number}": "not locked" for number in range(8)}, timeout=1)
 
 
 @pytest.mark.parametrize("is_frozen", [False, True], ids=["moving", "frozen"])
@@ -386,3 +397,35 @@ def test_an_outgoing_shard_is_copied_with_a_warning(is_frozen: bool, tmp_path: P
     assert warning.startswith("shard 0 of group 1") and "group 2" in warning
     assert ("frozen" in warning) == is_frozen
     assert rows_of(new) == expected
+
+
+def test_a_logged_range_check_is_replayed_unless_a_version_in_its_range_is_unknown(
+    tmp_path: Path,
+) -> None:
+    new = tmp_path / "new"
+    with shardkv.open(tmp_path / "live", shards=1) as kv:
+        kv.put("large", LARGE)
+        values = put_batch(kv, "k") | {"large": LARGE}
+
+        def after_listing(prefix: str) -> None:
+            kv.transact(lambda t: t.put(f"after {prefix}", str(len(t.list(prefix)))))
+
+        after_listing("large")  # A value in its own file has its version in the table.
+        kv.append("k2", "suffix")
+        with pytest.raises(shardkv.CheckFailed):
+            kv.txn([shardkv.Range("k2")], [shardkv.Put("rejected", "")])
+        after_listing("k2")
+        kv.put("inexact", "after a skipped write")
+        after_listing("inexact")
+        after_listing("k3")
+        old = crash_image(tmp_path / "live", tmp_path / "old")
+    for key in ("large", "k2"):
+        flip_bit(old / "data/large", values[key])
+
+    rescue(old, new)
+
+    undecided = dict.fromkeys(("after k2", "after inexact"), Reason.UNDECIDED_WRITE)
+    assert lost_in(new) == dict.fromkeys(("large", "k2"), Reason.UNREADABLE) | undecided
+    rows = rows_of(new)
+    assert (rows["after large"][0], rows["after k3"][0]) == (b"1", b"11")
+    assert "rejected" not in rows
