@@ -10,7 +10,7 @@ deliberately, delete its files first.)
 in separate files. The groups in `store-5` have applied commands of format 4, and those in `store-6`
 are at feature level 5. `store-7` is at level 6 and has applied range deletes.
 `store-8` is at level 7, and its range deletes have format 7. `store-9` has batch files in both
-databases.
+databases. `store-10` is at level 8, and has applied range checks.
 """
 
 import asyncio
@@ -19,17 +19,19 @@ import json
 import os
 import tarfile
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 from shardkv.client.clerk import Clerk
+from shardkv.errors import CheckFailed
 from shardkv.node.embedded import open_store
-from shardkv.transactions import Add, Version
+from shardkv.transactions import Add, Range, Version
 from shardkv.types import KEEP, Append, Delete, Put
 from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 9
+NUMBER = 10
 """The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
 
@@ -73,6 +75,11 @@ async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
     ranged = [f"{name}/range/{number}" for number in range(10)]
     await clerk.put_many(dict.fromkeys(ranged, "in a range"))
     await clerk.delete_range(ranged[2], ranged[8])
+    rows = await clerk.snapshot(prefix=f"{name}/range/")
+    seen = Range(f"{name}/range/", {key: row.version for key, row in rows.items()})
+    await clerk.txn([seen, Range(f"{name}/none/")], [Put(ranged[5], "after a range check")])
+    with suppress(CheckFailed):
+        await clerk.txn([seen], [Put(ranged[6], "after a phantom")])
     documents = [f"{name}/document/{number}" for number in range(100)]
     for keys in (documents, documents, documents[10:]):  # The first batch only sets the marker.
         await asyncio.gather(*(clerk.put(key, key * 200) for key in keys))

@@ -75,6 +75,7 @@ from shardkv.protocol import admin, hinted_handoff, kv, redis_segments, usage, v
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
+from shardkv.protocol.range_checks import KEYS_END, digest_of
 from shardkv.protocol.range_delete_codec import (
     StepResult,
     decode_step,
@@ -183,6 +184,34 @@ LARGE: tuple[store.Command, ...] = (
     ),
     store.Commit(ShardId(3), SessionId(8), 5, 4, (), (ShardId(1), ShardId(3))),
 )  # fmt: skip
+TICKET = 1_800_000_000_000 << 18
+SEATS = store.Check(
+    store.CheckKind.RANGE, b"seat/",
+    store.RangeState(b"seat/1", b"seat/9", 2, digest_of([(b"seat/1", 7), (b"seat/22", 2**40)])),
+)  # fmt: skip
+NO_KEYS = store.Check(store.CheckKind.RANGE, b"", store.RangeState(b"", None, 0, b""))
+BOOKING = (store.BatchWrite(store.Op.PUT, b"seat/3", b"Cy", None, 500),)
+FORMAT_8: dict[str, store.Command] = {
+    "Raise": store.RaiseFeatureLevel(8),
+    "Commit of ranges": store.Commit(
+        ShardId(3), SessionId(8), 5, 4,
+        (
+            store.Participant(ShardId(3), (SEATS, NO_KEYS), BOOKING),
+            store.Participant(ShardId(2), (NO_KEYS,), ()),
+        ),
+        (ShardId(1),), ticket=TICKET,
+    ),
+    "Prepare of a range": store.Prepare(
+        ShardId(1), SessionId(9), 6, 4, LARGE_ID, 4, (SEATS,), BOOKING, ticket=TICKET
+    ),
+    "piece with a ticket": LARGE[0]._replace(ticket=TICKET),
+    "Reserve": store.Reserve(
+        ShardId(3), TICKET, 250, True,
+        (store.ReservedRange(b"seat/", b"seat/1", b"seat/9"), store.ReservedRange(b"", b"", None)),
+    ),
+    "end of a reservation": store.Reserve(ShardId(3), TICKET),
+}  # fmt: skip
+"""These are named instead of numbered, so a new one may go anywhere."""
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 HINTED_REPLY = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")
 BALANCE = admin.BalanceReport(1, 1, (admin.Peak("load", "n2", 1520),), ("shards are migrating",))
@@ -248,6 +277,7 @@ PART = transaction_table.PreparedPart(
         transaction_table.PreparedWrite(store.Op.PUT, b"ends", b"1", 8, 60_000, 1_060_000),
     ),
 )
+WITH_RANGES = PART._replace(ranges=((b"seat/", b"seat0"), (b"z", KEYS_END)))
 KEEPING = PART._replace(
     writes=(
         transaction_table.PreparedWrite(
@@ -484,6 +514,14 @@ def samples() -> dict[str, Sample]:
     for number, command in enumerate(logged, 1):
         name = f"log: store's command {number} {golden_name(command)}"
         found[name] = (encode(command), decode, command)
+    for name, command in FORMAT_8.items():
+        found[f"log: format 8, {name}"] = (encode(command), decode, command)
+    for name, part in (("part", WITH_RANGES), ("piece", WITH_RANGES._replace(is_piece=True))):
+        found[f"disk: prepared {name} that locks ranges"] = (
+            transaction_table.encode_part(part),
+            lambda raw: transaction_table.decode_part(b"", raw),
+            part,
+        )
     step = StepResult(256, b"cart/\0\0\0seven")
     found["disk: result of a range delete step"] = (
         Answer(Code.OK, encode_step(step)).encode(),

@@ -21,6 +21,7 @@ from shardkv.node.embedded import open_store
 from shardkv.protocol import commands as store
 from tests.formats.samples import (
     CONTROLLER,
+    FORMAT_8,
     HINTED,
     MESSAGES,
     NO_LONGER_WRITTEN,
@@ -58,7 +59,7 @@ def test_golden_samples_decode(name: str) -> None:
 @pytest.mark.parametrize(
     ("union", "sampled"),
     [
-        (store.Command, [type(command) for command in (*STORE, OWNED, *HINTED, *RANGES)]),
+        (store.Command, [*map(type, (*STORE, OWNED, *HINTED, *RANGES, *FORMAT_8.values()))]),
         (controller.Command, [type(command) for command in CONTROLLER]),
         (
             controller.Change,

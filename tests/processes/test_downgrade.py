@@ -1,4 +1,4 @@
-"""Tests what released versions do with a directory at feature level 7."""
+"""Tests what released versions do with a directory at feature level 8."""
 
 import subprocess
 import sys
@@ -13,10 +13,10 @@ from tests.support.versions import RELEASES, version_of
 pytestmark = pytest.mark.release
 
 GET = "import shardkv, sys\nwith shardkv.open(sys.argv[1]) as kv: print(kv.get('key'))"
-LEVEL_7_ROW = "starting with 07"
+LEVEL_8_ROW = "starting with 08"
 
 
-def test_only_a_release_that_reads_the_level_opens_an_embedded_store(tmp_path: Path) -> None:
+def test_no_release_below_the_level_opens_an_embedded_store(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "db") as kv:
         kv.put("key", "value")
 
@@ -25,14 +25,15 @@ def test_only_a_release_that_reads_the_level_opens_an_embedded_store(tmp_path: P
         command = [sys.executable, "-c", GET, tmp_path / "db"]
         return subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
 
-    for release, reason in (("0.3.0", "newer"), ("0.4.0", LEVEL_7_ROW), ("0.5.0", LEVEL_7_ROW)):
+    reasons = dict.fromkeys(("0.3.0", "0.7.0", "0.8.0"), "newer")
+    for release, reason in (reasons | dict.fromkeys(("0.4.0", "0.6.0"), LEVEL_8_ROW)).items():
         ended = get(release)
         assert ended.returncode and reason in ended.stderr, ended
-    assert get("0.6.0").stdout == "b'value'\n"
+    with shardkv.open(tmp_path / "db") as kv:
+        assert kv.get("key") == b"value"
 
 
 def test_only_a_release_that_reads_the_level_starts_after_a_crash(tmp_path: Path) -> None:
-    too_old, previous = (version_of(RELEASES[one], tmp_path / one) for one in ("0.5.0", "0.6.0"))
     with running(tmp_path / "cluster") as cluster:
         assert cluster.cli("put", "key", "value").status == 0
         data = cluster.nodes["n1"].data
@@ -40,10 +41,12 @@ def test_only_a_release_that_reads_the_level_starts_after_a_crash(tmp_path: Path
         assert cluster.cli("ctl", "wait").status == 0
         cluster.kill("n1")
 
-        status = cluster.start_node(data, program=too_old).wait(30)
-        said = (cluster.directory / f"{data.name}.err").read_text()
-        assert status == 1 and LEVEL_7_ROW in said
+        for release, expected, reason in (("0.6.0", 1, LEVEL_8_ROW), ("0.8.0", 4, "newer")):
+            too_old = version_of(RELEASES[release], tmp_path / release)
+            status = cluster.start_node(data, program=too_old).wait(30)
+            said = (cluster.directory / f"{data.name}.err").read_text()
+            assert status == expected and reason in said, said
 
-        cluster.restart("n1", program=previous)
+        cluster.restart("n1")
         assert cluster.cli("ctl", "wait").status == 0
         assert cluster.cli("ctl", "verify").status == 0

@@ -1,14 +1,17 @@
-"""Tests rolling upgrades with large transactions and segmented Redis collections.
+"""Tests rolling upgrades with large transactions, segmented Redis collections and ranges.
 
-The nodes and a gateway of a release store the data. A real Redis server receives the same commands
-and serves as the model.
+The nodes and a gateway or client of a release store the data. For a gateway, a real Redis server
+receives the same commands and serves as the model.
 """
 
+import subprocess
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+import shardkv
 from shardkv import limits
 from tests.support.processes import running, wait_for
 from tests.support.redis_gateways import gateway
@@ -78,3 +81,65 @@ def test_data_stays_whole_and_writable_during_and_after_an_upgrade(
             lambda: not any(cluster.cli("list", f"{{{kind}}}/list/").out for kind in READ_ALL),
             "the removal of the segments",
         )
+
+
+OLD_WRITER = """
+import itertools, pathlib, sys, shardkv
+assert shardkv.__version__ == "0.8.0"
+stop = pathlib.Path(sys.argv[2])
+with shardkv.connect(sys.argv[1].split(","), timeout=60) as kv:
+    for number in itertools.count():
+        kv.add("rounds")
+        kv.put(f"token/~{number % 8}", "put")
+        moved = [shardkv.Delete(f"token/{number}"), shardkv.Put(f"token/{number + 1}", "moved")]
+        kv.txn([shardkv.Version(f"token/{number}")], moved)
+        if stop.exists():
+            break
+print(number + 1)
+"""
+"""Renames one key from shard to shard, and writes others in the same range."""
+
+
+@pytest.mark.gate
+def test_ranges_wait_for_the_last_node_and_then_isolate_a_0_8_0_client(tmp_path: Path) -> None:
+    source = version_of(RELEASES["0.8.0"], tmp_path / "old")[-1]
+    with ExitStack() as stack:
+        settings = {"PYTHONPATH": source}
+        cluster = stack.enter_context(running(tmp_path / "cluster", groups=2, settings=settings))
+        del cluster.settings["PYTHONPATH"]
+        endpoints = [node.client for node in cluster.nodes.values()]
+        kv = stack.enter_context(shardkv.connect(endpoints, timeout=60))
+        kv.put("token/0", "moved")
+        command = [sys.executable, "-c", OLD_WRITER, ",".join(endpoints), tmp_path / "stop"]
+        writer = stack.enter_context(subprocess.Popen(command, cwd=source, stdout=subprocess.PIPE))
+        stack.callback(writer.kill)
+
+        def rounds() -> int:
+            assert writer.poll() is None, "the old client has failed"
+            return int(kv.get("rounds") or 0)
+
+        def record_tokens(t: shardkv.Transaction) -> list[bytes]:
+            tokens = [row.key for row in t.list("token/") if row.value == b"moved"]
+            t["seen"] = b" ".join(tokens)
+            return tokens
+
+        wait_for(rounds, "the old client's first write")
+        for name in cluster.nodes:
+            if name == "n3":
+                with pytest.raises(shardkv.Unavailable, match="n3 runs an older"):
+                    kv.transact(record_tokens, timeout=2)
+                assert "seen" not in kv
+            cluster.kill(name)
+            cluster.restart(name)
+            cluster.wait_until_healthy()
+
+        first, transactions = rounds(), 0
+        while transactions < 20 or rounds() < first + 20:
+            assert len(kv.transact(record_tokens)) == 1
+            assert [row.value for row in kv.snapshot(prefix="token/").values()].count(b"moved") == 1
+            transactions += 1
+        (tmp_path / "stop").touch()
+        total = int(writer.communicate(timeout=60)[0])
+        assert int(kv["rounds"]) == total
+        assert kv.transact(record_tokens) == [b"token/%d" % total]
+        assert cluster.cli("ctl", "verify").status == 0

@@ -118,6 +118,7 @@ def test_codes_keep_their_numbers() -> None:
         "LOCK_CONFLICT": 6,
         "ABORTED": 7,
         "SUPERSEDED": 8,
+        "RANGE_TOO_LARGE": 9,
         "SESSION_EXPIRED": 10,
         "SEQUENCE_STALE": 11,
         "SEQUENCE_OVER_WINDOW": 12,

@@ -468,6 +468,8 @@ def test_a_crash_before_any_change_to_the_links_loses_nothing(tmp_path: Path, mo
 KILLED_STORE: Final = """
 import os, sys, shardkv
 from raft.disk import leveldb_binding, second_links
+from shardkv.protocol import command_codec
+command_codec.NEWEST_FORMAT = 7  # As on a node whose cluster is only partly upgraded.
 leveldb_binding.Binding.deletes_under_mutex = True
 second_links.FREE_BYTES_MIN = second_links.FREE_INODES_MIN = 0
 kv = shardkv.open(sys.argv[1], shards=1)
@@ -486,7 +488,8 @@ with shardkv.open(sys.argv[1]) as kv:
 
 
 @pytest.mark.slow
-def test_0_8_0_opens_a_killed_store_and_the_next_version_removes_its_links(tmp_path: Path) -> None:
+@pytest.mark.patches
+def test_0_8_0_ignores_the_links_of_a_killed_store_at_level_7(tmp_path: Path) -> None:
     store, source = tmp_path / "store", tmp_path / "0.8.0"
     version_of(RELEASE_0_8, source)
     subprocess.run([sys.executable, "-c", KILLED_STORE, store], check=True)

@@ -1,0 +1,101 @@
+"""Tests for decoding and validating the commands of format 8."""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import msgpack
+import pytest
+
+from raft.errors import StopReplica
+from shardkv.errors import BadCommand, InvalidArgument, TransactionCount
+from shardkv.group.statemachine.rows import RowDamaged
+from shardkv.group.statemachine.transaction_table import decode_part
+from shardkv.limits import KEY_BYTES_MAX, RANGE_KEYS_MAX, RESERVED_RANGES_MAX
+from shardkv.protocol.command_codec import decode, encode
+from tests.formats.samples import FORMAT_8, WITH_RANGES
+
+STATE = [b"a", b"z", 2, b"d" * 16]
+RANGE = [4, b"seat/", STATE]
+EMPTY = [4, b"", [b"", None, 0, b""]]
+WRITE = [1, b"k", b"v", None, None]
+COMMIT: list[Any] = [8, 31, 9, 1, 4, 2, [[9, [EMPTY], [WRITE]], [3, [EMPTY], []]], [12], None, 77]
+PREPARE: list[Any] = [8, 30, 3, 1, 4, 2, [9, 7, 5, 1], [RANGE], [WRITE], False, 77]
+RESERVE: list[Any] = [8, 39, 3, 77, 250, True, [[b"seat/", b"", None]]]
+TOO_LONG = b"k" * (KEY_BYTES_MAX + 2)
+HOSTILE = [None, 0, 1, -1, 4, 2**63, 2**64 - 1, True, False, 0.0, 4.0, "k", b"", TOO_LONG, [], {}]
+
+
+def changed(fields: list[Any], at: int, value: Any) -> list[Any]:
+    return [*fields[:at], value, *fields[at + 1 :]]
+
+
+def with_state(at: int, value: Any) -> list[Any]:
+    return changed(PREPARE, 7, [changed(RANGE, 2, changed(STATE, at, value))])
+
+
+MALFORMED = {
+    "a range in format 3": (changed(PREPARE[:-2], 0, 3), StopReplica),
+    "an unknown check": (changed(PREPARE, 7, [changed(RANGE, 0, 99)]), StopReplica),
+    "an unknown command": (changed(RESERVE, 1, 99), StopReplica),
+    "a Prepare with ticket 0": (changed(PREPARE, 10, 0), BadCommand),
+    "a Commit with ticket 0": (changed(COMMIT, 9, 0), BadCommand),
+    "a Reserve with ticket 0": (changed(RESERVE, 3, 0), BadCommand),
+    "no ticket": (COMMIT[:-1], BadCommand),
+    "a long prefix": (changed(PREPARE, 7, [changed(RANGE, 1, TOO_LONG[1:])]), BadCommand),
+    "a long start": (with_state(0, TOO_LONG), BadCommand),
+    "a long end": (with_state(1, TOO_LONG), BadCommand),
+    "too many keys": (with_state(2, RANGE_KEYS_MAX + 1), BadCommand),
+    "a long digest": (with_state(3, bytes(17)), BadCommand),
+    "513 operations": (changed(PREPARE, 7, [RANGE] * 512), TransactionCount),
+    "a home that prepares": (changed(PREPARE, 6, [3, 7, 5, 1]), BadCommand),
+    "an idempotency key": (changed(COMMIT, 8, [b"t" * 16]), BadCommand),
+    "no parts": (changed(COMMIT, 6, []), TransactionCount),
+    "an empty part": (changed(COMMIT, 6, [[9, [], []]]), BadCommand),
+    "the home is not first": (changed(COMMIT, 6, COMMIT[6][::-1]), BadCommand),
+    "a shard twice": (changed(COMMIT, 7, [3]), BadCommand),
+    "too many reserved ranges": (
+        changed(RESERVE, 6, RESERVE[6] * (RESERVED_RANGES_MAX + 1)),
+        BadCommand,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", MALFORMED)
+def test_a_malformed_command_is_rejected(name: str) -> None:
+    fields, error = MALFORMED[name]
+
+    with pytest.raises(error):
+        decode(msgpack.packb(fields))
+
+
+def variants(value: Any) -> Iterator[Any]:
+    """Yield the value with each nested element replaced, and with each list shortened or longer."""
+    yield from HOSTILE
+    if type(value) is list:
+        yield from (value[:-1], [*value, None])
+        for at, element in enumerate(value):
+            yield from (changed(value, at, each) for each in variants(element))
+
+
+SAMPLES = {name: msgpack.unpackb(encode(command)) for name, command in FORMAT_8.items()}
+
+
+@pytest.mark.parametrize("fields", [COMMIT, PREPARE, RESERVE, *SAMPLES.values()])
+def test_a_hostile_field_is_rejected_or_decodes_to_what_was_sent(fields: list[Any]) -> None:
+    decode(msgpack.packb(fields))
+    for variant in variants(fields):
+        with suppress(InvalidArgument, StopReplica):
+            command = decode(data := msgpack.packb(variant))
+            assert msgpack.unpackb(encode(command)) == msgpack.unpackb(data)
+            assert repr(decode(encode(command))) == repr(command)
+
+
+@pytest.mark.parametrize(("version", "count"), [(1, 6), (2, 6), (3, 4), (3, 5), (4, 6)])
+def test_a_prepared_row_with_the_fields_of_another_format_is_damaged(
+    version: int, count: int
+) -> None:
+    _, *fields = msgpack.unpackb(WITH_RANGES.encode())
+
+    with pytest.raises(RowDamaged):
+        decode_part(b"", msgpack.packb([version, *fields[:count]]))
