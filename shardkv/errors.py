@@ -325,12 +325,16 @@ class CheckFailed(ShardKVError):
 
     Attributes:
         check: The zero-based index of the check that failed.
-        version: The current version of the checked key, or 0 if the key does not exist.
+        version: The current version of the checked key, or 0 if the key does not exist or the
+            check is a `Range`.
+        is_range: Whether the check is a `Range`.
     """
 
-    def __init__(self, check: int, version: KeyVersion) -> None:
+    def __init__(self, check: int, version: KeyVersion, *, is_range: bool = False) -> None:
         state = f"at version {version}" if version else "absent (version 0)"
-        super().__init__(f"check {check} of the transaction failed: its key is {state}")
+        why = "its range holds other keys or versions" if is_range else f"its key is {state}"
+        super().__init__(f"check {check} of the transaction failed: {why}")
+        self.is_range = is_range
         self.check = check
         self.version = version
 
@@ -757,8 +761,8 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
             size, *operation = details
             return _with_operation(ValueTooLong(size), operation)
         case Code.CHECK_FAILED:
-            check, version, *_ = details
-            return CheckFailed(check, KeyVersion(version))
+            check, version, *more = details
+            return CheckFailed(check, KeyVersion(version), is_range=more == [True])
         case Code.RANGE_TOO_LARGE:
             return InvalidArgument(
                 f"the ranges of a transaction are limited to {RANGE_KEYS_MAX} keys and "

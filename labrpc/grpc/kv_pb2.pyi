@@ -173,18 +173,38 @@ class TransactRequest(_message.Message):
     def __init__(self, checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[BatchOperation, _Mapping]]] = ..., session: _Optional[str] = ...) -> None: ...
 
 class Check(_message.Message):
-    __slots__ = ("key", "version", "value", "at_least", "there")
+    __slots__ = ("key", "version", "value", "at_least", "there", "range")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     AT_LEAST_FIELD_NUMBER: _ClassVar[int]
     THERE_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     version: int
     value: bytes
     at_least: int
     there: bool
-    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., at_least: _Optional[int] = ..., there: bool = ...) -> None: ...
+    range: RangeCheck
+    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[int] = ..., value: _Optional[bytes] = ..., at_least: _Optional[int] = ..., there: bool = ..., range: _Optional[_Union[RangeCheck, _Mapping]] = ...) -> None: ...
+
+class KeyRange(_message.Message):
+    __slots__ = ("prefix", "start", "end")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    start: bytes
+    end: bytes
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ...) -> None: ...
+
+class RangeCheck(_message.Message):
+    __slots__ = ("range", "rows")
+    RANGE_FIELD_NUMBER: _ClassVar[int]
+    ROWS_FIELD_NUMBER: _ClassVar[int]
+    range: KeyRange
+    rows: _containers.RepeatedCompositeFieldContainer[ListedRow]
+    def __init__(self, range: _Optional[_Union[KeyRange, _Mapping]] = ..., rows: _Optional[_Iterable[_Union[ListedRow, _Mapping]]] = ...) -> None: ...
 
 class TransactReply(_message.Message):
     __slots__ = ("versions", "numbers", "session")
@@ -221,16 +241,20 @@ class AddReply(_message.Message):
     def __init__(self, number: _Optional[int] = ..., version: _Optional[int] = ..., session: _Optional[str] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
-    __slots__ = ("keys",)
+    __slots__ = ("keys", "range")
     KEYS_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    range: KeyRange
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., range: _Optional[_Union[KeyRange, _Mapping]] = ...) -> None: ...
 
 class SnapshotReply(_message.Message):
-    __slots__ = ("rows",)
+    __slots__ = ("rows", "range")
     ROWS_FIELD_NUMBER: _ClassVar[int]
+    RANGE_FIELD_NUMBER: _ClassVar[int]
     rows: _containers.RepeatedCompositeFieldContainer[ListedRow]
-    def __init__(self, rows: _Optional[_Iterable[_Union[ListedRow, _Mapping]]] = ...) -> None: ...
+    range: KeyRange
+    def __init__(self, rows: _Optional[_Iterable[_Union[ListedRow, _Mapping]]] = ..., range: _Optional[_Union[KeyRange, _Mapping]] = ...) -> None: ...
 
 class ListRequest(_message.Message):
     __slots__ = ("prefix", "after", "page_token", "limit", "values", "consistency", "max_age_seconds", "session")

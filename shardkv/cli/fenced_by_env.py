@@ -22,7 +22,7 @@ from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import is_head
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
+from shardkv.transactions import Range, TxnCheck, TxnResult, TxnWrite, Version
 from shardkv.types import Append, BatchOperation, Delete, Keep, KeyVersion
 from shardkv.util.text import quoted, shown, unescaped
 
@@ -85,7 +85,7 @@ class FencedClerk:
         return forward_read(self._clerk, name)
 
     async def wait_for_replicas(
-        self, keys: Iterable[bytes | str], *, timeout: float | None = None
+        self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
     ) -> int:
         """Also wait for the lock's shard, which records that a fenced write has committed."""
         return await self._clerk.wait_for_replicas([*keys, self._fenced.claim], timeout=timeout)

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from shardkv.datadir.cluster_file import ClusterFile
     from shardkv.protocol.data_directories import NodeLocation
     from shardkv.settings.tls import TlsFiles
+    from shardkv.transactions import Range
 
 
 UP_LOCK: Final = "up.lock"
@@ -444,7 +445,7 @@ def run_on_store(
 def run_write(
     request: Request,
     consistency: str | None,
-    keys: Sequence[bytes | str],
+    keys: Sequence["bytes | str | Range"],
     write: Callable[["Clerk"], Awaitable[R]],
 ) -> R:
     """Like `run_on_store`, for a write to `keys` that has the `--consistency` option."""

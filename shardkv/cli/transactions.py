@@ -15,7 +15,15 @@ import click
 
 from shardkv.cli.failures import Exit, Failure, report_for
 from shardkv.cli.keys import ttl_option, value_bytes
-from shardkv.cli.options import escaped_option, key_bytes, row_fields, row_line, write_options
+from shardkv.cli.options import (
+    escaped_option,
+    key_bytes,
+    row_fields,
+    row_line,
+    single_option,
+    write_options,
+)
+from shardkv.cli.ranges import explain_empty, optional_key, range_options
 from shardkv.cli.request import (
     BoundedInt,
     Request,
@@ -36,7 +44,7 @@ from shardkv.errors import (
     ShardKVError,
 )
 from shardkv.limits import INTEGER_MAX
-from shardkv.transactions import Add, AtLeast, TxnCheck, TxnResult, TxnWrite, Value, Version
+from shardkv.transactions import Add, AtLeast, Range, TxnCheck, TxnResult, TxnWrite, Value, Version
 from shardkv.types import Append, BatchOperation, Delete, Put
 from shardkv.util.error_codes import error_code
 from shardkv.util.text import quoted, text_fields
@@ -74,6 +82,7 @@ _WORD: Final = click.UNPROCESSED
 Examples:
   shardkv txn --if-version a 3 --put a 90 --add stock -1
   shardkv txn --if-at-least stock 1 --add stock -1 --put order/7 Ada
+  shardkv txn --if-empty job/ --put finished yes
   shardkv txn --if-there leader            # only checks
 """
 )
@@ -86,6 +95,7 @@ Examples:
 )
 @_repeatable("if-absent", (_WORD,), "KEY", "Require that KEY does not exist.")
 @_repeatable("if-there", (_WORD,), "KEY", "Require that KEY exists.")
+@_repeatable("if-empty", (_WORD,), "PREFIX", "Require that no key starts with PREFIX.")
 @_repeatable("put", (_WORD, _WORD), "KEY VALUE", "Set KEY to VALUE.")
 @_repeatable("append", (_WORD, _WORD), "KEY VALUE", "Append VALUE to the value of KEY.")
 @_repeatable("add", (_WORD, Number()), "KEY N", "Add N to the integer value of KEY.")
@@ -107,6 +117,7 @@ def txn(request: Request, consistency: str | None, **given: Any) -> None:
         *[AtLeast(key_bytes(key), number) for key, number in given["if_at_least"]],
         *[Version(key_bytes(key), 0) for key in given["if_absent"]],
         *[Version(key_bytes(key)) for key in given["if_there"]],
+        *[Range(key_bytes(prefix)) for prefix in given["if_empty"]],
     ]
     changes: list[TxnWrite] = [
         *[Put(key_bytes(key), value_bytes(value)) for key, value in given["put"]],
@@ -129,7 +140,7 @@ def txn(request: Request, consistency: str | None, **given: Any) -> None:
 def _run_transaction(
     request: Request,
     consistency: str | None,
-    checks: Sequence[Version | Value | AtLeast],
+    checks: Sequence[TxnCheck],
     changes: Sequence[TxnWrite],
 ) -> TxnResult:
     async def commit(store: "Clerk") -> TxnResult:
@@ -138,24 +149,29 @@ def _run_transaction(
         except ShardKVError as error:
             raise _with_key_in_error(error, checks, changes) from error
 
-    keys = [*(check.key for check in checks), *(change.key for change in changes)]
+    keys = [each if isinstance(each, Range) else each.key for each in (*checks, *changes)]
     return run_write(request, consistency, keys, commit)
 
 
 def _with_key_in_error(
-    error: ShardKVError, checks: Sequence[Version | Value | AtLeast], changes: Sequence[TxnWrite]
+    error: ShardKVError, checks: Sequence[TxnCheck], changes: Sequence[TxnWrite]
 ) -> Exception:
     """Add the affected key to an error's message."""
     if isinstance(error, CheckFailed):
-        at = f"at version {error.version}" if error.version else "absent"
-        key = checks[error.check].key
-        message = f"nothing was written: the check on {quoted(key)} failed; the key is {at}"
+        message = f"nothing was written: {_describe_failure(checks[error.check], error.version)}"
     elif error.operation is not None:
         message = f"{quoted(changes[error.operation].key)}: {Exception.__str__(error)}"
     else:
         return error
     report = report_for(error)
     return Failure(report.status, message, report.code, report.hint)
+
+
+def _describe_failure(check: TxnCheck, version: int) -> str:
+    if isinstance(check, Range):
+        return f"the check on {quoted(check.prefix)} failed; a key starts with that prefix"
+    at = f"at version {version}" if version else "absent"
+    return f"the check on {quoted(check.key)} failed; the key is {at}"
 
 
 @click.command(
@@ -195,19 +211,42 @@ def add(
 Examples:
   shardkv snapshot account/1 account/2
   shardkv snapshot account/1 account/2 --json | jq -r .value
+  shardkv snapshot --prefix account/
 """
 )
-@click.argument("keys", metavar="KEY...", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.argument("keys", metavar="[KEY]...", nargs=-1, type=click.UNPROCESSED)
+@single_option(
+    "--prefix", type=click.UNPROCESSED, metavar="PREFIX", help="Read the keys with this prefix."
+)
+@range_options
 @escaped_option
 @cluster_options
-def snapshot(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
-    """Print a consistent snapshot of up to 512 keys and their values.
+def snapshot(
+    request: Request,
+    keys: tuple[str, ...],
+    prefix: str | None,
+    start: str | None,
+    end: str | None,
+    escaped: bool,
+) -> None:
+    """Print a consistent snapshot of some keys, or of a range, with their values.
+
+    Name up to 512 keys, or select a range of up to 10,000 with --prefix, --start and --end.
 
     Prints one key per line, followed by a tab and the value if the key exists. Unprintable
     characters are escaped. --json prints one object per line and preserves every byte.
     """
-    names = [key_bytes(key, escaped=escaped) for key in keys]
-    for key, row in run_on_store(request, lambda kv: kv.snapshot(names)).items():
+    begin, low, high = [optional_key(each, escaped) for each in (prefix, start, end)]
+    if bool(keys) == ((begin, low, high) != (None, None, None)):
+        raise click.UsageError("specify either keys, or a range with --prefix, --start or --end")
+    if keys:
+        names = [key_bytes(key, escaped=escaped) for key in keys]
+        rows = run_on_store(request, lambda kv: kv.snapshot(names))
+    else:
+        rows = run_on_store(request, lambda kv: kv.snapshot(prefix=begin, start=low, end=high))
+    if not rows:
+        explain_empty("snapshot", prefix or "", low, high)
+    for key, row in rows.items():
         if request.as_json:
             print_json(row_fields(key, row.version, row.value))
         else:

@@ -54,6 +54,7 @@ from shardkv.client.listing import ListPage, ReadArguments
 from shardkv.client.moved_members import WithMovedMembers, without_moved
 from shardkv.client.selection import select
 from shardkv.client.txn.optimistic import Transaction, transact
+from shardkv.client.txn.ranges import to_range
 from shardkv.client.txn.snapshots import snapshot, snapshot_range
 from shardkv.client.txn.transaction import (
     to_operations,
@@ -102,7 +103,7 @@ from shardkv.protocol.hinted_handoff import (
 )
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
-from shardkv.transactions import Add, TxnCheck, TxnResult, TxnWrite
+from shardkv.transactions import Add, Range, TxnCheck, TxnResult, TxnWrite
 from shardkv.types import Append, BatchOperation, Delete, Keep, KeyVersion, Put, Row, RowWithTtl
 from shardkv.util.lazy_import import fork_safe
 
@@ -664,7 +665,7 @@ class Store(metaclass=WithMovedMembers):
         return self._hints.record_writes(writes, done.versions)
 
     async def wait_for_replicas(
-        self, keys: Iterable[bytes | str], *, timeout: float | None = None
+        self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
     ) -> int:
         """Wait until every responsive replica has the acknowledged writes to these keys on disk.
 
@@ -673,7 +674,8 @@ class Store(metaclass=WithMovedMembers):
         unless it is needed to reach the nodes' `write_quorum`.
 
         Args:
-            keys: The keys that were written. For a transaction, include those of its checks.
+            keys: The keys that were written. For a transaction, include those of its checks, and
+                each `Range` that it checked.
             timeout: The timeout in seconds.
 
         Returns:
@@ -688,7 +690,13 @@ class Store(metaclass=WithMovedMembers):
         self._operations.check_open()
         seconds = positive_seconds(self._operations.resolve_timeout(timeout))
         deadline = self._loop.time() + seconds
-        shards = await self.shards_of(keys, timeout=seconds)
+        given = (keys,) if isinstance(keys, Range) else collection_items(keys)
+        names = [each for each in given if not isinstance(each, Range)]
+        shards = [*await self.shards_of(names, timeout=seconds)]
+        for each in given:
+            if isinstance(each, Range):  # Any of its shards may have recorded the commit.
+                prefix = to_range(each.prefix, each.start, each.end).key
+                shards += await self._internals.range_shards(prefix, seconds)
         if not shards:
             raise InvalidArgument("wait_for_replicas needs at least one key")
         if self._replica_waits is None:

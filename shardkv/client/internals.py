@@ -363,11 +363,15 @@ class ClientInternals:
         """Return the ticket of a transaction that starts now. Thread-safe."""
         return self.engine.shared.new_ticket()
 
-    async def group_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]:
-        """Return one shard of each group that can have a key with this prefix."""
+    async def range_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]:
+        """Return the shards that can have a key with this prefix."""
         routing = await self.engine.routing(timeout)
         assert self.config is not None, "the routing is set with the first configuration"
-        owners = self.engine.locate(shards_of(prefix, routing, len(self.config.shards)))
+        return shards_of(prefix, routing, len(self.config.shards))
+
+    async def group_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]:
+        """Return one shard of each group that can have a key with this prefix."""
+        owners = self.engine.locate(await self.range_shards(prefix, timeout))
         return [*{gid: shard for shard, gid in owners.items()}.values()]
 
     def send_reservations(

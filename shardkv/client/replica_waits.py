@@ -29,6 +29,7 @@ from shardkv.protocol.replica_waits import (
     decode_report,
     encode_wait,
 )
+from shardkv.transactions import Range
 from shardkv.util.backoff import Backoff
 
 T = TypeVar("T")
@@ -45,12 +46,15 @@ class WaitsForReplicas(Protocol):
     """A client that has `Clerk.wait_for_replicas`."""
 
     async def wait_for_replicas(
-        self, keys: Iterable[bytes | str], *, timeout: float | None = None
+        self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
     ) -> int: ...
 
 
 async def write_to_all(
-    store: WaitsForReplicas, keys: Iterable[bytes | str], write: Awaitable[T], seconds: float
+    store: WaitsForReplicas,
+    keys: Iterable[bytes | str | Range],
+    write: Awaitable[T],
+    seconds: float,
 ) -> T:
     """Run a write to `keys` with `consistency="all"`, and return its result.
 

@@ -409,7 +409,7 @@ DELETE_RANGE: Final[Spec] = {
 }
 DELETE_MANY: Final[Spec] = {
     "parameters": [TIMEOUT],
-    "requestBody": json_body("SnapshotRequest", {"keys": ["draft/1", "draft/2"]}),
+    "requestBody": json_body("DeleteRequest", {"keys": ["draft/1", "draft/2"]}),
     "responses": {
         **json_response("DeleteAnswer", "Which keys existed. The deletes are not atomic."),
         **problems(406, 408, 413, 414, 415, 504),

@@ -130,7 +130,7 @@ ROUTES: Final = (
     ),
     Route(
         "POST", "/snapshot", "snapshot", TransactionHandlers.snapshot, _KEYS,
-        "keys", "Read several keys at a single point in time.", openapi.SNAPSHOT,
+        "keys", "Read several keys, or a range, at a single point in time.", openapi.SNAPSHOT,
     ),
     Route(
         "POST", "/renew", "renew", TtlHandlers.renew, _KEYS,

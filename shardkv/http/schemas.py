@@ -8,6 +8,7 @@ from shardkv.limits import (
     BATCH_OPERATIONS_MAX,
     INTEGER_MAX,
     KEY_BYTES_MAX,
+    RANGE_KEYS_MAX,
     TRANSACTION_OPERATIONS_MAX,
     TTL_SECONDS_MAX,
     TTL_SECONDS_MIN,
@@ -47,6 +48,11 @@ _TTL: Final[Spec] = {
     "anyOf": [_TTL_SECONDS, {"type": "string", "enum": ["keep"]}],
     "description": "TTL of the key in seconds, or `keep` to retain its current expiry time. "
     "Without this field, the key does not expire.",
+}
+_KEY_LIST: Final[Spec] = {
+    "type": "array",
+    "maxItems": TRANSACTION_OPERATIONS_MAX,
+    "items": {"anyOf": [STRING, _BINARY_KEY]},
 }
 _OPEN: Final[Spec] = {"type": "object", "additionalProperties": True}
 
@@ -179,6 +185,28 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         },
         value={"type": "string", "description": "The required value."},
         value_base64=_BINARY_VALUE,
+        range=schema("KeyRange"),
+        keys={
+            "type": "array",
+            "maxItems": RANGE_KEYS_MAX,
+            "items": schema("CheckedKey"),
+            "description": "With `range`, and instead of the other fields: the rows of a snapshot "
+            "or listing. The range must hold exactly these keys at these versions, or be empty if "
+            "this field is absent. Values are ignored, and may be left out.",
+        },
+    ),
+    "CheckedKey": closed_object(
+        ["version"], **_KEY, version={**_VERSION, "minimum": 1}, value=STRING, value_base64=_BASE64
+    ),
+    "KeyRange": closed_object(
+        [],
+        prefix={"type": "string", "description": "The prefix of the keys. By default, all keys."},
+        start={"type": "string", "description": "The inclusive lower bound."},
+        end={"type": "string", "description": "The exclusive upper bound."},
+        **{
+            f"{name}_base64": {**_BASE64, "description": f"Replaces `{name}` for binary keys."}
+            for name in ("prefix", "start", "end")
+        },
     ),
     "TxnOperation": closed_object(
         ["op"],
@@ -233,14 +261,12 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
     ),
     "TtlRequest": closed_object(["ttl"], ttl=_TTL_SECONDS),
     "TtlAnswer": closed_object(["ttl"], ttl={"type": ["number", "null"], "minimum": 0}),
-    "SnapshotRequest": closed_object(
-        ["keys"],
-        keys={
-            "type": "array",
-            "maxItems": TRANSACTION_OPERATIONS_MAX,
-            "items": {"anyOf": [STRING, _BINARY_KEY]},
-        },
-    ),
+    "SnapshotRequest": {
+        **closed_object([], keys=_KEY_LIST, range=schema("KeyRange")),
+        "minProperties": 1,
+        "maxProperties": 1,
+    },
+    "DeleteRequest": closed_object(["keys"], keys=_KEY_LIST),
     "DeleteAnswer": closed_object(
         [],
         deleted={"type": "integer", "description": "Number of keys deleted."},
@@ -255,7 +281,8 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         ["keys"],
         keys=array_of(
             schema("ListedKey"),
-            description="One entry per key, in order. A missing key has version 0 and no value.",
+            description="One entry per key, in order. A missing key has version 0 and no value. "
+            "For a range, one entry per existing key, in key order.",
         ),
     ),
     "Keys": closed_object(

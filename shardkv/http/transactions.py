@@ -17,7 +17,8 @@ A transaction looks like this:
 
 Its writes use the batch format, plus the `add` operation. Transactions are optimistic, and the node
 keeps no state between requests: a client reads keys with their versions, and then sends a single
-transaction that checks those versions.
+transaction that checks those versions. The check `{"range": {"prefix": "seat/"}, "keys": [...]}`
+takes the rows of a snapshot or listing, and passes if the range holds exactly those.
 """
 
 import binascii
@@ -47,10 +48,15 @@ from shardkv.http.requests import (
     parse_timeout,
     read_json_request,
 )
-from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, TRANSACTION_OPERATIONS_MAX
+from shardkv.limits import (
+    BATCH_OPERATIONS_MAX,
+    INTEGER_MAX,
+    RANGE_KEYS_MAX,
+    TRANSACTION_OPERATIONS_MAX,
+)
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import Add, AtLeast, TxnCheck, TxnWrite, Value, Version
+from shardkv.transactions import Add, AtLeast, Range, TxnCheck, TxnWrite, Value, Version
 from shardkv.types import Append, BatchOperation, Delete, Put
 from shardkv.util.text import quoted
 
@@ -189,10 +195,17 @@ class TransactionHandlers:
         return with_session_token(json_reply({"number": total, "version": version}), session)
 
     async def snapshot(self, request: RequestContext) -> Reply:
-        """Handle `POST /snapshot`: read several keys at a single point in time."""
-        known = {"keys": json_keys}
-        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
-        rows = await self._clerk(request.principal).snapshot(fields["keys"], timeout=timeout)
+        """Handle `POST /snapshot`: read several keys, or a range, at a single point in time."""
+        known = {"keys": json_keys, "range": _parse_range}
+        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known)
+        if len(fields) != 1:
+            raise BadRequest('the JSON body must have either the field "keys" or the field "range"')
+        clerk = self._clerk(request.principal)
+        if "keys" in fields:
+            rows = await clerk.snapshot(fields["keys"], timeout=timeout)
+        else:
+            prefix, _, start, end = fields["range"]
+            rows = await clerk.snapshot(prefix=prefix, start=start, end=end, timeout=timeout)
 
         def encode() -> Reply:
             entries = [ListEntry(key, row.version, row.value) for key, row in rows.items()]
@@ -204,7 +217,14 @@ class TransactionHandlers:
 
 
 def _parse_checks(value: object, what: str) -> tuple[TxnCheck, ...]:
-    return tuple([_parse_check(at, one) for at, one in enumerate(_parse_list(value, what))])
+    checks = _parse_list(value, what)
+    # A body has space for far more rows than are allowed, and converting them is slow.
+    listed = [one.get("keys") for one in checks if type(one) is dict]
+    if sum([len(rows) for rows in listed if type(rows) is list]) > RANGE_KEYS_MAX:
+        raise BadRequest(
+            f"the ranges of a transaction are limited to {RANGE_KEYS_MAX} keys; narrow the range"
+        )
+    return tuple([_parse_check(at, one) for at, one in enumerate(checks)])
 
 
 def _parse_check(at: int, value: object) -> TxnCheck:
@@ -212,6 +232,8 @@ def _parse_check(at: int, value: object) -> TxnCheck:
     try:
         if type(value) is not dict:
             raise BadRequest("expected a JSON object")
+        if "range" in value or "keys" in value:
+            return _parse_range_check(value)
         given = json_fields(value, _CHECK_FIELDS)
         key = bytes_from_field(given, "key")
         (kind, *more) = [name for name in given if name not in KEY_FIELDS] or [""]
@@ -228,6 +250,41 @@ def _parse_check(at: int, value: object) -> TxnCheck:
                 return Value(key, given[kind])  # `value` or `value_base64`
     except BadRequest as error:
         raise BadRequest(f"check {at}: {error.detail}") from None
+
+
+def _parse_range_check(value: Mapping[str, object]) -> Range:
+    given = json_fields(value, {"range": _parse_range, "keys": _parse_versions})
+    if "range" not in given:
+        raise BadRequest('field "keys" needs the field "range"')
+    selected: Range = given["range"]
+    return selected._replace(versions=given.get("keys"))
+
+
+def _parse_range(value: object, what: str) -> Range:
+    if type(value) is not dict:
+        raise BadRequest(f'field {quoted(what)} must be an object such as {{"prefix": "seat/"}}')
+    given = json_fields(value, _RANGE_FIELDS)
+    prefix, start, end = [
+        bytes_from_field(given, name) if given.keys() & {name, f"{name}_base64"} else None
+        for name in _BOUNDS
+    ]
+    return Range(prefix or b"", None, start, end)
+
+
+def _parse_versions(value: object, what: str) -> dict[bytes, int]:
+    """Parse the rows of a snapshot or listing, and return the version of each key."""
+    if type(value) is not list:
+        raise BadRequest(f"field {quoted(what)} must be a list of keys with their versions")
+    versions: dict[bytes, int] = {}
+    for at, row in enumerate(value):
+        if type(row) is not dict or "version" not in row:
+            raise BadRequest(f'key {at} must be an object such as {{"key": "a", "version": 3}}')
+        given = json_fields(row, _ROW_FIELDS)
+        key = bytes_from_field(given, "key")
+        if key in versions:
+            raise BadRequest(f"the key {quoted(key)} occurs twice in {quoted(what)}")
+        versions[key] = given["version"]
+    return versions
 
 
 def _parse_writes(value: object, what: str) -> tuple[TxnWrite, ...]:
@@ -277,6 +334,17 @@ _CHECK_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
     "at_least": _parse_signed,
     "value": KEY_FIELDS["key"],
     "value_base64": KEY_FIELDS["key_base64"],
+}
+_BOUNDS: Final = ("prefix", "start", "end")
+_RANGE_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
+    **dict.fromkeys(_BOUNDS, _parse_text),
+    **{f"{name}_base64": _parse_base64 for name in _BOUNDS},
+}
+_ROW_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
+    **KEY_FIELDS,
+    "version": json_integer,
+    # A version determines its value, so a row's value is ignored.
+    **dict.fromkeys(("value", "value_base64"), lambda *_: None),
 }
 _ADD_FIELDS: Final[Mapping[str, Callable[[object, str], Any]]] = {
     "op": lambda value, _: value,

@@ -32,6 +32,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.range_delete import selected_range
 from shardkv.client.siblings import merge_seen, read_siblings
+from shardkv.client.txn.ranges import check_key_count as check_range_key_count
 from shardkv.client.watches import Watch, split_changes
 from shardkv.consistency import ALL, ONE, Consistency, allows_hinted_write
 from shardkv.coordination import Change
@@ -57,7 +58,7 @@ from shardkv.protocol.change_feed import CHANGE_FEED
 from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, check_key
 from shardkv.protocol.locks import QUEUE
 from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS
-from shardkv.transactions import Add, AtLeast, TxnCheck, TxnWrite, Value, Version
+from shardkv.transactions import Add, AtLeast, Range, TxnCheck, TxnWrite, Value, Version
 from shardkv.types import KEEP, Append, BatchOperation, Delete, Keep, KeyVersion, Put
 
 WATCHES_MAX: Final = 64
@@ -342,6 +343,8 @@ class TypedService:
     async def transact(self, request: kv.TransactRequest, timeout: float) -> kv.TransactReply:
         check_known_fields(request, *request.checks, *request.writes)
         session = self._session(request)
+        # A request has space for far more rows than are allowed, and converting them is slow.
+        check_range_key_count(sum([len(one.range.rows) for one in request.checks]))
         checks = [_parse_check(at, one) for at, one in enumerate(request.checks)]
         writes = [_parse_write(at, one) for at, one in enumerate(request.writes)]
         done = await self._clerk.txn(checks, writes, session=session, timeout=timeout)
@@ -361,6 +364,8 @@ class TypedService:
 
     @_translate_errors
     async def snapshot(self, request: kv.SnapshotRequest, timeout: float) -> kv.SnapshotReply:
+        if request.HasField("range"):
+            return await self._snapshot_range(request, timeout)
         rows = await self._clerk.snapshot(request.keys, timeout=timeout)
         await self._ensure_authorized()
         found = [rows[key] for key in request.keys]
@@ -373,6 +378,25 @@ class TypedService:
                 for key, row in zip(request.keys, found, strict=True)
             ]
         )
+
+    async def _snapshot_range(
+        self, request: kv.SnapshotRequest, timeout: float
+    ) -> kv.SnapshotReply:
+        if request.keys:
+            raise InvalidArgument("keys and range are mutually exclusive")
+        prefix, _, start, end = _parse_range(request.range)
+        rows = await self._clerk.snapshot(prefix=prefix, start=start, end=end, timeout=timeout)
+        await self._ensure_authorized()
+        size = sum([len(key) + len(row.value or b"") for key, row in rows.items()])
+        if size > SNAPSHOT_BYTES_MAX:
+            raise InvalidArgument(
+                f"the keys and values of a snapshot must total at most {SNAPSHOT_BYTES_MAX} bytes; "
+                "narrow the range, or list it and confirm its rows with a RangeCheck"
+            )
+        reply = kv.SnapshotReply(range=request.range)
+        for key, row in rows.items():
+            reply.rows.add(key=key, version=row.version, value=row.value)
+        return reply
 
     @_translate_errors
     async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply:
@@ -678,7 +702,29 @@ def _parse_check(at: int, message: kv.Check) -> TxnCheck:
             return AtLeast(message.key, message.at_least)
         case "there" if message.there:
             return Version(message.key)
-    raise InvalidArgument(f"check {at} must set version, value, at_least, or there=true")
+        case "range":
+            return _parse_range_check(at, message)
+    raise InvalidArgument(f"check {at} must set version, value, at_least, range, or there=true")
+
+
+def _parse_range_check(at: int, message: kv.Check) -> Range:
+    check = message.range
+    check_known_fields(check)
+    if message.key or not check.HasField("range"):
+        raise InvalidArgument(f"check {at}: a RangeCheck needs a range, and its Check has no key")
+    versions = {row.key: row.version for row in check.rows}
+    if len(versions) < len(check.rows):
+        raise InvalidArgument(f"check {at}: a key must not occur twice in rows")
+    return _parse_range(check.range)._replace(versions=versions)
+
+
+def _parse_range(message: kv.KeyRange) -> Range:
+    check_known_fields(message)
+    return Range(
+        message.prefix,
+        start=message.start if message.HasField("start") else None,
+        end=message.end if message.HasField("end") else None,
+    )
 
 
 def _idempotency_key(

@@ -1,5 +1,6 @@
 """The most expensive legal request for each method of the typed gRPC service."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import grpc.aio
@@ -15,10 +16,10 @@ from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.node.range_deletes import MANY_KEYS_MAX
 from tests.overload import scene as data
 from tests.overload.costs import ENCODE, spend
-from tests.overload.scene import WRITTEN_VALUE
+from tests.overload.scene import RANGES, WRITTEN_VALUE
 from tests.support.http import SimFront
 
-KINDS = list(KV_METHODS)
+KINDS = [*KV_METHODS, *[f"{name} {each}" for name in ("Snapshot", "Transact") for each in RANGES]]
 SMALL = [key.encode() for key in data.SMALL]
 LARGE = [key.encode() for key in data.LARGE]
 FILE = data.FILE.encode()
@@ -26,7 +27,19 @@ PUTS = [kv.BatchOperation(key=key, put=b"v") for key in SMALL[:BATCH_OPERATIONS_
 RENEWED = [kv.RenewedKey(key=key, version=1) for key in SMALL[:RENEW_KEYS_MAX]]
 TIMEOUT_SECONDS = 30
 
+
+def range_snapshot(prefix, n, seen):
+    return kv.SnapshotRequest(range=kv.KeyRange(prefix=prefix.encode()))
+
+
+def range_check(prefix, n, seen):
+    check = kv.RangeCheck(range=kv.KeyRange(prefix=prefix.encode()), rows=seen)
+    return kv.TransactRequest(checks=[kv.Check(range=check)])
+
+
 REQUESTS = {
+    **{f"Snapshot {each}": partial(range_snapshot, each) for each in RANGES},
+    **{f"Transact {each}": partial(range_check, each) for each in RANGES},
     "Get": lambda n, seen: kv.GetRequest(key=LARGE[0]),
     "Put": lambda n, seen: kv.PutRequest(key=b"new/%d" % n, value=WRITTEN_VALUE),
     "Append": lambda n, seen: kv.AppendRequest(key=b"new/%d" % n, value=WRITTEN_VALUE),
@@ -73,7 +86,12 @@ class Context:
 
 async def connect(kind, scene):
     await scene.write_file()
-    seen = (await read_siblings(scene.kv, LARGE[0], 5)).seen
+    method, _, prefix = kind.partition(" ")
+    if prefix:
+        versions = await scene.versions(prefix)
+        seen = [kv.ListedRow(key=key, version=version) for key, version in versions.items()]
+    else:
+        seen = (await read_siblings(scene.kv, LARGE[0], 5)).seen
 
     async def start_service():
         front = SimFront(scene.leader, scene.directory)
@@ -85,7 +103,7 @@ async def connect(kind, scene):
         return kv_service(authenticator, in_flight, KvAdmission(hooks, in_flight.connections))
 
     service = await scene.on_leader(start_service())
-    handler = service.service(SimpleNamespace(method=f"/{KV_SERVICE}/{kind}"))
+    handler = service.service(SimpleNamespace(method=f"/{KV_SERVICE}/{method}"))
 
     async def serve(raw, context):
         async def messages():

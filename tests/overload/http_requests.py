@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from functools import partial
 from typing import NamedTuple
 
 from shardkv.access.rules import AccessRule
@@ -11,10 +12,11 @@ from shardkv.http.routes import ROUTES
 from shardkv.limits import BATCH_OPERATIONS_MAX, RENEW_KEYS_MAX
 from shardkv.node.range_deletes import MANY_KEYS_MAX
 from tests.overload.costs import ENCODE, spend
-from tests.overload.scene import FILE, LARGE, SMALL, WRITTEN_VALUE
+from tests.overload.scene import FILE, LARGE, RANGES, SMALL, WRITTEN_VALUE
 from tests.support.http import RecordingConnection, SimFront
 
 KINDS = [f"{route.method} {route.path}" for route in ROUTES if route.rule is AccessRule.KEYS]
+KINDS += [f"POST {path} {prefix}" for path in ("/snapshot", "/txn") for prefix in RANGES]
 
 
 class Call(NamedTuple):
@@ -23,6 +25,12 @@ class Call(NamedTuple):
     target: str
     body: object = b""
     status: int = 200
+
+
+async def range_check(prefix, scene):
+    versions = await scene.versions(prefix)
+    rows = [{"key": key.decode(), "version": version} for key, version in versions.items()]
+    return {"if": [{"range": {"prefix": prefix}, "keys": rows}]}
 
 
 PUTS = [{"op": "put", "key": key, "value": "v"} for key in SMALL[:BATCH_OPERATIONS_MAX]]
@@ -50,6 +58,8 @@ CALLS = {
     "POST /txn": Call("/txn", {"then": PUTS}),
     "POST /add": Call("/add", {"key": "counter"}),
     "POST /snapshot": Call("/snapshot", {"keys": LARGE}),
+    **{f"POST /snapshot {each}": Call("/snapshot", {"range": {"prefix": each}}) for each in RANGES},
+    **{f"POST /txn {each}": Call("/txn", partial(range_check, each)) for each in RANGES},
     "POST /renew": Call("/renew", {"keys": [[key, 1] for key in SMALL[:RENEW_KEYS_MAX]]}),
     "GET /get": Call(f"/get?key={LARGE[0]}"),
     "POST /set": Call("/set?key=new/{n}&value=" + "v" * 4000),
@@ -73,6 +83,8 @@ class Connection(RecordingConnection):
 
 async def connect(kind, scene):
     call = CALLS[kind]
+    if callable(call.body):
+        call = call._replace(body=await call.body(scene))
     await scene.write_file()
 
     async def start_front():

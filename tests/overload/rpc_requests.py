@@ -8,10 +8,10 @@ import asyncio
 from labrpc.calls import NORMAL, annotate
 from labrpc.errors import RpcError
 from labrpc.transport import Address
-from shardkv import KEEP, Put, ShardKVError
+from shardkv import KEEP, Put, Range, ShardKVError
 from shardkv.access.rpc_table import RPCS
 from shardkv.access.rules import AccessRule
-from shardkv.limits import PAGE_BYTES_MAX
+from shardkv.limits import PAGE_BYTES_MAX, RESERVED_RANGES_MAX
 from shardkv.protocol import admin, ranges, usage
 from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 from shardkv.protocol.change_feed import (
@@ -21,6 +21,8 @@ from shardkv.protocol.change_feed import (
     WatchPosition,
     encode_feed_request,
 )
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import Reserve, ReservedRange
 from shardkv.protocol.compact_lists import LIST_COMPACT
 from shardkv.protocol.export_pages import LIST_EXPORT
 from shardkv.protocol.hinted_handoff import (
@@ -30,7 +32,7 @@ from shardkv.protocol.hinted_handoff import (
     HintedRequest,
     encode_hinted_request,
 )
-from shardkv.protocol.kv import KV, KV_2, KV_3, KV_4, KV_6, Get, encode_frame
+from shardkv.protocol.kv import KV, KV_2, KV_3, KV_4, KV_6, KV_8, Get, encode_frame
 from shardkv.protocol.lists import LIST, LIST_ROWS_MAX, ListFrame, ShardCursor, encode_list
 from shardkv.protocol.locks import QUEUE, QueueRequest, encode_queue
 from shardkv.protocol.reads import READ, KeyRead, ReadFrame, encode_read
@@ -39,6 +41,7 @@ from tests.overload.scene import CLIENTS, SHARDS
 from tests.support.listing_replies import compact_request
 
 KINDS = [name for name, rpc in RPCS.items() if rpc.permission is AccessRule.KEYS]
+KINDS += [f"{KV_8} {prefix}" for prefix in data.RANGES]
 LARGE = [key.encode() for key in data.LARGE]
 ALL_SHARDS = tuple(range(SHARDS))
 QUEUED = [b"{lock}/%04d" % number for number in range(900)]
@@ -90,7 +93,15 @@ def size_scan(scene, number):
     return admin.encode(usage.ScanRequest(scene.gid, 0, options, cursors))
 
 
+def reserve(scene, number):
+    """Reserve as many ranges as possible. No two clients have one in common."""
+    prefixes = [b"reserved/%d/%d/" % (number, at) for at in range(RESERVED_RANGES_MAX)]
+    reserved = tuple(ReservedRange(prefix, b"", None) for prefix in prefixes)
+    return encode_frame(scene.gid, 0, [encode(Reserve(0, number + 1, 10_000, True, reserved))])
+
+
 REQUESTS = {
+    KV_8: reserve,
     KV: gets,
     READ: reads,
     LIST: lambda scene, number: encode_list(page(scene, b"large/")),
@@ -112,20 +123,23 @@ WRITES = {
     KV_3: lambda kv, n: kv.put(f"new/{n}", data.WRITTEN_VALUE, ttl=600),
     KV_4: lambda kv, n: kv.put(f"new/{n}", data.WRITTEN_VALUE, ttl=KEEP),
     KV_6: lambda kv, n: kv.txn([], [Put(f"new/{n}/{at}", data.LARGE_VALUE) for at in range(2)]),
+    **{f"{KV_8} {prefix}": lambda kv, n, check: kv.txn([check]) for prefix in data.RANGES},
 }
 """These methods carry only commands, which need a session, so real clients send them."""
 
 
-def write_through_clients(kind, scene):
+async def write_through_clients(kind, scene):
+    method, _, prefix = kind.partition(" ")
+    checks = [Range(prefix, await scene.versions(prefix))] if prefix else []
     clerks = [scene.cluster.client()[0] for _ in range(10)]
     transports = list(map(scene.cluster.network.process, scene.cluster.client_addresses[-10:]))
 
     async def check_method():
-        assert scene.cluster.network.counts.calls_by_method[kind]
+        assert scene.cluster.network.counts.calls_by_method[method]
 
     async def send(number):
         try:
-            await WRITES[kind](clerks[number % len(clerks)], number)
+            await WRITES[kind](clerks[number % len(clerks)], number, *checks)
         except ShardKVError as error:
             return error
         except asyncio.CancelledError:  # A client that is still running would finish its commit.
@@ -139,7 +153,7 @@ def write_through_clients(kind, scene):
 
 async def connect(kind, scene):
     if kind in WRITES:
-        return write_through_clients(kind, scene)
+        return await write_through_clients(kind, scene)
     if kind in (CHANGE_FEED, QUEUE):
         async with scene.kv.watch(key="any"):
             scene.watched_since = scene.server.replica.applied

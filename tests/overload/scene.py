@@ -20,6 +20,8 @@ LARGE_VALUE = b"v" * 500_000
 WRITTEN_VALUE = b"w" * 30_000
 FILE = "file"
 HINTED = "large/"
+RANGES = ("small/", "large/")
+"""The range with the most keys and the one with the most bytes. A kind may end in one of these."""
 GATEWAY = "gateway"
 
 WAIT_SECONDS = 1.0
@@ -77,6 +79,10 @@ class Scene:
     async def write_file(self):
         async with self.kv.files.open(FILE, "wb") as file:
             await file.write(LARGE_VALUE * 4)
+
+    async def versions(self, prefix):
+        """Return what a range check of `prefix` needs to pass."""
+        return {row.key: row.version async for row in self.kv.list(prefix)}
 
     def charging(self):
         return charging(self.cpus, type(self.server.replica.store._disk))

@@ -114,6 +114,8 @@ class Case:
                 return key | {"number": 5}
             case "expire":
                 return key | {"ttl": 500}
+            case "check_range":
+                return {"prefix": self.key}
             case "renew" | "check":
                 return key | {"version": 1}
             case "merge":
@@ -382,6 +384,20 @@ def transaction_needs_its_check_to_pass(case: Case) -> None:
         if case.accepts(option):
             case.send(**{"version": None} | passing)
             case.fails("^check-failed", **{"version": None} | failing)
+
+
+@check("check_range", "prefix start end rows encoded", "read_only", "encoded")
+def transaction_needs_its_range_to_hold_the_given_rows(case: Case) -> None:
+    versions = {row.key.decode(): row.version for row in case.kv.list()}
+    case.send(prefix="d/none")
+    for bounds in ({"prefix": "d/b"}, {"prefix": "d/", "start": "d/b/2", "end": "d/e"}):
+        if case.accepts(*bounds):
+            case.fails("^check-failed.*(its range|that prefix)", **bounds)
+        if case.accepts("rows"):
+            rows = {key: versions[key] for key in selected(KEYS, bounds)}
+            case.send(**bounds, rows=rows)
+            case.fails("^check-failed", **bounds, rows=dict([*rows.items()][1:]))
+            case.fails("^check-failed", **bounds, rows=rows | {"d/b/2": versions["d/b/2"] + 1})
 
 
 @check("put", "atomic")
@@ -832,7 +848,7 @@ def holder_of_the_lock_is_returned(case: Case) -> None:
 @check(
     f"{WRITES} {READS} create modify pop check expire persist remaining renew delete_range watch "
     "usage copies with_copies merge upload download delete_file list_files import_file export_file "
-    "lease holder stat contains wait_for_replicas",
+    "check_range lease holder stat contains wait_for_replicas",
     "timeout",
     "no_quorum",
     "ttl consistency idempotency_key if_version with_ttl dry_run",

@@ -12,7 +12,10 @@ WRITES = {
     "expire": ["k 600", "file 600", "full 600", "cart 600"],
     "persist": ["brief", "brief-file"],
     "batch": ["a 1 b 2 --delete k", "a -"],
-    "txn": ["--if-there k --put a 1", "--put a -", " ".join(f"--put k{n} v" for n in range(600))],
+    "txn": [
+        *("--if-there k --put a 1", "--if-empty none/ --put a 1", "--put a -"),
+        " ".join(f"--put k{n} v" for n in range(600)),
+    ],
     "lease": ["k w -- true"],
     "files put": ["DIR/site/index.html www/", "DIR/site www/"],
     "files rm": ["file"],

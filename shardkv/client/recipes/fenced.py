@@ -85,7 +85,7 @@ class Fenced:
             if error.check == 0:
                 self.lose()
                 raise LockLost from None
-            raise CheckFailed(error.check - 1, error.version) from None
+            raise CheckFailed(error.check - 1, error.version, is_range=error.is_range) from None
 
     async def put(
         self,

@@ -25,7 +25,7 @@ from shardkv.client.engine.arguments import (
 )
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.txn.ranges import RangeRead, check_key_count, to_range_read
+from shardkv.client.txn.ranges import RangeRead, check_key_count, check_shard_count, to_range_read
 from shardkv.errors import ONE_SHARD_RULE, InvalidArgument, NotOneShard, ShardKVError
 from shardkv.limits import (
     INTEGER_MAX,
@@ -144,11 +144,16 @@ class WriteResults:
 
 
 def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
-    """Translate the check or write index in a rejection to its index in the caller's list."""
+    """Translate the check or write index in a rejection to its index in the caller's list.
+
+    A failed range check also gets a flag, from which `error_of` chooses its message.
+    """
     code, details = answer
     if code is Code.CHECK_FAILED:
-        indexes = [index for share in shares for index in share.checks]
-        return Answer(code, (indexes[details[0]], *details[1:]))
+        pairs = [zip(share.checks, share.part.checks, strict=True) for share in shares]
+        index, check = [each for pair in pairs for each in pair][details[0]]
+        flag = (True,) if check.kind is CheckKind.RANGE else ()
+        return Answer(code, (index, *details[1:], *flag))
     if code in (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NOT_A_NUMBER):
         indexes = [index for share in shares for index in share.writes]
         return Answer(code, (*details[:-1], indexes[details[-1]]))
@@ -209,6 +214,7 @@ class TransactionPending(Pending):
         A transaction with ranges needs this before it is routed.
         """
         check_key_count(sum([len(each.versions) for each in self.ranges]))
+        check_shard_count(self.ranges, routing, nshards)
         self.ticket = self.ranges[0].ticket or new_ticket()
         self.parts = split_by_shard(self.checks, self.writes, routing, nshards)
         parts = [share.part for share in self.parts]

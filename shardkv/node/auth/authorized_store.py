@@ -136,8 +136,17 @@ class AuthorizedClerk:
         return await self.clerk.delete_range(start, end, all_keys=all_keys, **options)
 
     async def snapshot(
-        self, keys: Iterable[Key], *, timeout: float | None = None
-    ) -> dict[Key, Row]:
+        self,
+        keys: Iterable[bytes | str] | None = None,
+        *,
+        prefix: bytes | str = b"",
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        timeout: float | None = None,
+    ) -> dict[Any, Row]:
+        if keys is None:
+            self._authorize_range(prefix, {"start": start, "end": end})
+            return await self.clerk.snapshot(prefix=prefix, start=start, end=end, timeout=timeout)
         key_list = list(keys)
         self._authorize_all(READ, key_list)
         return await self.clerk.snapshot(key_list, timeout=timeout)
@@ -222,7 +231,7 @@ class AuthorizedClerk:
         return self.clerk.session(token)
 
     async def wait_for_replicas(
-        self, keys: Iterable[bytes | str], *, timeout: float | None = None
+        self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
     ) -> int:
         """Wait for the replicas of these keys. This reveals no data, so it needs no permission."""
         return await self.clerk.wait_for_replicas(keys, timeout=timeout)

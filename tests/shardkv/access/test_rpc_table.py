@@ -91,6 +91,7 @@ kv.2                 KEYS     DEFERRED
 kv.3                 KEYS     DEFERRED
 kv.4                 KEYS     DEFERRED
 kv.6                 KEYS     DEFERRED
+kv.8                 KEYS     DEFERRED
 list                 KEYS     DEFERRED
 list.compact         KEYS     DEFERRED
 list.export          KEYS     DEFERRED

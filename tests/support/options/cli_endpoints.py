@@ -21,8 +21,9 @@ from tests.support.options.cluster import ABSENT_CLAIM, Cluster
 from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Reply, json_reply
 
 OPERATIONS = {
-    "delete": "delete delete_range", "snapshot": "get", "expire": "expire remaining", "du": "usage",
-    "batch": "put append delete", "txn": "put append delete add check", "files put": "upload",
+    "delete": "delete delete_range", "snapshot": "get list", "expire": "expire remaining",
+    "batch": "put append delete", "txn": "put append delete add check check_range",
+    "du": "usage", "files put": "upload",
     "files get": "download", "files ls": "list_files", "files rm": "delete_file",
     "import": "import_file", "export": "export_file",
 }  # fmt: skip
@@ -35,7 +36,7 @@ COMMAND_NAMES = {
     "txn": {
         "put": "value", "append": "value", "add": "number", "delete": "key",
         "if_version": "version", "if_value": "equals", "if_at_least": "at_least",
-        "if_there": "exists", "if_absent": "absent",
+        "if_there": "exists", "if_absent": "absent", "if_empty": "prefix",
     },
     "files put": {"source": "value", "prefix": "key"},
     "files get": {"to": "key"},
@@ -57,6 +58,8 @@ def endpoints() -> Iterator[Endpoint]:
         for operation in operations:
             send = partial(_send, name, command, operation, options)
             variant = operation if len(operations) > 1 and operation != name else ""
+            if (name, operation) == ("snapshot", "list"):
+                options = {option: to for option, to in options.items() if to != "key"}
             yield Endpoint(f"cli {name}", operation, options, send, variant)
             if name in ("put", "append", "delete", "expire", "persist"):  # See `FencedClerk`.
                 kept = {
@@ -83,6 +86,10 @@ def _commands(group: click.Group, names: list[str]) -> Iterator[tuple[str, click
 def _operands(name: str, operation: str, cluster: Cluster, given: dict[str, Any]) -> list[Any]:
     """Remove the options that do not have the usual form from `given`, and return their words."""
     match name:
+        case "txn" if operation == "check_range":
+            return ["--if-empty", given.pop("prefix")]
+        case "snapshot" if operation == "list":
+            return ["--prefix", given.pop("prefix", "")]
         case "batch" | "txn":
             key, words = given.pop("key"), []
             if operation != "check":

@@ -20,12 +20,14 @@ from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Re
 from tests.support.users import user
 
 OPERATIONS = {
-    "delete_many": "delete", "snapshot": "get", "list_range": "list", "put_file": "upload",
-    "get_file": "download", "batch": "put append delete", "transact": "put append delete add check",
+    "delete_many": "delete", "snapshot": "get list", "list_range": "list", "put_file": "upload",
+    "get_file": "download", "batch": "put append delete",
+    "transact": "put append delete add check check_range",
 }  # fmt: skip
 NAMES = {
     "ttl_seconds": "ttl", "keep_ttl": "ttl", "request_id": "idempotency_key", "page_token": "token",
     "max_age_seconds": "max_age", "checks.value": "equals", "there": "exists", "add": "number",
+    "range": "prefix", **dict.fromkeys(("deletion", "is_prefix"), "rows"),
     **dict.fromkeys(("data", "last", "put", "append"), "value"),
     **dict.fromkeys(("keys", "operations", "checks", "writes", "delete"), "key"),
 }  # fmt: skip
@@ -48,6 +50,8 @@ def endpoints() -> Iterator[Endpoint]:
         for operation in operations:
             send = partial(_send, method, handler, operation)
             variant = operation if len(operations) > 1 else ""
+            if (handler, operation) == ("snapshot", "list"):
+                options = {option: to for option, to in options.items() if to != "key"}
             yield Endpoint(f"grpc {method.name}", operation, options, send, variant)
 
 
@@ -70,6 +74,12 @@ def _request(method: Any, operation: str, given: dict[str, Any]) -> Any:
             is_bytes = isinstance(value, str) and not is_text
             fields[FIELDS.get(name, name)] = value.encode() if is_bytes else value
     match method.name:
+        case "Transact" if operation == "check_range":
+            versions = fields.pop("rows", {})
+            rows = [{"key": key.encode(), "version": number} for key, number in versions.items()]
+            fields = {"checks": [{"range": {"range": fields, "rows": rows}}]}
+        case "Snapshot" if operation == "list":
+            fields = {"range": fields}
         case "Batch" | "Transact":
             outer = {name: fields.pop(name) for name in {"session", "request_id"} & fields.keys()}
             if operation == "check":

@@ -18,8 +18,8 @@ from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Re
 OPERATIONS = {
     "GET /kv/{key}": "get", "PUT /kv/{key}": "put", "DELETE /kv/{key}": "delete",
     "POST /append/{key}": "append", "POST /add": "add", "POST /delete": "delete",
-    "GET /get": "get", "POST /set": "put", "GET /set": "put", "POST /snapshot": "get",
-    "POST /batch": "put append delete", "POST /txn": "put append delete add check",
+    "GET /get": "get", "POST /set": "put", "GET /set": "put", "POST /snapshot": "get list",
+    "POST /batch": "put append delete", "POST /txn": "put append delete add check check_range",
     "GET /ttl/{key}": "remaining", "PUT /ttl/{key}": "expire", "DELETE /ttl/{key}": "persist",
     "POST /renew": "renew", "GET /kv": "list", "GET /count": "count", "DELETE /kv": "delete_range",
     "GET /files/{key}": "download", "PUT /files/{key}": "upload", "GET /files": "list_files",
@@ -29,7 +29,8 @@ OPERATIONS = {
 }  # fmt: skip
 NAMES = {
     "Shardkv-Session": "session", "Shardkv-Ttl": "ttl", "Idempotency-Key": "idempotency_key",
-    "if.value": "equals", "key_base64": "encoded", "value_base64": "encoded",
+    "if.value": "equals", "if.keys": "rows", "range": "prefix",
+    **{f"{name}_base64": "encoded" for name in ("key", "value", "prefix", "start", "end")},
     **dict.fromkeys(("keys", "operations", "op", "if", "then"), "key"),
 }  # fmt: skip
 ROUTE_NAMES = {
@@ -53,6 +54,8 @@ def endpoints() -> Iterator[Endpoint]:
         for operation in operations:
             send = partial(_send, route, operation, options)
             variant = operation if len(operations) > 1 else ""
+            if (route.path, operation) == ("/snapshot", "list"):
+                options = {option: to for option, to in options.items() if to != "key"}
             yield Endpoint(f"http {name}", operation, options, send, variant)
             if route.path == "/kv":
                 unpaged = {option: to for option, to in options.items() if option != "token"}
@@ -63,7 +66,7 @@ def endpoints() -> Iterator[Endpoint]:
 def _fields(schema: dict[str, Any], prefix: str = "") -> Iterator[str]:
     for name, field in _properties(schema):
         yield prefix + name
-        yield from _fields(field.get("items", {}), f"{prefix}{name}.")
+        yield from _fields(field.get("items", field), f"{prefix}{name}.")
 
 
 def _send(
@@ -85,7 +88,7 @@ def _send(
     headers, body = places["header"], b""
     if operation == "upload":
         headers, body = headers | OCTETS, fields["value"].encode()
-    elif fields:
+    elif fields or route.path == "/snapshot":
         headers, body = headers | JSON, json.dumps(_body(route.path, operation, fields)).encode()
     is_endless = operation == "watch" and "timeout" not in given
     answer = cluster.run(
@@ -103,12 +106,17 @@ def _send(
 def _body(path: str, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
     if "equals" in fields:
         fields["value"] = fields.pop("equals")
+    rows = [{"key": key, "version": number} for key, number in fields.pop("rows", {}).items()]
     if fields.pop("encoded", False):
-        for name in {"key", "value"} & fields.keys():
+        for name in {"key", "value", "prefix", "start", "end"} & fields.keys():
             fields[f"{name}_base64"] = b64encode(fields.pop(name).encode()).decode()
     match path:
         case "/txn" if operation == "check":
             return {"if": [fields]}
+        case "/txn" if operation == "check_range":
+            return {"if": [{"range": fields, "keys": rows}]}
+        case "/snapshot" if operation == "list":
+            return {"range": fields}
         case "/txn" | "/batch":
             return {"then" if path == "/txn" else "operations": [{"op": operation, **fields}]}
         case "/delete" | "/snapshot":

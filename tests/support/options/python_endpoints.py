@@ -16,7 +16,7 @@ from shardkv.client.recipes.fenced import Fenced
 from shardkv.client.views import async_view, blocking_view
 from shardkv.limits import MIB
 from shardkv.node.error_types import error_type
-from shardkv.transactions import AtLeast, Value, Version
+from shardkv.transactions import AtLeast, Range, Value, Version
 from tests.support.options.cluster import ABSENT_CLAIM, Cluster, key_in_other_shard
 from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Reply
 
@@ -25,10 +25,11 @@ CLASSES = {
     "blocking": {"": sync.Store, "files.": blocking_files.Files, "view.": blocking_view.View},
 }
 OPERATIONS = {
-    "get_row": "get", "get_many": "get", "snapshot": "get", "get_with_ttl": "remaining",
+    "get_row": "get", "get_many": "get", "snapshot": "get list", "get_with_ttl": "remaining",
     "get_living": "remaining", "put_many": "put", "delete_many": "delete", "list_page": "list",
     "delete_prefix": "delete_range", "batch": "put append delete", "transact": "put",
-    "txn": "put append delete add check", "files.open": "upload download", "view": "create",
+    "txn": "put append delete add check check_range", "files.open": "upload download",
+    "view": "create",
     "files.list": "list_files", "files.delete": "delete_file", "view.scan": "list",
     "view.modify": "modify", "view.put_if_absent": "create", "view.setdefault": "create",
 }  # fmt: skip
@@ -58,6 +59,10 @@ def _variants(client: str, path: str, parameters: list[str]) -> Iterator[Endpoin
             options["default"] = "value"
         elif method == "view":
             options |= {"prefix": "key", "codec": "value"}
+        elif (method, operation) == ("snapshot", "list"):
+            del options["keys"]
+        elif operation == "check_range":
+            options |= {name: name for name in ("prefix", "start", "end")} | {"versions": "rows"}
         elif method in ("batch", "txn"):
             fields = CHECKS if operation == "check" else WRITES[operation]._fields
             options |= {name: name for name in fields}
@@ -119,6 +124,11 @@ def _arguments(method: str, operation: str, parameters: list[str], given: dict[s
             key = given.pop("key")
             checks = [kind(key, given.pop(name)) for name, kind in CHECKS.items() if name in given]
             given["checks"] = checks
+        case "txn" if operation == "check_range":
+            fields = [given.pop(name, None) for name in ("prefix", "rows", "start", "end")]
+            given["checks"] = [Range(*fields)]
+        case "snapshot" if operation == "list":
+            given.setdefault("prefix", "")
         case "txn" | "batch":
             kind = WRITES[operation]
             writes = [kind(**{name: given.pop(name) for name in kind._fields if name in given})]
@@ -201,6 +211,8 @@ def _invoke(client: _Client, method: Any, operation: str, given: dict[str, Any])
         case "view":
             key, value = given.pop("key"), given.pop("value")
             return client.call(method(key[:1], "text", **given).put, key[1:], value)
+        case "snapshot" if operation == "list":
+            return [(key, row.value) for key, row in client.call(method, **given).items()]
         case "transact":
             key, value = given.pop("key"), given.pop("value")
 

@@ -8,6 +8,7 @@ not contain a key or value from outside the read prefixes. The Redis commands ar
 
 import json
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from itertools import count, product
 from random import Random
@@ -22,7 +23,8 @@ from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as pb
 from shardkv.access.rpc_table import METHODS as RPCS
 from shardkv.access.rules import AccessRule
-from shardkv.errors import PermissionDenied
+from shardkv.errors import CheckFailed, PermissionDenied
+from shardkv.file_errors import IsAFile
 from shardkv.http.routes import ROUTES
 from shardkv.node import grpc_kv
 from shardkv.protocol import (
@@ -42,7 +44,8 @@ from shardkv.protocol import commands as c
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
-from shardkv.types import Answer, Code
+from shardkv.transactions import Range
+from shardkv.types import Answer, Code, Put
 from tests.support.http import JSON
 from tests.support.limited_users import SHARDS, shard_of
 from tests.support.listing_replies import compact_request
@@ -149,9 +152,16 @@ def filled(template, caller, keys):
         return keys.key + FILE
     if template == "VERSION":
         return caller.matrix.version(keys.key)
+    if template == "RANGE":
+        return keys.fields
     if template == "UNIQUE":
         return str(next(NUMBERS))
     return template
+
+
+def unless_in_body(template, keys):
+    """Return the fields of a span, unless the request has a placeholder for them."""
+    return {} if keys.key or "'RANGE'" in repr(template) else keys.fields
 
 
 def next_to_own(selected, own):
@@ -166,7 +176,7 @@ def http(route, need, selections=KEYS, body=None, headers=None, own=None, **quer
     method, path = route.split()
 
     async def send(caller, keys):
-        fields = filled(query, caller, keys) | ({} if keys.key else keys.fields)
+        fields = filled(query, caller, keys) | unless_in_body(body, keys)
         name = (keys.key or "") + FILE * path.startswith("/files")
         target = path.replace("{key}", quote(name)) + "?" + urlencode(fields)
         data = body or b""
@@ -211,6 +221,8 @@ HTTP = [
     http("GET /count", READ, LISTINGS),
     http("DELETE /kv", READ, SPANS, all_keys="true", dry_run="true"),
     *[http(f"GET /{path}", READ, PREFIXES) for path in ("copies", "files", "usage", "hot")],
+    http("POST /snapshot", READ, LISTINGS, body={"range": "RANGE"}),
+    http("POST /txn", READ, LISTINGS, {"if": [{"range": "RANGE"}], "then": [OWN_PUT]}, own=WRITE),
     http("POST /snapshot", READ, body={"keys": ["KEY"]}),
     http("POST /snapshot", READ, body={"keys": [OWN, "KEY"]}, own=READ),
     *[
@@ -285,7 +297,7 @@ def typed(name, need, selections=KEYS, own=None, **template):
         yield request
 
     async def send(caller, keys):
-        fields = filled(template, caller, keys) | ({} if keys.key else keys.fields)
+        fields = filled(template, caller, keys) | unless_in_body(template, keys)
         request = getattr(pb, method.input_type.name)(**as_bytes(fields))
         token = tuple(value.encode() for value in bearer(caller.user).values())
         info = SimpleNamespace(authorization=token, address="127.0.0.1", names=())
@@ -323,6 +335,15 @@ TYPED = [
     typed("Get", READ, key="KEY", with_ttl=True),
     *[typed(name, READ, key="KEY") for name in ("Remaining", "Copies")],
     typed("GetFile", READ, key="FILE"),
+    typed("Snapshot", READ, LISTINGS, range="RANGE"),
+    typed(
+        "Transact",
+        READ,
+        LISTINGS,
+        checks=[{"range": {"range": "RANGE"}}],
+        writes=[TYPED_OWN_PUT],
+        own=WRITE,
+    ),
     typed("Snapshot", READ, keys=["KEY"]),
     typed("Snapshot", READ, keys=[OWN, "KEY"], own=READ),
     typed("Watch", READ, key="KEY", existing=True),
@@ -386,6 +407,7 @@ TRANSACTION_WRITES = [
     lambda key, _: c.Addition(key, 1),
 ]
 CHECKS = {c.CheckKind.VERSION: None, c.CheckKind.VALUE: b"new", c.CheckKind.AT_LEAST: 1}
+assert {*CHECKS, c.CheckKind.RANGE} == {*c.CheckKind}
 KEYLESS = {c.OpenSession, c.OpenSessionFor, c.Finish, c.ResolveOutcome, c.ForgetOutcomes}
 """These name no keys. `group/server/test_authorization.py` tests who may send them."""
 
@@ -471,8 +493,7 @@ async def send_second_part(caller, keys):
 
 
 async def send_delete_range(defers, caller, keys):
-    bounds = keys.binary
-    selected = bounds.get("prefix", b""), bounds.get("start", b""), bounds.get("end")
+    selected = raw_bounds(keys)
     replies = [
         await caller.frame(
             shard, [c.DeleteRange(*await caller.numbered(shard), *selected, 100, defers)]
@@ -481,6 +502,39 @@ async def send_delete_range(defers, caller, keys):
     ]
     assert len({is_denied for is_denied, _ in replies}) == 1
     return replies[0][0], b"".join(reply for _, reply in replies)
+
+
+def raw_bounds(keys):
+    bounds = keys.binary
+    return bounds.get("prefix", b""), bounds.get("start", b""), bounds.get("end")
+
+
+async def send_range_check(kind, caller, keys):
+    """Check that a range is empty in one shard, after a permitted check."""
+    prefix, start, end = raw_bounds(keys)
+    checks = (
+        c.Check(c.CheckKind.VERSION, OWN_IN[0], 0),
+        c.Check(c.CheckKind.RANGE, prefix, c.RangeState(start, end, 0, b"")),
+    )
+    built = carried(kind, await caller.numbered(0), checks, (own_put(0),), ticket=1)
+    if kind is c.Commit:
+        return await caller.frame(0, [built])
+    home = await caller.numbered(1)
+    built = built._replace(id=c.TransactionId(*home[:3]), home_floor=home[3])
+    result = await caller.frame(0, [built])
+    if not result[0]:
+        await caller.frame(1, [c.ResolveOutcome(*home)])
+        await caller.frame(0, [c.Finish(0, built.id, committed=False)])
+    return result
+
+
+async def send_reservation(caller, keys):
+    """Reserve a range after a permitted one, and release both."""
+    own, ticket = c.ReservedRange(OWN.encode(), b"", None), next(NUMBERS)
+    reserved = (own, c.ReservedRange(*raw_bounds(keys)))
+    result = await caller.frame(0, [c.Reserve(0, ticket, 1000, False, reserved)])
+    await caller.frame(0, [c.Reserve(0, ticket)])
+    return result
 
 
 def rpc(method, need, selections, build):
@@ -565,7 +619,12 @@ NATIVE = [
         for kind in (c.Batch, c.Commit)
     ],
     carried_write(c.Prepare, NATIVE_WRITES[2], 0, is_piece=True),
-    *[carried_check(*each) for each in product((c.Commit, c.Prepare), c.CheckKind)],
+    *[carried_check(*each) for each in product((c.Commit, c.Prepare), CHECKS)],
+    *[
+        Request(kind.__name__, READ, RAW_SPANS, partial(send_range_check, kind), WRITE)
+        for kind in (c.Commit, c.Prepare)
+    ],
+    Request("Reserve", READ, RAW_SPANS, send_reservation, READ),
     Request("Commit", WRITE, KEYS, send_second_part, WRITE),
     *[
         Request("DeleteRange", WRITE, RAW_SPANS, partial(send_delete_range, defers))
@@ -634,7 +693,25 @@ async def list_keys(clerk, keys):
     return [row async for row in clerk.list(**keys.fields, values=True)]
 
 
+async def snapshot_range(clerk, keys):
+    with suppress(IsAFile):  # Every key has a file beside it.
+        return await clerk.snapshot(**keys.fields)
+
+
+async def check_range(clerk, keys):
+    with suppress(CheckFailed):
+        return await clerk.txn([Range(**keys.fields)], [Put(OWN, "new")])
+
+
 CLIENT = [
+    client("snapshot", READ, LISTINGS, snapshot_range),
+    client("txn", READ, LISTINGS, check_range, WRITE),
+    client(
+        "transact",
+        READ,
+        LISTINGS,
+        lambda clerk, keys: clerk.transact(lambda t: t.list(**keys.fields)),
+    ),
     client("list", READ, LISTINGS, list_keys),
     client("count", READ, LISTINGS, lambda clerk, keys: clerk.count(**keys.fields)),
     client("read a file", READ, KEYS, read_file),
