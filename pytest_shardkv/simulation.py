@@ -12,6 +12,7 @@ from typing import Any, Final
 import pytest
 
 from pytest_shardkv import NO_FAULTS
+from shardkv.client.txn.unchecked_reads import ADVICE
 from shardkv.util.text import plural
 from simulator.applications.calls import LIBRARY
 from simulator.applications.faults import Plan
@@ -59,6 +60,9 @@ def for_each_seed(item: pytest.Function, simulation: Simulation, count: int) -> 
             replay = f"Replay: pytest {name} --shardkv-seed {seed}" if repeats else NOT_REPEATABLE
             title = f"Seed {seed} failed with {len(faults)} {plural('fault', len(faults))}:"
             lines = trace.lines(math.inf if config.option.verbose > 1 else LINES_MAX - 2)
+            if trace.unchecked_reads:
+                sites = ", ".join(trace.unchecked_reads)
+                lines.append(f"A transaction function made an unchecked read at {sites}. {ADVICE}")
             error.add_note("\n".join([title, *lines, replay]))
             raise error.with_traceback(_without_library(error.__traceback__))
         if not simulation.has_injected_faults:

@@ -55,6 +55,7 @@ from shardkv.client.txn.optimistic import (
 )
 from shardkv.client.txn.ranges import RangeListing, to_range
 from shardkv.client.txn.reservations import Rerun
+from shardkv.client.txn.unchecked_reads import ReadWatch
 from shardkv.errors import CheckFailed, Closed, InvalidArgument, ShardKVError
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Row
@@ -324,7 +325,8 @@ def transact(
             transaction = Transaction(reads.get_row, reads.fill)
             rw_set, failure = transaction.notes, None
             try:
-                result = function(transaction)
+                with ReadWatch(clerk):
+                    result = function(transaction)
                 if isinstance(result, Coroutine):  # Its body has not run and never would.
                     result.close()
                     raise InvalidArgument(

@@ -61,6 +61,7 @@ from shardkv.client.txn.transaction import (
     to_wire_check,
     to_wire_write,
 )
+from shardkv.client.txn.unchecked_reads import current_watch, record_read
 from shardkv.consistency import (
     ALL,
     ONE,
@@ -346,6 +347,8 @@ class Store(metaclass=WithMovedMembers):
         Pass the version to `put` as `if_version` to compare and swap. The arguments and errors are
         the same as for `get`.
         """
+        if current_watch() is not None:
+            record_read(self)
         how = reading(consistency, max_age)
         cached_row = self._internals.cached_row
         if cached_row is not None and how.consistency is _LINEARIZABLE and session is None:
@@ -546,6 +549,8 @@ class Store(metaclass=WithMovedMembers):
         Returns:
             A dictionary that maps each key to its value, or to None if the key does not exist.
         """
+        if current_watch() is not None:
+            record_read(self)
         wanted = collection_items(keys)
         is_plain = consistency == _LINEARIZABLE and max_age is None and session is None
         if is_plain and not self._hints.tracks_reads and self._operations.shared.tracer is None:
@@ -962,7 +967,8 @@ class Store(metaclass=WithMovedMembers):
         The function reads and writes any keys through its `Transaction` argument. Its writes are
         buffered and then committed atomically, provided that nothing it read has changed. Otherwise
         the function runs again, so it must have no other side effects. If it raises an exception,
-        nothing is written and the exception propagates.
+        nothing is written and the exception propagates. Reads through the store itself are not
+        validated, and log a warning (see `shardkv.unchecked_reads`).
 
         ```python
         async def move(t):
@@ -1030,6 +1036,8 @@ class Store(metaclass=WithMovedMembers):
                 960 KiB, or their values more than 16 MiB.
             Unavailable: No response arrived in time, or the keys kept changing.
         """
+        if current_watch() is not None:
+            record_read(self)
         has_range = prefix is not None or start is not None or end is not None
         if has_range == (keys is not None):
             raise InvalidArgument("pass either keys, or a range with prefix, start or end")
@@ -1102,6 +1110,8 @@ class Store(metaclass=WithMovedMembers):
         Raises:
             InvalidArgument: The token was truncated or modified, or belongs to a different listing.
         """
+        if current_watch() is not None:
+            record_read(self)
         selection = select(prefix, start, end, reverse, delimiter)
         after = None if after is None else to_bytes(after, "after")
         session = check_session(session, self._cluster)
@@ -1156,6 +1166,8 @@ class Store(metaclass=WithMovedMembers):
             Unavailable: The next page did not arrive in time. After this error or `TooStale`, you
                 can resume by passing the last key as `after`.
         """
+        if current_watch() is not None:
+            record_read(self)
         selection = select(prefix, start, end, reverse, delimiter)
         after = None if after is None else to_bytes(after, "after")
         session = check_session(session, self._cluster)
@@ -1195,6 +1207,8 @@ class Store(metaclass=WithMovedMembers):
             TooStale: No replica is known to be fresh enough for the next step.
             Unavailable: The next step did not finish in time.
         """
+        if current_watch() is not None:
+            record_read(self)
         selection = select(prefix, start, end)
         session = check_session(session, self._cluster)
         options = ReadArguments(False, consistency, max_age, session, timeout)
@@ -1287,6 +1301,8 @@ class Store(metaclass=WithMovedMembers):
         However, for a few seconds after a leader election or shard migration, such a key is
         reported with 0.0 seconds left. The errors are the same as for `get`.
         """
+        if current_watch() is not None:
+            record_read(self)
         ttl_result = await self._internals.get_ttl(key, timeout=timeout)
         return None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
 
@@ -1296,6 +1312,8 @@ class Store(metaclass=WithMovedMembers):
         The result is `(None, 0, None)` if the key does not exist. Like `remaining`, this never
         returns an expired key. The errors are the same as for `get`.
         """
+        if current_watch() is not None:
+            record_read(self)
         name = encode_key(key)
         row = await self._internals.ttl_client(is_fine_grained=True).get_with_ttl(name, timeout)
         if is_head(row.value):

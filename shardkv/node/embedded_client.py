@@ -20,6 +20,7 @@ from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.internals import internals_of
+from shardkv.client.txn.unchecked_reads import current_watch, record_read
 from shardkv.consistency import LINEARIZABLE, Consistency, reading
 from shardkv.errors import Closed, possibly_applied
 from shardkv.node.embedded_reads import EmbeddedReads
@@ -60,6 +61,8 @@ class EmbeddedClerk(Clerk):
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> Row:
+        if current_watch() is not None:
+            record_read(self)
         if reading(consistency, max_age) is LINEARIZABLE and session is None:
             name = encode_key(key)
             self._operations.check_open()

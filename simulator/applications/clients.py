@@ -9,6 +9,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from functools import partial
+from pathlib import PurePath
 from random import Random
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -193,6 +194,10 @@ class Guard:
         is_checked = isinstance(threading.current_thread(), LoopThread)
         if not is_checked and not isinstance(loop, VirtualLoop | ThreadLoop):
             self.check_call(is_client=type(transport).__name__ == "GrpcTransport")
+
+    def record_unchecked_read(self, file: str, line: int) -> None:
+        if (process := find_process()) is not None:
+            process.world.trace.unchecked_reads[f"{PurePath(file).name}:{line}"] = None
 
     def refuse(self, what: str = "a real store") -> NoReturn:
         """Raise the error that suits the caller: a process, a fixture or an older thread."""

@@ -28,6 +28,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.ranges import ListedTotals, RangeListing, RangeRead, to_range
 from shardkv.client.txn.reservations import RangeReservations, Rerun, ReservingClient
+from shardkv.client.txn.unchecked_reads import ReadWatch
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value
 from shardkv.protocol.files import is_head
@@ -347,7 +348,9 @@ async def transact(
             transaction = Transaction(clerk, retry_policy)
             rw_set, failure = transaction.notes, None
             try:
-                result = await _check_awaitable(function(transaction))
+                with ReadWatch(clerk) as watch:
+                    watch.coroutine = running = _check_awaitable(function(transaction))
+                    result = await running
             except ShardKVError:
                 raise  # Store errors are not caused by inconsistent reads, so do not validate them.
             except Exception as error:

@@ -5,6 +5,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from shardkv.client.txn.optimistic import Transaction
+from shardkv.client.txn.unchecked_reads import current_watch, record_read
 from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.client.views.schema import (
     MISSING,
@@ -59,6 +60,8 @@ class View(Generic[V]):
 
     async def contains(self, key: str, *, timeout: float | None = None) -> bool:
         """Return whether a key exists, without decoding its value."""
+        if current_watch() is not None:
+            record_read(self._clerk)
         return (
             await self._clerk._internals.read_row(self._schema.key(key), timeout)
         ).value is not None
