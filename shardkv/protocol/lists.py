@@ -71,7 +71,7 @@ class ListEntry(NamedTuple):
     @property
     def is_prefix(self) -> bool:
         """Whether this entry of a listing is a common prefix, which has version 0 and no value."""
-        return self.version == 0
+        return self.version == 0 and self.value is None  # A transaction's own write has a value.
 
     @property
     def is_deletion(self) -> bool:

@@ -26,8 +26,8 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 from shardkv.client.engine.arguments import encode_key, to_bytes, to_ttl_ms
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.key_queues import KeyQueues
-from shardkv.client.txn.ranges import ListedTotals, RangeListing, RangeRead, to_range
 from shardkv.client.txn.reservations import RangeReservations, Rerun, ReservingClient
+from shardkv.client.txn.ranges import ListedRanges, RangeListing, RangeRead, to_range
 from shardkv.client.txn.unchecked_reads import ReadWatch
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value
@@ -55,10 +55,8 @@ class ReadWriteSet:
     def __init__(self) -> None:
         self.rows: dict[bytes, Row] = {}
         """The rows as they were read from the store."""
-        self.ranges: list[RangeRead] = []
-        """The ranges that were listed, each with the keys and versions that it held."""
+        self._ranges: ListedRanges | None = None
         self._listed: dict[bytes, Row] = {}  # Their rows, which need no check of their own.
-        self._totals: ListedTotals | None = None
         self._written: dict[bytes, Put | Delete] = {}
         self._is_finished = False
 
@@ -99,27 +97,32 @@ class ReadWriteSet:
 
     def begin_listing(self, read: RangeRead, reverse: bool, limit: int | None) -> RangeListing:
         """Start a listing, which sees the writes that have been buffered so far."""
-        self._totals = self._totals or ListedTotals()
         written = {
             key: to_bytes(write.value, "value") if isinstance(write, Put) else None
             for key, write in self._written.items()
         }
-        return RangeListing(read, reverse, limit, written, self._totals)
+        return RangeListing(read, reverse, limit, written)
 
     def end_listing(self, listing: RangeListing, ticket: int) -> list[ListEntry]:
         """Record the check that covers a listing, and return its rows."""
         entries, read = listing.finish()
-        self.ranges.append(read._replace(ticket=ticket))
+        self._ranges = self._ranges or ListedRanges()
+        self._ranges.add(read._replace(ticket=ticket), listing.stored)
         for key, version, value in entries:
             if version and not is_head(value):  # A get of a file must still raise `IsAFile`.
                 self._listed.setdefault(key, Row(value, version))
         return entries
 
     @property
+    def ranges(self) -> Sequence[RangeRead]:
+        """The ranges that were listed, each with the keys and versions that it held."""
+        return () if self._ranges is None else self._ranges.reads
+
+    @property
     def checks(self) -> tuple[TxnCheck, ...]:
         """Checks that every key and range that was read is unchanged."""
         versions = [Version(key, row.version) for key, row in self.rows.items()]
-        return (*versions, *cast("list[TxnCheck]", self.ranges))
+        return (*versions, *cast("Sequence[TxnCheck]", self.ranges))
 
     @property
     def writes(self) -> tuple[TxnWrite, ...]:
@@ -311,6 +314,7 @@ class Transaction(BufferedWrites):
         The arguments are those of `Store.list`. The transaction commits only if no key in the range
         has been added, changed or deleted since. If `limit` is reached, the keys after the last one
         returned do not count. The result includes the transaction's own writes, with version 0.
+        It omits every key that has the form of an internal row, such as a lock's claim.
 
         Raises:
             InvalidArgument: The transaction has listed more than 10,000 keys or 16 MiB.

@@ -42,6 +42,14 @@ class RangeRead(NamedTuple):
     def bounds(self) -> ReservedRange:
         return ReservedRange(self.key, self.start, self.end)
 
+    def implies(self, other: "RangeRead") -> bool:
+        """Return whether another check passes whenever this one does, and so can be dropped."""
+        (lo, hi), (other_lo, other_hi) = span_of(*self.bounds), span_of(*other.bounds)
+        if other_lo < lo or hi < other_hi:
+            return False
+        overlap = [pair for pair in self.versions if other_lo <= pair[0] < other_hi]
+        return overlap == [*other.versions]
+
     def checks_by_shard(self, routing: Routing, nshards: int) -> Mapping[ShardId, Check]:
         """Return a check for every shard that can have a key in the range (R1)."""
         seen: dict[ShardId, list[tuple[bytes, int]]] = {}
@@ -113,23 +121,46 @@ def check_shard_count(ranges: Sequence[RangeRead], routing: Routing, nshards: in
         )
 
 
-class ListedTotals:
-    """What one attempt of a transaction function has listed so far."""
+def check_totals(keys: int, size: int) -> None:
+    check_key_count(keys)
+    if size > RANGE_BYTES_MAX:
+        raise InvalidArgument(
+            f"the ranges of a transaction are limited to {RANGE_BYTES_MAX} bytes of values; "
+            f"{ADVICE}"
+        )
+
+
+class ListedRanges:
+    """The ranges that one attempt of a transaction function has listed.
+
+    A function may list a range repeatedly, for example to take one key after another from it. Each
+    key then counts once toward the limits, and the range is checked once.
+
+    Attributes:
+        reads: The checks, each with the keys and versions that its range held.
+        keys: Every key that was fetched.
+        size: The total size of their values, in bytes.
+    """
 
     def __init__(self) -> None:
-        self.keys = 0
-        self._bytes = 0
+        self.reads: list[RangeRead] = []
+        self.keys: set[bytes] = set()
+        self.size = 0
+        self._latest: dict[bytes, int] = {}  # The index of the last read of each prefix.
 
-    def add(self, row: ListEntry) -> None:
-        """Count a row, and raise `InvalidArgument` if it exceeds a limit."""
-        self.keys += 1
-        self._bytes += len(row.value or b"")
-        check_key_count(self.keys)
-        if self._bytes > RANGE_BYTES_MAX:
-            raise InvalidArgument(
-                f"the ranges of a transaction are limited to {RANGE_BYTES_MAX} bytes of values; "
-                f"{ADVICE}"
-            )
+    def add(self, read: RangeRead, rows: Sequence[ListEntry]) -> None:
+        """Record a listing, or raise `InvalidArgument` and record nothing."""
+        sizes = {row.key: len(row.value or b"") for row in rows if row.key not in self.keys}
+        size = self.size + sum(sizes.values())
+        check_totals(len(self.keys) + len(sizes), size)
+        self.keys.update(sizes)
+        self.size = size
+        at = self._latest.get(read.key)
+        if at is not None and read.implies(self.reads[at]):
+            self.reads[at] = read
+        elif at is None or not self.reads[at].implies(read):
+            self._latest[read.key] = len(self.reads)
+            self.reads.append(read)
 
 
 class RangeListing:
@@ -140,6 +171,9 @@ class RangeListing:
 
     Args:
         written: The transaction's own writes, with None for a delete.
+
+    Attributes:
+        stored: The store's rows that the result depends on.
     """
 
     def __init__(
@@ -148,17 +182,18 @@ class RangeListing:
         reverse: bool,
         limit: int | None,
         written: Mapping[bytes, bytes | None],
-        totals: ListedTotals,
     ) -> None:
         if limit is not None and (type(limit) is not int or limit < 1):
             raise InvalidArgument(f"limit must be a positive integer or None, not {limit!r:.40}")
         self.range = read
         self._reverse = reverse
         self._limit = limit
-        self._totals = totals
         lo, hi = span_of(*read.bounds)
-        self._written = {key: value for key, value in written.items() if lo <= key < hi}
-        self._stored: list[ListEntry] = []
+        self._written = {
+            key: value for key, value in written.items() if lo <= key < hi and is_covered(key)
+        }
+        self.stored: list[ListEntry] = []
+        self._size = 0
         self._received = 0
         self._last: bytes | None = None
         self._kept = 0  # The stored rows that the transaction has not deleted.
@@ -179,15 +214,16 @@ class RangeListing:
     def add(self, row: ListEntry) -> None:
         self._received += 1
         self._last = row.key
-        self._totals.add(row)
-        if is_covered(row.key):
-            self._stored.append(row)
+        if is_covered(row.key) and (self._limit is None or self._kept < self._limit):
+            self.stored.append(row)
+            self._size += len(row.value or b"")
+            check_totals(len(self.stored), self._size)
             if self._written.get(row.key, b"") is not None:
                 self._kept += 1
 
     def finish(self) -> tuple[list[ListEntry], RangeRead]:
         """Return the result, including the transaction's writes, and the check that covers it."""
-        rows, read = self._stored, self.range
+        rows, read = self.stored, self.range
         if self._written:
             rows = [row for row in rows if row.key not in self._written]
             rows += [
@@ -201,5 +237,5 @@ class RangeListing:
             last = rows[-1].key
             read = read._replace(start=last) if self._reverse else read._replace(end=last + b"\0")
         lo, hi = span_of(*read.bounds)
-        versions = sorted([(row.key, row.version) for row in self._stored if lo <= row.key < hi])
+        versions = sorted([(row.key, row.version) for row in self.stored if lo <= row.key < hi])
         return rows, read._replace(versions=versions)
