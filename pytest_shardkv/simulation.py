@@ -59,11 +59,10 @@ def for_each_seed(item: pytest.Function, simulation: Simulation, count: int) -> 
             name = shlex.quote(f"{path}::{item.nodeid.partition('::')[2]}")
             replay = f"Replay: pytest {name} --shardkv-seed {seed}" if repeats else NOT_REPEATABLE
             title = f"Seed {seed} failed with {len(faults)} {plural('fault', len(faults))}:"
-            lines = trace.lines(math.inf if config.option.verbose > 1 else LINES_MAX - 2)
-            if trace.unchecked_reads:
-                sites = ", ".join(trace.unchecked_reads)
-                lines.append(f"A transaction function made an unchecked read at {sites}. {ADVICE}")
-            error.add_note("\n".join([title, *lines, replay]))
+            sites = ", ".join(trace.unchecked_reads)
+            hints = [f"Unchecked reads in transaction functions: {sites}", ADVICE] if sites else []
+            limit = math.inf if config.option.verbose > 1 else LINES_MAX - 2 - len(hints)
+            error.add_note("\n".join([title, *trace.lines(limit), *hints, replay]))
             raise error.with_traceback(_without_library(error.__traceback__))
         if not simulation.has_injected_faults:
             item.user_properties.append(NO_FAULTS)

@@ -236,6 +236,11 @@ def test_a_view_scans_within_a_transaction_as_it_does_outside(kv: shardkv.Store)
     assert kv.transact(function) == [list(view.scan(**case)) for case in cases]
 
 
+def test_common_prefixes_differ_from_own_writes_even_with_values(kv: shardkv.Store) -> None:
+    kv.put_many({"a/1": "", "b": ""})
+    assert [row.is_prefix for row in kv.list(delimiter="/", values=True)] == [True, False]
+
+
 def test_a_range_check_accepts_exactly_the_rows_of_a_snapshot(kv: shardkv.Store) -> None:
     kv.put_many({"a/1": "", "a/2": ""})
     seen = {key: row.version for key, row in kv.snapshot(prefix="a/").items()}
