@@ -4,6 +4,7 @@
 module performs no I/O.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -42,13 +43,24 @@ class RangeRead(NamedTuple):
     def bounds(self) -> ReservedRange:
         return ReservedRange(self.key, self.start, self.end)
 
-    def implies(self, other: "RangeRead") -> bool:
-        """Return whether another check passes whenever this one does, and so can be dropped."""
+    def merged_with(self, other: "RangeRead") -> "RangeRead | None":
+        """Return one check that passes exactly if two checks with the same prefix both do.
+
+        Return None if there is a gap between the ranges, or if they disagree about a key.
+        """
         (lo, hi), (other_lo, other_hi) = span_of(*self.bounds), span_of(*other.bounds)
-        if other_lo < lo or hi < other_hi:
-            return False
-        overlap = [pair for pair in self.versions if other_lo <= pair[0] < other_hi]
-        return overlap == [*other.versions]
+        overlap = max(lo, other_lo), min(hi, other_hi)
+        if overlap[0] > overlap[1] or self._between(*overlap) != other._between(*overlap):
+            return None
+        return self._replace(
+            start=min(self.start, other.start),
+            end=None if self.end is None or other.end is None else max(self.end, other.end),
+            versions=[*other._between(other_lo, lo), *self.versions, *other._between(hi, other_hi)],
+        )
+
+    def _between(self, lo: bytes, hi: bytes) -> Sequence[tuple[bytes, int]]:
+        versions = self.versions
+        return versions[bisect_left(versions, (lo, 0)) : bisect_left(versions, (hi, 0))]
 
     def checks_by_shard(self, routing: Routing, nshards: int) -> Mapping[ShardId, Check]:
         """Return a check for every shard that can have a key in the range (R1)."""
@@ -133,8 +145,8 @@ def check_totals(keys: int, size: int) -> None:
 class ListedRanges:
     """The ranges that one attempt of a transaction function has listed.
 
-    A function may list a range repeatedly, for example to take one key after another from it. Each
-    key then counts once toward the limits, and the range is checked once.
+    A function may list a range page by page, or repeatedly to take one key after another from it.
+    Each key then counts once toward the limits, and the listings share one check.
 
     Attributes:
         reads: The checks, each with the keys and versions that its range held.
@@ -156,9 +168,9 @@ class ListedRanges:
         self.keys.update(sizes)
         self.size = size
         at = self._latest.get(read.key)
-        if at is not None and read.implies(self.reads[at]):
-            self.reads[at] = read
-        elif at is None or not self.reads[at].implies(read):
+        if at is not None and (merged := self.reads[at].merged_with(read)) is not None:
+            self.reads[at] = merged
+        else:
             self._latest[read.key] = len(self.reads)
             self.reads.append(read)
 

@@ -52,6 +52,8 @@ class Model:
         self.stored = {key: b"old" for key in KEYS if rng.random() < 0.6}
         self.writes = {key: rng.choice([b"", b"own", None]) for key in rng.sample(KEYS, seed % 6)}
         self.listings = [self._arguments() for _ in range(rng.choice([1, 1, 2, 3]))]
+        if rng.random() < 0.5:  # The checks of listings with the same prefix may be merged.
+            self.listings.append(self._arguments() | {"prefix": self.listings[-1]["prefix"]})
         self.raced, self.raced_value = rng.choice(KEYS), rng.choice([b"old", b"raced", None])
 
     def _arguments(self) -> dict[str, Any]:
@@ -257,12 +259,12 @@ def test_invalid_arguments_are_refused(kv: shardkv.Store) -> None:
     listings += [{"limit": limit} for limit in (0, -1, 1.5, True, "1")]
     for arguments in listings:
         with pytest.raises(InvalidArgument):
-            kv.transact(lambda t, given=arguments: t.list(**given))  # type: ignore[misc]
+            kv.transact(lambda t, given=arguments: t.list(**given))
     snapshots: list[dict[str, Any]] = [{}, {"keys": ["a"], "prefix": "a"}, {"prefix": ["a"]}]
     for arguments in snapshots:
         with pytest.raises(InvalidArgument):
             kv.snapshot(**arguments)
-    versions: list[Any] = [["a/1"], {"b": 1}, {"a/1": 0}, {"a/1": None}, {"a/1": Row(b"", 1)}]  # type: ignore[arg-type]
+    versions: list[Any] = [["a/1"], {"b": 1}, {"a/1": 0}, {"a/1": None}, {"a/1": Row(b"", 1)}]
     for given in versions:
         with pytest.raises(InvalidArgument):
             kv.txn([Range("a/", given)])
@@ -274,7 +276,7 @@ def test_the_longest_key_can_end_a_limited_listing(kv: shardkv.Store) -> None:
     key = b"\xff" * 4096
     kv.put(key, "")
     for options in ({"prefix": key}, {}, {"reverse": True}, {"start": key}):
-        rows = kv.transact(lambda t, given=options: t.list(limit=1, **given))  # type: ignore[misc]
+        rows = kv.transact(lambda t, given=options: t.list(limit=1, **given))
         assert [row.key for row in rows] == [key]
 
 
@@ -326,6 +328,22 @@ def test_taking_keys_one_at_a_time_counts_each_once(memory: shardkv.Store) -> No
 
 
 @pytest.mark.slow
+def test_pages_share_one_check(memory: shardkv.Store) -> None:
+    memory.put_many({f"{{tag}}{at:03}": "" for at in range(600)})  # A key allows 512 checks.
+    counts: list[int] = []
+
+    def count(t: shardkv.Transaction) -> None:
+        total, start = 0, b""
+        while rows := t.list("{tag}", start=start, limit=1):
+            total, start = total + 1, rows[0].key + b"\0"
+        counts.append(total)
+        memory.delete("{tag}300")
+
+    memory.transact(count)
+    assert counts == [600, 599]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys", "size"), [(RANGE_KEYS_MAX, 0), (16, MIB)])
 def test_a_transaction_lists_up_to_the_limits(memory: shardkv.Store, keys: int, size: int) -> None:
     memory.put_many({f"a/{at:05}": bytes(size) for at in range(keys)})
@@ -343,29 +361,3 @@ def test_a_transaction_lists_up_to_the_limits(memory: shardkv.Store, keys: int, 
     assert "done" in memory
     with pytest.raises(InvalidArgument, match="limited to"):
         memory.snapshot(prefix="a/")
-
-
-def test_blocking_types(kv: shardkv.Store) -> None:
-    """`make lint` checks the types."""
-    kv.put("a", "x")
-    texts = kv.view("", "text")
-    assert [*assert_type(kv.snapshot(["a"]), dict[str, Row])] == ["a"]
-    assert [*assert_type(kv.snapshot([b"a"]), dict[bytes, Row])] == [b"a"]
-    assert [*assert_type(kv.snapshot(start="a", timeout=5), dict[bytes, Row])] == [b"a"]
-    assert assert_type(kv.transact(lambda t: t.list()), list[ListEntry])
-    scanned = kv.transact(lambda t: texts.within(t).scan())
-    assert assert_type(scanned, list[tuple[str, str]]) == [("a", "x")]
-
-
-def test_asyncio_types() -> None:
-    async def main() -> None:
-        async with aio.open(":memory:", shards=2) as kv, kv.lock("job") as held:
-            await kv.put("a", "x")
-            texts = kv.view("", "text")
-            assert [*assert_type(await kv.snapshot(["a"]), dict[str, Row])] == ["a"]
-            assert [*assert_type(await kv.snapshot(prefix=""), dict[bytes, Row])] == [b"a"]
-            assert assert_type(await kv.transact(lambda t: t.list()), list[ListEntry])
-            scanned = await held.transact(lambda t: texts.within(t).scan())
-            assert assert_type(scanned, list[tuple[str, str]]) == [("a", "x")]
-
-    asyncio.run(main())

@@ -58,7 +58,7 @@ ASYNC: list[Callable[[Any], Any]] = [
 
 @pytest.fixture
 def warned(caplog: pytest.LogCaptureFixture) -> Warned:
-    """Return a function that takes the lines of this file that were reported since its last call."""
+    """Return a function that gives this file's lines that were reported since its last call."""
     unchecked_reads._reported.clear()
 
     def take() -> list[int]:
@@ -88,7 +88,7 @@ def test_each_blocking_read_is_reported_once_at_its_line(kv: shardkv.Store, warn
         read(kv)
         assert warned() == []
         for _ in range(2):
-            kv.transact(lambda t, read=read: read(kv))  # type: ignore[misc]
+            kv.transact(lambda t, read=read: read(kv))
         assert warned() == [line_of(read)]
 
 

@@ -9,7 +9,7 @@ from typing import Any, TypedDict, assert_type
 import pytest
 
 import shardkv
-from shardkv import EncodeError, InvalidArgument, TransactionView, View, aio
+from shardkv import EncodeError, InvalidArgument, ListEntry, Row, TransactionView, View, aio
 
 
 @dataclass
@@ -83,5 +83,31 @@ def test_the_codec_determines_the_type_of_an_asyncio_view() -> None:
             items = assert_type(points.items(), AsyncIterator[tuple[str, Point]])
             assert [item async for item in items] == [("a", Point(2))]
             assert assert_type(await points.pop("a"), Point) == Point(2)
+
+    asyncio.run(main())
+
+
+def test_the_types_of_blocking_range_reads() -> None:
+    with shardkv.open(":memory:", shards=2) as kv:
+        kv.put("a", "x")
+        texts = kv.view("", "text")
+        assert [*assert_type(kv.snapshot(["a"]), dict[str, Row])] == ["a"]
+        assert [*assert_type(kv.snapshot([b"a"]), dict[bytes, Row])] == [b"a"]
+        assert [*assert_type(kv.snapshot(start="a", timeout=5), dict[bytes, Row])] == [b"a"]
+        assert assert_type(kv.transact(lambda t: t.list()), list[ListEntry])
+        scanned = kv.transact(lambda t: texts.within(t).scan())
+        assert assert_type(scanned, list[tuple[str, str]]) == [("a", "x")]
+
+
+def test_the_types_of_asyncio_range_reads() -> None:
+    async def main() -> None:
+        async with aio.open(":memory:", shards=2) as kv, kv.lock("job") as held:
+            await kv.put("a", "x")
+            texts = kv.view("", "text")
+            assert [*assert_type(await kv.snapshot(["a"]), dict[str, Row])] == ["a"]
+            assert [*assert_type(await kv.snapshot(prefix=""), dict[bytes, Row])] == [b"a"]
+            assert assert_type(await kv.transact(lambda t: t.list()), list[ListEntry])
+            scanned = await held.transact(lambda t: texts.within(t).scan())
+            assert assert_type(scanned, list[tuple[str, str]]) == [("a", "x")]
 
     asyncio.run(main())
