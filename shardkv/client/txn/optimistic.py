@@ -26,8 +26,8 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar, cast
 from shardkv.client.engine.arguments import encode_key, to_bytes, to_ttl_ms
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.key_queues import KeyQueues
-from shardkv.client.txn.reservations import RangeReservations, Rerun, ReservingClient
 from shardkv.client.txn.ranges import ListedRanges, RangeListing, RangeRead, to_range
+from shardkv.client.txn.reservations import RangeReservations, Rerun, ReservingClient
 from shardkv.client.txn.unchecked_reads import ReadWatch
 from shardkv.errors import CheckFailed, InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.commands import check_value

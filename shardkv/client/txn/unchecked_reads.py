@@ -9,7 +9,7 @@ to standard error.
 
 Every read method of the two `Store` classes starts with `if current_watch() is not None`, which is
 all that a read outside a transaction pays. The views read through those methods, and any code in
-`shardkv/client/views/` is attributed to its caller, so a new kind of query needs no hook of its own.
+`shardkv/client/views/` is attributed to its caller, so a new kind of query inherits the warning.
 """
 
 import asyncio
