@@ -216,6 +216,10 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "versions that it saw, in all shards of the map; a range check fails only if they differ "
         "[every transaction step]"
     ),
+    "X10": (
+        "transactions that list ranges are strictly serializable: some order is consistent with "
+        "real time and with every listing, including the keys that it lacks [end of run]"
+    ),
     # Coordination.
     "K1": (
         "no key expires before its TTL has elapsed in true time, allowing for clock drift and "

@@ -7,8 +7,8 @@ usage (`bounds.py`).
 
 Next, a core of nodes is healed and must converge within a bounded time (`convergence.py`). In half
 of the runs, a minority stays down until it has. Finally, the client history is checked
-(`linearizability.py`, `pair_linearizability.py`, `serializability.py`). `invariants.py` defines
-every property that is checked.
+(`linearizability.py`, `pair_linearizability.py`, `serializability.py`, `range_history.py`).
+`invariants.py` defines every property that is checked.
 
 Each seed enables a random subset of the fault types, so that runs differ in kind and not only in
 ordering (swarm testing, Groce et al., ISSTA 2012).
@@ -57,6 +57,7 @@ from simulator.page.record import RECORDER
 from simulator.pair_linearizability import check_pair
 from simulator.picture import spans
 from simulator.quorum_loss_runs import GROUP_LOSS, QUORUM_LOSS, QuorumLossConfig, QuorumLossRun
+from simulator.range_workload import RANGES, SimulatedRangeClients
 from simulator.read_leases import READ_LEASES, LeaseReaders, draw_lease_options
 from simulator.rollback_runs import ROLLBACK, RollbackConfig, RollbackRun
 from simulator.swaps import swaps
@@ -262,6 +263,9 @@ class Scenario:
         if BULK in self.faults:
             bulk = BulkWriters(cluster, chance.rng("bulk writers"), config.workload, self.history)
             changing.append(bulk.run_for(config.seconds))
+        ranges = SimulatedRangeClients(cluster, chance) if RANGES in self.faults else None
+        if ranges is not None:
+            changing.append(ranges.run_for(config.seconds))
         await asyncio.gather(injecting, *changing)
         workload.stop()
         weaker.stop()
@@ -304,6 +308,8 @@ class Scenario:
         if tellers.clerks:
             await transfers.check(clerks[0], checker.answer_seconds)
         await tellers.close()
+        if ranges is not None:
+            await ranges.workload.check(clerks[0], checker.answer_seconds)
         configs = (await checker.latest_config()).number
         for clerk, controller in pairs + readers:
             await clerk.close()

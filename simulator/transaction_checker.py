@@ -228,6 +228,8 @@ class TransactionChecker:
             self._canonical.record_writes(
                 gid, index, [*((write, after[write.key]) for write in writes), *made]
             )
+            if ranges:
+                self._observer.probe("range transaction committed")
             if command.participants:
                 self._observer.probe("transaction over groups")
                 self.on_step("commit")

@@ -144,6 +144,7 @@ ci-sim: $(STAMP)  ## run the simulator's regression seeds, CI_SIM_SEEDS, and cam
 	$(CAMPAIGN) --seeds 1..25 --also rollback --seconds 4
 	$(CAMPAIGN) --seeds 1..25 --also read-leases --seconds 8
 	$(CAMPAIGN) --seeds 1..25 --also bulk --seconds 8
+	$(CAMPAIGN) --seeds 1..25 --also ranges --seconds 8
 
 # These tests run one at a time. `make verify` and `make release-tests` run shorter versions of them.
 ci-real: $(DEV_STAMP)  ## run the long fault tests on real processes: kills, power cuts, partitions, disk faults, migrations

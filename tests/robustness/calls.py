@@ -237,6 +237,8 @@ class CallGenerator:
         )[0]
         if is_delete or rng.random() < 0.5 or _shows_segments(Range(*bounds).prefix):
             return self._native(NO_VIEW, "delete_range", *bounds, not is_delete, user=user)
+        if rng.random() < 0.5:
+            return Call("python", user, "scan_in_transaction", (*bounds, rng.random() < 0.5))
         return self._native(NO_VIEW, "scan_range", *bounds, rng.random() < 0.5, user=user)
 
     def _idempotent_call(self, key: str) -> Call:
@@ -293,6 +295,7 @@ class CallGenerator:
             call(NO_VIEW, "add", key, 7, ttl),
             call(NO_VIEW, "delete", key, rng.choice([None, SEEN])),
             *[call(NO_VIEW, "txn", *self._transaction(key))] * 2,
+            call(["python"], "put_if_empty", key, value),
             call(NO_VIEW, "batch", batched),
             self._write_at_level(key),
         ]

@@ -1,8 +1,9 @@
 """The reference model of the Python, HTTP and gRPC APIs. See `model.py`."""
 
+import re
 from collections.abc import Hashable, Sequence
 from math import inf
-from typing import Any
+from typing import Any, Final
 
 from tests.robustness.model import (
     DELETION,
@@ -19,6 +20,9 @@ from tests.robustness.model import (
     Range,
     Store,
 )
+
+_RESERVED_PREFIX: Final = "\xff\xffshardkv\xff"
+_SEGMENT_NAME: Final = re.compile(r"\{.*\}/list/[0-9a-f]{16}(/[0-9]+)?", re.DOTALL)
 
 # Values
 
@@ -187,6 +191,21 @@ def scan_range(store: Store, start: str, end: str | None, *options: Any) -> list
         (key, {"string": entry.value, "file": FILE}.get(entry.kind, ENCODED))
         for key, entry in entries.items()
     ]
+
+
+def scan_in_transaction(store: Store, start: str, end: str | None, reverse: bool) -> list[Any]:
+    """List a range in a transaction, which ignores keys that merely resemble internal rows."""
+    if Range(start, end).prefix.startswith(_RESERVED_PREFIX):
+        raise Error("bad-request")
+    return [row for row in scan_range(store, start, end) if not _SEGMENT_NAME.fullmatch(row[0])]
+
+
+def put_if_empty(store: Store, key: str, value: str) -> None:
+    """Write a key if no key starts with its name."""
+    store.authorize(key, write=True)
+    if store.select(Range.of_prefix(key)):
+        raise MISMATCH
+    store.put(key, "string", value)
 
 
 watch_prefix = scan

@@ -25,7 +25,7 @@ _STALLED: Final = {
     "redis": "a Redis command",
     "txn": "a transaction",
     **dict.fromkeys(("delete_range", "delete_prefix"), "a range delete"),
-    **dict.fromkeys(("scan", "scan_range"), "a listing"),
+    **dict.fromkeys(("scan", "scan_range", "scan_in_transaction"), "a listing"),
 }
 _WRITES: Final = {
     "redis": "a Redis command",

@@ -23,7 +23,7 @@ _KEY_ARGUMENTS: Final = {
 }
 _WHOLE_STORE: Final = (
     *("list_keys", "scan", "list_files", "watch_prefix", "delete_prefix", "delete_range"),
-    *("scan_range", "export", "import_", "exec_watched", *BACKUP_OPS),
+    *("scan_range", "scan_in_transaction", "export", "import_", "exec_watched", *BACKUP_OPS),
 )
 
 

@@ -218,5 +218,5 @@ def derived_state(group, shard):
         or shard in group.machine.clocks_set | group.machine.clocks_loaded,
         "tracked prefixes": held.history._horizons,
         "transactions": (txns.parts, txns.pieces, txns.with_ttl, txns.commit_records),
-        "locks": (txns.write_locks, txns._read_locks),
+        "locks": (txns.write_locks, txns._read_locks, sorted(txns.range_locks)),
     }

@@ -83,6 +83,7 @@ def in_memory_state(machine: StoreMachine) -> Mirrors:
                 left.commit_records,
                 left.write_locks,
                 left._read_locks,
+                sorted(left.range_locks),
             )
             for shard in shards
             if shard.record.phase in SERVING_PHASES

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import shardkv
 from shardkv.client.clerk import Clerk
-from shardkv.transactions import Add, AtLeast, Value, Version
+from shardkv.transactions import Add, AtLeast, Range, Value, Version
 from tests.robustness.frontends.replies import (
     Versioned,
     bounds,
@@ -188,6 +188,13 @@ class Python:
     async def scan_range(self, start: str, end: str | None, reverse: bool) -> list[Any]:
         rows = self._kv.list(**bounds(start, end), values=True, reverse=reverse)
         return visible_rows([(row.key, row.value) async for row in rows])
+
+    async def scan_in_transaction(self, start: str, end: str | None, reverse: bool) -> list[Any]:
+        rows = await self._kv.transact(lambda t: t.list(**bounds(start, end), reverse=reverse))
+        return visible_rows([(row.key, row.value) for row in rows])
+
+    async def put_if_empty(self, key: str, value: str) -> None:
+        await self._kv.txn([Range(encode(key))], [shardkv.Put(encode(key), encode(value))])
 
     async def delete_range(self, start: str, end: str | None, dry_run: bool) -> int:
         if dry_run:

@@ -36,6 +36,7 @@ from shardkv.protocol.internal_keys import CLAIM
 from shardkv.protocol.redis_segments import TREE_HEAD
 from shardkv.types import LOCKED, Code
 from tests.support.live_move import NUMBER, SHARDS, LiveMove
+from tests.support.range_checks import range_check
 from tests.support.stores import S0, S1, S2, C, History, configure
 
 # Shard 0 always moves and shard 1 never does. Shard 2 moves in the cases that say so.
@@ -85,6 +86,10 @@ def across(*shards, write=put(b"a")):  # noqa: B008 - immutable
 
 def prepare(*writes, checks=(), seq=1, floor=1, is_piece=False, session=TESTED):
     return c.Prepare(S0, session, seq, floor, TXN, 1, checks, writes, is_piece)
+
+
+def ticketed(command):
+    return command._replace(ticket=77)
 
 
 def hinted(key, value, base=None, stamp=(7, 2), seq=1, floor=1):
@@ -212,6 +217,13 @@ CHECKS = (
 FALSE = (Check(CheckKind.VALUE, b"a", b"other"),)
 SEVERAL = (put(b"a"), append(b"a"), put(b"m"), delete(b"m"), delete(b"r/1"), put(b"z"))
 PUT_MANY = batch(*map(put, MANY), session=SETUP, seq=3)
+RANGES = (range_check(b"r/", {b"r/1": 4, b"r/2": 5}), range_check(b"", start=b"zz"))
+STALE_RANGE = (range_check(b"r/", {b"r/1": 4}),)
+LOCKED_RANGES = ticketed(prepare(checks=RANGES, session=SETUP, seq=3))
+RANGE_PIECES = (
+    ticketed(prepare(checks=RANGES, is_piece=True)),
+    ticketed(prepare(put(b"r/3"), seq=2, is_piece=True)),
+)
 CASES = {
     **dict(carried_writes()),
     "Mutation: at feature level 1": Case(single(put(b"a")), level=1),
@@ -271,6 +283,34 @@ CASES = {
     "Finish: TTL at feature level 3": Case(
         FINISH, (at(1000, prepare(put(b"a", ttl=3000))),), level=3
     ),
+    "Commit: ranges": Case(ticketed(commit(put(b"r/3"), checks=RANGES))),
+    "Commit: only ranges": Case(ticketed(commit(checks=RANGES, participants=(S1,)))),
+    "Commit: changed range": Case(ticketed(commit(checks=STALE_RANGE)), code=Code.CHECK_FAILED),
+    "Commit: range with a prepared write": Case(
+        ticketed(commit(checks=(range_check(b"z", {b"z": 6}),), participants=(S1,))),
+        (LOCKED_Z,),
+        Code.LOCK_CONFLICT,
+    ),
+    "Prepare: ranges": Case(ticketed(prepare(put(b"r/3"), checks=RANGES))),
+    "Prepare: only ranges": Case(ticketed(prepare(checks=RANGES))),
+    "Prepare: changed range": Case(ticketed(prepare(checks=STALE_RANGE)), code=Code.CHECK_FAILED),
+    "Prepare: in a locked range": Case(
+        prepare(put(b"r/3"))._replace(id=TXN._replace(seq=2)), (LOCKED_RANGES,), Code.LOCK_CONFLICT
+    ),
+    "Prepare: piece with ranges": Case(RANGE_PIECES[0]),
+    "Prepare: piece in its own range": Case(RANGE_PIECES[1], RANGE_PIECES[:1]),
+    "Finish: ranges": Case(FINISH, (LOCKED_RANGES,)),
+    "Finish: piece with ranges": Case(FINISH, RANGE_PIECES, LOCKED.code),
+    "Mutation: in a locked range": Case(single(put(b"r/3")), (LOCKED_RANGES,), LOCKED.code),
+    "DeleteRange: up to a locked range": Case(delete_range(start=b"n"), (LOCKED_RANGES,)),
+    "ExpireKeys: key in a locked range": Case(
+        c.ExpireKeys(S0, 7000, 0, 10),
+        (
+            expiring(b"t"),
+            LOCKED_RANGES._replace(checks=(range_check(b"t", {b"t": 7}),)),
+        ),
+    ),
+    "Reserve": Case(c.Reserve(S0, 77, 500, True, (c.ReservedRange(b"r/", b"", None),))),
     "ResolveOutcome: undecided": Case(c.ResolveOutcome(S0, TESTED, 1, 1)),
     "ResolveOutcome: committed": Case(
         c.ResolveOutcome(S0, TESTED, 1, 1), (commit(put(b"a"), participants=(S1,)),)
@@ -621,7 +661,9 @@ def test_cases_have_their_stated_results_and_change_every_kind_of_row():
         after = group.copy(ShardId(0))
         assert before != after or name in (
             "Mutation: of a locked key",
+            "Mutation: in a locked range",
             "ResolveOutcome: committed",
+            "Reserve",
         ), name
         written |= {key[:1] for key in after if before.get(key) != after[key]}
         deleted |= {key[:1] for key in before if key not in after}
