@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgpack
 
+from shardkv.client.interrupts import is_interrupt
 from shardkv.errors import InvalidArgument
 from shardkv.util.text import quoted
 
@@ -104,3 +105,23 @@ def codec_of(given: Any) -> Codec[Any]:
         f"codec must be {', '.join(map(repr, BUILT_IN))} or an object with dumps() and loads(), "
         f"not {quoted(given if isinstance(given, str) else repr(given))}"
     )
+
+
+def may_write_json(codec: Codec[Any]) -> bool:
+    """Return False if a codec is known not to store JSON objects.
+
+    A custom codec is tried on a small dict. One that accepts only its own class cannot be tried,
+    and gets the benefit of the doubt.
+    """
+    if codec in (BUILT_IN["text"], BUILT_IN["bytes"]):
+        return False
+    try:
+        data = codec.dumps({"field": 1})
+    except Exception as error:
+        if is_interrupt(error):
+            raise
+        return True
+    try:
+        return isinstance(json.loads(data if isinstance(data, str) else str(data, "utf-8")), dict)
+    except (TypeError, ValueError):
+        return False

@@ -15,7 +15,7 @@ from shardkv.client.engine.arguments import (
 )
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.listing import ListPage
-from shardkv.client.views.codecs import BUILT_IN, Codec, codec_of
+from shardkv.client.views.codecs import BUILT_IN, Codec, codec_of, may_write_json
 from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.codec_errors import DecodeError, EncodeError
 from shardkv.coordination import Change
@@ -71,6 +71,14 @@ class Schema(Generic[V]):
             return _with_module_codec, (self.prefix, self._codec.__name__, self._ttl)
         is_built_in = self._codec is BUILT_IN.get(self._codec_name)
         return Schema, (self.prefix, self._codec_name if is_built_in else self._codec, self._ttl)
+
+    def check_indexable(self, field: str) -> None:
+        """Raise `InvalidArgument` unless an index on a dotted path of stored names can work."""
+        if not may_write_json(self._codec):
+            raise InvalidArgument(
+                f"cannot index {quoted(field)}, because the codec {self._codec_name} does not "
+                'store JSON objects; use a model or the "json" codec'
+            )
 
     def bound(self, key: object) -> bytes:
         """Prepend the prefix to a key, or to a part of one that limits a listing."""
