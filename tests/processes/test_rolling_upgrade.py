@@ -140,6 +140,6 @@ def test_ranges_wait_for_the_last_node_and_then_isolate_a_0_8_0_client(tmp_path:
             transactions += 1
         (tmp_path / "stop").touch()
         total = int(writer.communicate(timeout=60)[0])
-        assert int(kv["rounds"]) == total
+        assert int(kv.get("rounds") or 0) == total
         assert kv.transact(record_tokens) == [b"token/%d" % total]
         assert cluster.cli("ctl", "verify").status == 0

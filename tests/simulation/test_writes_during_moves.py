@@ -39,6 +39,8 @@ ROUNDS = 6
 DELETED = (b"delete", b"one delete", b"batch delete", b"range/1", b"range/2", b"expires")
 NOT_SENT = {commands.OpenSessionFor, commands.ResolveOutcome, commands.ForgetOutcomes}
 """These need a restricted user or a crashed client, or are sent some time later."""
+CHANGE_NO_ROW = {commands.Reserve}
+"""Only the leader acts on these, so a move has nothing to carry over."""
 
 
 class Writer:
@@ -175,7 +177,8 @@ async def move_while_writing(monkeypatch, crash=None):
 def test_every_kind_of_write_survives_a_move(monkeypatch):
     tracked = run(move_while_writing(monkeypatch))
 
-    assert tracked >= {*get_args(commands.ClientRequest), *get_args(commands.TtlCommand)} - NOT_SENT
+    kinds = {*get_args(commands.ClientRequest), *get_args(commands.TtlCommand)}
+    assert tracked >= kinds - NOT_SENT - CHANGE_NO_ROW
 
 
 @pytest.mark.slow

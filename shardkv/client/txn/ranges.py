@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import check_version, encode_key
 from shardkv.client.selection import select
-from shardkv.errors import InvalidArgument
+from shardkv.errors import InvalidArgument, TransactionCount
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.protocol.commands import Check, CheckKind, RangeState, ReservedRange
 from shardkv.protocol.files import HIDDEN
@@ -126,11 +126,13 @@ def check_shard_count(ranges: Sequence[RangeRead], routing: Routing, nshards: in
     """Reject ranges that need too many checks, before the work of building those."""
     count = sum([nshards if pinned_shard(routing, each.key) is None else 1 for each in ranges])
     if count > LARGE_TRANSACTION_OPERATIONS_MAX:
-        raise InvalidArgument(
+        error = TransactionCount(count)
+        error.args = (
             f"a transaction is limited to {LARGE_TRANSACTION_OPERATIONS_MAX} checks and writes, "
             f"but its ranges need {count}: each takes one check in each of the {nshards} shards, "
-            "unless its prefix has a complete {tag}"
+            "unless its prefix has a complete {tag}",
         )
+        raise error
 
 
 def check_totals(keys: int, size: int) -> None:

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from labrpc.sim.loop import run
 from raft.ports import Rows
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.group.server.group import ProposalFilter
@@ -387,14 +388,17 @@ def test_recalling_an_unrecorded_batch_fails_an_assertion() -> None:
         batches.BatchResults(generation_prefix(S0, Generation(1))).lookup(group.rows, 7, 3)
 
 
-@pytest.mark.patches
 def test_proposal_filter_rejects_a_key_sent_to_the_wrong_shard() -> None:
     """The state machine does not know the routing, so it would store the key where no read finds
     it."""
     group = Group(A)
     group.apply(configures([A, A, A, A])[0])
-    door = object.__new__(ProposalFilter)
-    door._machine, door._routing = group.machine, lambda key: S3 if key == b"3" else S0
+
+    async def new_filter() -> ProposalFilter:
+        no_replica: Any = None  # Only a command that meets a lock or a reservation needs its rows.
+        return ProposalFilter(group.machine, lambda key: S3 if key == b"3" else S0, no_replica)
+
+    door = run(new_filter())
 
     def answered(command: Mutation | Batch) -> object:
         return door.check(command)

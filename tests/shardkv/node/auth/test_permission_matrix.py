@@ -667,12 +667,13 @@ NATIVE = [
 # The Python client, which splits one call into several requests
 
 
-def client(name, need, selections, call, own=None):
+def client(name, need, selections, call, own=None, *, takes_caller=False):
     async def send(caller, keys):
         if not hasattr(caller, "clerk"):
             caller.clerk = caller.matrix.native.clerk(caller.user)
         try:
-            return False, repr(await call(caller.clerk, keys)).encode()
+            result = await call(caller if takes_caller else caller.clerk, keys)
+            return False, repr(result).encode()
         except PermissionDenied:
             return True, b""
 
@@ -698,14 +699,22 @@ async def snapshot_range(clerk, keys):
         return await clerk.snapshot(**keys.fields)
 
 
-async def check_range(clerk, keys):
-    with suppress(CheckFailed):
-        return await clerk.txn([Range(**keys.fields)], [Put(OWN, "new")])
+async def check_range(caller, keys):
+    """Send a check that the range is empty and, if that fails, one that passes.
+
+    One group may report a failed check before another has seen the write that it would deny.
+    """
+    try:
+        return await caller.clerk.txn([Range(**keys.fields)], [Put(OWN, "new")])
+    except CheckFailed:
+        assert may(caller.user, READ, keys), "a failed check disclosed that the range has keys"
+    versions = {row.key: row.version async for row in caller.matrix.ops.list(**keys.fields)}
+    return await caller.clerk.txn([Range(**keys.fields, versions=versions)], [Put(OWN, "new")])
 
 
 CLIENT = [
     client("snapshot", READ, LISTINGS, snapshot_range),
-    client("txn", READ, LISTINGS, check_range, WRITE),
+    client("txn", READ, LISTINGS, check_range, WRITE, takes_caller=True),
     client(
         "transact",
         READ,
