@@ -210,11 +210,12 @@ class _ServiceMachine:
 
     # The state machine interface
 
-    def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
+    def apply(self, entries: Sequence[Entry], rows: Rows) -> int:
         for index, term, kind, data in entries:
             if kind is EntryKind.COMMAND:
                 rows.put(_command_key(index), term.to_bytes(8, "big") + data)
                 self._enqueue_command(index, data)
+        return len(entries)
 
     def reload(self, rows: Reader) -> None:
         """Deliver the stored snapshot if it is new to the service, then the commands after it.

@@ -178,12 +178,16 @@ class StateMachine(Protocol):
     exception stops the replica, because continuing could make it diverge from the others.
     """
 
-    def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
+    def apply(self, entries: Sequence[Entry], rows: Rows) -> int:
         """Apply committed entries of all kinds in order. Each sees the earlier ones in `rows`.
 
-        Each entry is passed once per process lifetime. Immediately after the call, the writes are
+        Each entry is applied once per process lifetime. Immediately after the call, the writes are
         stored in one batch with the applied index, before the callbacks of any future that it
         resolved.
+
+        Returns:
+            The number of entries that were applied, which is at least one. The others are passed
+            again in the next call.
         """
         ...
 

@@ -1026,9 +1026,10 @@ class _WatchedMachine:
     ) -> None:
         self._inner, self._watch, self._installed = inner, watch, installed
 
-    def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
-        self._watch(entries)
-        self._inner.apply(entries, rows)
+    def apply(self, entries: Sequence[Entry], rows: Rows) -> int:
+        count = self._inner.apply(entries, rows)
+        self._watch(entries[:count])
+        return count
 
     def reload(self, rows: Reader) -> None:
         self._inner.reload(rows)

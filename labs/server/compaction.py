@@ -35,14 +35,15 @@ class CompactingMachine:
         self._inner, self._node, self._bytes_max = inner, node, maxraftstate
         self._cutting: asyncio.Task[None] | None = None
 
-    def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
-        self._inner.apply(entries, rows)
+    def apply(self, entries: Sequence[Entry], rows: Rows) -> int:
+        count = self._inner.apply(entries, rows)
         if (
             self._cutting is None
             and self._bytes_max != NEVER
             and self._node.persist_bytes() > self._bytes_max
         ):
             self._cutting = asyncio.get_running_loop().create_task(self._cut())
+        return count
 
     async def _cut(self) -> None:
         host, gid = self._node.host, self._node.gid

@@ -757,14 +757,16 @@ class Replica:
             size += len(entry.data)
             if awaited and entry.data in awaited:
                 break  # the capture must not include later entries
-        last = entries[-1]
         assert entries[0].index == self.applied + 1, "entries must be applied once, in order (R6)"
+        rows = self.store.overlay()
+        count = self._machine.apply(entries, rows)
+        while len(entries) > count:
+            self._committed.appendleft(entries.pop())
+        last = entries[-1]
         membership: Membership | None = None
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP:
                 membership = decode_membership(entry.data)
-        rows = self.store.overlay()
-        self._machine.apply(entries, rows)
         self.store.commit(rows.writes(), last.id, membership)
         if awaited and last.data in awaited:
             self._deliver_captures(last.data)

@@ -120,7 +120,7 @@ class Turn:
         else:
             request.waited = 0.0  # Only a client's own timeout includes the wait to be accepted.
         cost = self._weight + request.body_bytes // BYTES_PER_COST
-        if self._route.has_many_keys:
+        if self._route.has_many_keys and self._queue is self._admission.writes:
             cost += estimated_keys(request.body_bytes)
         is_limited = self._queue.limit.is_engaged
         source = source_of(request, self._principal.user.name) if is_limited else None
@@ -128,6 +128,12 @@ class Turn:
         if self._ticket is None:
             await self._wait(cost, deadline, priority)
             await self._principal.ensure_authorized()
+
+    async def restart_as_scan(self) -> None:
+        """Give up this place, and `start` again in the queue for scans."""
+        self.end(is_measured=False)
+        self._queue = self._admission.queues[Workload.SCANS]
+        await self.start()
 
     def end(self, is_measured: bool) -> None:
         """Let the next request start. Further calls do nothing."""

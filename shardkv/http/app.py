@@ -286,6 +286,7 @@ class App:
                     await turn.start(PRIORITY.get())
                 else:
                     body.admit = turn.start
+                body.admit_scan = turn.restart_as_scan
                 if is_open_ended:
                     turn.end(is_measured=False)
             client = request.connection.peer.address

@@ -468,7 +468,7 @@ class Body:
         admit: If set, `read` awaits it once the whole body has arrived.
     """
 
-    __slots__ = ("_budget", "_reauthorize", "_request", "_reserved", "admit")
+    __slots__ = ("_budget", "_reauthorize", "_request", "_reserved", "admit", "admit_scan")
 
     def __init__(
         self, request: Request, budget: BodyBudget, reauthorize: Callable[[], Awaitable[None]]
@@ -477,6 +477,7 @@ class Body:
         self._request = request
         self._budget = budget
         self.admit: Callable[[], Awaitable[None]] | None = None
+        self.admit_scan: Callable[[], Awaitable[None]] | None = None
         self._reserved = 0
 
     async def read(self, bytes_max: int) -> bytes:
@@ -630,13 +631,21 @@ async def read_json_request(
     bytes_max: int,
     fields: Mapping[str, Callable[[object, str], Any]],
     needed: str = "",
+    scan_pattern: re.Pattern[bytes] | None = None,
 ) -> tuple[dict[str, Any], float]:
     """Return the body's fields (see `parse_json`) and the timeout, the only query parameter.
 
     The query and the media types are validated before the body is read.
+
+    Args:
+        scan_pattern: If the body contains this, the request waits for admission as a scan. It is
+            parsed afterward, so that it holds no more than its bytes meanwhile.
     """
     timeout = parse_timeout(parse_query(request.query, "timeout"))
     negotiate_media_type(request.headers, JSON)
     expect_json(request.headers)
     body = await request.body.read(bytes_max)
+    admit_scan = request.body.admit_scan
+    if scan_pattern is not None and admit_scan is not None and scan_pattern.search(body):
+        await admit_scan()
     return parse_json(body, fields, needed), request.body.remaining(timeout)

@@ -22,6 +22,7 @@ takes the rows of a snapshot or listing, and passes if the range holds exactly t
 """
 
 import binascii
+import re
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from typing import Any, Final
@@ -59,6 +60,9 @@ from shardkv.protocol.lists import ListEntry
 from shardkv.transactions import Add, AtLeast, Range, TxnCheck, TxnWrite, Value, Version
 from shardkv.types import Append, BatchOperation, Delete, Put
 from shardkv.util.text import quoted
+
+_RANGE_FIELD: Final = re.compile(rb'"range"\s*:')
+"""Finds a range check in an unparsed body. Inside a string, the quotes would be escaped."""
 
 
 def parse_batch(body: bytes) -> tuple[BatchOperation, ...]:
@@ -171,7 +175,9 @@ class TransactionHandlers:
     async def txn(self, request: RequestContext) -> Reply:
         """Handle `POST /txn`: apply all writes if all checks pass, and none otherwise."""
         known = {"if": _parse_checks, "then": _parse_writes}
-        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known)
+        fields, timeout = await read_json_request(
+            request, BATCH_BODY_BYTES_MAX, known, scan_pattern=_RANGE_FIELD
+        )
         checks, writes = fields.get("if", ()), fields.get("then", ())
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)

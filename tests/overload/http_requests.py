@@ -28,9 +28,12 @@ class Call(NamedTuple):
 
 
 async def range_check(prefix, scene):
+    """Check half of the small keys. Merely receiving all of them as JSON would take 0.35 s."""
+    end = SMALL[len(SMALL) // 2]
     versions = await scene.versions(prefix)
     rows = [{"key": key.decode(), "version": version} for key, version in versions.items()]
-    return {"if": [{"range": {"prefix": prefix}, "keys": rows}]}
+    rows = [row for row in rows if row["key"] < end]
+    return {"if": [{"range": {"prefix": prefix, "end": end}, "keys": rows}]}
 
 
 PUTS = [{"op": "put", "key": key, "value": "v"} for key in SMALL[:BATCH_OPERATIONS_MAX]]

@@ -28,6 +28,7 @@ INTERFACES = {
 IN_THE_GATE = {
     *("http GET /kv", "http GET /count", "http POST /delete", "grpc Count", "grpc DeleteRange"),
     *("rpc count.user", "rpc kv", "rpc news", "rpc keep", "redis keys", "redis mget"),
+    *("http POST /txn large/", "grpc Transact large/", "rpc kv.8 small/"),
 }
 """One case for each mechanism, whatever it costs."""
 

@@ -11,6 +11,7 @@ from raft.errors import NotLeader, OutcomeUnknown, Overloaded, ReplicaStopped, S
 from raft.host.batcher import Batcher
 from raft.host.group_commit import HOLD_SECONDS
 from raft.host.rsm import (
+    APPLY_SECONDS_MAX,
     HOLD_COMMANDS,
     YIELD_COMMANDS,
     ReplicatedStateMachine,
@@ -224,6 +225,34 @@ async def test_a_frame_is_answered_together_across_entries(scene: Scene) -> None
     assert len(replica.log) == 2
     assert await answer == [b"12345", b"1234567890", b"1234567890x"]
     assert await rsm.submit_frame([]) == []
+
+
+@in_loop
+async def test_a_weight_counts_toward_the_size_of_an_entry(scene: Scene) -> None:
+    rsm, replica = scene
+    rsm.submit_frame([b"a", b"b", b"c"], weights=[4, 4, 0])
+    rsm.submit_frame([b"d"], weights=[100])
+    rsm.submit(b"e")
+    await turn()
+
+    assert [*map(decode_entry, replica.log)] == [[b"a", b"b"], [b"c"], [b"d"], [b"e"]]
+    replica.commit()
+
+
+@pytest.mark.parametrize(("share", "applied"), [(0.0, 4), (0.6, 2), (5.0, 1)])
+def test_a_batch_ends_with_the_entry_that_exceeds_its_time(share: float, applied: int) -> None:
+    async def main() -> None:
+        machine = Appender()
+        rsm = ReplicatedStateMachine(
+            machine, clock=lambda: len(machine.indexes) * share * APPLY_SECONDS_MAX
+        )
+        replica = FakeReplica(rsm, MemoryRows())
+        entries = [replica.append(EntryKind.COMMAND, encode_entry([b"x"])) for _ in range(4)]
+
+        assert rsm.apply(entries, replica.rows) == applied
+        assert machine.indexes == [entry.index for entry in entries[:applied]]
+
+    run(main())
 
 
 @in_loop

@@ -106,9 +106,9 @@ class WatchedMachine(ReplicatedStateMachine):
         super().__init__(Ledger())
         self.node = node
 
-    def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
+    def apply(self, entries: Sequence[Entry], rows: Rows) -> int:
         self.node.oracle.applying(self.node.name, entries)
-        super().apply(entries, rows)
+        return super().apply(entries, rows)
 
     def reload(self, rows: Reader) -> None:
         super().reload(rows)

@@ -7,6 +7,7 @@ their meaning; a `KvHandler` executes the operations.
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
+from functools import cached_property
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
 from urllib.parse import unquote
 
@@ -26,6 +27,7 @@ from labrpc.grpc.server.in_flight import (
     internal_error,
 )
 from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission
+from labrpc.grpc.server.kv_range_checks import checks_range
 from labrpc.grpc.tls import certificate_names
 from labrpc.limits import BODY_BYTES_MAX, STREAM_IDLE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
@@ -105,6 +107,8 @@ KV_METHODS: Final = {
     "Merge": KvMethod("merge", workload=_SCANS),
     "Status": KvMethod("status", is_read=True, is_public=True, is_control=True),
 }
+_RANGE_TRANSACT: Final = KvMethod("transact", workload=_SCANS)
+"""A `Transact` that checks a range, whose cost depends on the data."""
 
 
 class CallerInfo:
@@ -218,7 +222,10 @@ def kv_service(
     """Build the service for a gRPC server whose operations `in_flight` counts."""
     admission = admission or KvAdmission(AdmissionHooks(), in_flight.connections)
     handlers = {
-        name: _Endpoint(name, kv_authorizer, in_flight, admission).handler() for name in KV_METHODS
+        name: (_TransactEndpoint if name == "Transact" else _Endpoint)(
+            name, method, kv_authorizer, in_flight, admission
+        ).handler()
+        for name, method in KV_METHODS.items()
     }
     return grpc.method_handlers_generic_handler(KV_SERVICE, handlers)
 
@@ -227,10 +234,15 @@ class _Endpoint:
     """Serves the calls of one method."""
 
     def __init__(
-        self, name: str, authorizer: KvAuthorizer, in_flight: PortInFlight, admission: KvAdmission
+        self,
+        name: str,
+        method: KvMethod,
+        authorizer: KvAuthorizer,
+        in_flight: PortInFlight,
+        admission: KvAdmission,
     ) -> None:
         self._name = name
-        self._method = KV_METHODS[name]
+        self._method = method
         self._authorizer = authorizer
         self._in_flight = in_flight
         self._admission = admission
@@ -430,6 +442,21 @@ class _Endpoint:
             return reply.SerializeToString()
         except Exception as error:
             await _abort(context, error)
+
+
+class _TransactEndpoint(_Endpoint):
+    """Serves `Transact`, and admits the calls that check a range as scans."""
+
+    @cached_property
+    def _for_ranges(self) -> _Endpoint:
+        return _Endpoint(
+            self._name, _RANGE_TRANSACT, self._authorizer, self._in_flight, self._admission
+        )
+
+    async def _unary(self, raw: bytes, context: Context) -> bytes:
+        if checks_range(raw):
+            return await self._for_ranges._unary(raw, context)
+        return await super()._unary(raw, context)
 
 
 @asynccontextmanager

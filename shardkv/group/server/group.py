@@ -36,6 +36,7 @@ from raft.host.replica import Replica
 from raft.ports import Reader
 from raft.types import GroupId, NodeId
 from shardctrler.types import ShardId
+from shardkv.group.server.check_costs import ChecksInFlight, weight_of
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.server.feature_levels import FeatureLevelUpgrader
 from shardkv.group.server.group_machine import GroupStateMachine
@@ -355,6 +356,7 @@ class GroupServer:
         self._routing = routing
         self.proposal_filter = ProposalFilter(machine, routing, replica)
         self._fairness = self.proposal_filter.fairness
+        self._checks = ChecksInFlight()
         services = services or NodeServices()
         self.is_durable = services.is_durable
         self.reading = services.metrics.admission.reading
@@ -451,7 +453,11 @@ class GroupServer:
         may_expire = not frame.is_urgent and caller.priority != CONTROL
         if proposals and may_expire and caller.deadline < self._loop.time():
             return Reply(Status.BUSY, self.machine.config_number)
-        proposed = self._propose(proposals, is_timed, frame.is_urgent) if proposals else None
+        weights = None
+        if _has_ticket(proposals):
+            writes, proposals, weights = self._admit_checks(writes, proposals, results)
+        is_urgent = frame.is_urgent
+        proposed = self._propose(proposals, weights, is_timed, is_urgent) if proposals else None
         if reads:
             await self._serve_reads(frame, reads, results, caller)
         if proposed is not None:
@@ -496,6 +502,25 @@ class GroupServer:
                 results[at] = refused
         return admitted, proposals
 
+    def _admit_checks(
+        self, writes: list[int], proposals: list[Proposal], results: list[Result]
+    ) -> tuple[list[int], list[Proposal], list[int]]:
+        """Like `_admit`, for the limit on range checks in flight. Also return their weights."""
+        admitted: list[int] = []
+        kept: list[Proposal] = []
+        weights: list[int] = []
+        total = 0
+        for at, proposal in zip(writes, proposals, strict=True):
+            weight = weight_of(proposal.command)
+            if not weight or self._checks.has_capacity(total) or unlocks_keys(proposal.command):
+                admitted.append(at)
+                kept.append(proposal)
+                weights.append(weight)
+                total += weight
+            else:
+                results[at] = FailureReason.BUSY
+        return admitted, kept, weights
+
     async def _throttle_writes(self, proposals: Sequence[Proposal]) -> None:
         """Delay writes that a shard transfer in progress cannot keep up with."""
         sizes: list[tuple[ShardId, int]] = []
@@ -508,7 +533,11 @@ class GroupServer:
         await self.transfers.throttle(sizes)
 
     def _propose(
-        self, proposals: Sequence[Proposal], is_timed: bool, is_urgent: bool
+        self,
+        proposals: Sequence[Proposal],
+        weights: Sequence[int] | None,
+        is_timed: bool,
+        is_urgent: bool,
     ) -> "asyncio.Future[list[object]]":
         """Submit the commands unchanged, except that those with a TTL get the shard's time."""
         commands: list[bytes] = []
@@ -517,7 +546,10 @@ class GroupServer:
             command = self.key_expirer.add_timestamps(proposal) if is_timed else proposal.command
             commands.append(proposal.data if command is proposal.command else encode(command))
             decoded.append(command)
-        return self.rsm.submit_frame(commands, decoded, urgent=is_urgent)
+        if weights is None:
+            return self.rsm.submit_frame(commands, decoded, urgent=is_urgent)
+        outcomes = self.rsm.submit_frame(commands, decoded, urgent=is_urgent, weights=weights)
+        return self._checks.track(outcomes, weights)
 
     def _to_result(self, outcome: object, proposal: Proposal) -> Result:
         """Convert an outcome of `ReplicatedStateMachine.submit_frame` to a client's result."""
@@ -662,6 +694,14 @@ class GroupServer:
         leader = self.leader() if is_live else None
         address = "" if leader is None else leader.address
         return migration.TakeoverReply(taken_over, self.machine.config_number, staged, address)
+
+
+def _has_ticket(proposals: Sequence[Proposal]) -> bool:
+    """Return whether any of the commands may check a range."""
+    for _, command in proposals:  # A generator would cost every frame more.
+        if (type(command) is Commit or type(command) is Prepare) and command.ticket:
+            return True
+    return False
 
 
 def _has_finish(proposals: Sequence[Proposal]) -> bool:

@@ -50,6 +50,7 @@ class GroupStateMachine(ReplicatedStateMachine):
             yield_cpu=services.yield_cpu,
             tracer=tracer,
             batcher=batcher,
+            clock=services.metrics.clock,
         )
         self._store = machine
         self._level = machine.level  # as last reported to listeners
@@ -84,10 +85,11 @@ class GroupStateMachine(ReplicatedStateMachine):
         """
         self._clock_listeners.append(listener)
 
-    def apply(self, entries: Sequence[Entry], rows: Rows) -> None:
+    def apply(self, entries: Sequence[Entry], rows: Rows) -> int:
         started = self._meter.clock()
         chunks_before = self._store.chunks_staged
-        super().apply(entries, rows)
+        count = super().apply(entries, rows)
+        entries = entries[:count]
         if self.row_observer is not None:
             self.row_observer.on_batch(rows)
         if self.on_writes is not None:
@@ -106,6 +108,7 @@ class GroupStateMachine(ReplicatedStateMachine):
             self.on_applied(rows, entries[-1].index)
         if self.batch_waiters:
             self._wake_batch_waiters()
+        return count
 
     def _apply_commands(self, index: Index, commands: Sequence[object], rows: Rows) -> list[object]:
         if not self.measures_expiry:

@@ -13,6 +13,7 @@ from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.types import GroupId
+from shardkv.group.server.check_costs import SEEK_ROWS, checked_rows
 from shardkv.group.server.cluster_level import handle_format_query
 from shardkv.group.server.config_feed import CONFIGS_MAX
 from shardkv.group.server.group import GroupServer
@@ -24,14 +25,7 @@ from shardkv.group.server.write_pacing import stored_bytes
 from shardkv.limits import BYTES_PER_COST, REPORTED_DELAY_SECONDS, RETRY_SECONDS
 from shardkv.protocol import migration
 from shardkv.protocol.admin import BadAdmin
-from shardkv.protocol.commands import (
-    ClientRequest,
-    Commit,
-    DeleteRange,
-    Mutation,
-    Prepare,
-    RangeState,
-)
+from shardkv.protocol.commands import ClientRequest, DeleteRange, Mutation
 from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import (
     KV,
@@ -69,8 +63,6 @@ FRAME_COST: Final = 1
 """The admission cost of a frame in addition to that of its operations."""
 DELETED_KEYS_PER_COST: Final = 2
 CHECKED_ROWS_PER_COST: Final = 16
-SEEK_ROWS: Final = 3
-"""Finding a range in one shard takes as long as checking this many rows."""
 SLICED_BYTES_MIN: Final = 4096
 """Smaller frames are decoded at once, because they take little longer than waiting would."""
 
@@ -338,14 +330,8 @@ def _scan_cost(command: ClientRequest) -> int:
     """Return the admission cost of the ranges that a command deletes or checks."""
     if isinstance(command, DeleteRange):
         return command.keys_max // DELETED_KEYS_PER_COST
-    if not isinstance(command, Commit | Prepare) or not command.ticket:
-        return 0
-    parts = command.parts if isinstance(command, Commit) else [command.part]
-    rows = 0
-    for _, checks, _ in parts:
-        for _, _, state in checks:
-            rows += SEEK_ROWS + (state.keys if isinstance(state, RangeState) else 0)
-    return rows // CHECKED_ROWS_PER_COST
+    seeks, keys = checked_rows(command)
+    return (SEEK_ROWS * seeks + keys) // CHECKED_ROWS_PER_COST
 
 
 def _with_delay(reply: Reply, seconds: float) -> Reply:

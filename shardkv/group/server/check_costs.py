@@ -1,0 +1,77 @@
+"""What the range checks of a command cost every replica to apply, as estimated by the leader.
+
+A check of a few bytes may read thousands of rows and megabytes of values, so the limits on the size
+of entries do not bound the time that they take. The leader therefore counts checks toward the size
+of their entry, and limits those that it has proposed but not yet applied. No result depends on it.
+
+A check stops at the first key beyond those that it declares, so a false count does not make it
+cheaper than it is. Only the internal rows that a check skips are not included in the estimate.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from typing import Final, TypeVar
+
+from shardkv.group.statemachine.range_checks import BYTES_MAX
+from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.protocol.commands import ClientRequest, Commit, Prepare, RangeState
+
+T = TypeVar("T")
+
+SEEK_ROWS: Final = 3
+"""Finding a range in one shard takes as long as checking this many rows."""
+ROW_WEIGHT: Final = 16
+"""What a checked row counts toward the size of its entry, in bytes. An entry checks 4,096 rows."""
+VALUE_WEIGHT: Final = 512
+"""The same for a value, whose size is unknown. At worst, an entry reads 128 of the largest."""
+VALUES_MAX: Final = BYTES_MAX // VALUE_BYTES_MAX
+"""This many of the largest values exhaust what one command may read."""
+IN_FLIGHT_WEIGHT_MAX: Final = 1024 * 1024
+"""The weight of 16 full entries, behind which any other write may have to wait."""
+
+
+def checked_rows(command: ClientRequest) -> tuple[int, int]:
+    """Return the seeks that a command's checks need, and the keys that its ranges declare."""
+    if not isinstance(command, Commit | Prepare) or not command.ticket:
+        return 0, 0
+    parts = command.parts if isinstance(command, Commit) else [command.part]
+    seeks = keys = 0
+    for _, checks, _ in parts:
+        seeks += len(checks)
+        for _, _, state in checks:
+            if isinstance(state, RangeState):
+                keys += state.keys
+    return seeks, keys
+
+
+def weight_of(command: ClientRequest) -> int:
+    """Return what a command's checks count toward the size of its entry, in bytes."""
+    seeks, keys = checked_rows(command)
+    if not seeks:
+        return 0
+    return ROW_WEIGHT * (SEEK_ROWS * seeks + keys) + VALUE_WEIGHT * min(keys + 1, VALUES_MAX)
+
+
+class ChecksInFlight:
+    """Limits the range checks that a leader has proposed and not yet applied.
+
+    The admission queue cannot do this, because it learns of a burst's cost only after admitting it.
+    """
+
+    def __init__(self) -> None:
+        self._weight = 0
+
+    def has_capacity(self, admitted: int) -> bool:
+        """Return whether a command of any weight may follow this weight of its own frame."""
+        return self._weight + admitted < IN_FLIGHT_WEIGHT_MAX
+
+    def track(self, outcomes: "asyncio.Future[T]", weights: Sequence[int]) -> "asyncio.Future[T]":
+        """Count commands until they have outcomes, even if the returned future is canceled."""
+        weight = sum(weights)
+
+        def release(_: object) -> None:
+            self._weight -= weight
+
+        self._weight += weight
+        outcomes.add_done_callback(release)
+        return asyncio.shield(outcomes)
