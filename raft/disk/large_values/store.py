@@ -136,14 +136,7 @@ class LargeValues:
         self.files_by_key: dict[bytes, tuple[int, int]] = {}
         """The file number and value size for each key whose value has its own file."""
         self._sizes: dict[bytes, int] = {}  # total value size by key prefix
-        catalogs: list[Reference] = []
-        for row, record in index:
-            if row.startswith(BATCH_INDEX_PREFIX):
-                catalogs.append(decode_reference(record))
-            else:
-                number = _NUMBER.unpack(row[len(INDEX_PREFIX) :])[0]
-                size = _NUMBER.unpack_from(record)[0]
-                self._track(record[_NUMBER.size :], number, size)
+        catalogs = self._load_index(index)
         self.used = file_checks.is_dir(self._directory)
         """Whether LevelDB may contain references."""
         self._dead: list[int] = []  # files whose rows were overwritten or deleted
@@ -168,6 +161,18 @@ class LargeValues:
         self._removals: SimpleQueue[list[int] | None] = SimpleQueue()
         self._remover: Thread | None = None
         self._removals_started = self._removals_done = 0  # each is written by one thread
+
+    def _load_index(self, index: Iterator[tuple[bytes, bytes]]) -> list[Reference]:
+        """Track the values that have their own file, and return the catalogs of the batch files."""
+        catalogs: list[Reference] = []
+        for row, record in index:
+            if row.startswith(BATCH_INDEX_PREFIX):
+                catalogs.append(decode_reference(record))
+            else:
+                number = _NUMBER.unpack(row[len(INDEX_PREFIX) :])[0]
+                size = _NUMBER.unpack_from(record)[0]
+                self._track(record[_NUMBER.size :], number, size)
+        return catalogs
 
     # Methods for the writer thread. Call `discard` before a key is written, and `sync` before the
     # batch is.
