@@ -203,6 +203,16 @@ async def _(trial):
     return [key for key, value in (await trial.kv.get_many(KEYS)).items() if value]
 
 
+@stream("aio snapshot", KEYS)
+async def _(trial):
+    return [key.decode() for key in await trial.kv.snapshot(prefix=b"key/")]
+
+
+@stream("aio transact, with a listing", KEYS)
+async def _(trial):
+    return [row.key.decode() for row in await trial.kv.transact(lambda t: t.list("key/"))]
+
+
 @stream("aio with_copies", KEYS)
 async def _(trial):
     return [key.decode() for key in await trial.kv.with_copies("key/")]
@@ -285,6 +295,11 @@ def blocking_store() -> sync.Store:
 @stream("sync files.list", FILES, rows=lambda kv: kv.files.list("file/"))
 def _(trial, rows):
     return [row.key.decode() for row in rows(blocking_store())]
+
+
+@stream("sync snapshot", KEYS)
+def _(trial):
+    return [key.decode() for key in blocking_store().snapshot(prefix=b"key/")]
 
 
 @stream("sync view", [key.removeprefix("key/") for key in KEYS])

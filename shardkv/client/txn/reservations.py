@@ -110,7 +110,14 @@ class RangeReservations:
         """Ask every group, which also renews the reservations that were already granted."""
         details = self.ticket, self._lease_ms, self._is_exclusive, tuple(self._ranges)
         commands = [Reserve(shard, *details) for shard in self._shards]
-        replies = await self._client.send_reservations(commands, self._seconds)
+        sending = self._client.send_reservations(commands, self._seconds)
+        try:
+            await asyncio.wait([sending])
+        finally:
+            sending.cancel()  # This has an effect only if the caller was cancelled.
+        if sending.cancelled():
+            raise Unavailable("the client was closed: nothing was done")
+        replies = sending.result()
         for command, reply in zip(commands, replies, strict=True):
             error = reply
             if isinstance(reply, Answer) and reply != DEFERRED:

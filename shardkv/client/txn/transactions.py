@@ -192,7 +192,10 @@ class Transactions(Operations):
     def send_reservations(
         self, commands: Sequence[Reserve], seconds: float
     ) -> "asyncio.Future[list[Any]]":
-        """Send the commands in the background. The result has each one's response or error."""
+        """Send the commands in the background. The result has each one's response or error.
+
+        Closing the client cancels the returned future.
+        """
         pendings = [ControlPending(self._loop.create_future(), command) for command in commands]
         for pending, command in zip(pendings, commands, strict=True):
             pending.priority = NORMAL if command.ranges else CONTROL
