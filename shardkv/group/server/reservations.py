@@ -24,7 +24,9 @@ a lease of twice its absence.
 The state is only in the leader's memory. No safety property depends on it.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Hashable, Sequence
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from shardkv.limits import RESERVATION_SECONDS_MAX, RESERVED_RANGES_MAX
@@ -37,6 +39,7 @@ REMEMBERED_SECONDS: Final = 2 * RESERVATION_SECONDS_MAX
 RESERVATIONS_MAX: Final = 1024
 """Further requests wait without a reservation until there is space."""
 SWEEP_SECONDS: Final = 1.0
+_END: Final = itemgetter(1)
 
 
 class Request(NamedTuple):
@@ -55,8 +58,8 @@ class _Reservation:
 
     def __init__(self, request: Request, rank: int, lease: float, now: float) -> None:
         self.ticket = request.ticket
-        self.reads = _bounded(request.reads)
-        self.writes = _bounded(request.writes)
+        self.reads = _bounded(_merged(request.reads))
+        self.writes = _bounded(_merged(request.writes))
         self.rank = rank
         self.lease = lease
         self.seen_at = now
@@ -66,6 +69,7 @@ class _Reservation:
         return now < self.seen_at + self.lease
 
     def conflicts_with(self, request: Request) -> bool:
+        """The request's ranges must have been `_merged`."""
         return _overlap(self.reads, request.writes) or _overlap(self.writes, request.reads)
 
 
@@ -144,6 +148,7 @@ class Reservations:
         return rank if before is None else min(rank, before.rank)
 
     def _is_behind(self, request: Request, rank: int, now: float) -> bool:
+        request = request._replace(reads=_merged(request.reads), writes=_merged(request.writes))
         return any(
             each.rank < rank and each.is_active(now) and each.conflicts_with(request)
             for each in (self._all if request.reads else self._readers).values()
@@ -179,8 +184,33 @@ def key_span(key: bytes) -> Span:
     return key, key + b"\0"
 
 
+def _merged(spans: Sequence[Span]) -> list[Span]:
+    """Return the same keys as ranges that are sorted, disjoint and not empty."""
+    merged: list[Span] = []
+    for lo, hi in sorted(spans):
+        if merged and lo <= merged[-1][1]:
+            merged[-1] = merged[-1][0], max(merged[-1][1], hi)
+        elif lo < hi:
+            merged.append((lo, hi))
+    return merged
+
+
 def _overlap(some: Sequence[Span], others: Sequence[Span]) -> bool:
-    return any(lo < end and start < hi for lo, hi in some for start, end in others)
+    """Return whether two results of `_merged` share a key.
+
+    A request is compared with up to `RESERVATIONS_MAX` others, so trying all pairs of their ranges
+    would stall the event loop.
+    """
+    at = other_at = 0
+    while at < len(some) and other_at < len(others):
+        (lo, hi), (start, end) = some[at], others[other_at]
+        if hi <= start:
+            at = bisect_right(some, start, at, key=_END)
+        elif end <= lo:
+            other_at = bisect_right(others, lo, other_at, key=_END)
+        else:
+            return True
+    return False
 
 
 def _bounded(spans: Sequence[Span]) -> Sequence[Span]:
