@@ -64,7 +64,7 @@ from shardkv.protocol.transaction_codec import (
 )
 from shardkv.protocol.two_phase_codec import PREPARE
 
-FORMAT: Final = TICKET_FORMAT
+FORMAT: Final[int] = TICKET_FORMAT  # mypyc cannot infer the type.
 _RESERVE: Final = 39
 _BOUND_BYTES_MAX: Final = KEY_BYTES_MAX + 1
 _DIGEST_BYTES: Final = 16
