@@ -376,7 +376,8 @@ def test_the_client_needs_nothing_of_the_server() -> None:
     } - {*sys.stdlib_module_names, *MAY_IMPORT}
     packages = {path.rpartition("/")[0] for path in files}
 
-    assert libraries == {"grpc", "google", "msgpack", "opentelemetry"}  # The last is optional.
+    optional = {"opentelemetry", "pydantic", "msgspec"}
+    assert libraries == {"grpc", "google", "msgpack", *optional}
     assert not packages & {
         "raft/disk",
         "shardkv/group/statemachine",

@@ -1401,10 +1401,14 @@ class Store(metaclass=WithMovedMembers):
     def view(
         self, prefix: bytes | str, codec: "Codec[T]", *, ttl: float | timedelta | Keep | None = None
     ) -> "View[T]": ...
+    @overload
+    def view(
+        self, prefix: bytes | str, codec: type[T], *, ttl: float | timedelta | Keep | None = None
+    ) -> "View[T]": ...
     def view(
         self,
         prefix: bytes | str,
-        codec: "Codec[Any] | str" = "json",
+        codec: "Codec[Any] | type[Any] | str" = "json",
         *,
         ttl: float | timedelta | Keep | None = None,
     ) -> "View[Any]":
@@ -1417,7 +1421,8 @@ class Store(metaclass=WithMovedMembers):
 
         Args:
             prefix: The prefix that the view adds to its keys.
-            codec: `"json"`, `"msgpack"`, `"text"`, `"bytes"`, or your own `Codec`.
+            codec: `"json"`, `"msgpack"`, `"text"`, `"bytes"`, your own `Codec`, or a model class:
+                a dataclass, a pydantic model or a msgspec struct.
             ttl: The TTL of writes that do not pass their own, as for `put`.
         """
         with fork_safe():  # Imported on first use.

@@ -6,13 +6,18 @@ programs can write.
 
 import json
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, Protocol, TypeVar
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, get_origin
 
 import msgpack
 
 from shardkv.client.interrupts import is_interrupt
 from shardkv.errors import InvalidArgument
+from shardkv.util.lazy_import import fork_safe
 from shardkv.util.text import quoted
+
+if TYPE_CHECKING:
+    from shardkv.client.views.models.base import ModelCodec
 
 V = TypeVar("V")
 
@@ -101,10 +106,44 @@ def codec_of(given: Any) -> Codec[Any]:
     elif callable(getattr(given, "dumps", None)) and callable(getattr(given, "loads", None)):
         codec: Codec[Any] = given
         return codec
+    elif _is_model(given):
+        return model_codec(given)
     raise InvalidArgument(
-        f"codec must be {', '.join(map(repr, BUILT_IN))} or an object with dumps() and loads(), "
+        f"codec must be {', '.join(map(repr, BUILT_IN))}, a model class (a dataclass, pydantic 2 "
+        "model or msgspec struct) or an object with dumps() and loads(), "
         f"not {quoted(given if isinstance(given, str) else repr(given))}"
     )
+
+
+def _is_model(given: object) -> bool:
+    cls = get_origin(given) or given
+    marks = ("__pydantic_validator__", "__struct_fields__", "__dataclass_fields__")
+    return isinstance(cls, type) and any(hasattr(cls, mark) for mark in marks)
+
+
+@lru_cache(maxsize=256)  # Programs may create a view for every request.
+def model_codec(model: Any) -> "ModelCodec":
+    """Return the codec of a model, or raise `InvalidArgument` if it could not be read back.
+
+    A library is imported only for its own models.
+    """
+    cls = get_origin(model) or model
+    codec_class: type[ModelCodec]
+    with fork_safe():
+        # A standard dataclass can inherit the attribute from one of pydantic's.
+        if "__pydantic_validator__" in vars(cls):
+            from shardkv.client.views.models.pydantic_codec import PydanticCodec
+
+            codec_class = PydanticCodec
+        elif hasattr(cls, "__struct_fields__"):
+            from shardkv.client.views.models.msgspec_codec import MsgspecCodec
+
+            codec_class = MsgspecCodec
+        else:
+            from shardkv.client.views.models.dataclass_codec import DataclassCodec
+
+            codec_class = DataclassCodec
+    return codec_class(model)
 
 
 def may_write_json(codec: Codec[Any]) -> bool:

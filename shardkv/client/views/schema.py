@@ -15,7 +15,7 @@ from shardkv.client.engine.arguments import (
 )
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.listing import ListPage
-from shardkv.client.views.codecs import BUILT_IN, Codec, codec_of, may_write_json
+from shardkv.client.views.codecs import BUILT_IN, Codec, codec_of, may_write_json, model_codec
 from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.codec_errors import DecodeError, EncodeError
 from shardkv.coordination import Change
@@ -57,6 +57,7 @@ class Schema(Generic[V]):
     def __init__(self, prefix: object, codec: object, ttl: Ttl) -> None:
         self.prefix = to_bytes(prefix, "prefix")
         self._codec: Codec[V] = codec_of(codec)
+        self._model = None if isinstance(codec, str) or codec is self._codec else codec
         name = getattr(codec, "__name__", type(codec).__name__)
         self._codec_name = codec if isinstance(codec, str) else name
         to_ttl_ms(ttl)  # Report an invalid TTL now rather than at the first write.
@@ -66,7 +67,9 @@ class Schema(Generic[V]):
         return f"{quoted(self.prefix)}, codec={self._codec_name}, ttl={self._ttl}"
 
     def __reduce__(self) -> tuple[Callable[..., "Schema[Any]"], tuple[object, ...]]:
-        """Pickle a built-in codec or a module by its name, and any other codec as it is."""
+        """Pickle a built-in codec, module or model by its name, and any other codec as it is."""
+        if self._model is not None:
+            return Schema, (self.prefix, self._model, self._ttl)
         if isinstance(self._codec, ModuleType):
             return _with_module_codec, (self.prefix, self._codec.__name__, self._ttl)
         is_built_in = self._codec is BUILT_IN.get(self._codec_name)
@@ -74,7 +77,9 @@ class Schema(Generic[V]):
 
     def check_indexable(self, field: str) -> None:
         """Raise `InvalidArgument` unless an index on a dotted path of stored names can work."""
-        if not may_write_json(self._codec):
+        if self._model is not None:
+            model_codec(self._model).check_indexable(field)
+        elif not may_write_json(self._codec):
             raise InvalidArgument(
                 f"cannot index {quoted(field)}, because the codec {self._codec_name} does not "
                 'store JSON objects; use a model or the "json" codec'

@@ -6,6 +6,8 @@ from collections.abc import AsyncIterator, ItemsView, Iterator, MutableMapping, 
 from dataclasses import dataclass
 from typing import Any, TypedDict, assert_type
 
+import msgspec
+import pydantic
 import pytest
 
 import shardkv
@@ -83,6 +85,47 @@ def test_the_codec_determines_the_type_of_an_asyncio_view() -> None:
             items = assert_type(points.items(), AsyncIterator[tuple[str, Point]])
             assert [item async for item in items] == [("a", Point(2))]
             assert assert_type(await points.pop("a"), Point) == Point(2)
+
+    asyncio.run(main())
+
+
+class Validated(pydantic.BaseModel):
+    x: int
+
+
+class Struct(msgspec.Struct):
+    x: int
+
+
+@dataclass
+class StaticCodec:
+    @staticmethod
+    def dumps(value: int) -> str:
+        return str(value)
+
+    @staticmethod
+    def loads(data: bytes) -> int:
+        return int(data)
+
+
+def test_the_model_determines_the_type_of_a_blocking_view() -> None:
+    with shardkv.open(":memory:", shards=1) as kv:
+        assert_type(kv.view("a/", Point), View[Point])["a"] = Point(1)
+        assert assert_type(kv.view("a/", Validated), View[Validated])["a"] == Validated(x=1)
+        assert assert_type(kv.view("a/", Struct, ttl=5), View[Struct])["a"] == Struct(1)
+        assert_type(kv.view("b/", StaticCodec), View[int])["a"] = 7
+        assert kv.get("b/a") == b"7"
+        with pytest.raises(EncodeError):
+            kv.view("a/", Point)["a"] = Struct(1)  # type: ignore[assignment]
+
+
+def test_the_model_determines_the_type_of_an_asyncio_view() -> None:
+    async def main() -> None:
+        async with aio.open(":memory:", shards=1) as kv:
+            await assert_type(kv.view("a/", Struct), aio.View[Struct]).put("a", Struct(1))
+            assert await assert_type(kv.view("a/", Point), aio.View[Point]).get("a") == Point(1)
+            validated = assert_type(kv.view("a/", Validated), aio.View[Validated])
+            assert await validated.get("a") == Validated(x=1)
 
     asyncio.run(main())
 

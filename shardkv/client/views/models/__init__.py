@@ -1,0 +1,1 @@
+"""Codecs that store dataclasses, pydantic models and msgspec structs as JSON."""

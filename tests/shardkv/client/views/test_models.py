@@ -1,0 +1,336 @@
+"""Tests for what all kinds of model share, and for the options of pydantic and msgspec."""
+
+import json
+import math
+import pickle
+import subprocess
+import sys
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, IntEnum
+from typing import Annotated, Any, Generic, Literal, TypeVar
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel, ConfigDict, Field
+from pydantic.alias_generators import to_camel
+
+from shardkv import DecodeError, EncodeError, InvalidArgument
+from shardkv.client.views.json_scalars import to_json_scalar
+from shardkv.client.views.schema import Schema
+
+T = TypeVar("T")
+Color = Enum("Color", {"RED": "red"})
+Level = IntEnum("Level", "LOW")
+
+KINDS = {
+    "dataclass": lambda name, **hints: make_dataclass(name, hints.items()),
+    "pydantic": lambda name, **hints: pydantic.create_model(
+        name, **{key: (hint, ...) for key, hint in hints.items()}
+    ),
+    "pydantic dataclass": lambda name, **hints: pydantic.dataclasses.dataclass(
+        type(name, (), {"__annotations__": hints})
+    ),
+    "msgspec": lambda name, **hints: msgspec.defstruct(name, hints.items()),
+}
+
+
+@pytest.fixture(params=KINDS)
+def define(request):
+    return KINDS[request.param]
+
+
+def stored(value, model=None):
+    """Return the stored JSON of a value, after checking that it is read back unchanged."""
+    schema = Schema("", model or type(value), None)
+    data = schema.encode(b"k", value)
+    assert schema.decode(b"k", data) == value
+    return json.loads(data)
+
+
+def check_indexable(model, field):
+    Schema("", model, None).check_indexable(field)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        datetime(2030, 1, 2, 3, 4, 5, 500_000, UTC),
+        datetime(2030, 1, 2, tzinfo=timezone(timedelta(hours=2))),
+        datetime(2030, 1, 2),
+        date(2030, 1, 2),
+        time(1, 2, tzinfo=UTC),
+        UUID(int=10),
+        Color.RED,
+        Level.LOW,
+        1.5,
+        True,
+    ],
+    ids=str,
+)
+def test_a_query_looks_up_what_the_model_stores(define, value):
+    model = define("Model", value=type(value))
+    assert repr(stored(model(value=value))) == repr({"value": to_json_scalar(value)})
+    check_indexable(model, "value")
+
+
+def test_a_query_looks_up_urls_and_subclasses_of_str():
+    class Masked(str):
+        def __str__(self):
+            return "***"
+
+    link = KINDS["pydantic"]("Link", url=pydantic.HttpUrl)(url="https://example.org")
+    assert stored(link) == {"url": to_json_scalar(link.url)}
+    assert (type(to_json_scalar(Masked("a"))), to_json_scalar(Masked("a"))) == (str, "a")
+
+
+def test_wrong_values_are_neither_written_nor_read(define):
+    model = define("User", age=int)
+    schema = Schema("", model, None)
+    changed = model(age=1)
+    changed.age = "2"
+    for value in ({"age": 1}, None, define("Other", age=int)(age=1), changed):
+        with pytest.raises(EncodeError):
+            schema.encode(b"k", value)
+    for data in (b"{}", b"[]", b'{"age":"old"}', b"\xff", b""):
+        with pytest.raises(DecodeError):
+            schema.decode(b"k", data)
+    assert schema.decode(b"k", b'{"age":1,"new":2}') == model(age=1)
+
+
+@pytest.mark.parametrize("number", [math.nan, math.inf])
+def test_nan_and_infinity_are_not_stored_as_null(define, number):
+    inner = define("Inner", value=float | None)
+    model = define("Model", inner=list[inner], extra=dict[str, Any])
+    assert stored(model(inner=[inner(value=None)], extra={"NaN": None}))
+    for value in (
+        model(inner=[inner(value=number)], extra={}),
+        model(inner=[], extra={"a": [number]}),
+    ):
+        with pytest.raises(EncodeError, match="JSON cannot represent"):
+            stored(value)
+
+
+def test_which_fields_can_be_indexed(define):
+    address = define("Address", city=str)
+    refused = {
+        "price": Decimal | None,
+        "photo": bytes,
+        "wait": Annotated[timedelta, "note"],
+        "tags": list[str],
+        "ids": set[int],
+        "pair": tuple[int, int],
+        "labels": dict[str, str],
+        "address": address | None,
+    }
+    model = define("User", email=str | None, role=Literal["a"], extra=Any, **refused)
+    for path in ("email", "role", "address.city", "labels.a", "extra", "extra.a.b"):
+        check_indexable(model, path)
+    for path in refused:
+        with pytest.raises(InvalidArgument, match=f"cannot index '{path}': .* is stored as"):
+            check_indexable(model, path)
+    for path, reason in {
+        "emial": "User has no stored field 'emial'; did you mean 'email'",
+        "address.cty": "Address has no stored field 'cty'; did you mean 'city'",
+        "email.host": "str has no stored field 'host'",
+        "tags.0": "JSON array",
+    }.items():
+        with pytest.raises(InvalidArgument, match=reason):
+            check_indexable(model, path)
+
+
+@dataclass
+class Plain:
+    number: int
+
+
+class Validated(BaseModel):
+    number: int
+
+
+class Packed(msgspec.Struct, array_like=True):
+    number: int
+
+
+@pytest.mark.parametrize("model", [Plain, Validated, Packed])
+def test_a_schema_with_a_model_can_be_pickled(model):
+    schema = Schema("a/", model, 5)
+    copy = pickle.loads(pickle.dumps(schema))
+    assert str(copy) == str(schema) == f"'a/', codec={model.__name__}, ttl=5"
+    assert copy.decode(b"k", schema.encode(b"k", model(number=1))) == model(number=1)
+
+
+def test_a_subclass_with_more_fields_is_not_written():
+    for base, subclass in [
+        (Plain, make_dataclass("More", [("more", int)], bases=(Plain,))),
+        (Validated, pydantic.create_model("More", more=(int, ...), __base__=Validated)),
+        (Packed, msgspec.defstruct("More", [("more", int)], bases=(Packed,))),
+    ]:
+        with pytest.raises(EncodeError, match="not More"):
+            stored(subclass(number=1, more=2), base)
+
+
+def test_a_model_that_has_dumps_and_loads_is_its_own_codec():
+    @dataclass
+    class Own:
+        number: int
+
+        def dumps(self):
+            return str(self.number)
+
+        @classmethod
+        def loads(cls, data):
+            return cls(int(data))
+
+    assert stored(Own(7)) == 7
+
+
+@pytest.mark.slow
+def test_a_dataclass_needs_neither_pydantic_nor_msgspec():
+    program = """
+import dataclasses, sys, uuid
+from shardkv.client.views.json_scalars import to_json_scalar
+from shardkv.client.views.schema import Schema
+Schema("", dataclasses.make_dataclass("A", [("a", int)]), None).check_indexable("a")
+to_json_scalar(uuid.UUID(int=1))
+assert not {"pydantic", "pydantic_core", "msgspec"} & sys.modules.keys()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+def test_pydantic_aliases_are_read_back():
+    class Aliased(BaseModel):
+        model_config = ConfigDict(extra="forbid", strict=True)
+        both: date = Field(date.min, alias="Both")
+        read: int = Field(0, validation_alias="Read")
+        written: int = Field(0, serialization_alias="Written")
+
+        @pydantic.computed_field
+        def total(self) -> int:
+            return self.read + self.written
+
+    value = Aliased(Both=date.max, Read=2, written=3)
+    assert stored(value) == {"both": "9999-12-31", "read": 2, "written": 3}
+    assert Schema("", Aliased, None).decode(b"k", b'{"Read":5}').read == 5
+
+
+@pytest.mark.parametrize("mode", ["before", "wrap"])
+def test_pydantic_aliases_are_read_back_through_a_validator(mode):
+    def validate(cls, data, handler):
+        return handler(data)
+
+    class Aliased(BaseModel):
+        number: int = Field(0, alias="Number")
+        _validate = pydantic.model_validator(mode=mode)(
+            classmethod(validate if mode == "wrap" else lambda cls, data: data)
+        )
+
+    assert stored(Aliased(Number=1)) == {"number": 1}
+
+
+def test_pydantic_stores_aliases_if_the_model_says_so():
+    class Camel(BaseModel):
+        model_config = ConfigDict(alias_generator=to_camel, serialize_by_alias=True)
+        first_name: str
+        cache: int = Field(0, exclude=True)
+
+    assert stored(Camel(firstName="Ada")) == {"firstName": "Ada"}
+    check_indexable(Camel, "firstName")
+    with pytest.raises(InvalidArgument, match="stores 'first_name' as 'firstName'"):
+        check_indexable(Camel, "first_name")
+    with pytest.raises(InvalidArgument, match="exclude can leave 'cache' out"):
+        check_indexable(Camel, "cache")
+
+
+def test_a_pydantic_model_that_would_lose_a_value_is_refused():
+    class OneWay(BaseModel, serialize_by_alias=True):
+        a: int = Field(0, serialization_alias="A")
+
+    class Swapped(BaseModel):
+        a: int = Field(alias="b")
+        b: int = Field(alias="a")
+
+    class OwnInit(BaseModel):
+        a: int = Field(0, alias="A")
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+
+    class Excluded(BaseModel):
+        a: int = Field(exclude=True)
+
+    class Secret(BaseModel):
+        a: list[pydantic.SecretStr] | None
+
+    class Unfinished(BaseModel):
+        a: "Undefined"  # noqa: F821
+
+    for model in (OneWay, Swapped, OwnInit, Excluded, Secret):
+        outer = KINDS["pydantic"]("Outer", inner=list[model] | None)
+        with pytest.raises(InvalidArgument, match=rf"cannot use Outer .* {model.__name__}\.a "):
+            Schema("", outer, None)
+    with pytest.raises(InvalidArgument, match="'Undefined' is not defined"):
+        Schema("", Unfinished, None)
+
+    class Revealed(Secret):
+        @pydantic.field_serializer("a")
+        def reveal(self, value):
+            return [each.get_secret_value() for each in value]
+
+    assert stored(Revealed(a=["x"])) == {"a": ["x"]}
+
+
+def test_a_field_that_pydantic_does_not_read_must_be_derived_from_the_others():
+    @pydantic.dataclasses.dataclass
+    class Square:
+        side: int
+        area: int = field(default=0, init=False)
+
+        def __post_init__(self):
+            self.area = self.side**2
+
+    square = Square(2)
+    assert stored(square) == {"side": 2, "area": 4}
+    square.area = 5
+    with pytest.raises(EncodeError, match="init=False"):
+        stored(square)
+
+
+def test_generic_recursive_and_root_models_of_pydantic():
+    class Box(BaseModel, Generic[T]):
+        item: T
+
+    class Node(BaseModel):
+        name: pydantic.RootModel[str]
+        next: "Node | None" = None
+
+    assert stored(Box(item=date.min), Box[date]) == {"item": "0001-01-01"}
+    assert stored(Node(name="a", next=Node(name="b")))["next"]["name"] == "b"
+    check_indexable(Node, "next.next.name")
+
+
+def test_the_options_of_msgspec():
+    class Event(msgspec.Struct, rename="camel", omit_defaults=True, tag=True):
+        user_id: int
+        note: str | None = None
+        state: str = "new"
+        packed: Packed | None = None
+
+    assert stored(Event(1)) == {"type": "Event", "userId": 1}
+    assert stored(Packed(1)) == [1]
+    assert stored(KINDS["msgspec"]("Lazy", a=msgspec.Raw)(msgspec.Raw(b"null"))) == {"a": None}
+    for path in ("type", "userId", "note"):
+        check_indexable(Event, path)
+    for model, path, reason in [
+        (Event, "user_id", "stores 'user_id' as 'userId'"),
+        (Event, "state", "omit_defaults can leave 'state' out"),
+        (Event, "packed", "JSON array"),
+        (Packed, "number", "JSON array"),
+    ]:
+        with pytest.raises(InvalidArgument, match=reason):
+            check_indexable(model, path)
+    with pytest.raises(InvalidArgument, match="cannot use Either"):
+        Schema("", msgspec.defstruct("Either", [("a", str | UUID)]), None)
