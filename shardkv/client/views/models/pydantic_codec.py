@@ -39,7 +39,7 @@ class PydanticCodec(ModelCodec):
             reachable = self.reachable_types()
             for hint in reachable:
                 if _is_pydantic(hint):
-                    self._check_readable(class_of(hint))
+                    self._check_readable(class_of(hint), self._can_read_by_name())
         except (NameError, TypeError) as error:
             raise unusable_model(model, error) from error
         self._has_unread_fields = any(map(_has_unread_fields, reachable))
@@ -83,7 +83,13 @@ class PydanticCodec(ModelCodec):
             for name, field in _fields(cls).items()
         }
 
-    def _check_readable(self, cls: Any) -> None:
+    def _can_read_by_name(self) -> bool:
+        """Before pydantic 2.14, `by_name` has no effect inside a wrap validator."""
+        if _VERSION >= (2, 14):
+            return True
+        return bool(_READ_OPTIONS) and "function-wrap" not in repr(self._adapter.core_schema)
+
+    def _check_readable(self, cls: Any, by_name: bool) -> None:
         """Raise `TypeError` if a field would come back with another value than was written."""
         stored = {_stored_name(cls, name): name for name in _fields(cls)}
         for name, field in _fields(cls).items():
@@ -92,7 +98,8 @@ class PydanticCodec(ModelCodec):
                 if field.is_required():
                     raise TypeError(f"{where} is required but excluded; give it a default")
                 continue
-            read_from = next((key for key in _names_read(cls, name) if key in stored), None)
+            candidates = _names_read(cls, name, by_name)
+            read_from = next((key for key in candidates if key in stored), None)
             if read_from != _stored_name(cls, name):
                 raise TypeError(
                     f"{where} is stored as {_stored_name(cls, name)!r} but not read from that "
@@ -136,7 +143,7 @@ def _stored_name(cls: Any, name: str) -> str:
     return alias if alias and _config(cls).get("serialize_by_alias") else name
 
 
-def _names_read(cls: Any, name: str) -> list[str]:
+def _names_read(cls: Any, name: str, by_name: bool) -> list[str]:
     """Return the stored names in which validation looks for a field, in that order."""
     alias, config = _fields(cls)[name].validation_alias, _config(cls)
     if alias is None or config.get("validate_by_alias") is False:
@@ -144,7 +151,7 @@ def _names_read(cls: Any, name: str) -> list[str]:
     choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
     names = [each for each in choices if isinstance(each, str)]
     # The options of a call do not reach the validation that a custom `__init__` starts.
-    is_by_name = _READ_OPTIONS and not getattr(cls, "__pydantic_custom_init__", False)
+    is_by_name = by_name and not getattr(cls, "__pydantic_custom_init__", False)
     if is_by_name or config.get("populate_by_name") or config.get("validate_by_name"):
         names.append(name)
     return names

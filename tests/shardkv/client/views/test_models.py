@@ -228,7 +228,11 @@ def test_pydantic_aliases_are_read_back_through_a_validator(mode):
             classmethod(validate if mode == "wrap" else lambda cls, data: data)
         )
 
-    assert stored(Aliased(Number=1)) == {"number": 1}
+    if mode == "wrap" and pydantic.VERSION.startswith(("2.11.", "2.12.", "2.13.")):
+        with pytest.raises(InvalidArgument, match="populate_by_name"):
+            Schema("", Aliased, None)
+    else:
+        assert stored(Aliased(Number=1)) == {"number": 1}
 
 
 def test_pydantic_stores_aliases_if_the_model_says_so():
