@@ -59,7 +59,8 @@ if TYPE_CHECKING:
     )
     from shardkv.client.views.blocking_view import TransactionView, View, ViewWatch
     from shardkv.client.views.codecs import Codec
-    from shardkv.client.views.records import ViewChange, ViewPage
+    from shardkv.client.views.queries import Query
+    from shardkv.client.views.records import IndexInfo, ViewChange, ViewPage
     from shardkv.codec_errors import DecodeError, EncodeError
     from shardkv.consistency import Consistency
     from shardkv.coordination import Change, Holder
@@ -80,6 +81,7 @@ if TYPE_CHECKING:
         LockLost,
         LockTimeout,
         NamesFull,
+        NoIndex,
         NotAllowed,
         NotANumber,
         NotEnoughReplicas,
@@ -187,7 +189,9 @@ __all__ += ["TransactionView", "View", "ViewWatch"]
 _provided_by("shardkv.client.views.blocking_view")
 __all__ += ["Codec"]
 _provided_by("shardkv.client.views.codecs")
-__all__ += ["ViewChange", "ViewPage"]
+__all__ += ["Query"]
+_provided_by("shardkv.client.views.queries")
+__all__ += ["IndexInfo", "ViewChange", "ViewPage"]
 _provided_by("shardkv.client.views.records")
 __all__ += ["DecodeError", "EncodeError"]
 _provided_by("shardkv.codec_errors")
@@ -199,7 +203,7 @@ __all__ += ["BatchCount", "BatchTooLong", "CheckFailed", "Closed", "DataUnusable
 __all__ += ["Forked", "IdempotencyKeyReused", "IncompatibleCluster", "InvalidArgument"]
 __all__ += ["InvalidCredentials", "KeyEmpty", "KeyTooLong", "LockLost", "LockTimeout", "NotANumber"]
 __all__ += ["NotEnoughReplicas", "NotOneShard", "OutcomeUnknown", "Overloaded", "PermissionDenied"]
-__all__ += ["RequestShed"]
+__all__ += ["NoIndex", "RequestShed"]
 __all__ += ["ShardKVError", "StoreInUse", "TokenExpired", "TooManyIdempotencyKeys", "TooManyLogins"]
 __all__ += ["TooStale", "TransactionCount", "TransactionTooLong", "TtlOutOfRange"]
 __all__ += ["Unauthenticated", "Unavailable", "ValueTooLong", "VersionMismatch"]

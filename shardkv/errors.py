@@ -63,6 +63,7 @@ from shardctrler.types import ConfigNumber, ShardId
 from shardkv.limits import (
     BATCH_BYTES_MAX,
     BATCH_OPERATIONS_MAX,
+    INDEXES_MAX,
     INTEGER_MAX,
     KEY_BYTES_MAX,
     KEY_BYTES_MIN,
@@ -337,6 +338,16 @@ class CheckFailed(ShardKVError):
         self.is_range = is_range
         self.check = check
         self.version = version
+
+
+MISSING_INDEX: Final = (
+    "shard {} does not have the index, which was dropped or lost with its group; call "
+    "create_index again"
+)
+
+
+class NoIndex(InvalidArgument):
+    """No index is ready that can answer the query. The message names the call that creates one."""
 
 
 class LockLost(ShardKVError):
@@ -739,7 +750,10 @@ class DataUnusable(ShardKVError):
     """
 
 
-OF_A_TRANSACTION: Final = (Code.CHECK_FAILED, Code.NOT_A_NUMBER, Code.RANGE_TOO_LARGE)
+OF_A_TRANSACTION: Final = (
+    *(Code.CHECK_FAILED, Code.NOT_A_NUMBER, Code.RANGE_TOO_LARGE),
+    *(Code.TOO_MANY_INDEXES, Code.NO_INDEX),
+)
 """Rejections that are specific to transactions and also reveal the state of a key."""
 OF_AN_OPERATION: Final = (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
 """Rejections that include the index of the operation when they refer to a batch."""
@@ -768,6 +782,10 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
                 f"the ranges of a transaction are limited to {RANGE_KEYS_MAX} keys and "
                 f"{RANGE_BYTES_MAX} bytes of values, including internal rows; narrow the range"
             )
+        case Code.TOO_MANY_INDEXES:
+            return InvalidArgument(f"a shard is limited to {INDEXES_MAX} indexes; drop one first")
+        case Code.NO_INDEX:
+            return NoIndex(MISSING_INDEX.format(shard))
         case Code.NOT_A_NUMBER:
             return _with_operation(NotANumber(), details)
         case Code.IDEMPOTENCY_KEY_REUSED:

@@ -43,6 +43,13 @@ They bound how long its keys stay locked. Only the client checks them.
 RANGE_KEYS_MAX: Final = 10_000
 RANGE_BYTES_MAX: Final = 16 * MIB
 """Limits on the keys and values in all ranges that one transaction checks."""
+INDEXES_MAX: Final = 64
+"""The indexes of one shard. An index whose prefix has no `{tag}` is in every shard."""
+INDEX_FIELDS_MAX: Final = 4
+INDEX_FIELD_BYTES_MAX: Final = 256
+INDEX_PREFIX_BYTES_MAX: Final = 256
+INDEX_STEP_KEYS_MAX: Final = 256
+"""The records that one step of a build may examine."""
 RESERVED_RANGES_MAX: Final = 64
 """The number of ranges that one transaction can reserve. Further ones are only checked."""
 RESERVATION_SECONDS_MAX: Final = 10.0

@@ -32,7 +32,9 @@ _VIEW: Final = (
     *("put_if_absent", "setdefault", "pop", "modify", "within"),
     *("get_many", "put_many", "delete_many", "clear", "keys", "items", "values", "scan"),
     *("list_page", "watch"),
+    *("create_index", "drop_index", "indexes", "where"),
 )
+_QUERY: Final = ("order_by", "first", "items", "keys", "values", "list_page")
 _CACHE: Final = ("get", "put", "delete", "hits", "misses")
 _FILES: Final = ("open", "stat", "list", "delete")
 _FILE_READER: Final = ("info", "size", "read", "seek", "tell", "close")
@@ -45,8 +47,10 @@ MEMBERS: Final[Mapping[str, tuple[str, ...]]] = {
     "shardkv.aio.Transaction": ("get", "put", "list"),
     "shardkv.View": (*_VIEW, "popitem", "update"),
     "shardkv.aio.View": (*_VIEW, "contains", "count"),
-    "shardkv.TransactionView": ("get", "put", "delete", "scan"),
-    "shardkv.aio.TransactionView": ("get", "put", "delete", "scan"),
+    "shardkv.TransactionView": ("get", "put", "delete", "scan", "where"),
+    "shardkv.aio.TransactionView": ("get", "put", "delete", "scan", "where"),
+    "shardkv.Query": _QUERY,
+    "shardkv.aio.Query": _QUERY,
     "shardkv.ViewWatch": ("next", "close"),
     "shardkv.aio.ViewWatch": ("next", "aclose"),
     "shardkv.Codec": ("dumps", "loads"),

@@ -73,6 +73,9 @@ class Code(IntEnum):
     ABORTED = 7  # (): an outcome query arrived before the commit and aborted the transaction
     SUPERSEDED = 8  # (): the client of this hinted write has since written the key again
     RANGE_TOO_LARGE = 9  # (): the transaction's ranges hold more than one command may read
+    TOO_MANY_INDEXES = 16  # (): the transaction would exceed the shard's limit
+    # (): the shard does not have the index. As the response to a listing, this is not recorded.
+    NO_INDEX = 17
     # Rejections by the session table, which are never recorded.
     SESSION_EXPIRED = 10  # (): the shard has permanently dropped the session
     SEQUENCE_STALE = 11  # (): the client already acknowledged it, so its result is gone

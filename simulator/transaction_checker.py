@@ -24,6 +24,7 @@ from shardkv.protocol.commands import (
     Commit,
     Finish,
     ForgetOutcomes,
+    IndexStep,
     Participant,
     Prepare,
     Reserve,
@@ -109,7 +110,7 @@ class TransactionChecker:
             case Finish():
                 held = self.map.parts_of(command.id, command.shard)
                 return {command.shard: list(held[0].versions) if held else []}
-            case ResolveOutcome() | ForgetOutcomes() | Reserve():
+            case ResolveOutcome() | ForgetOutcomes() | Reserve() | IndexStep():
                 return {}
 
     def check_applied(

@@ -42,6 +42,7 @@ from shardkv.protocol.commands import (
     Finish,
     ForgetOutcomes,
     HintedWrite,
+    IndexStep,
     Mutation,
     Op,
     OpenSession,
@@ -52,6 +53,7 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
 )
 from shardkv.protocol.files import decode_record, is_chunk_key, is_record_key
+from shardkv.protocol.indexes import PROGRESS, row_head
 from shardkv.protocol.kv import Get, Operation, Proposal
 
 
@@ -108,6 +110,8 @@ def _authorize_command(permissions: KeyPermissions, command: ClientRequest) -> N
         case Reserve():
             for reserved in command.ranges:
                 require_permission(permissions, LIST, reserved.prefix)
+        case IndexStep():
+            require_permission(permissions, WRITE, row_head(PROGRESS, command.prefix))
         case RenewTtls():
             ttls = command.ttls or (None,) * len(command.keys)
             for (key, _), ttl in zip(command.keys, ttls, strict=True):

@@ -11,7 +11,8 @@ Key                          Covered by a prefix of
                              So `web/` does not cover the lock, list or siblings named `web`
 `{{web/7}queue}/list/...`    the same, or `{web/7}queue`, since a list name may have a hash tag
 `00 ff pub{web/news}...`     `web/news`, the Redis gateway channel that this message belongs to
-`HIDDEN...`                  only the permission for all keys, since it is part of a file
+a row of an index            the whole indexed prefix, since entries reveal its keys and values
+other `HIDDEN...`            only the permission for all keys, since it is part of a file
 ===========================  ======================================================================
 """
 
@@ -21,6 +22,7 @@ from typing import Final, NamedTuple
 
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.hinted_handoff import SIBLING, sibling_prefix
+from shardkv.protocol.indexes import prefix_of
 from shardkv.protocol.internal_keys import CLAIM, PUBSUB_PREFIX
 from shardkv.protocol.redis_segments import INFIX
 
@@ -103,7 +105,10 @@ def _covers(prefixes: tuple[bytes, ...], key: bytes, *, whole: bool) -> bool:
         whole: If false, `key` is a prefix, and all keys that start with it must be covered.
     """
     if key.startswith(HIDDEN):
-        return ALL in prefixes
+        indexed = prefix_of(key)
+        if indexed is None or _partly_overlaps(indexed, _SPECIAL_PREFIXES):
+            return ALL in prefixes
+        return _covers(prefixes, indexed, whole=False)
     if key.startswith(PUBSUB_PREFIX):
         text = _channel_and_stamp(key)
         name = text[: text.rfind(b"}")] if b"}" in text else text

@@ -8,7 +8,7 @@ from enum import Enum
 from typing import Final
 
 from labrpc.errors import Refused
-from shardkv.access.permissions import KeyPermissions, RequiredPermission
+from shardkv.access.permissions import WRITE, KeyPermissions, RequiredPermission
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import (
     InvalidCredentials,
@@ -18,6 +18,7 @@ from shardkv.errors import (
     Unauthenticated,
     Unavailable,
 )
+from shardkv.protocol.indexes import prefix_of
 from shardkv.util.text import shown
 
 KEY_CHARACTERS_MAX: Final = 64
@@ -67,8 +68,13 @@ def is_allowed(rule: AccessRule | None, user: User) -> bool:
 
 def require_permission(permissions: KeyPermissions, need: RequiredPermission, key: bytes) -> None:
     """Raise `PermissionDenied` if the user lacks a permission on a key or prefix."""
-    if not need.is_granted(permissions, key):
-        raise denial_error(permissions.name, need.verb, key)
+    if need.is_granted(permissions, key):
+        return
+    if (indexed := prefix_of(key)) is not None:
+        action = "write" if need is WRITE else "read"
+        what = f"use an index, which needs permission to {action} all keys with prefix"
+        raise denial_error(permissions.name, what, indexed)
+    raise denial_error(permissions.name, need.verb, key)
 
 
 def denial_error(user: str, what: str, key: bytes | None = None) -> PermissionDenied:

@@ -236,10 +236,13 @@ class Transaction(BufferedWrites):
         Raises:
             InvalidArgument: The transaction has listed more than 10,000 keys or 16 MiB.
         """
+        read = to_range(prefix, start, end, reverse)
+        return self._complete(RangeListing(read, reverse, limit, self.notes.values))
+
+    def _complete(self, listing: RangeListing) -> "builtins.list[ListEntry]":
         rw_set = self._checked_set()
         if self._fill is None:
             raise InvalidArgument("only the transaction that `transact` passes can list a range")
-        listing = rw_set.begin_listing(to_range(prefix, start, end, reverse), reverse, limit)
         return rw_set.end_listing(listing, self._fill(listing))
 
     def _checked_set(self) -> ReadWriteSet:
@@ -325,6 +328,7 @@ def transact(
         while True:
             transaction = Transaction(reads.get_row, reads.fill)
             rw_set, failure = transaction.notes, None
+            rw_set.is_rerun = has_waited
             try:
                 with ReadWatch(clerk):
                     result = function(transaction)

@@ -46,6 +46,7 @@ from shardkv.protocol.compact_lists import (
     PageOptions,
 )
 from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.internal_keys import are_ordinary, form_of
 from shardkv.protocol.lists import LIST_ROWS_MAX, ListEntry
 from shardkv.routing import pinned_shard
@@ -204,6 +205,8 @@ class BlockingLists:
         page = self._fetch(request, min(CALL_SECONDS, seconds / 2))
         if page is None:
             return None
+        if prefix.startswith(ENTRY):  # A query asks for these rows, so none is left out.
+            return _FirstPage(page.entries(), page.more, has_forms=False)
         has_forms = not are_ordinary(page.keys) and any(map(form_of, page.keys))
         if has_forms and any(key.startswith(HIDDEN) for key in page.keys):
             raise PrefixUnavailable  # Only the event loop skips the chunks of files.

@@ -64,6 +64,7 @@ from shardkv.protocol.commands import (
     Check,
     CheckKind,
     IdempotencyKey,
+    IndexStep,
     Op,
     Participant,
     Reserve,
@@ -77,9 +78,10 @@ from shardkv.protocol.kv import KV_3, KV_4, KV_6, KV_8, TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.types import Keep, KeyVersion, Row
+from shardkv.types import Answer, Keep, KeyVersion, Row
 
 if TYPE_CHECKING:
+    from shardkv.client.indexes.catalogs import Catalog
     from shardkv.client.key_range import KeyRange
     from shardkv.client.range_delete import RangeDeleteEngine
     from shardkv.client.row_delete import DeleteRows
@@ -139,6 +141,8 @@ class ClientInternals:
         self.rng = rng
         self.key_queues = KeyQueues()
         """Queues in which this client's transaction functions wait for contended keys."""
+        self.catalogs: dict[bytes, Catalog] = {}
+        """The catalog of each indexed prefix, as it was last read (`indexes/catalogs.py`)."""
         self.hints = HintedClient(engine, cluster, nodes, rng)
         self.cached_row: Callable[[bytes], Row | None] | None = None
         """Returns a key's current row if a shared store has it in shared memory. Thread-safe."""
@@ -425,6 +429,27 @@ class ClientInternals:
         if method not in self._txn:
             self._txn[method] = self.engine.sibling_engine(Transactions, method, TransactionLink)
         return self._txn[method]
+
+    # Indexes
+
+    def transact_with_indexes(
+        self,
+        checks: Sequence[Condition],
+        writes: Sequence[Write],
+        timeout: float | None,
+        *,
+        session: ReadSession | None = None,
+    ) -> Awaitable[TxnResult]:
+        """Run a transaction in format 8, which may write the rows of indexes."""
+        pending = build_transaction(self._loop.create_future(), checks, writes)
+        pending.read_session = check_session(session, self.cluster)
+        if not pending.ranges:  # Those get their ticket when they are divided among the shards.
+            pending.ticket = self.new_ticket()
+        return self._transaction_client(KV_8).transact(pending, timeout)
+
+    async def run_index_step(self, command: IndexStep, timeout: float | None) -> Answer:
+        """See `Transactions.run_index_step`."""
+        return await self._transaction_client(KV_8).run_index_step(command, timeout)
 
     # Key expiration (TTL)
 

@@ -42,7 +42,15 @@ from shardkv.client.engine.read_session import ReadSession, seal_token, unseal_t
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.selection import Selection
 from shardkv.consistency import Consistency, ReadConsistency, reading
-from shardkv.errors import InvalidArgument, RequestShed, ShardKVError, TooStale, Unavailable
+from shardkv.errors import (
+    MISSING_INDEX,
+    InvalidArgument,
+    NoIndex,
+    RequestShed,
+    ShardKVError,
+    TooStale,
+    Unavailable,
+)
 from shardkv.limits import (
     FRAME_OPERATIONS_MAX,
     KEY_BYTES_MAX,
@@ -78,6 +86,7 @@ from shardkv.protocol.ranges import (
 )
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, ReadRejection
 from shardkv.routing import Routing, SlotRouting, pinned_shard
+from shardkv.types import Code
 from shardkv.util.backoff import Backoff
 
 BUFFER_BYTES_MAX: Final = 4 * MIB
@@ -376,6 +385,8 @@ class PageFetcher:
                 if part.failure is ReadFailureReason.TOO_OLD:
                     known = UNKNOWN_AGE_MS if self._age_ms is None else self._age_ms
                     self._age_ms = min(known, part.age_ms)
+            elif part.code is Code.NO_INDEX:
+                raise NoIndex(MISSING_INDEX.format(shard))
             else:
                 actions.append(self._route.follow_redirect(view, gid, shard, part))
         if member_failed or self._any_replica:  # Use the next replica.

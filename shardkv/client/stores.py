@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol, TypedDict, TypeVar, Unpack
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client import blocking
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.indexes.catalogs import IndexClient
 from shardkv.client.listing import ListPage
 from shardkv.client.txn.optimistic import Transaction, TransactionInternals, TransactionStore
 from shardkv.protocol.lists import ListEntry
@@ -142,8 +143,15 @@ class RecipeStore(KeyStore, Protocol):
     async def shards_of(self, keys: Keys, *, timeout: Timeout) -> Sequence[ShardId]: ...
 
 
+class ViewInternals(KeyInternals, IndexClient, Protocol):
+    """The members of `ClientInternals` that a view needs."""
+
+
 class ViewStore(KeyStore, Protocol):
     """The members of `Clerk` that a view needs."""
+
+    @property
+    def _internals(self) -> ViewInternals: ...
 
     async def get(self, key: bytes, *, timeout: Timeout) -> bytes | None: ...
     async def get_many(self, keys: Keys, *, timeout: Timeout) -> dict[bytes, bytes | None]: ...
@@ -161,7 +169,7 @@ class ViewStore(KeyStore, Protocol):
     ) -> T: ...
 
 
-class BlockingViewStore(Protocol):
+class BlockingViewStore(blocking.BlockingWrapper[ViewStore], Protocol):
     """The members of the blocking `Store` that a view needs."""
 
     def __contains__(self, key: bytes) -> bool: ...

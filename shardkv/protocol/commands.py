@@ -539,6 +539,19 @@ class Reserve(NamedTuple):
     ranges: tuple[ReservedRange, ...] = ()
 
 
+class IndexStep(NamedTuple):
+    """Continue the build or cleanup of an index in one shard (`statemachine/index_builds.py`).
+
+    The shard stores where the work continues, so the command is safe to repeat.
+    """
+
+    shard: ShardId
+    prefix: bytes
+    id: bytes
+    """The ID of the index."""
+    keys_max: int
+
+
 class WithShardTimes(NamedTuple):
     """A wrapper that adds shard clock times to a command that sets or renews TTLs.
 
@@ -752,8 +765,10 @@ TtlCommand: TypeAlias = WithShardTimes | ExpireKeys | RenewTtls
 """The commands that implement TTLs."""
 MigrationStep: TypeAlias = Chunk | Install | Freeze | RestartTransfer | RecoverMigration | Drop
 """The commands that implement shard migration."""
-Transaction: TypeAlias = Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes | Reserve
-"""The commands that implement transactions."""
+Transaction: TypeAlias = (
+    Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep
+)
+"""The commands that implement transactions and indexes."""
 ClientRequest: TypeAlias = (
     Mutation | HintedWrite | Batch | DeleteRange | OpenSession | OpenSessionFor | Transaction
     | RenewTtls

@@ -116,7 +116,7 @@ _IN_HOMES: Final = _regex(_HOMES + rb"[0-9a-f]{0,16}(?:/[0-9]*)?")
 FILE_ROW: Final = KeyFormat(
     "file chunks and records", 7, _under(HIDDEN), _under(HIDDEN), _always_internal
 )
-"""These can be gigabytes, so scans seek past `HIDDEN` instead of classifying each row."""
+"""This includes the rows of indexes. They can be gigabytes, so scans seek past `HIDDEN`."""
 PUBSUB_ROW: Final = KeyFormat(
     "pub/sub messages and registrations", 7,
     _under(PUBSUB_PREFIX), _under(PUBSUB_PREFIX), _always_internal,
@@ -141,7 +141,8 @@ SIBLING_ROW: Final = KeyFormat(
 FORMS: Final = (FILE_ROW, PUBSUB_ROW, SWEEPER, LOCK_CLAIM, SEGMENT, HOME, SIBLING_ROW)
 """Every form. A key has the first one that matches it."""
 
-_RESERVED: Final = (HIDDEN, PUBSUB_PREFIX, SWEEPER_KEY)
+RESERVED: Final = (HIDDEN, PUBSUB_PREFIX, SWEEPER_KEY)
+"""The prefixes under which a key is internal by its name alone."""
 _OPEN_BRACE: Final = ord("{")
 _INFIXES: Final = (CLAIM, INFIX, SIBLING)
 _HAS_INFIX: Final = _regex(b"|".join(_INFIXES)).search
@@ -150,13 +151,13 @@ _HAS_INFIX: Final = _regex(b"|".join(_INFIXES)).search
 def are_ordinary(keys: Iterable[bytes]) -> bool:
     """Return True only if no key has a form. This is much cheaper than `form_of` for each key."""
     text = b"".join(keys)
-    infixes = (*_RESERVED, *_INFIXES) if _OPEN_BRACE in text else _RESERVED
+    infixes = (*RESERVED, *_INFIXES) if _OPEN_BRACE in text else RESERVED
     return not any(infix in text for infix in infixes)
 
 
 def form_of(key: bytes) -> KeyFormat | None:
     """Return a key's form, or None for an ordinary key."""
-    if (_OPEN_BRACE in key and _HAS_INFIX(key)) or key.startswith(_RESERVED):
+    if (_OPEN_BRACE in key and _HAS_INFIX(key)) or key.startswith(RESERVED):
         for form in FORMS:
             if form.pattern.fullmatch(key):
                 return form

@@ -91,7 +91,7 @@ KV_4: Final = "kv.4"
 KV_6: Final = "kv.6"
 """Like `KV_4`, but also for the large transactions of format 6."""
 KV_8: Final = "kv.8"
-"""Like `KV_6`, but also for range checks and reservations.
+"""Like `KV_6`, but also for range checks, reservations and indexes.
 
 Once a group has deferred a transaction, every node reads format 8. The transaction may then carry a
 ticket with the method that it started with.

@@ -220,7 +220,8 @@ def check_progress(reply: ListReply) -> None:
 
 
 _decode_more: Final = flag("more-rows flag")
-_ROW: Final = blob("key", KEY_BYTES_MAX), uint("version"), optional(blob("value", VALUE_BYTES_MAX))
+_VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX + KEY_BYTES_MAX + 2  # An entry is listed with its record.
+_ROW: Final = blob("key", KEY_BYTES_MAX), uint("version"), optional(blob("value", _VALUE_BYTES_MAX))
 decode_listed: Final = array(ListEntry, *_ROW)
 """The decoder for one row."""
 

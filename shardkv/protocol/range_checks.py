@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.commands import Check, RangeState
+from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.internal_keys import SIBLING_ROW, form_of
 from shardkv.protocol.ranges import prefix_end
 
@@ -40,10 +41,11 @@ def is_covered(key: bytes) -> bool:
 
     They ignore every key that has the form of an internal row, because telling those from users'
     keys may need other shards. Otherwise, renewing a lock or publishing a message would also
-    conflict with a transaction that lists all keys.
+    conflict with a transaction that lists all keys. The entries of indexes are covered, although
+    only a query's range is ever checked against them.
     """
     form = form_of(key)
-    return form is None or form is SIBLING_ROW
+    return form is None or form is SIBLING_ROW or key.startswith(ENTRY)
 
 
 def digest_of(versions: Iterable[tuple[bytes, int]]) -> bytes:

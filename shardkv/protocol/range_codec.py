@@ -1,4 +1,4 @@
-"""Encoding of command format 8: transactions that have a ticket, and reservations.
+"""Encoding of command format 8: transactions that have a ticket, reservations and index steps.
 
     [8, 13]                                                              RaiseFeatureLevel to 8
     [8, 30, shard, session, seq, floor, [home, session, seq, floor], checks, writes,
@@ -6,11 +6,12 @@
     [8, 31, home, session, seq, floor, [part, ...], [other shard, ...], nil, ticket]     Commit
     [8, 39, shard, ticket, lease in ms, whether it is exclusive,
             [[prefix, start, end or nil], ...]]                          Reserve
+    [8, 40, shard, prefix, index ID, keys]                               IndexStep
     check   as in format 2, or [4, prefix, [start, end or nil, number of keys, digest]]
 
 A `Prepare` or `Commit` has this format exactly if it has a ticket, and only then may it check a
-range. The other fields are those of format 3 (`two_phase_codec.py`), with any TTL of format 4 and
-the pieces of formats 6 and 7.
+range or write the rows of an index. The other fields are those of format 3 (`two_phase_codec.py`),
+with any TTL of format 4 and the pieces of formats 6 and 7.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,6 +20,8 @@ from typing import Any, Final
 from shardkv.errors import BadCommand, TransactionCount
 from shardkv.limits import (
     FENCED_KEY_BYTES_MAX,
+    INDEX_PREFIX_BYTES_MAX,
+    INDEX_STEP_KEYS_MAX,
     KEY_BYTES_MAX,
     RANGE_KEYS_MAX,
     RESERVED_RANGES_MAX,
@@ -31,6 +34,7 @@ from shardkv.protocol.commands import (
     CheckKind,
     Command,
     Commit,
+    IndexStep,
     Participant,
     Prepare,
     RangeState,
@@ -66,8 +70,10 @@ from shardkv.protocol.two_phase_codec import PREPARE
 
 FORMAT: Final[int] = TICKET_FORMAT  # mypyc cannot infer the type.
 _RESERVE: Final = 39
+_INDEX_STEP: Final = 40
 _BOUND_BYTES_MAX: Final = KEY_BYTES_MAX + 1
 _DIGEST_BYTES: Final = 16
+_INDEX_ID_BYTES: Final = 16
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 
 
@@ -179,6 +185,10 @@ PLAIN: Final[tuple[Codec, ...]] = (
     codec(
         Reserve, FORMAT, _RESERVE, shard_id, uint("ticket", 1), uint("lease"),
         flag("exclusive flag"), list_of("ranges", _reserved_range, 0, RESERVED_RANGES_MAX),
+    ),
+    codec(
+        IndexStep, FORMAT, _INDEX_STEP, shard_id, blob("prefix", INDEX_PREFIX_BYTES_MAX),
+        blob("index ID", _INDEX_ID_BYTES), uint("keys", 1, INDEX_STEP_KEYS_MAX),
     ),
 )  # fmt: skip
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {

@@ -79,6 +79,8 @@ _DECIDED: Final = frozenset(
         Code.VALUE_TOO_LONG,
         Code.NOT_A_NUMBER,
         Code.RANGE_TOO_LARGE,
+        Code.TOO_MANY_INDEXES,
+        Code.NO_INDEX,
         Code.SESSION_EXPIRED,
     }
 )

@@ -52,6 +52,9 @@ The maximum is low because a transaction that waited much longer than new arriva
 class ReadWriteSet:
     """The reads and buffered writes of one attempt. This class performs no I/O."""
 
+    is_rerun = False
+    """Whether an earlier attempt has failed, so that nothing cached should be relied on."""
+
     def __init__(self) -> None:
         self.rows: dict[bytes, Row] = {}
         """The rows as they were read from the store."""
@@ -95,13 +98,13 @@ class ReadWriteSet:
         name = encode_key(key)
         self._written[name] = Delete(name)
 
-    def begin_listing(self, read: RangeRead, reverse: bool, limit: int | None) -> RangeListing:
-        """Start a listing, which sees the writes that have been buffered so far."""
-        written = {
+    @property
+    def values(self) -> dict[bytes, bytes | None]:
+        """The writes that have been buffered so far, with None for a delete."""
+        return {
             key: to_bytes(write.value, "value") if isinstance(write, Put) else None
             for key, write in self._written.items()
         }
-        return RangeListing(read, reverse, limit, written)
 
     def end_listing(self, listing: RangeListing, ticket: int) -> list[ListEntry]:
         """Record the check that covers a listing, and return its rows."""
@@ -110,8 +113,12 @@ class ReadWriteSet:
         self._ranges.add(read._replace(ticket=ticket), listing.stored)
         for key, version, value in entries:
             if version and not is_head(value):  # A get of a file must still raise `IsAFile`.
-                self._listed.setdefault(key, Row(value, version))
+                self.add_listed(key, Row(value, version))
         return entries
+
+    def add_listed(self, key: bytes, row: Row) -> None:
+        """Remember a row that a range check covers."""
+        self._listed.setdefault(key, row)
 
     @property
     def ranges(self) -> Sequence[RangeRead]:
@@ -174,6 +181,10 @@ class RetryPolicy:
     def remaining(self) -> float:
         """The seconds until the deadline, but at least 0.05 so that an attempt can finish."""
         return max(0.05, self._deadline - self._clock())
+
+    @property
+    def has_conflicted(self) -> bool:
+        return self._conflicts > 0
 
     def attempts(self) -> Iterator[None]:
         """Yield once, and then again for as long as the deadline has not passed."""
@@ -319,8 +330,11 @@ class Transaction(BufferedWrites):
         Raises:
             InvalidArgument: The transaction has listed more than 10,000 keys or 16 MiB.
         """
+        read = to_range(prefix, start, end, reverse)
+        return await self._complete(RangeListing(read, reverse, limit, self.notes.values))
+
+    async def _complete(self, listing: RangeListing) -> "builtins.list[ListEntry]":
         rw_set, policy = self._checked_set(), self._retry_policy
-        listing = rw_set.begin_listing(to_range(prefix, start, end, reverse), reverse, limit)
         reservations = policy.reservations_for(self._clerk._internals)
         if reservations.is_reserving:
             await reservations.reserve(listing.range.bounds)
@@ -351,6 +365,7 @@ async def transact(
         while True:
             transaction = Transaction(clerk, retry_policy)
             rw_set, failure = transaction.notes, None
+            rw_set.is_rerun = retry_policy.has_conflicted
             try:
                 with ReadWatch(clerk) as watch:
                     watch.coroutine = running = _check_awaitable(function(transaction))

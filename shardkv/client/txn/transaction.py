@@ -45,6 +45,7 @@ from shardkv.protocol.commands import (
     Finish,
     ForgetOutcomes,
     IdempotencyKey,
+    IndexStep,
     Op,
     Participant,
     Prepare,
@@ -160,7 +161,7 @@ def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
     return answer
 
 
-Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve
+Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep
 
 
 class TransactionPending(Pending):

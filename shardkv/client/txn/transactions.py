@@ -23,8 +23,10 @@ from labrpc.transport import Transport
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP
+from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.operation import NO_SHARD, Pending
 from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.priority import PRIORITY
 from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
 from shardkv.client.txn.reservations import Rerun
 from shardkv.client.txn.snapshots import HOME_LOCK_SECONDS, LockedSnapshot, Read
@@ -37,9 +39,16 @@ from shardkv.client.txn.transaction import (
 )
 from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
-from shardkv.errors import CheckFailed, NotOneShard, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.errors import (
+    CheckFailed,
+    NotOneShard,
+    OutcomeUnknown,
+    ShardKVError,
+    Unavailable,
+    error_of,
+)
 from shardkv.limits import FENCED_KEY_BYTES_MAX, TRANSACTION_BYTES_MAX
-from shardkv.protocol.commands import Reserve, ResolveOutcome
+from shardkv.protocol.commands import IndexStep, Reserve, ResolveOutcome
 from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import TxnResult
 from shardkv.types import LOCKED, Answer, Code, Row
@@ -201,6 +210,23 @@ class Transactions(Operations):
             pending.priority = NORMAL if command.ranges else CONTROL
         runner = self._get_runner()
         return runner.spawn(runner.run_all(pendings, seconds))
+
+    async def run_index_step(self, command: IndexStep, timeout: object) -> Answer:
+        """Send a step with the task's priority, and return its result or raise its error."""
+        pending = ControlPending(self._loop.create_future(), command)
+        pending.priority = PRIORITY.get()
+        seconds = positive_seconds(self.resolve_timeout(timeout))
+        (reply,) = await self._get_runner().run_all([pending], seconds)
+        if isinstance(reply, Answer):
+            if reply.code is Code.OK:
+                return reply
+            reply = error_of(reply, shard=command.shard, group=NO_GROUP)
+        if isinstance(reply, OutcomeUnknown | Unavailable):  # A step may safely be repeated.
+            raise Unavailable(
+                f"the work on the index was interrupted in shard {command.shard} "
+                f"({reply.cause or reply}); repeat the call to continue it"
+            )
+        raise reply
 
     async def close(self) -> None:
         """Close the engine, after briefly trying to send the outcomes that unlock keys."""

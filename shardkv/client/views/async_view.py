@@ -4,9 +4,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Itera
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
+from shardkv.client.indexes.builds import PrefixIndexes
+from shardkv.client.indexes.plans import to_conditions
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.client.txn.unchecked_reads import current_watch, record_read
-from shardkv.client.views.records import ViewChange, ViewPage
+from shardkv.client.views.queries import AsyncQuery
+from shardkv.client.views.records import IndexInfo, ViewChange, ViewPage
 from shardkv.client.views.schema import (
     MISSING,
     Schema,
@@ -15,7 +18,7 @@ from shardkv.client.views.schema import (
     check_modified,
     or_default,
 )
-from shardkv.errors import VersionMismatch
+from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.limits import PAGE_ROWS_MAX
 
 if TYPE_CHECKING:
@@ -179,7 +182,43 @@ class View(Generic[V]):
 
     def within(self, transaction: Transaction) -> "TransactionView[V]":
         """Return this view's keys as part of a transaction, inside a `Store.transact` function."""
-        return TransactionView(transaction, self._schema)
+        return TransactionView(transaction, self._schema, self._clerk)
+
+    # Indexes
+
+    async def create_index(
+        self,
+        *fields: str,
+        unique: bool = False,
+        progress: Callable[[int], object] | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Create an index unless it exists, and wait until it is ready, as in the blocking view."""
+        self._schema.check_index(fields)
+        await self._indexes(timeout, progress).create(fields, unique)
+
+    async def drop_index(
+        self,
+        *fields: str,
+        unique: bool = False,
+        progress: Callable[[int], object] | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Remove the index that has these arguments, and return whether it existed."""
+        return await self._indexes(timeout, progress).drop(fields, unique)
+
+    async def indexes(self, *, timeout: float | None = None) -> list[IndexInfo]:
+        """Return the indexes of the view's prefix, in the order of their creation."""
+        return await self._indexes(timeout).describe()
+
+    def where(self, /, **conditions: object) -> AsyncQuery[V]:
+        """Return the records whose fields match, with the conditions of the blocking view."""
+        return AsyncQuery(self._clerk, self._schema, to_conditions(conditions))
+
+    def _indexes(
+        self, timeout: float | None, progress: Callable[[int], object] | None = None
+    ) -> PrefixIndexes:
+        return PrefixIndexes(self._clerk._internals, self._schema.prefix, timeout, progress)
 
     # Many keys
 
@@ -331,9 +370,12 @@ class TransactionView(Generic[V]):
     commit and are not awaited.
     """
 
-    def __init__(self, transaction: Transaction, schema: Schema[V]) -> None:
+    def __init__(
+        self, transaction: Transaction, schema: Schema[V], clerk: "ViewStore | None" = None
+    ) -> None:
         self._transaction = transaction
         self._schema = schema
+        self._clerk = clerk
 
     @overload
     async def get(self, key: str) -> V | None: ...
@@ -364,6 +406,12 @@ class TransactionView(Generic[V]):
             schema.bound(prefix), start=bounds[0], end=bounds[1], reverse=reverse, limit=limit
         )
         return [schema.item(row) for row in rows]
+
+    def where(self, /, **conditions: object) -> AsyncQuery[V]:
+        """Return a query as `View.where` does. The transaction commits only if it is unchanged."""
+        if self._clerk is None:
+            raise InvalidArgument("only the object that `View.within` returns can be queried")
+        return AsyncQuery(self._clerk, self._schema, to_conditions(conditions), self._transaction)
 
     def put(self, key: str, value: V, *, ttl: WriteTtl = ...) -> None:
         """Set the value of a key when the transaction commits. `ttl` is as for `View.put`."""

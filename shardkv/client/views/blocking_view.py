@@ -19,7 +19,10 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
 
 from shardkv.client.blocking import Transaction
-from shardkv.client.views.records import ViewChange, ViewPage
+from shardkv.client.indexes.builds import PrefixIndexes
+from shardkv.client.indexes.plans import to_conditions
+from shardkv.client.views.queries import Query
+from shardkv.client.views.records import IndexInfo, ViewChange, ViewPage
 from shardkv.client.views.schema import (
     MISSING,
     Schema,
@@ -229,7 +232,68 @@ class View(MutableMapping[str, V]):
 
     def within(self, transaction: Transaction) -> "TransactionView[V]":
         """Return this view's keys as part of a transaction, inside a `Store.transact` function."""
-        return TransactionView(transaction, self._schema)
+        return TransactionView(transaction, self._schema, self._store)
+
+    # Indexes
+
+    def create_index(
+        self,
+        *fields: str,
+        unique: bool = False,
+        progress: Callable[[int], object] | None = None,
+        timeout: float | None = None,
+    ) -> None:
+        """Create an index unless it exists, and return when it is ready.
+
+        The store then maintains it for every write to the prefix, whichever program makes it.
+        Reads and writes continue during the build. If the call is interrupted, the next one
+        continues the build, so call this whenever your program starts.
+
+        Args:
+            fields: One to four fields of the stored JSON, such as `"email"` or `"address.city"`.
+            unique: Whether no two records may have the same values, unless one of them is null.
+            progress: Called with the number of records indexed so far. It runs on the client's
+                event loop, so it must not block or use the store.
+            timeout: The timeout for each step of the build, in seconds.
+
+        Raises:
+            InvalidArgument: The view does not store JSON objects, or a field cannot be indexed.
+        """
+        self._schema.check_index(fields)
+        self._store._on_loop(self._indexes(timeout, progress).create, fields, unique)
+
+    def drop_index(
+        self,
+        *fields: str,
+        unique: bool = False,
+        progress: Callable[[int], object] | None = None,
+        timeout: float | None = None,
+    ) -> bool:
+        """Remove the index that `create_index` makes for these arguments. The records stay.
+
+        Returns:
+            Whether the index existed.
+        """
+        return self._store._on_loop(self._indexes(timeout, progress).drop, fields, unique)
+
+    def indexes(self, *, timeout: float | None = None) -> list[IndexInfo]:
+        """Return the indexes of the view's prefix, in the order of their creation."""
+        return self._store._on_loop(self._indexes(timeout).describe)
+
+    def where(self, /, **conditions: object) -> Query[V]:
+        """Return the records whose fields match, as a query that reads them when it is used.
+
+        A condition is `field=value` or, for one field, `field__gt`, `__gte`, `__lt`, `__lte` or
+        `__startswith`. Write `address__city` for a nested field. The query needs an index that
+        starts with the equal fields and continues with the compared one. It never scans the view.
+        """
+        return Query(self._store, self._schema, to_conditions(conditions))
+
+    def _indexes(
+        self, timeout: float | None, progress: Callable[[int], object] | None = None
+    ) -> PrefixIndexes:
+        client = self._store._wrapped._internals
+        return PrefixIndexes(client, self._schema.prefix, timeout, progress)
 
     # Many keys
 
@@ -469,9 +533,12 @@ class TransactionView(Generic[V]):
 
     __iter__ = None
 
-    def __init__(self, transaction: Transaction, schema: Schema[V]) -> None:
+    def __init__(
+        self, transaction: Transaction, schema: Schema[V], store: "BlockingViewStore | None" = None
+    ) -> None:
         self._transaction = transaction
         self._schema = schema
+        self._store = store
 
     def __getitem__(self, key: str) -> V:
         value: V = or_default(key, self.get(key, MISSING), MISSING)
@@ -517,6 +584,12 @@ class TransactionView(Generic[V]):
             schema.bound(prefix), start=bounds[0], end=bounds[1], reverse=reverse, limit=limit
         )
         return [schema.item(row) for row in rows]
+
+    def where(self, /, **conditions: object) -> Query[V]:
+        """Return a query as `View.where` does. The transaction commits only if it is unchanged."""
+        if self._store is None:
+            raise InvalidArgument("only the object that `View.within` returns can be queried")
+        return Query(self._store, self._schema, to_conditions(conditions), self._transaction)
 
     def put(self, key: str, value: V, *, ttl: WriteTtl = ...) -> None:
         """Set the value of a key when the transaction commits. `ttl` is as for `View.put`."""

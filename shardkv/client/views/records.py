@@ -1,4 +1,4 @@
-"""The decoded pages and watch events that the blocking and the asyncio view return."""
+"""The pages, watch events and descriptions that the blocking and the asyncio view return."""
 
 from typing import Generic, NamedTuple, TypeVar
 
@@ -36,3 +36,18 @@ class ViewChange(NamedTuple, Generic[V]):
     def deleted(self) -> bool:
         """Whether the key was deleted or has expired, as opposed to holding the value None."""
         return self.version == 0
+
+
+class IndexInfo(NamedTuple):
+    """An index of a view, as `View.indexes` reports it.
+
+    Attributes:
+        fields: The indexed fields, in order.
+        unique: Whether no two records may have the same values in them.
+        state: `"ready"` if queries can use it. Otherwise it is `"building"` or, while a unique
+            index is being checked for duplicates, `"enforced"`.
+    """
+
+    fields: tuple[str, ...]
+    unique: bool
+    state: str

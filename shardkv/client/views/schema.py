@@ -23,6 +23,7 @@ from shardkv.errors import InvalidArgument, ValueTooLong
 from shardkv.file_errors import IsAFile
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.files import is_head
+from shardkv.protocol.indexes import check_fields
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import KEEP, Keep
 from shardkv.util.lazy_import import load
@@ -84,6 +85,11 @@ class Schema(Generic[V]):
                 f"cannot index {quoted(field)}, because the codec {self._codec_name} does not "
                 'store JSON objects; use a model or the "json" codec'
             )
+
+    def check_index(self, fields: Iterable[object]) -> None:
+        """Raise `InvalidArgument` unless the view can have an index on these fields."""
+        for field in check_fields(fields):
+            self.check_indexable(field)
 
     def bound(self, key: object) -> bytes:
         """Prepend the prefix to a key, or to a part of one that limits a listing."""

@@ -57,6 +57,7 @@ from shardkv.protocol.commands import (
     ClientRequest,
     Finish,
     ForgetOutcomes,
+    IndexStep,
     Mutation,
     OpenSession,
     OpenSessionFor,
@@ -425,7 +426,7 @@ def _sessions_used(command: ClientRequest) -> Iterator[tuple[Session, Answer]]:
         yield from [((each.home, each.session), _EXPIRED) for each in command.ids]
     elif isinstance(command, Finish):
         yield (command.id.home, command.id.session), _EXPIRED
-    elif not isinstance(command, OpenSession | OpenSessionFor | Reserve):
+    elif not isinstance(command, OpenSession | OpenSessionFor | Reserve | IndexStep):
         if command.session:  # a TTL renewal has no session
             yield (command.shard, command.session), _EXPIRED
         if isinstance(command, Prepare):

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 
 from shardkv.group.statemachine.range_checks import BYTES_MAX
 from shardkv.limits import VALUE_BYTES_MAX
-from shardkv.protocol.commands import ClientRequest, Commit, Prepare, RangeState
+from shardkv.protocol.commands import ClientRequest, Commit, IndexStep, Prepare, RangeState
 
 T = TypeVar("T")
 
@@ -24,6 +24,8 @@ ROW_WEIGHT: Final = 16
 """What a checked row counts toward the size of its entry, in bytes. An entry checks 4,096 rows."""
 VALUE_WEIGHT: Final = 512
 """The same for a value, whose size is unknown. At worst, an entry reads 128 of the largest."""
+INDEXED_ROW_WEIGHT: Final = 128
+"""The same for a record that a step of an index's build examines."""
 VALUES_MAX: Final = BYTES_MAX // VALUE_BYTES_MAX
 """This many of the largest values exhaust what one command may read."""
 IN_FLIGHT_WEIGHT_MAX: Final = 1024 * 1024
@@ -46,6 +48,8 @@ def checked_rows(command: ClientRequest) -> tuple[int, int]:
 
 def weight_of(command: ClientRequest) -> int:
     """Return what a command's checks count toward the size of its entry, in bytes."""
+    if isinstance(command, IndexStep):
+        return INDEXED_ROW_WEIGHT * command.keys_max
     seeks, keys = checked_rows(command)
     if not seeks:
         return 0

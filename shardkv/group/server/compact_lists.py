@@ -34,6 +34,7 @@ from shardkv.protocol.compact_lists import (
     encode_compact_page,
     merge_pages,
 )
+from shardkv.protocol.indexes import ENTRY, head_of, join_record
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListReply, ShardPage, encode_list_reply
 from shardkv.protocol.ranges import WHOLE_PREFIX, prefix_end
 
@@ -118,6 +119,9 @@ def read_indexed(
     start, end = _key_range(request)
     if not _is_readable(server.machine, options.shards, start, end):
         return None
+    head = head_of(request.prefix) if request.prefix.startswith(ENTRY) else None
+    if head is not None and not _are_listable(server.machine, options.shards, head):
+        return None
     rows_max = min(options.rows_max, INDEXED_ROWS_MAX)
     if may_be_large:
         keys = server.key_index.all_keys(start, end, request.bounds.reverse, rows_max)
@@ -138,6 +142,8 @@ def read_indexed(
             return None  # The client asks another group about this shard.
         row_key = held[shard].data_prefix + key
         row = get(row_key)
+        if row is not None and head is not None and options.values:
+            row = _with_record(row, held[shard].data_prefix, get)
         if row is None:
             return None  # The event loop has deleted the key while another thread was here.
         bytes_left -= len(key) + len(row) + ROW_OVERHEAD_BYTES
@@ -148,6 +154,20 @@ def read_indexed(
     count = len(versions)
     wanted = values if options.values else None
     return CompactPage(count < len(keys), server.rsm.is_leader, keys[:count], versions, wanted)
+
+
+def _are_listable(machine: StoreMachine, shards: Sequence[ShardId], head: bytes) -> bool:
+    held = machine.shards
+    return not [shard for shard in shards if head not in held[shard].indexes.listable]
+
+
+def _with_record(
+    entry: bytes, data_prefix: bytes, get: Callable[[bytes], bytes | None]
+) -> bytes | None:
+    """Return the row of an entry with its record as the value, as a scan lists it."""
+    key = entry[VERSION_BYTES:]
+    row = get(data_prefix + key)
+    return None if row is None else entry[:VERSION_BYTES] + join_record(key, row[VERSION_BYTES:])
 
 
 def _is_readable(

@@ -11,8 +11,9 @@ keep up with (`transfer_source.py`).
 
 **Admission.** Commands that would fail are rejected before they reach the log. For shard ownership
 and key locks, this only saves log space, because the state machine checks both again on apply (S9).
-Two conditions are checked only here: that each key belongs to the shard that the command names,
-because the state machine does not know the routing, and that there is enough free disk space.
+Three conditions are checked only here: that each key belongs to the shard that the command names,
+because the state machine does not know the routing, that the command spares the rows of indexes,
+and that there is enough free disk space.
 Commands that release key locks are always admitted, even with a full disk or under overload,
 because other requests are waiting for those keys.
 
@@ -49,6 +50,7 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import HOLD_SECONDS, KIB, MIB, VALUE_BYTES_MAX
 from shardkv.protocol import (
     hinted_codec,
+    index_writes,
     migration,
     range_codec,
     range_delete_codec,
@@ -66,6 +68,7 @@ from shardkv.protocol.commands import (
     DeleteRange,
     Finish,
     HintedWrite,
+    IndexStep,
     Mutation,
     Op,
     OpenSession,
@@ -76,6 +79,7 @@ from shardkv.protocol.commands import (
     TransactionId,
     unlocks_keys,
 )
+from shardkv.protocol.indexes import CATALOG, ENTRY, INDEX_ROWS, row_head
 from shardkv.protocol.kv import (
     FailureReason,
     Frame,
@@ -122,7 +126,7 @@ class ProposalFilter:
         self._routing = routing
         self._replica = replica
         self._loop = asyncio.get_running_loop()
-        self.fairness = RangeFairness(machine, self._loop.time)
+        self.fairness = RangeFairness(machine, lambda: replica.store.reader, self._loop.time)
         self._reservations = self.fairness.reservations
         self._paused_until = 0.0  # loop time in seconds
         self.on_prepare: Callable[[TransactionId], None] | None = None
@@ -142,13 +146,19 @@ class ProposalFilter:
         if isinstance(command, Mutation):
             if self._routing(command.key) != command.shard or command.shard >= machine.nshards:
                 return _BAD_COMMAND
+            if command.key.startswith(INDEX_ROWS):
+                return _BAD_COMMAND
             if (
                 has_disk_space
                 and machine.can_fast_admit(command.shard)
                 and self._reservations.is_idle
             ):
                 return None  # the common case
-        elif command.shard >= machine.nshards or not self._is_routed_correctly(command):
+        elif (
+            command.shard >= machine.nshards
+            or not self._is_routed_correctly(command)
+            or not index_writes.are_allowed(command, machine.nshards)
+        ):
             return _BAD_COMMAND
         refusal = machine.check_ownership(command.shard)
         if refusal is not None:
@@ -171,11 +181,14 @@ class ProposalFilter:
             self._replica.store.reader, command
         ):
             return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
-        return (
-            None
-            if has_disk_space or is_allowed_when_disk_full(command)
-            else FailureReason.DISK_FULL
-        )
+        if has_disk_space:
+            return None
+        if isinstance(command, IndexStep):  # A cleanup frees space.
+            head = row_head(ENTRY, command.prefix) + command.id
+            is_allowed = head not in machine.shards[command.shard].indexes.by_head
+        else:
+            is_allowed = is_allowed_when_disk_full(command)
+        return None if is_allowed else FailureReason.DISK_FULL
 
     def serves(self, shard: ShardId) -> bool:
         """Return whether `shard` is valid and served by this group."""
@@ -236,7 +249,7 @@ def _format_of(command: ClientRequest) -> int:
         return hinted_codec.FORMAT
     if isinstance(command, DeleteRange):
         return range_delete_codec.format_of(command)
-    if isinstance(command, Reserve):
+    if isinstance(command, Reserve | IndexStep):
         return range_codec.FORMAT
     if isinstance(command, OpenSessionFor):
         return 1  # users require format 4 on every node, and older nodes are then rejected
@@ -260,7 +273,11 @@ def _opens_session(proposal: Proposal) -> bool:
 
 
 def _are_all_deletes(writes: Sequence[BatchWrite | Addition]) -> bool:
-    return all(isinstance(write, BatchWrite) and write.op is Op.DELETE for write in writes)
+    """A change of a catalog counts as a delete, so that an index can be dropped."""
+    return all(
+        isinstance(write, BatchWrite) and (write.op is Op.DELETE or write.key.startswith(CATALOG))
+        for write in writes
+    )
 
 
 class IncomingShardWaiters:
@@ -454,7 +471,7 @@ class GroupServer:
         if proposals and may_expire and caller.deadline < self._loop.time():
             return Reply(Status.BUSY, self.machine.config_number)
         weights = None
-        if _has_ticket(proposals):
+        if _may_have_weight(proposals):
             writes, proposals, weights = self._admit_checks(writes, proposals, results)
         is_urgent = frame.is_urgent
         proposed = self._propose(proposals, weights, is_timed, is_urgent) if proposals else None
@@ -696,10 +713,12 @@ class GroupServer:
         return migration.TakeoverReply(taken_over, self.machine.config_number, staged, address)
 
 
-def _has_ticket(proposals: Sequence[Proposal]) -> bool:
-    """Return whether any of the commands may check a range."""
+def _may_have_weight(proposals: Sequence[Proposal]) -> bool:
+    """Return whether any of the commands may check a range or build an index."""
     for _, command in proposals:  # A generator would cost every frame more.
         if (type(command) is Commit or type(command) is Prepare) and command.ticket:
+            return True
+        if type(command) is IndexStep:
             return True
     return False
 

@@ -3,16 +3,20 @@
 from collections.abc import Callable, Hashable, Sequence
 from typing import TypeAlias
 
+from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.group.server.reservations import Request, Reservations, key_span
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import (
+    Addition,
     Batch,
+    BatchWrite,
     ClientRequest,
     Commit,
     DeleteRange,
     HintedWrite,
     Mutation,
+    Op,
     Prepare,
     Reserve,
     TransactionId,
@@ -27,10 +31,17 @@ _Part: TypeAlias = tuple[ShardId, Sequence[Span], Sequence[Span]]
 
 
 class RangeFairness:
-    """Decides which commands a leader defers. The commands' shards must exist."""
+    """Decides which commands a leader defers. The commands' shards must exist.
 
-    def __init__(self, machine: StoreMachine, clock: Callable[[], float]) -> None:
+    Args:
+        rows: Returns the applied rows, which show the entries that a write would change.
+    """
+
+    def __init__(
+        self, machine: StoreMachine, rows: Callable[[], Reader], clock: Callable[[], float]
+    ) -> None:
         self._machine = machine
+        self._rows = rows
         self.reservations = Reservations(clock)
 
     def reserve(self, command: Reserve) -> Answer | None:
@@ -63,7 +74,7 @@ class RangeFairness:
 
     def check(self, command: Writer) -> Answer | None:
         """Return the response that defers a new command, or None if it may be proposed."""
-        parts = _parts_of(command)
+        parts = [self._with_entries(part, command) for part in _parts_of(command)]
         request = _request_of(command, parts)
         if request.ticket and request.writes:  # An earlier attempt may have had no ticket.
             self.reservations.remove(request.writes[0])
@@ -89,18 +100,47 @@ class RangeFairness:
     def admit_expiry(self, shard: ShardId, keys: Sequence[bytes]) -> Sequence[bytes] | None:
         """Return None if all these keys may expire now, and otherwise those that may."""
         owner, txns = ("expiry", shard), self._machine.shards[shard].txns
+        entries = self._entries(shard, [BatchWrite(Op.DELETE, key) for key in keys])
         waiting = [
             key
             for key in keys
             if is_covered(key)
-            and (txns.is_range_locked(key) or not self.reservations.is_free(key, owner))
+            and any(
+                txns.is_range_locked(row) or not self.reservations.is_free(row, owner)
+                for row in (key, *entries.get(key, ()))
+            )
         ]
         if not waiting:
             self.reservations.remove(owner)
             return None
-        request = Request(owner, 0, (), [key_span(key) for key in waiting])
+        rows = [row for key in waiting for row in (key, *entries.get(key, ()))]
+        request = Request(owner, 0, (), [key_span(row) for row in rows])
         self.reservations.admit(request, meets_lock=True)
         return sorted({*keys} - {*waiting})
+
+    def _with_entries(self, part: _Part, command: Writer) -> _Part:
+        """Add the entries that a command changes in a shard to the ranges that it writes."""
+        shard, reads, writes = part
+        indexes = self._machine.shards[shard].indexes
+        if not writes or not indexes.prefixes:
+            return part
+        if isinstance(command, DeleteRange):
+            spans = [
+                span_of(head, b"", None)
+                for head, index in indexes.by_head.items()
+                if index.prefix.startswith(command.prefix)
+                or command.prefix.startswith(index.prefix)
+            ]
+        else:
+            entries = self._entries(shard, _writes_in(command, shard)).values()
+            spans = [key_span(entry) for each in entries for entry in each]
+        return shard, reads, [*writes, *spans]
+
+    def _entries(
+        self, shard: ShardId, writes: Sequence[BatchWrite | Addition]
+    ) -> dict[bytes, list[bytes]]:
+        indexes = self._machine.shards[shard].indexes
+        return indexes.affected_entries(self._rows(), writes) if indexes.prefixes else {}
 
     def _meets_lock(self, part: _Part, own: TransactionId | None) -> bool:
         shard, reads, writes = part
@@ -120,6 +160,16 @@ def _parts_of(command: Writer) -> list[_Part]:
         (shard, _non_empty(checked_spans(checks)), _spans_of([write.key for write in writes]))
         for shard, checks, writes in parts
     ]
+
+
+def _writes_in(
+    command: Mutation | HintedWrite | Batch | Commit | Prepare, shard: ShardId
+) -> Sequence[BatchWrite | Addition]:
+    if isinstance(command, Mutation | HintedWrite):
+        return [BatchWrite(command.op, command.key, command.value or b"")]
+    if isinstance(command, Commit):
+        return next(part.writes for part in command.parts if part.shard == shard)
+    return command.writes
 
 
 def _request_of(command: Writer, parts: Sequence[_Part]) -> Request:

@@ -35,10 +35,11 @@ from raft.errors import RaftError
 from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.group.server.group import REPLY_BYTES_MAX, GroupServer
-from shardkv.group.statemachine.rows import DATA_KEY_BYTES, row_versions
+from shardkv.group.statemachine.rows import DATA_KEY_BYTES, decode_row, row_versions
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.limits import MIB, PAGE_BYTES_MAX
 from shardkv.protocol.causal_tokens import ShardPosition
+from shardkv.protocol.indexes import ENTRY, head_of, join_record
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
     LIST_ROWS_MAX,
@@ -260,6 +261,7 @@ def served_spans(
     parts: list[ShardPage | Answer | ReadRejection] = []
     spans: list[Range] = []
     indexes: list[int] = []
+    head = head_of(frame.prefix) if frame.prefix.startswith(ENTRY) else None
     for (shard, _, position), span in zip(frame.cursors, found, strict=True):
         part: ShardPage | Answer | ReadRejection = _REPLY_FULL
         # Check ownership first, because a shard that is not served covers no token either.
@@ -267,6 +269,8 @@ def served_spans(
             part = machine.with_owner_hint(span, shard)
         elif position.epoch and not reads.covers(shard, position):
             part = ReadRejection(ReadFailureReason.BEHIND, reads.age_ms)
+        elif head is not None and (refusal := machine.check_listable(shard, head)) is not None:
+            part = refusal
         else:
             indexes.append(len(parts))
             spans.append(span)
@@ -299,16 +303,38 @@ def read_page(
             break
         parts[indexes[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
         del indexes[locked[1]], spans[locked[1]]
+    is_cut_short = end is not None
+    if frame.values and frame.prefix.startswith(ENTRY) and head_of(frame.prefix) is not None:
+        entries, rows = rows, _with_records(server, rows, bytes_max)
+        is_cut_short = is_cut_short or len(rows) < len(entries)
     pages_by_state: dict[tuple[int, bool], ShardPage] = {}
     for at, index in enumerate(indexes):
         if (more := merger.has_more(at)) is not None:
-            page_state = machine.epoch(shards[index]), more or end is not None
+            page_state = machine.epoch(shards[index]), more or is_cut_short
             if page_state not in pages_by_state:
                 pages_by_state[page_state] = ShardPage(*page_state)
             parts[index] = pages_by_state[page_state]
     return ListReply(
         Status.ANSWERED, machine.config_number, server.replica.applied, tuple(parts), rows
     )
+
+
+def _with_records(
+    server: GroupServer, entries: Sequence[ListEntry], bytes_left: int
+) -> tuple[ListEntry, ...]:
+    """Return as many entries of an index as fit in a page with their records (I8)."""
+    found: list[ListEntry] = []
+    for entry in entries:
+        if entry.is_prefix or entry.value is None:
+            raise BadFrame("the entries of an index cannot be listed with a delimiter")
+        row_key = server.machine.shards[server.routing(entry.key)].data_prefix + entry.value
+        row = server.replica.store.reader.get(row_key) or b""
+        joined = join_record(entry.value, decode_row(row_key, row).value or b"")
+        bytes_left -= len(entry.key) + len(joined) + ROW_OVERHEAD_BYTES
+        if bytes_left < 0 and found:
+            break
+        found.append(ListEntry(entry.key, entry.version, joined))
+    return tuple(found)
 
 
 def _truncate_spans(spans: Sequence[Range], end: bytes | None, reverse: bool) -> Sequence[Range]:

@@ -25,7 +25,7 @@ from shardkv.group.server.write_pacing import stored_bytes
 from shardkv.limits import BYTES_PER_COST, REPORTED_DELAY_SECONDS, RETRY_SECONDS
 from shardkv.protocol import migration
 from shardkv.protocol.admin import BadAdmin
-from shardkv.protocol.commands import ClientRequest, DeleteRange, Mutation
+from shardkv.protocol.commands import ClientRequest, DeleteRange, IndexStep, Mutation
 from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import (
     KV,
@@ -55,7 +55,7 @@ _FEATURE_NAMES: Final = {
     KV_3: "TTLs, locks and cross-group transactions",
     KV_4: "writes that keep a key's TTL and sub-second TTLs",
     KV_6: "large transactions",
-    KV_8: "ranges in transactions",
+    KV_8: "ranges in transactions and indexes",
 }
 INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
 _THIS_NODE: Final = Caller(OWN_PROCESS)
@@ -327,8 +327,8 @@ def decode_or_refuse(decode: Callable[[bytes], T], body: bytes) -> T:
 
 
 def _scan_cost(command: ClientRequest) -> int:
-    """Return the admission cost of the ranges that a command deletes or checks."""
-    if isinstance(command, DeleteRange):
+    """Return the admission cost of the ranges that a command deletes, indexes or checks."""
+    if isinstance(command, DeleteRange | IndexStep):
         return command.keys_max // DELETED_KEYS_PER_COST
     seeks, keys = checked_rows(command)
     return (SEEK_ROWS * seeks + keys) // CHECKED_ROWS_PER_COST

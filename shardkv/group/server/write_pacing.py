@@ -20,7 +20,7 @@ from labrpc.calls import BULK, Caller
 from raft.core.membership import members
 from raft.core.quorum import VoterConfig
 from raft.core.raft import Raft
-from shardkv.protocol.commands import DeleteRange
+from shardkv.protocol.commands import DeleteRange, IndexStep
 from shardkv.protocol.kv import Operation, Proposal
 from shardkv.protocol.monitoring import DebtReport
 
@@ -45,7 +45,7 @@ def stored_bytes(operations: Sequence[Operation]) -> int:
     for operation in operations:
         if isinstance(operation, Proposal):
             command = operation.command
-            rows = command.keys_max if isinstance(command, DeleteRange) else 1
+            rows = command.keys_max if isinstance(command, DeleteRange | IndexStep) else 1
             size += len(operation.data) + rows * ROW_BYTES
     return size
 

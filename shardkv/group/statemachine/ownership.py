@@ -56,6 +56,7 @@ from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig, ShardId
 from shardkv.group.statemachine import chunks, epochs, transitions
 from shardkv.group.statemachine.change_log import LATEST_BYTES_MAX
+from shardkv.group.statemachine.indexes import IndexingRows
 from shardkv.group.statemachine.phases import SETTLED_PHASES, Phase
 from shardkv.group.statemachine.rows import (
     ABSENT_RECORD,
@@ -259,8 +260,13 @@ class OwnedShards:
         return Answer(Code.WRONG_GROUP, (self.config_number,))
 
     def track_changes(self, held: HeldShard, rows: Rows) -> Rows:
-        """Return `rows`, with change tracking if the shard is being transferred (safeguard H01)."""
-        return rows if held.changes is None else held.changes.track(rows, self._index)
+        """Return the view of `rows` through which a command must change a shard.
+
+        It tracks changes during a transfer (safeguard H01), and maintains the shard's indexes (I1).
+        """
+        if held.changes is not None:
+            rows = held.changes.track(rows, self._index)
+        return IndexingRows(rows, held.indexes, held.data_prefix) if held.indexes.prefixes else rows
 
     def record(self, shard: ShardId) -> ShardRecord:
         return self.shards[shard].record

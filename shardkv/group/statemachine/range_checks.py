@@ -34,6 +34,7 @@ from shardkv.group.statemachine.rows import DATA_KEY_BYTES, after_prefix, row_ve
 from shardkv.limits import MIB, RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.protocol.commands import RangeState
 from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.range_checks import digest_of, is_covered
 from shardkv.types import Code
 
@@ -90,6 +91,8 @@ class RangeChecker:
     def _rows_in(self, at: int) -> Iterable[tuple[bytes, bytes]]:
         lo, hi = self._ranges[at]
         base = lo[:DATA_KEY_BYTES]
+        if lo.startswith(ENTRY, DATA_KEY_BYTES) and hi.startswith(ENTRY, DATA_KEY_BYTES):
+            return self._rows.range(lo, hi) if lo < hi else ()
         if at >= len(self._heads):
             return visible_rows(self._rows.range, base, lo, hi)
         rows, is_complete, _ = self._heads[at]

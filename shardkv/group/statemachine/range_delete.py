@@ -119,7 +119,7 @@ def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) 
         (head,) = heads(rows, [(lo, end)], command.keys_max, bytes_left, DATA_KEY_BYTES)
         keys = [key for key, _ in head.rows]
         has_heads = any(row.startswith(_HEADS, ROW_OVERHEAD_BYTES) for _, row in head.rows)
-        has_locked = has_locks and any(map(txns.is_locked, keys))
+        has_locked = has_locks and any(held.is_locked(rows, key) for key in keys)
         if are_ordinary(keys) and not has_heads and not has_locked:
             to_delete = keys
             examined = len(keys)
@@ -135,7 +135,7 @@ def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) 
         if action is _Action.DEFER:
             return Step(to_delete, highest, key, True)
         if action is _Action.DELETE:
-            if has_locks and txns.is_locked(key):
+            if has_locks and held.is_locked(rows, key):
                 resume, is_blocked = key, True
                 break
             to_delete.append(key)

@@ -28,7 +28,7 @@ again, writes accepted in the meantime would be acknowledged and then dropped. T
 with the rows, so a group that takes over the shard waits as well.
 """
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from raft.disk.stored_rows import stored_rows
@@ -39,6 +39,7 @@ from shardkv.group.statemachine.batches import BatchResults
 from shardkv.group.statemachine.change_log import ChangeLog, count_changes
 from shardkv.group.statemachine.epochs import config_of_version
 from shardkv.group.statemachine.idempotency import ExpiryCursor
+from shardkv.group.statemachine.indexes import ShardIndexes
 from shardkv.group.statemachine.key_history import KeyHistory
 from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.group.statemachine.rows import (
@@ -61,7 +62,15 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.group.statemachine.transaction_table import TransactionTable
 from shardkv.group.statemachine.ttl import TtlTable
-from shardkv.protocol.commands import NO_STAMP, WriteStamp
+from shardkv.protocol.commands import (
+    NO_STAMP,
+    Addition,
+    BatchWrite,
+    Check,
+    Op,
+    TransactionId,
+    WriteStamp,
+)
 from shardkv.types import NO_GENERATION, Generation, TransferId
 
 OUTGOING_PHASES: Final = (Phase.MOVING, Phase.LEAVING)
@@ -84,6 +93,7 @@ class HeldShard:
         "highest_deleted",
         "history",
         "id",
+        "indexes",
         "is_named",
         "prefix",
         "record",
@@ -119,6 +129,32 @@ class HeldShard:
         self.ttls = TtlTable(self.prefix, self.data_prefix)
         self.history = KeyHistory(self.prefix)  # for hinted writes
         self.txns = TransactionTable(self.prefix)  # for two-phase commit
+        self.indexes = ShardIndexes(self.data_prefix)
+
+    def has_conflict(
+        self,
+        rows: Reader,
+        checks: Sequence[Check],
+        writes: Sequence[BatchWrite | Addition],
+        own: TransactionId | None = None,
+    ) -> bool:
+        """Like `TransactionTable.has_conflict`, but include the entries that the writes change."""
+        txns = self.txns
+        if txns.has_conflict(checks, writes, own):
+            return True
+        if not (txns.range_locks and self.indexes.prefixes):
+            return False
+        affected = self.indexes.affected_entries(rows, writes).values()  # I3
+        return any(txns.is_range_locked(entry, own) for entries in affected for entry in entries)
+
+    def is_locked(self, rows: Reader, key: bytes) -> bool:
+        """Return whether a lock keeps a key from being deleted."""
+        return bool(self.txns.parts) and self.has_conflict(rows, (), (BatchWrite(Op.DELETE, key),))
+
+    def lock_entries(self, rows: Reader) -> None:
+        """Derive the locks on entries from all prepared parts (I2 in `indexes.py`)."""
+        for part in self.txns.stored_parts(rows):
+            self.txns.lock_entries(part, self.indexes.affected_entries(rows, part.writes))
 
     def start_change_log(self) -> None:
         """Start an empty change log for the record's new transfer ID.
@@ -227,6 +263,9 @@ class HeldShard:
             self.ttls.load(rows)
             self.txns.load(rows)
             self.history.load(rows)
+            self.indexes.load(rows)
+            if self.indexes.prefixes:
+                self.lock_entries(rows)
         elif not serves:
             self.ttls.is_loaded = False
         if record.phase not in OUTGOING_PHASES:

@@ -7,7 +7,8 @@ replica then stops instead of diverging.
 
 `apply` dispatches every command, and `_mutate` applies a plain put, append or delete. The base
 class `OwnedShards` handles shard ownership and migration. Transactions are in `transactions.py`
-(one group) and `two_phase_commit.py` (several groups), and key expiry is in `ttl_commands.py`.
+(one group) and `two_phase_commit.py` (several groups), key expiry is in `ttl_commands.py`, and
+indexes are in `indexes.py`.
 """
 
 from collections.abc import Iterator, Sequence
@@ -21,7 +22,7 @@ from raft.ports import Reader, Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
-from shardkv.group.statemachine import execution, ttl_commands, two_phase_commit
+from shardkv.group.statemachine import execution, index_builds, ttl_commands, two_phase_commit
 from shardkv.group.statemachine.idempotency import (
     IDEMPOTENCY_KEYS_MAX,
     IdempotencyStats,
@@ -65,6 +66,7 @@ from shardkv.protocol.commands import (
     Freeze,
     HintedWrite,
     IdempotencyKey,
+    IndexStep,
     Install,
     Mutation,
     Op,
@@ -82,6 +84,7 @@ from shardkv.protocol.commands import (
     WithShardTimes,
     WriteStamp,
 )
+from shardkv.protocol.indexes import CATALOG
 from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
@@ -107,6 +110,7 @@ ShardCommand: TypeAlias = (
     | ResolveOutcome
     | ForgetOutcomes
     | Reserve
+    | IndexStep
     | ExpireKeys
     | RenewTtls
     | OpenSession
@@ -332,6 +336,8 @@ class StoreMachine(OwnedShards):
                 return two_phase_commit.forget(self, held, command, rows)
             case Reserve():
                 return DONE
+            case IndexStep():
+                return index_builds.step(self, held, command, rows)
             case ExpireKeys():
                 return ttl_commands.expire(self, held, command, rows)
             case RenewTtls():
@@ -370,13 +376,13 @@ class StoreMachine(OwnedShards):
         self.client_writes += 1
         held = self.shards[command.shard]
         locked = False
-        if not held.can_fast_write:
+        op, _, session, seq, floor, key, value, if_version, idempotency_key = command
+        if not held.can_fast_write or key.startswith(held.indexes.prefixes):
             if not held.serves:
                 return self.not_served(held)
-            if held.changes is not None:
-                rows = held.changes.track(rows, self._index)
-            locked = held.txns.is_locked(command.key)
-        op, _, session, seq, floor, key, value, if_version, idempotency_key = command
+            rows = self.track_changes(held, rows)
+            if held.txns.parts:
+                locked = held.has_conflict(rows, (), (BatchWrite(op, key, value),))
         identity = command if len(key) + len(value) <= LAZY_DIGEST_BYTES_MAX else command.digest
         outcome = held.sessions.check(rows, session, seq, floor, identity)
         if outcome is _FRESH:
@@ -427,7 +433,9 @@ class StoreMachine(OwnedShards):
             return decode_answer(outcome.result)
         if outcome is not SequenceCheck.FRESH:
             return execution.session_rejection(self, outcome)
-        if held.txns.is_locked(command.key):
+        if held.has_conflict(
+            rows, (), (BatchWrite(command.op, command.key, command.value or b""),)
+        ):
             return LOCKED
         answer = self._write_if_unchanged(held, command, rows)
         held.sessions.record(rows, session, seq, floor, digest, answer)
@@ -472,7 +480,7 @@ class StoreMachine(OwnedShards):
         digest = batch.digest
         outcome = held.sessions.check(rows, session, seq, floor, digest)
         if outcome is SequenceCheck.FRESH:
-            if held.txns.has_conflict((), batch.writes):
+            if held.has_conflict(rows, (), batch.writes):
                 return LOCKED
             answer = (
                 self._write_all(held, batch.writes, rows)
@@ -617,7 +625,10 @@ class StoreMachine(OwnedShards):
             return not self.shards[command.shard].txns.has_conflict((), command.writes)
         if command.participants:
             return True
-        return not two_phase_commit.has_lock_conflict(self, command.parts)
+        for shard, checks, writes in command.parts:
+            if self.shards[shard].txns.has_conflict(checks, writes):
+                return False
+        return True
 
     def is_unsafe_at_level(self, rows: Reader, command: DeleteRange) -> bool:
         """Return whether a new step must wait for level 7, because it would damage a collection."""
@@ -637,6 +648,14 @@ class StoreMachine(OwnedShards):
         return verdict is SequenceCheck.FRESH
 
     # Listing
+
+    def check_listable(self, shard: ShardId, head: bytes) -> Answer | None:
+        """Return the rejection for a listing of an index's entries in a served shard (I6)."""
+        held = self.shards[shard]
+        if head in held.indexes.listable:
+            return None
+        is_changing = any(key.startswith(CATALOG) for key in tuple(held.txns.write_locks))
+        return LOCKED if is_changing else Answer(Code.NO_INDEX)
 
     def first_locked(
         self, shards: Sequence[ShardId], spans: Sequence[Range], *, reverse: bool = False

@@ -16,7 +16,7 @@ slot, so that deleted rows do not build up a long range of tombstones:
 """
 
 from bisect import insort
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -92,6 +92,7 @@ class TransactionTable:
     __slots__ = (
         "_cached_parts",
         "_commit_slots",
+        "_entry_locks",
         "_part_slots",
         "_prefix",
         "_read_locks",
@@ -118,10 +119,11 @@ class TransactionTable:
         self.commit_records: dict[TransactionId, tuple[ShardId, ...]] = {}
         """The commit records, each with its participant shards."""
         self.write_locks: dict[bytes, TransactionId] = {}
-        """The write-locked keys, each with the transaction that will write it."""
+        """The write-locked keys and entries, each with the transaction that will write it."""
         self.range_locks: list[tuple[TransactionId, bytes, bytes]] = []
         """The locked ranges, each as its transaction and its bounds (`range_checks.py`)."""
         self._read_locks: dict[bytes, int] = {}  # key -> number of parts that read-lock it
+        self._entry_locks: dict[bytes, Sequence[bytes]] = {}  # record -> its write-locked entries
         self._part_slots = _SlotAllocator()
         self._commit_slots = _SlotAllocator()
 
@@ -212,7 +214,25 @@ class TransactionTable:
         for lo, hi in part.ranges:
             self.range_locks.append((part.id, lo, hi))
 
+    def lock_entries(self, part: PreparedPart, entries: Mapping[bytes, Sequence[bytes]]) -> None:
+        """Write-lock the entries of a part's records, in place of those that it locked before."""
+        for key in {write.key: None for write in part.writes}:
+            outdated = self._entry_locks.pop(key, ())
+            locked = entries.get(key, ())
+            if locked:
+                self._entry_locks[key] = locked
+            for entry in locked:
+                self.write_locks[entry] = part.id
+            for entry in outdated:
+                if entry not in locked:
+                    del self.write_locks[entry]
+
     # Prepared parts
+
+    def stored_parts(self, rows: Reader) -> list[PreparedPart]:
+        """Return all parts and pieces."""
+        found = rows.range(self._prefix + PARTS, self._prefix + _END) if self.parts else ()
+        return [decode_part(key, row) for key, row in found]
 
     def can_add_part(self, id_: TransactionId, is_piece: bool) -> bool:
         """Return whether the shard can hold another part. Only pieces may share an ID."""
@@ -256,6 +276,8 @@ class TransactionTable:
                 del self.pieces[id_]
         for write in part.writes:
             self.write_locks.pop(write.key, None)
+        if self._entry_locks:
+            self.lock_entries(part, {})
         for checked in part.checked:
             self._read_locks[checked] -= 1
             if not self._read_locks[checked]:

@@ -74,13 +74,14 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
         versions: list[int] = []
         for shard, _, writes in parts:
             if writes:
-                versions += _put_all(machine.shards[shard], cast(Puts, writes), rows)
+                held = machine.shards[shard]
+                versions += _put_all(held, cast(Puts, writes), machine.track_changes(held, rows))
         return Answer(_OK, tuple(versions))
     parts = tuple([part for part in parts if part.writes])
     if len(parts) == 1 and len(parts[0].writes) == 1:
         held, write = machine.shards[parts[0].shard], parts[0].writes[0]
         if held.changes is None and write.ttl_ms != KEEP_TTL_MS:
-            return _write_alone(machine, held, write, rows)
+            return _write_alone(machine, held, write, machine.track_changes(held, rows))
     shards = [machine.shards[part.shard] for part in parts]
     highest = [(held.highest, held.highest_deleted) for held in shards]
     overlays = [Overlay(rows) for _ in parts]

@@ -94,7 +94,10 @@ def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Row
         tracked.delete(held.data_prefix + key)
         held.add_tombstone(key, tracked)
 
-    expired = held.ttls.expire(tracked, command.limit, command.keys, held.txns.is_locked, delete)
+    def is_locked(key: bytes) -> bool:
+        return held.is_locked(tracked, key)
+
+    expired = held.ttls.expire(tracked, command.limit, command.keys, is_locked, delete)
     return Answer(Code.OK, (expired,))
 
 

@@ -57,7 +57,8 @@ READ (key was checked)     allowed    waits          allowed              reject
 WRITE (write is pending)   waits      waits          rejected             rejected
 =========================  =========  =============  ===================  ===================
 
-A checked range has a READ lock on all of its keys, present or not (`range_checks.py`).
+A checked range has a READ lock on all of its keys, present or not (`range_checks.py`). A
+write also locks the entries of its key (`indexes.py`).
 
 A transaction within one group is a `Commit` without participants (`transactions.py`).
 `transaction_table.py` stores the prepared parts, locks and commit records.
@@ -70,7 +71,7 @@ from raft.disk.overlay import Overlay
 from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Rows
 from shardctrler.machine import SESSIONS_SKIPPED
-from shardkv.group.statemachine import execution, transactions
+from shardkv.group.statemachine import execution, index_builds, transactions
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
     ROW_OVERHEAD_BYTES,
@@ -131,12 +132,14 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
     for part in command.parts:
         if part.shard >= machine.nshards or not machine.shards[part.shard].serves:
             return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
-    if has_lock_conflict(machine, command.parts):
+    if _has_lock_conflict(machine, command.parts, rows):
         if not participants:
             return LOCKED
         answer = _LOCK_CONFLICT
     elif participants and not home.txns.can_record_commit:
         answer = _LOCK_CONFLICT
+    elif command.ticket:
+        answer = _transact_with_indexes(machine, command, rows)
     elif command.idempotency_key is None:
         answer = transactions.transact(machine, command.parts, rows)
     else:
@@ -149,13 +152,26 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
     return answer
 
 
-def has_lock_conflict(machine: OwnedShards, parts: Sequence[Participant]) -> bool:
+def _has_lock_conflict(machine: OwnedShards, parts: Sequence[Participant], rows: Rows) -> bool:
     shards = machine.shards
     for shard, checks, writes in parts:
-        txns = shards[shard].txns
-        if txns.parts and txns.has_conflict(checks, writes):
+        held = shards[shard]
+        if held.txns.parts and held.has_conflict(rows, checks, writes):
             return True
     return False
+
+
+def _transact_with_indexes(machine: OwnedShards, command: Commit, rows: Rows) -> Answer:
+    """Apply the parts of a transaction of format 8, which may write the rows of indexes."""
+    writing = [(machine.shards[shard], writes) for shard, _, writes in command.parts if writes]
+    for held, writes in writing:
+        if (rejection := index_builds.check_index_writes(held, writes)) is not None:
+            return rejection
+    answer = transactions.transact(machine, command.parts, rows)
+    if answer.code is _OK:
+        for held, writes in writing:
+            index_builds.after_writes(machine, held, writes, machine.track_changes(held, rows))
+    return answer
 
 
 def _predates_recovery(held: HeldShard, session: SessionId, rows: Rows) -> bool:
@@ -239,8 +255,10 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     id_ = command.id
     writes = command.writes
     is_piece = command.is_piece
-    if not txns.can_add_part(id_, is_piece) or txns.has_conflict(command.checks, writes, id_):
+    if not txns.can_add_part(id_, is_piece) or held.has_conflict(rows, command.checks, writes, id_):
         return _LOCK_CONFLICT
+    if command.ticket and (rejection := index_builds.check_index_writes(held, writes)) is not None:
+        return rejection
     if (rejection := transactions.failed_check(machine, (command.part,), rows)) is not None:
         return rejection
     highest = held.highest, held.highest_deleted
@@ -266,6 +284,8 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     ranges = tuple(checked_spans(command.checks)) if command.ticket else ()
     part = PreparedPart(id_, command.home_floor, checked, tuple(prepared), is_piece, ranges)
     txns.add_part(rows, part)
+    if held.indexes.prefixes:
+        txns.lock_entries(part, held.indexes.affected_entries(rows, part.writes))  # I2
     held.update_fast_paths()
     machine.parts_prepared += 1
     return Answer(Code.OK, tuple(details))
@@ -294,8 +314,10 @@ def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -
     if part is not None:
         held.update_fast_paths()
         ttl_starts_now = machine.level >= TTL_AT_FINISH_LEVEL
-        for write in part.writes if command.committed else ():
-            _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
+        if command.committed:
+            for write in part.writes:
+                _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
+            index_builds.after_writes(machine, held, part.writes, rows)
         if part.is_piece and command.id in held.txns.parts:
             return LOCKED  # the sender repeats the command for the next piece
     return DONE

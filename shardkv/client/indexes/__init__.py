@@ -1,0 +1,1 @@
+"""The client's side of indexes: catalogs, builds, query plans and unique values."""

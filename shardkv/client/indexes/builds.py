@@ -1,0 +1,218 @@
+"""Creates, drops and describes the indexes of a prefix.
+
+Every change of a catalog is one transaction that checks and writes all of its copies. The copies
+therefore agree unless a shard has lost data, and any number of clients may work on the same index.
+
+1. `building`: the shards maintain the entries of new writes. The client sends each shard steps that
+   index its older records (`statemachine/index_builds.py`).
+2. `ready`: queries may use the index.
+
+A drop removes the index from the catalog, and steps then delete its rows. All progress is stored in
+the shards, so the next call continues whatever a crashed client has left.
+
+**Pacing.** Steps have bulk priority. Each blocks a replica for a few milliseconds, and only one
+full step is in flight, so other requests run between them. The first step in each shard is small
+and many run at once, so that an index of a few records is ready quickly.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from labrpc.calls import BULK
+from shardctrler.types import ShardId
+from shardkv.client.engine.arguments import check_progress
+from shardkv.client.engine.group_calls import gather_all
+from shardkv.client.engine.priority import prioritized
+from shardkv.client.indexes.catalogs import IndexClient, catalog_keys, list_rows
+from shardkv.client.views.records import IndexInfo
+from shardkv.errors import CheckFailed, InvalidArgument
+from shardkv.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
+from shardkv.protocol.commands import BatchWrite, Check, CheckKind, IndexStep, Op
+from shardkv.protocol.indexes import (
+    CATALOG,
+    ID_BYTES,
+    PROGRESS,
+    Index,
+    IndexState,
+    check_fields,
+    check_prefix,
+    decode_catalog,
+    encode_catalog,
+    row_head,
+)
+
+FIRST_STEP_KEYS: Final = 16
+CONCURRENT_SHARDS: Final = 16
+
+
+class _Copies(NamedTuple):
+    """All copies of a catalog.
+
+    Attributes:
+        versions: The version of each copy, by its key.
+        indexes: Every index that a copy has.
+        incomplete: Those on which the copies disagree.
+    """
+
+    versions: dict[bytes, int]
+    indexes: list[Index]
+    incomplete: list[Index]
+
+    def find(self, fields: tuple[str, ...], is_unique: bool) -> Index | None:
+        matching = (
+            each for each in self.indexes if (each.fields, each.is_unique) == (fields, is_unique)
+        )
+        return next(matching, None)
+
+
+class PrefixIndexes:
+    """One call of `create_index`, `drop_index` or `indexes`, which `View` documents.
+
+    Args:
+        timeout: The timeout of each request.
+        progress: Called with the number of rows that the steps have examined so far.
+    """
+
+    def __init__(
+        self,
+        client: IndexClient,
+        prefix: bytes,
+        timeout: float | None = None,
+        progress: Callable[[int], object] | None = None,
+    ) -> None:
+        check_prefix(prefix)
+        self._client = client
+        self._prefix = prefix
+        self._timeout = timeout
+        self._progress = check_progress(progress)
+        self._examined = 0
+
+    async def describe(self) -> list[IndexInfo]:
+        copies = await self._read_copies()
+        return [
+            IndexInfo(
+                index.fields,
+                index.is_unique,
+                (IndexState.BUILDING if index in copies.incomplete else index.state).value,
+            )
+            for index in copies.indexes
+        ]
+
+    async def create(self, fields: Sequence[object], unique: object) -> None:
+        names, is_unique = check_fields(fields), _check_flag(unique)
+        while True:
+            copies = await self._read_copies()
+            index = copies.find(names, is_unique)
+            if index is None:
+                if len(copies.indexes) >= INDEXES_MAX:
+                    raise InvalidArgument(f"a prefix is limited to {INDEXES_MAX} indexes")
+                await self._replace(copies, [*copies.indexes, self._new_index(names, is_unique)])
+            elif index in copies.incomplete:
+                await self._replace(copies, copies.indexes)
+            elif index.state is IndexState.READY:
+                await self._finish_cleanups()
+                return
+            else:
+                await self._run_steps(index.id)
+                await self._advance(copies, index, IndexState.READY)
+
+    async def drop(self, fields: Sequence[object], unique: object) -> bool:
+        names, is_unique = check_fields(fields), _check_flag(unique)
+        while True:
+            copies = await self._read_copies()
+            index = copies.find(names, is_unique)
+            if index is None or await self._remove(copies, index):
+                await self._finish_cleanups()
+                return index is not None
+
+    async def _read_copies(self) -> _Copies:
+        """Read the copies. If a concurrent change makes them disagree, `_replace` fails."""
+        keys = await catalog_keys(self._client, self._prefix, self._timeout)
+        versions = dict.fromkeys(keys.values(), 0)
+        values: dict[bytes | None, int] = {}  # The number of copies with each value.
+        head = row_head(CATALOG, self._prefix)
+        async for key, version, value in list_rows(self._client, head, self._timeout, values=True):
+            versions[key] = version
+            values[value] = values.get(value, 0) + 1
+        indexes: dict[tuple[tuple[str, ...], bool], Index] = {}
+        counts: dict[tuple[bytes, IndexState], int] = {}
+        for value, count in values.items():
+            for index in decode_catalog(self._prefix, value):
+                indexes.setdefault((index.fields, index.is_unique), index)
+                counts[index.id, index.state] = counts.get((index.id, index.state), 0) + count
+        found = [*indexes.values()]
+        incomplete = [each for each in found if counts[each.id, each.state] < len(keys)]
+        return _Copies(versions, found, incomplete)
+
+    async def _replace(self, copies: _Copies, indexes: Sequence[Index]) -> bool:
+        """Write all copies, and return False if one has changed.
+
+        An index that a shard has lost starts again under a new ID.
+        """
+        kept = [
+            self._new_index(each.fields, each.is_unique) if each in copies.incomplete else each
+            for each in indexes
+        ]
+        op, value = (Op.PUT, encode_catalog(kept)) if kept else (Op.DELETE, b"")
+        checks = [Check(CheckKind.VERSION, key, number) for key, number in copies.versions.items()]
+        writes = [BatchWrite(op, key, value) for key in copies.versions]
+        try:
+            await self._client.transact_with_indexes(checks, writes, self._timeout)
+        except CheckFailed:
+            return False
+        finally:
+            self._client.catalogs.pop(self._prefix, None)
+        return True
+
+    async def _advance(self, copies: _Copies, index: Index, state: IndexState) -> None:
+        changed = [each.in_state(state) if each is index else each for each in copies.indexes]
+        await self._replace(copies, changed)
+
+    async def _remove(self, copies: _Copies, index: Index) -> bool:
+        """Drop an index and delete its rows. Return False if the catalog has changed."""
+        if not await self._replace(copies, [each for each in copies.indexes if each is not index]):
+            return False
+        await self._run_steps(index.id)
+        return True
+
+    def _new_index(self, fields: tuple[str, ...], is_unique: bool) -> Index:
+        id_ = b"%0*x" % (ID_BYTES, self._client.rng.getrandbits(4 * ID_BYTES))
+        return Index(self._prefix, id_, fields, is_unique, IndexState.BUILDING)
+
+    async def _finish_cleanups(self) -> None:
+        """Delete the rows of indexes whose drop was interrupted."""
+        head = row_head(PROGRESS, self._prefix)
+        rows = list_rows(self._client, head, self._timeout, values=False)
+        unfinished = {row.key[len(head) : len(head) + ID_BYTES] async for row in rows}
+        if unfinished:
+            building = {index.id for index in (await self._read_copies()).indexes}
+            for id_ in sorted(unfinished - building):
+                await self._run_steps(id_)
+
+    async def _run_steps(self, id_: bytes) -> None:
+        """Return once no shard has work left for an index."""
+        shards = [*await catalog_keys(self._client, self._prefix, self._timeout)]
+        with prioritized(BULK):
+            for begin in range(0, len(shards), CONCURRENT_SHARDS):
+                wave = shards[begin : begin + CONCURRENT_SHARDS]
+                done = await gather_all([self._step(shard, id_, FIRST_STEP_KEYS) for shard in wave])
+                for shard, is_done in zip(wave, done, strict=True):
+                    while not is_done:
+                        is_done = await self._step(shard, id_, INDEX_STEP_KEYS_MAX)
+
+    async def _step(self, shard: ShardId, id_: bytes, keys_max: int) -> bool:
+        """Run one step, and return whether the shard has finished."""
+        command = IndexStep(shard, self._prefix, id_, keys_max)
+        examined, is_done = (await self._client.run_index_step(command, self._timeout)).details
+        if examined:
+            self._examined += examined
+            self._progress(self._examined)
+        return bool(is_done)
+
+
+def _check_flag(unique: object) -> bool:
+    if type(unique) is not bool:
+        raise InvalidArgument(f"unique must be True or False, not {unique!r:.40}")
+    if unique:
+        raise InvalidArgument("unique indexes are not supported")
+    return unique

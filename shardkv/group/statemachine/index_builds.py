@@ -1,0 +1,157 @@
+"""Changes of a shard's catalogs, and the bounded steps that build an index or remove its rows.
+
+A transaction changes all copies of a catalog at once (`shardkv/client/indexes/builds.py`). For each
+index that appears or disappears, the shard then writes a progress row. An `IndexStep` continues
+from that row, and deletes it when the work is done. Steps need no session, because a duplicate only
+does the next piece of work, so any client can continue after a crash.
+
+**Invariant: an index in the catalog has an entry for every record before its progress row's
+cursor, and for every record if it has no progress row.** Writes maintain entries from the moment
+that the index is in the catalog (I1 in `indexes.py`).
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raft.disk.range_heads import RangeHead, heads
+from raft.ports import Rows
+from shardkv.group.statemachine.indexes import KeyWrite
+from shardkv.group.statemachine.ownership import OwnedShards
+from shardkv.group.statemachine.rows import (
+    DATA_KEY_BYTES,
+    ROW_OVERHEAD_BYTES,
+    after_prefix,
+    encode_row,
+)
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.limits import INDEXES_MAX, KIB
+from shardkv.protocol.commands import Addition, BatchWrite, IndexStep, Op
+from shardkv.protocol.indexes import (
+    CATALOG,
+    ENTRY,
+    GUARD,
+    PROGRESS,
+    REVERSE,
+    Index,
+    decode_catalog,
+    prefix_of,
+    row_head,
+    shard_tags,
+    with_kind,
+)
+from shardkv.protocol.range_codec import FORMAT
+from shardkv.types import LOCKED, Answer, Code
+
+BYTES_PER_KEY: Final = KIB
+"""A step ends once it has read this many bytes for each key that it may examine."""
+
+
+def check_index_writes(held: HeldShard, writes: Sequence[BatchWrite | Addition]) -> Answer | None:
+    """Return the rejection of a transaction that would give the shard too many indexes."""
+    catalogs = {
+        prefix: len(decode_catalog(prefix, write.value if write.op is Op.PUT else None))
+        for write in writes
+        if write.key.startswith(CATALOG)
+        and isinstance(write, BatchWrite)
+        and (prefix := prefix_of(write.key)) is not None
+    }
+    if not catalogs:
+        return None
+    existing = held.indexes.by_head.values()
+    total = sum(catalogs.values()) + sum([index.prefix not in catalogs for index in existing])
+    return Answer(Code.TOO_MANY_INDEXES) if total > max(INDEXES_MAX, len(existing)) else None
+
+
+def after_writes(
+    machine: OwnedShards, held: HeldShard, writes: Sequence[KeyWrite | Addition], rows: Rows
+) -> None:
+    """Adopt the catalogs that a transaction has just written, if any."""
+    if not [write for write in writes if write.key.startswith(CATALOG)]:  # faster than `any`
+        return
+    before = held.indexes.by_head
+    held.indexes.load(rows)
+    after = held.indexes.by_head
+    for head in [*before, *after]:
+        if (head in before) != (head in after):
+            _store_progress(held, rows, _progress_key(machine, held, head), b"")
+    held.lock_entries(rows)
+
+
+def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) -> Answer:
+    """Do the next piece of an index's build or cleanup.
+
+    The result's details are the number of rows examined, and 1 if the shard has finished.
+    """
+    if machine.level < FORMAT:
+        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+    if not held.serves:
+        return machine.not_served(held)
+    catalog = row_head(CATALOG, command.prefix) + shard_tags(machine.nshards)[held.id]
+    if catalog in held.txns.write_locks:
+        return LOCKED  # The change may have committed, and then the shard has work to do.
+    rows = machine.track_changes(held, rows)
+    head = row_head(ENTRY, command.prefix) + command.id
+    progress_key = _progress_key(machine, held, head)
+    progress = rows.get(progress_key)
+    if progress is None:
+        return Answer(Code.OK, (0, 1))
+    cursor, index = progress[ROW_OVERHEAD_BYTES:], held.indexes.by_head.get(head)
+    if index is None:
+        examined, resume = _clean_up(held, rows, head, cursor, command.keys_max)
+    else:
+        examined, resume = _build(held, rows, index, cursor, command.keys_max)
+    if resume is None:
+        rows.delete(progress_key)
+    elif examined:
+        _store_progress(held, rows, progress_key, resume)
+    else:
+        return LOCKED
+    return Answer(Code.OK, (examined, int(resume is None)))
+
+
+def _build(
+    held: HeldShard, rows: Rows, index: Index, cursor: bytes, keys_max: int
+) -> tuple[int, bytes | None]:
+    found, resume = _next_rows(held, rows, index.prefix, cursor, keys_max)
+    for key, row in found.rows:
+        if index in held.indexes.covering(key):
+            held.indexes.add(rows, [index], key, row)
+    return len(found.rows), resume
+
+
+def _clean_up(
+    held: HeldShard, rows: Rows, head: bytes, cursor: bytes, keys_max: int
+) -> tuple[int, bytes | None]:
+    examined = 0
+    for kind in (ENTRY, GUARD, REVERSE):  # in key order, so that one cursor serves them all
+        found, resume = _next_rows(held, rows, with_kind(kind, head), cursor, keys_max)
+        for key, _ in found.rows:
+            rows.delete(held.data_prefix + key)
+        examined += len(found.rows)
+        if resume is not None:
+            return examined, resume
+    return examined, None
+
+
+def _next_rows(
+    held: HeldShard, rows: Rows, prefix: bytes, cursor: bytes, keys_max: int
+) -> tuple[RangeHead, bytes | None]:
+    """Return the first rows of a prefix from `cursor` on, and where the next ones start (I5)."""
+    base, start = held.data_prefix, max(prefix, cursor)
+    locked = [key for key in held.txns.write_locks if key >= start and key.startswith(prefix)]
+    lo = base + start
+    hi = base + min(locked) if locked else max(lo, after_prefix(base + prefix))
+    (found,) = heads(rows, [(lo, hi)], keys_max, keys_max * BYTES_PER_KEY, DATA_KEY_BYTES)
+    if not found.is_complete:
+        return found, found.rows[-1][0] + b"\0"
+    return found, min(locked, default=None)
+
+
+def _progress_key(machine: OwnedShards, held: HeldShard, head: bytes) -> bytes:
+    return held.data_prefix + with_kind(PROGRESS, head) + shard_tags(machine.nshards)[held.id]
+
+
+def _store_progress(held: HeldShard, rows: Rows, row_key: bytes, cursor: bytes) -> None:
+    version = held.highest + 1
+    held.record_version(version, rows)
+    rows.put(row_key, encode_row(version, cursor))

@@ -1,0 +1,214 @@
+"""The indexes of one shard, which it maintains from the JSON values of its own records.
+
+**Invariant: after every command, the entries of each index that is past `building` are a function
+of the shard's records.** Clients never write entries, so it holds whichever program writes, and for
+expiry and range deletes. `protocol/indexes.py` defines the rows. The rules are:
+
+- **I1.** Every command changes records through `IndexingRows`, which updates their entries in the
+  same batch.
+- **I2.** A prepared write also locks the old and new entries of its record. Queries and range
+  checks therefore wait for it. These locks are not stored: they are a function of the prepared
+  part, the locked records and the catalog, and are derived again when the catalog changes.
+- **I3.** A write, expiry or range delete conflicts with a range lock on the old or new entry.
+- **I4.** An entry has its record's version, so a range check of entries covers the records too.
+- **I5.** A step of a build never passes a write-locked key (`index_builds.py`), so it does not
+  change what I2 derives.
+- **I6.** A shard lists only the entries of an index that it has, and that is past `building`.
+- **I7.** A query in a transaction also checks a copy of the catalog, because a range lock protects
+  nothing once its index is dropped (`shardkv/client/indexes/entry_listing.py`).
+- **I8.** A listing returns each entry with its record, read from the same state.
+
+To find an old entry, a shard parses the old value. A large record has a reverse row instead.
+Otherwise, one short command that deletes hundreds of them would stall every replica for seconds.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, Protocol
+
+from raft.ports import LazyRow, LazyWrite, Reader, Rows
+from shardkv.errors import InvalidArgument
+from shardkv.group.statemachine.rows import (
+    DATA_KEY_BYTES,
+    ROW_OVERHEAD_BYTES,
+    RowDamaged,
+    after_prefix,
+)
+from shardkv.limits import KIB
+from shardkv.protocol.commands import Addition, Op
+from shardkv.protocol.index_terms import parse
+from shardkv.protocol.indexes import (
+    CATALOG,
+    Index,
+    IndexState,
+    decode_catalog,
+    prefix_of,
+    row_head,
+)
+from shardkv.protocol.internal_keys import form_of
+
+PARSED_ROW_BYTES_MAX: Final = 2 * KIB
+"""A record with a larger row has reverse rows. This is part of the stored format."""
+
+
+class KeyWrite(Protocol):
+    """A write that a command or a prepared part contains."""
+
+    @property
+    def op(self) -> Op: ...
+    @property
+    def key(self) -> bytes: ...
+    @property
+    def value(self) -> bytes: ...
+
+
+class ShardIndexes:
+    """The catalogs of one shard copy. The in-memory state mirrors the rows while it is served.
+
+    Attributes:
+        by_head: Every index, by `Index.head`.
+        listable: The heads of those that have all of their entries (I6).
+        prefixes: The indexed prefixes.
+        tag: The hash tag that routes to this shard, or empty if it has no index.
+    """
+
+    __slots__ = ("_base", "by_head", "listable", "prefixes", "tag")
+
+    def __init__(self, data_prefix: bytes) -> None:
+        self._base = data_prefix
+        self.by_head: dict[bytes, Index] = {}
+        self.listable: frozenset[bytes] = frozenset()
+        self.prefixes: tuple[bytes, ...] = ()
+        self.tag = b""
+
+    def load(self, rows: Reader) -> None:
+        """Read the catalogs.
+
+        Raises:
+            RowDamaged: A catalog is malformed.
+        """
+        found: dict[bytes, Index] = {}
+        lo = self._base + CATALOG
+        for row_key, row in rows.range(lo, after_prefix(lo)):
+            key = row_key[DATA_KEY_BYTES:]
+            if (prefix := prefix_of(key)) is None:
+                continue  # Before feature level 8, an administrator could write any reserved key.
+            try:
+                indexes = decode_catalog(prefix, row[ROW_OVERHEAD_BYTES:])
+            except InvalidArgument:
+                raise RowDamaged(row_key, row) from None
+            found.update({index.head: index for index in indexes})
+            self.tag = key[len(row_head(CATALOG, prefix)) :]
+        self.by_head = found
+        self.listable = frozenset(
+            [head for head, index in found.items() if index.state is not IndexState.BUILDING]
+        )
+        self.prefixes = tuple({index.prefix: None for index in found.values()})
+
+    def covering(self, key: bytes) -> list[Index]:
+        """Return the indexes in which a key may have an entry."""
+        if not key.startswith(self.prefixes) or form_of(key) is not None:
+            return []
+        return [index for index in self.by_head.values() if key.startswith(index.prefix)]
+
+    def entries(self, indexes: Sequence[Index], key: bytes, value: bytes | None) -> list[bytes]:
+        """Return a value's entry in each of the indexes, or none if it is not a document."""
+        document = parse(value)
+        if document is None:
+            return []
+        return [index.entry(key, document, self.tag) for index in indexes]
+
+    def stored_entries(
+        self, rows: Reader, indexes: Sequence[Index], key: bytes, row: bytes | None
+    ) -> list[bytes]:
+        """Return the entries that a record's stored row has, or will have once they are built."""
+        if row is None:
+            return []
+        if len(row) <= PARSED_ROW_BYTES_MAX:
+            return self.entries(indexes, key, row[ROW_OVERHEAD_BYTES:])
+        found = [rows.get(self._base + index.reverse_key(key, self.tag)) for index in indexes]
+        return [reverse[ROW_OVERHEAD_BYTES:] for reverse in found if reverse is not None]
+
+    def affected_entries(
+        self, rows: Reader, writes: Sequence[KeyWrite | Addition]
+    ) -> dict[bytes, list[bytes]]:
+        """Return the old and new entries of each record that these writes would change (I2, I3)."""
+        values: dict[bytes, bytes] = {}
+        for write in writes:
+            key = write.key
+            if not key.startswith(self.prefixes):
+                continue
+            if isinstance(write, Addition) or write.op is Op.DELETE:
+                values[key] = b""  # A number is no document either.
+            elif write.op is Op.PUT:
+                values[key] = write.value
+            elif key in values:
+                values[key] += write.value
+            else:
+                values[key] = (rows.get(self._base + key) or b"")[ROW_OVERHEAD_BYTES:] + write.value
+        found: dict[bytes, list[bytes]] = {}
+        for key, value in values.items():
+            indexes = self.covering(key)
+            old = self.stored_entries(rows, indexes, key, rows.get(self._base + key))
+            found[key] = [*dict.fromkeys(old + self.entries(indexes, key, value))]
+        return found
+
+    def update(self, rows: Rows, key: bytes, row: bytes | None) -> None:
+        """Change a key's entries, before its row is replaced by `row` or deleted (I1)."""
+        indexes = self.covering(key)
+        if not indexes:
+            return
+        base = self._base
+        stored = rows.get(base + key)
+        old = self.stored_entries(rows, indexes, key, stored)
+        if stored is not None and old and len(stored) > PARSED_ROW_BYTES_MAX:
+            for index in indexes:
+                rows.delete(base + index.reverse_key(key, self.tag))
+        new = [] if row is None else self.add(rows, indexes, key, row)
+        for entry in old:
+            if entry not in new:
+                rows.delete(base + entry)
+
+    def add(self, rows: Rows, indexes: Sequence[Index], key: bytes, row: bytes) -> list[bytes]:
+        """Write the entries of a record's row, and return them."""
+        base, header = self._base, row[:ROW_OVERHEAD_BYTES]  # The header has the version (I4).
+        entries = self.entries(indexes, key, row[ROW_OVERHEAD_BYTES:])
+        for at, entry in enumerate(entries):
+            rows.put(base + entry, header + key)
+            if len(row) > PARSED_ROW_BYTES_MAX:
+                rows.put(base + indexes[at].reverse_key(key, self.tag), header + entry)
+        return entries
+
+
+class IndexingRows:
+    """A view of a shard's rows that updates the entries of each record that it changes (I1)."""
+
+    __slots__ = ("_base", "_indexes", "_rows")
+
+    def __init__(self, rows: Rows, indexes: ShardIndexes, data_prefix: bytes) -> None:
+        self._rows = rows
+        self._indexes = indexes
+        self._base = data_prefix
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._rows.get(key)
+
+    def range(
+        self, lo: bytes, hi: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        return self._rows.range(lo, hi, reverse=reverse)
+
+    def put(self, key: bytes, value: bytes) -> None:
+        if key.startswith(self._base):
+            self._indexes.update(self._rows, key[DATA_KEY_BYTES:], value)
+        self._rows.put(key, value)
+
+    def put_lazy(self, key: bytes, row: LazyRow) -> None:
+        self._rows.put_lazy(key, row)  # No data row is lazy.
+
+    def delete(self, key: bytes) -> None:
+        if key.startswith(self._base):
+            self._indexes.update(self._rows, key[DATA_KEY_BYTES:], None)
+        self._rows.delete(key)
+
+    def writes(self) -> Sequence[LazyWrite]:
+        return self._rows.writes()

@@ -1,0 +1,234 @@
+"""The rows of indexes. They are data rows with reserved keys, so they move and are backed up.
+
+=======================================  ===========================================================
+Key                                      Value
+=======================================  ===========================================================
+`CATALOG scope {shard}`                  the prefix's *catalog*: format, and [ID, fields, whether it
+                                         is unique, state] of each index. Each shard has a copy
+`ENTRY scope ID terms key {shard}`       an *entry*, in its record's shard and with its record's
+                                         version: the record's key
+`REVERSE scope ID digest {shard}`        for a large record, the key of its entry
+`PROGRESS scope ID {shard}`              where an unfinished build or cleanup continues
+`GUARD scope ID bucket`                  fingerprints of unique values (`client/indexes/unique.py`)
+=======================================  ===========================================================
+
+The *scope* is the indexed prefix in hexadecimal, followed by its hash tag if it has one, so that
+all rows of a tagged prefix stay in one shard. `{shard}` is a hash tag that routes to the shard.
+`index_terms.py` defines the terms, and `statemachine/indexes.py` states the invariants.
+"""
+
+import re
+from collections.abc import Iterable
+from enum import StrEnum
+from functools import lru_cache
+from hashlib import blake2b
+from itertools import count
+from struct import Struct
+from typing import Any, Final
+
+import msgpack
+
+from shardkv.errors import InvalidArgument
+from shardkv.limits import (
+    INDEX_FIELD_BYTES_MAX,
+    INDEX_FIELDS_MAX,
+    INDEX_PREFIX_BYTES_MAX,
+    INDEXES_MAX,
+)
+from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.index_terms import END, NULL, Document, encode_text, term_at
+from shardkv.protocol.internal_keys import RESERVED
+from shardkv.routing import SlotRouting, hash_tag
+
+INDEX_ROWS: Final = HIDDEN + b"x"
+"""The prefix of all of these rows."""
+CATALOG: Final = INDEX_ROWS + b"c"
+ENTRY: Final = INDEX_ROWS + b"e"
+GUARD: Final = INDEX_ROWS + b"g"
+PROGRESS: Final = INDEX_ROWS + b"p"
+REVERSE: Final = INDEX_ROWS + b"r"
+
+ID_BYTES: Final = 16
+_FORMAT: Final = 1
+_ID: Final = re.compile(rb"[0-9a-f]{%d}" % ID_BYTES)
+_HEXADECIMAL: Final = re.compile(rb"(?:[0-9a-f]{2})+")
+_KEY_LENGTH: Final = Struct(">H")
+
+
+class IndexState(StrEnum):
+    """How far an index has been built. The values are stored in catalogs."""
+
+    BUILDING = "building"
+    """Writes maintain its entries, but older records may not have any yet."""
+    ENFORCED = "enforced"
+    """A unique index that has all entries and rejects new duplicates, but may hold older ones."""
+    READY = "ready"
+    """Queries can use it."""
+
+
+class Index:
+    """One index of a catalog. Only its state ever changes.
+
+    Attributes:
+        head: What the keys of all of its entries start with.
+    """
+
+    __slots__ = ("_paths", "fields", "head", "id", "is_unique", "prefix", "state")
+
+    def __init__(
+        self, prefix: bytes, id_: bytes, fields: tuple[str, ...], is_unique: bool, state: IndexState
+    ) -> None:
+        self.prefix = prefix
+        self.id = id_
+        self.fields = fields
+        self.is_unique = is_unique
+        self.state = state
+        self.head = row_head(ENTRY, prefix) + id_
+        self._paths = [field.split(".") for field in fields]
+
+    def in_state(self, state: IndexState) -> "Index":
+        return Index(self.prefix, self.id, self.fields, self.is_unique, state)
+
+    def terms(self, document: Document) -> bytes:
+        """Return the terms of a record's fields, one after another."""
+        return b"".join([term_at(document, path) for path in self._paths])
+
+    def entry(self, key: bytes, document: Document, tag: bytes) -> bytes:
+        """Return the key of a record's entry, given the tag of the record's shard."""
+        name = encode_text(key[len(self.prefix) :])
+        return b"".join((self.head, self.terms(document), name, tag))
+
+    def terms_in(self, entry: bytes) -> bytes:
+        """Return the terms that the key of an entry contains."""
+        terms = entry[len(self.head) :].split(END)[: len(self.fields)]
+        return END.join(terms) + END
+
+    def reverse_key(self, key: bytes, tag: bytes) -> bytes:
+        digest = blake2b(key, digest_size=16).hexdigest().encode()
+        return b"".join((REVERSE, self.head[len(ENTRY) :], digest, tag))
+
+
+def has_null(terms: bytes) -> bool:
+    """Return whether one of the terms is null. As in SQL, such values are never duplicates."""
+    return END + NULL in END + terms
+
+
+# Keys
+
+
+def check_prefix(prefix: bytes) -> None:
+    """Raise `InvalidArgument` unless a prefix can have indexes."""
+    if not 1 <= len(prefix) <= INDEX_PREFIX_BYTES_MAX:
+        raise InvalidArgument(
+            f"an index needs a view whose prefix has 1 to {INDEX_PREFIX_BYTES_MAX} bytes, not "
+            f"{len(prefix)}"
+        )
+    if any(each.startswith(prefix) or prefix.startswith(each) for each in RESERVED):
+        raise InvalidArgument("a prefix that includes the store's reserved keys cannot be indexed")
+
+
+def row_head(kind: bytes, prefix: bytes) -> bytes:
+    """Return what the keys of a prefix's rows of one kind start with."""
+    tag = hash_tag(prefix)
+    return b"%b%b%b/" % (kind, prefix.hex().encode(), b"" if tag == prefix else b"{%b}" % tag)
+
+
+def prefix_of(key: bytes) -> bytes | None:
+    """Return the indexed prefix that a row belongs to, or that all rows starting with `key` do."""
+    found = _HEXADECIMAL.match(key, len(CATALOG)) if key.startswith(INDEX_ROWS) else None
+    if found is None:
+        return None
+    prefix = bytes.fromhex(found[0].decode())
+    return prefix if key.startswith(row_head(key[: len(CATALOG)], prefix)) else None
+
+
+def head_of(key: bytes) -> bytes | None:
+    """Return the `Index.head` of the index that a key or prefix of any kind names, if any."""
+    if (prefix := prefix_of(key)) is None:
+        return None
+    start = row_head(ENTRY, prefix)
+    found = _ID.match(key, len(start))
+    return None if found is None else start + found[0]
+
+
+def with_kind(kind: bytes, head: bytes) -> bytes:
+    """Return what the keys of an index's rows of another kind start with."""
+    return kind + head[len(ENTRY) :]
+
+
+@lru_cache(maxsize=8)
+def shard_tags(nshards: int) -> tuple[bytes, ...]:
+    """Return a hash tag for each shard: the lowest number that routes to it."""
+    routing, numbers = SlotRouting(nshards), count()
+    found: dict[int, bytes] = {}
+    while len(found) < nshards:
+        tag = b"{%d}" % next(numbers)
+        found.setdefault(routing(tag), tag)
+    return tuple([found[shard] for shard in range(nshards)])
+
+
+# Catalogs
+
+
+def check_fields(fields: Iterable[object]) -> tuple[str, ...]:
+    """Return the fields of an index, or raise `InvalidArgument`."""
+    names: list[str] = []
+    for field in fields:
+        if type(field) is not str or not all(field.split(".")) or not field.isprintable():
+            raise InvalidArgument(
+                f'a field must be a name such as "email" or "address.city", not {field!r:.60}'
+            )
+        if len(field.encode()) > INDEX_FIELD_BYTES_MAX:
+            raise InvalidArgument(
+                f"the name of a field is limited to {INDEX_FIELD_BYTES_MAX} bytes"
+            )
+        names.append(field)
+    if not 1 <= len(names) == len(set(names)) <= INDEX_FIELDS_MAX:
+        raise InvalidArgument(f"an index needs 1 to {INDEX_FIELDS_MAX} different fields")
+    return tuple(names)
+
+
+def encode_catalog(indexes: Iterable[Index]) -> bytes:
+    rows = [(each.id, each.fields, each.is_unique, each.state.value) for each in indexes]
+    data: bytes = msgpack.packb((_FORMAT, rows))
+    return data
+
+
+def decode_catalog(prefix: bytes, value: bytes | None) -> tuple[Index, ...]:
+    """Return the indexes in a catalog's row. Raise `InvalidArgument` if it is malformed."""
+    if value is None:
+        return ()
+    try:
+        number, rows = msgpack.unpackb(value)
+        indexes = tuple([_decode_index(prefix, *row) for row in rows])
+    except (TypeError, ValueError, msgpack.UnpackException) as error:
+        raise InvalidArgument(f"the catalog of an index is malformed: {error}") from None
+    if number != _FORMAT or not len({each.id for each in indexes}) == len(indexes) <= INDEXES_MAX:
+        raise InvalidArgument("the catalog of an index is malformed, or has a newer format")
+    return indexes
+
+
+def _decode_index(prefix: bytes, id_: Any, fields: Any, is_unique: Any, state: Any) -> Index:
+    if not _ID.fullmatch(id_) or type(is_unique) is not bool:
+        raise ValueError("an index has an invalid ID or flag")
+    return Index(prefix, id_, tuple(map(_decode_field, fields)), is_unique, IndexState(state))
+
+
+def _decode_field(field: object) -> str:
+    if type(field) is not str:
+        raise TypeError("a field is not text")
+    return field
+
+
+# Listings of entries
+
+
+def join_record(key: bytes, value: bytes) -> bytes:
+    """Return what a listing reports as the value of an entry: its whole record."""
+    return b"".join((_KEY_LENGTH.pack(len(key)), key, value))
+
+
+def split_record(joined: bytes) -> tuple[bytes, bytes]:
+    """Return the key and the value that `join_record` was given."""
+    end = _KEY_LENGTH.size + _KEY_LENGTH.unpack_from(joined)[0]
+    return joined[_KEY_LENGTH.size : end], joined[end:]

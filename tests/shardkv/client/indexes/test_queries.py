@@ -1,0 +1,194 @@
+"""Generated queries, compared with filtering and sorting all records in Python."""
+
+import asyncio
+import operator
+from itertools import islice
+from random import Random
+
+import pytest
+
+import shardkv
+from shardkv import aio
+
+VALUES = [None, False, True, -1, 0, 0.5, 1, 1.0, 2**63, 2**63 + 1, "", "a", "a\0", "a{", "az", "b"]
+UNORDERED = [[1], {"a": 1}]
+KEYS = ["", "a", "a\0", "b", "c", "z", "{", "{t}", "é", *"defghij"]
+OPERATORS = {"gt": operator.gt, "gte": operator.ge, "lt": operator.lt, "lte": operator.le}
+PREFIXES = ["plain/", "{tagged}/"]
+
+
+def rank(value):
+    """Return a sort key whose first item is the type."""
+    if isinstance(value, bool):
+        return 1, value
+    if isinstance(value, int | float):
+        return 2, value
+    return (3, value.encode()) if isinstance(value, str) else (0, 0)
+
+
+def fields_of(record):
+    nested = record.get("in")
+    return rank(record.get("x")), rank(nested.get("y") if isinstance(nested, dict) else None)
+
+
+class Model:
+    """Random records, writes and queries for an index on `x` and `in.y`."""
+
+    def __init__(self, seed):
+        self.rng = Random(seed)
+        self.xs = self.rng.sample(VALUES, 2)
+        self.records = {key: self.record() for key in KEYS if self.rng.random() < 0.8}
+
+    def record(self):
+        rng = self.rng
+        if rng.random() < 0.1:
+            return rng.choice(["text", 7, [{"x": self.xs[0]}]])
+        record = {"x": rng.choice(self.xs), "in": {"y": rng.choice(VALUES + UNORDERED)}}
+        if rng.random() < 0.2:
+            record["large"] = "." * 3000
+        if rng.random() < 0.15:
+            del record[rng.choice(["x", "in"])]
+        return record
+
+    def write(self, view):
+        for key in self.rng.sample(KEYS, 4):
+            if self.rng.random() < 0.3:
+                self.records.pop(key, None)
+                view.delete(key)
+            else:
+                self.records[key] = self.record()
+                view.put(key, self.records[key])
+
+    def query(self, view):
+        """Return a random query, and its result."""
+        rng, x = self.rng, self.rng.choice(self.xs)
+        conditions, tests = {"x": x}, [lambda fields: fields[0] == rank(x)]
+        for name in rng.sample([*OPERATORS, "startswith"], rng.choice([0, 1, 1, 2])):
+            bound = rng.choice(["", "a", "az"] if name == "startswith" else VALUES[1:])
+            conditions[f"in__y__{name}"] = bound
+            compare = OPERATORS.get(name, bytes.startswith)
+            tests.append(
+                lambda fields, ranked=rank(bound), compare=compare: (  # noqa: B008
+                    fields[1][0] == ranked[0] and compare(fields[1][1], ranked[1])
+                )
+            )
+        matching = [
+            (fields_of(record), key.encode(), key)
+            for key, record in self.records.items()
+            if isinstance(record, dict) and all(test(fields_of(record)) for test in tests)
+        ]
+        reverse = rng.random() < 0.5
+        query = view.where(**conditions).order_by("-in.y" if reverse else "in.y")
+        return query, [(key, self.records[key]) for *_, key in sorted(matching, reverse=reverse)]
+
+
+@pytest.fixture(scope="module")
+def store():
+    with shardkv.open(":memory:", shards=4) as opened:
+        yield opened
+
+
+@pytest.mark.parametrize("prefix", PREFIXES)
+@pytest.mark.parametrize("seed", range(20))
+def test_queries_return_the_matching_records_in_order(store, prefix, seed):
+    model, view = Model(seed), store.view(f"{prefix}{seed}/")
+    view.update(model.records)
+    view.create_index("x", "in.y")
+
+    for _ in range(3):
+        for _ in range(6):
+            query, expected = model.query(view)
+            assert list(query) == expected
+            assert list(query.keys(limit=2)) == [key for key, _ in expected[:2]]
+            assert list(query.values()) == [record for _, record in expected]
+            assert query.first() == next(iter(expected), None)
+            assert bool(query) == bool(expected)
+            pages = [query.list_page(limit=2)]
+            while pages[-1].token is not None:
+                pages.append(query.list_page(limit=2, token=pages[-1].token))
+            assert [item for page in pages for item in page.items] == expected
+        model.write(view)
+
+    assert view.drop_index("x", "in.y")
+
+
+@pytest.mark.parametrize("prefix", PREFIXES)
+@pytest.mark.parametrize("seed", range(20))
+def test_a_query_in_a_transaction_sees_its_writes(store, prefix, seed):
+    model, view = Model(seed), store.view(f"{prefix}own/{seed}/")
+    view.create_index("x", "in.y")
+    view.update(model.records)
+    runs = []
+
+    def function(t):
+        runs.append(t)
+        for _ in range(3):
+            model.write(view.within(t))
+            for limit in (None, 1, 2):
+                query, expected = model.query(view.within(t))
+                assert list(query.items(limit=limit)) == expected[:limit]
+
+    store.transact(function)
+
+    assert len(runs) == 1
+    assert dict(view) == model.records
+    assert view.drop_index("x", "in.y")
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_a_transaction_runs_again_if_a_write_changes_its_result(store, seed):
+    model, view = Model(seed), store.view(f"raced/{seed}/")
+    view.create_index("x", "in.y")
+    view.update(model.records)
+    limit, results = model.rng.choice([None, 1, 2]), []
+    query_seed = model.rng.random()
+
+    def query(source):
+        model.rng.seed(query_seed)
+        return model.query(source)
+
+    def function(t):
+        results.append(list(query(view.within(t))[0].items(limit=limit)))
+        if len(results) == 1:
+            model.write(view)
+        t["result"] = "written"
+
+    store.transact(function)
+
+    assert results[-1] == query(view)[1][:limit]
+    assert view.drop_index("x", "in.y")
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_asyncio_client_returns_the_same(seed):
+    model = Model(seed)
+
+    async def compare(view):
+        for limit in (None, 1, 2) * 3:
+            query, expected = model.query(view)
+            assert [item async for item in query] == expected
+            assert [key async for key in query.keys(limit=limit)] == [
+                key for key, _ in islice(expected, limit)
+            ]
+            assert [value async for value in query.values()] == [value for _, value in expected]
+            assert await query.first() == next(iter(expected), None)
+
+    async def main():
+        async with aio.open(":memory:", shards=4) as kv:
+            view = kv.view("plain/")
+            await view.put_many(model.records)
+            await view.create_index("x", "in.y")
+            await compare(view)
+            query, expected = model.query(view)
+            assert (await query.list_page(limit=2)).items == tuple(expected[:2])
+
+            async def function(t):
+                model.write(view.within(t))
+                await compare(view.within(t))
+
+            await kv.transact(function)
+            await compare(view)
+            assert await view.indexes() == [(("x", "in.y"), False, "ready")]
+            assert await view.drop_index("x", "in.y")
+
+    asyncio.run(main())
