@@ -103,6 +103,7 @@ if TYPE_CHECKING:
         TtlOutOfRange,
         Unauthenticated,
         Unavailable,
+        UniqueViolation,
         ValueTooLong,
         VersionMismatch,
         VersionOutOfRange,
@@ -207,7 +208,7 @@ __all__ += ["NoIndex", "RequestShed"]
 __all__ += ["ShardKVError", "StoreInUse", "TokenExpired", "TooManyIdempotencyKeys", "TooManyLogins"]
 __all__ += ["TooStale", "TransactionCount", "TransactionTooLong", "TtlOutOfRange"]
 __all__ += ["Unauthenticated", "Unavailable", "ValueTooLong", "VersionMismatch"]
-__all__ += ["VersionOutOfRange"]
+__all__ += ["UniqueViolation", "VersionOutOfRange"]
 __all__ += ["NamesFull", "NotAllowed", "NotLoggedIn", "RequestNameReused"]  # older names
 _provided_by("shardkv.errors")
 __all__ += ["FileDamaged", "FileError", "FileExists", "FileNotWritten", "FileReplaced", "IsAFile"]

@@ -77,6 +77,7 @@ from shardkv.limits import (
     VALUE_BYTES_MAX,
 )
 from shardkv.types import LOCKED, Answer, Code, KeyVersion
+from shardkv.util.text import quoted
 
 
 def format_seconds(seconds: int | float) -> str:
@@ -348,6 +349,51 @@ MISSING_INDEX: Final = (
 
 class NoIndex(InvalidArgument):
     """No index is ready that can answer the query. The message names the call that creates one."""
+
+
+class UniqueViolation(ShardKVError):
+    """Two records would have the same values in a unique index. Nothing was written.
+
+    `create_index` raises it if they already do, and then creates no index.
+
+    Attributes:
+        fields: The fields of the index.
+        key: The key of the rejected record, with its prefix.
+        holder: The key of the record that has the values.
+    """
+
+    def __init__(
+        self, fields: tuple[str, ...], key: bytes, holder: bytes, *, is_stored: bool = False
+    ) -> None:
+        names = " and ".join(fields)
+        super().__init__(
+            f"cannot create the unique index, because {quoted(key)} has the same {names} as "
+            f"{quoted(holder)}; change or delete one of them first"
+            if is_stored
+            else f"{quoted(key)} would have the same {names} as {quoted(holder)}, which a unique "
+            "index forbids"
+        )
+        self.fields = fields
+        self.key = key
+        self.holder = holder
+
+
+class UniqueCheckNeeded(InvalidArgument):
+    """A shard's rejection of a new unique value. Only a write that cannot be verified raises it.
+
+    Attributes:
+        prefix_bytes: The length of the indexed prefix.
+        key: The rejected key, if `operation` does not identify it.
+    """
+
+    key = b""
+
+    def __init__(self, prefix_bytes: int) -> None:
+        super().__init__(
+            "this write would give a record a new value in a unique index, which an append, a "
+            "write with an idempotency key and a Redis command cannot do; use a plain put"
+        )
+        self.prefix_bytes = prefix_bytes
 
 
 class LockLost(ShardKVError):
@@ -826,6 +872,9 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
             return WrongGroup(ShardId(answer.shard), group, ConfigNumber(0))
         case Code.FEATURE_LEVEL_TOO_LOW:
             return Unavailable(f"group {group} does not accept transactions yet")
+        case Code.BAD_COMMAND if answer.needs_unique_check:
+            prefix_bytes, *operation = details
+            return _with_operation(UniqueCheckNeeded(prefix_bytes), operation)
         case Code.BAD_COMMAND:
             return BadCommand(f"group {group} does not recognize the command")
         case (

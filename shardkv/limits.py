@@ -48,6 +48,8 @@ INDEXES_MAX: Final = 64
 INDEX_FIELDS_MAX: Final = 4
 INDEX_FIELD_BYTES_MAX: Final = 256
 INDEX_PREFIX_BYTES_MAX: Final = 256
+VERIFIED_INDEXES_MAX: Final = 64
+"""The unique indexes in which one transaction may give records new values."""
 INDEX_STEP_KEYS_MAX: Final = 256
 """The records that one step of a build may examine."""
 RESERVED_RANGES_MAX: Final = 64

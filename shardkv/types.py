@@ -97,7 +97,9 @@ class Code(IntEnum):
     # (config number): incoming or outgoing migrations are still in progress
     MIGRATION_IN_PROGRESS = 32
     TRANSFER_MISMATCH = 33  # (): the transfer, cursor or phase differs from the staged one
-    BAD_COMMAND = 40  # (): the command is invalid, and the leader should have rejected it
+    # (): the command is invalid, and the leader should have rejected it
+    # (length of the indexed prefix[, operation index]): see `Answer.needs_unique_check`
+    BAD_COMMAND = 40
 
 
 class Answer(NamedTuple):
@@ -125,6 +127,15 @@ class Answer(NamedTuple):
     def shard(self) -> int:
         """The shard that `SHARD_NOT_LOCAL` names."""
         return self.details[0]
+
+    @property
+    def needs_unique_check(self) -> bool:
+        """Whether a write was rejected because it would give a record a new unique value.
+
+        This rejection is recorded in the session. It reuses a code that is final for clients of
+        all versions, because older ones cannot verify the value.
+        """
+        return self.code is Code.BAD_COMMAND and bool(self.details)
 
     def encode(self) -> bytes:
         """Encode as the msgpack array `[code, detail, ...]`. See `command_codec.decode_answer`."""

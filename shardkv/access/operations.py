@@ -105,8 +105,10 @@ def _authorize_command(permissions: KeyPermissions, command: ClientRequest) -> N
         case Commit():
             for part in command.parts:
                 _authorize_transaction(permissions, part.checks, part.writes)
+            _authorize_verified(permissions, command.verified)
         case Prepare():
             _authorize_transaction(permissions, command.checks, command.writes)
+            _authorize_verified(permissions, command.verified)
         case Reserve():
             for reserved in command.ranges:
                 require_permission(permissions, LIST, reserved.prefix)
@@ -137,6 +139,12 @@ def _authorize_transaction(
     for write in writes:
         if not (permissions.writes and _puts_chunk(write)):
             require_permission(permissions, WRITE, write.key)
+
+
+def _authorize_verified(permissions: KeyPermissions, heads: Sequence[bytes]) -> None:
+    """A false claim would add a duplicate, so only users who could drop the index may make one."""
+    for head in heads:
+        require_permission(permissions, WRITE, head)
 
 
 def _is_file_key(key: bytes) -> bool:

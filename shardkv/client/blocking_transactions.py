@@ -39,7 +39,7 @@ from shardkv.client.txn.transaction import (
     to_wire_write,
 )
 from shardkv.client.txn.transactions import Replan, Transactions
-from shardkv.errors import NotOneShard
+from shardkv.errors import NotOneShard, UniqueCheckNeeded
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.types import BatchOperation, KeyVersion
@@ -82,7 +82,7 @@ class BlockingTransactions:
         changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
         pending = build_transaction(self._unsent, conditions, changes)
         pending.read_session = check_session(session, self._cluster)
-        done = self._transact(pending, timeout)
+        done = self._transact_unique(pending, timeout)
         self._hints.record_writes(changes, done.versions)
         return done
 
@@ -112,10 +112,16 @@ class BlockingTransactions:
             except NotOneShard:  # Nothing was sent.
                 if digest is not None:
                     raise
+            except UniqueCheckNeeded as error:
+                if digest is not None:
+                    raise
+                left = self._internals.seconds_left(timeout, monotonic() - started)
+                done = self._on_loop(self._internals.write_unique, error, (), writes, session, left)
+                return self._hints.record_writes(writes, done.versions)
             timeout = self._internals.engine.resolve_timeout(timeout) - (monotonic() - started)
             pending = build_transaction(self._unsent, (), writes)
         pending.read_session = session
-        return self._hints.record_writes(writes, self._transact(pending, timeout).versions)
+        return self._hints.record_writes(writes, self._transact_unique(pending, timeout).versions)
 
     def engine_for(self, pending: TransactionPending) -> Transactions:
         """Return a transaction's engine, which the event loop creates on first use."""
@@ -139,6 +145,18 @@ class BlockingTransactions:
             batch.shard = batch.locate_shard(routing)
         versions: Sequence[KeyVersion] = self._run(engine, batch, timeout)
         return versions
+
+    def _transact_unique(self, pending: TransactionPending, timeout: float | None) -> TxnResult:
+        """Run a transaction, and verify its new unique values if a shard asks for that."""
+        started, internals = monotonic(), self._internals
+        try:
+            return self._transact(pending, timeout)
+        except UniqueCheckNeeded as error:
+            if pending.idempotency_key is not None:
+                raise
+            left = internals.seconds_left(timeout, monotonic() - started)
+            arguments = pending.checks, pending.writes, pending.read_session, left
+            return self._on_loop(internals.write_unique, error, *arguments)
 
     def _transact(self, pending: TransactionPending, timeout: float | None) -> TxnResult:
         """Return or raise the result of a transaction, as `Transactions.transact` does."""

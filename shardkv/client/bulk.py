@@ -9,6 +9,9 @@ chunk only saves work, so it must not change the outcome of any key:
   write. It is split only after a definite error, which the engine raises only when no attempt can
   be applied any more. `OutcomeUnknown` is final for all keys of the chunk.
 - **No key waits for an upgrade.** Chunks are used only if every node supports all of their TTLs.
+
+Chunks that give records new unique values are rejected, and their puts are then verified together
+(`indexes/unique.py`). Those transactions run one after another, because they may share guards.
 """
 
 import asyncio
@@ -24,11 +27,19 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import encode_key, positive_seconds, to_bytes, to_ttl_ms
 from shardkv.client.engine.operation import TICK_SECONDS, Pending, consume_exception
 from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.priority import PRIORITY
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX
 from shardkv.client.internals import ClientInternals
 from shardkv.client.txn.transaction import ChunkPending
-from shardkv.errors import DiskFull, OutcomeUnknown, SessionError, ShardKVError, Unavailable
+from shardkv.errors import (
+    DiskFull,
+    OutcomeUnknown,
+    SessionError,
+    ShardKVError,
+    Unavailable,
+    UniqueCheckNeeded,
+)
 from shardkv.file_errors import IsAFile
 from shardkv.limits import KEY_BYTES_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.commands import KEEP_TTL_MS, BatchWrite, Op, Participant
@@ -40,6 +51,8 @@ CONCURRENT_BYTES_MAX: Final = OPERATIONS_BYTES_MAX // 8
 """The bytes that one bulk call may have in flight, so that other callers are not rejected."""
 CHUNK_BYTES_MAX: Final = 60 * KIB
 """The size limit of a chunk, which is about that of a full log entry of single puts."""
+UNIQUE_KEYS: Final = 170
+"""The puts that are verified together. With the guards of one index, they fit in a command."""
 BULK_ROWS: Final = 256
 BULK_BYTES: Final = 1024 * KIB
 """From either size, a call without a timeout of its own yields and waits during overload."""
@@ -74,8 +87,13 @@ def get_cached_values(
 
 async def get_values(engine: Operations, keys: Iterable[Any], timeout: Any) -> list[bytes | None]:
     """Read keys concurrently. Return their values, or raise the error of the first that fails."""
+    return [row.value for row in await get_rows(engine, keys, timeout)]
+
+
+async def get_rows(engine: Operations, keys: Iterable[Any], timeout: Any) -> list[Row]:
+    """Like `get_values`, but return the versions too."""
     loop, reads = asyncio.get_running_loop(), list[Pending]()
-    values: list[bytes | None] = []
+    rows: list[Row] = []
     for key in keys:
         future = loop.create_future()
         try:
@@ -86,14 +104,15 @@ async def get_values(engine: Operations, keys: Iterable[Any], timeout: Any) -> l
         reads.append(read)
     try:
         for read in reads:
-            if (value := (await read.future).value) is not None and value.startswith(HEAD):
+            row = await read.future
+            if row.value is not None and row.value.startswith(HEAD):
                 raise IsAFile(encode_key(read.key))
-            values.append(value)
+            rows.append(row)
     finally:
-        for read in reads[len(values) :]:
+        for read in reads[len(rows) :]:
             engine.abandon(read)
             consume_exception(read.future)
-    return values
+    return rows
 
 
 class Wave:
@@ -123,6 +142,7 @@ class Wave:
         self._others: dict[int, PutRow] = {}
         self._sizes: list[int] = []
         self._shards: dict[int, ShardId] = {}
+        self._unverified: list[tuple[list[int], UniqueCheckNeeded]] = []
         total = 0
         for at, (key, value, ttl) in enumerate(rows):
             try:
@@ -163,6 +183,11 @@ class Wave:
             return
         self._shards = {at: routing(write.key) for at, write in self._writes.items()}
         await asyncio.gather(*[self._send(chunk, deadline) for chunk in self._pack()])
+        for chunk, rejection in self._unverified:
+            for begin in range(0, len(chunk), UNIQUE_KEYS):
+                if PRIORITY.get() == BULK:  # Its timeout applies to each step.
+                    deadline = self._loop.time() + engine.resolve_timeout(timeout)
+                await self._send_verified(chunk[begin : begin + UNIQUE_KEYS], rejection, deadline)
 
     def _pack(self) -> Iterator[list[int]]:
         engine = self._client.engine
@@ -205,6 +230,9 @@ class Wave:
             done = await self._client.engine_for(pending.writes).run(pending, left)
         except (OutcomeUnknown, SessionError, Unavailable, DiskFull) as error:
             self._record(chunk, repeat(error))
+        except UniqueCheckNeeded as error:
+            error.key = pending.writes[error.operation or 0].key  # The chunk will be divided.
+            self._unverified.append((chunk, error))
         except ShardKVError:
             if pending.priority == BULK:  # It may have been held back beyond the deadline.
                 deadline = self._loop.time() + left
@@ -212,6 +240,21 @@ class Wave:
             await asyncio.gather(*[self._send(piece, deadline) for piece in pieces])
         else:
             self._client.hints.record_writes(pending.writes, done.versions)
+            self._record(chunk, done.versions)
+
+    async def _send_verified(
+        self, chunk: list[int], rejection: UniqueCheckNeeded, deadline: float
+    ) -> None:
+        left = max(deadline - self._loop.time(), TICK_SECONDS)
+        writes = [self._writes[at] for at in chunk]
+        try:
+            done = await self._client.write_unique(rejection, (), writes, self._session, left)
+        except (OutcomeUnknown, SessionError, Unavailable, DiskFull) as error:
+            self._record(chunk, repeat(error))
+        except ShardKVError:
+            await asyncio.gather(*[self._send([at], deadline) for at in chunk])
+        else:
+            self._client.hints.record_writes(writes, done.versions)
             self._record(chunk, done.versions)
 
     async def _send_one(self, at: int, row: PutRow, timeout: float | None) -> None:

@@ -67,8 +67,8 @@ from shardkv.client.txn.transaction import (
     translate_rejection,
 )
 from shardkv.consistency import ALL, Consistency, allows_hinted_write, reading
-from shardkv.errors import OF_A_TRANSACTION, ShardKVError, error_of
-from shardkv.protocol.commands import IdempotencyKey, Op
+from shardkv.errors import OF_A_TRANSACTION, ShardKVError, UniqueCheckNeeded, error_of
+from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.transactions import Add, TxnResult
 from shardkv.types import Answer, Code, Keep, KeyVersion, Row
@@ -316,21 +316,34 @@ class CallingThread:
         idempotency_key: IdempotencyKey | str | bytes | None,
         timeout: float | None,
     ) -> KeyVersion:
-        if ttl is None:
-            pending = build_write(
-                self._unsent, op, key, value, if_version, idempotency_key, session, self._cluster
-            )
-            version: KeyVersion = self._run(self._engine, pending, timeout)
-            self._hints.record_write(pending.key, version, op is _DELETE)
-            return version
-        one, token = build_write_with_ttl(op, key, value, ttl, if_version, idempotency_key)
+        started = monotonic()
         try:
-            version = KeyVersion(self._transact(one, session, token, timeout).versions[0])
+            if ttl is None:
+                pending = build_write(
+                    self._unsent,
+                    op,
+                    key,
+                    value,
+                    if_version,
+                    idempotency_key,
+                    session,
+                    self._cluster,
+                )
+                name, version = pending.key, self._run(self._engine, pending, timeout)
+            else:
+                one, token = build_write_with_ttl(op, key, value, ttl, if_version, idempotency_key)
+                name, version = one.key, self._transact(one, session, token, timeout).versions[0]
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
-            raise
-        self._hints.record_write(one.key, version, False)
-        return version
+            if not isinstance(error, UniqueCheckNeeded) or idempotency_key is not None:
+                raise
+            if ttl is None:
+                one = BatchWrite(op, encode_key(key), pending.value, pending.if_version)
+            internals = self._clerk._internals
+            left = internals.seconds_left(timeout, monotonic() - started)
+            name, version = one.key, self._on_loop(internals.put_unique, error, one, session, left)
+        self._hints.record_write(name, version, op is _DELETE)
+        return KeyVersion(version)
 
     def _transact(
         self, one: Write, session: object, token: IdempotencyKey | None, timeout: float | None
@@ -444,7 +457,7 @@ class CallingThread:
                 if reply.leader is not None:
                     self._follower_reads.on_saturated(link, leader, started)
                 return result
-            if isinstance(result, Answer) and result.code in _FINAL:
+            if isinstance(result, Answer) and (result.code in _FINAL or result.needs_unique_check):
                 engine.return_session(pending)
                 link.update_read_sessions(batch, reply)
                 if result.code is _OK:

@@ -77,6 +77,7 @@ from shardkv.errors import (
     ShardKVError,
     TransactionCount,
     TransactionTooLong,
+    UniqueCheckNeeded,
 )
 from shardkv.file_errors import IsAFile
 from shardkv.limits import (
@@ -453,7 +454,15 @@ class Store(metaclass=WithMovedMembers):
         pending = build_write(
             future, _PUT, key, value, if_version, idempotency_key, session, self._cluster
         )
-        version: KeyVersion = await self._operations.run(pending, timeout)
+        started = self._loop.time()
+        try:
+            version: KeyVersion = await self._operations.run(pending, timeout)
+        except UniqueCheckNeeded as error:
+            if idempotency_key is not None:
+                raise
+            write = BatchWrite(_PUT, encode_key(key), pending.value, pending.if_version)
+            left = self._internals.seconds_left(timeout, self._loop.time() - started)
+            version = await self._internals.put_unique(error, write, session, left)
         self._acknowledged.append((pending.key, version, False))
         return version
 
@@ -663,6 +672,12 @@ class Store(metaclass=WithMovedMembers):
         except NotOneShard:  # Nothing was sent.
             if idempotency_key is not None:
                 raise
+        except UniqueCheckNeeded as error:
+            if idempotency_key is not None:
+                raise
+            left = self._internals.seconds_left(timeout, self._loop.time() - started)
+            done = await self._internals.write_unique(error, (), writes, session, left)
+            return self._hints.record_writes(writes, done.versions)
         else:
             return self._hints.record_writes(writes, versions)
         left = self._operations.resolve_timeout(timeout) - (self._loop.time() - started)

@@ -25,7 +25,7 @@ from shardkv.client.engine.arguments import (
     positive_seconds,
 )
 from shardkv.client.engine.group_calls import gather_all
-from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.operation import TICK_SECONDS, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
@@ -53,11 +53,13 @@ from shardkv.consistency import (
     reading,
 )
 from shardkv.errors import (
+    InvalidArgument,
     PermissionDenied,
     ShardKVError,
     Unavailable,
+    UniqueCheckNeeded,
 )
-from shardkv.limits import RENEW_KEYS_MAX
+from shardkv.limits import RENEW_KEYS_MAX, VERIFIED_INDEXES_MAX
 from shardkv.protocol.commands import (
     WHOLE_SECOND_MS,
     BatchWrite,
@@ -79,6 +81,7 @@ from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.types import Answer, Keep, KeyVersion, Row
+from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from shardkv.client.indexes.catalogs import Catalog
@@ -334,18 +337,23 @@ class ClientInternals:
 
     # Transactions
 
-    def transact(
+    async def transact(
         self,
         checks: tuple[Condition, ...],
         writes: tuple[Write, ...],
         session: ReadSession | None,
         timeout: float | None,
-    ) -> Awaitable[TxnResult]:
+    ) -> TxnResult:
         """Run a transaction whose checks and writes are already in their wire form."""
         pending = build_transaction(self._loop.create_future(), checks, writes)
         client = self.transaction_engine(pending.method)
         pending.read_session = check_session(session, self.cluster)
-        return client.transact(pending, timeout)
+        started = self._loop.time()
+        try:
+            return await client.transact(pending, timeout)
+        except UniqueCheckNeeded as error:
+            left = self.seconds_left(timeout, self._loop.time() - started)
+            return await self.write_unique(error, checks, writes, session, left)
 
     async def txn_with_home(
         self,
@@ -359,9 +367,15 @@ class ClientInternals:
         changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
         pending = AnchoredPending(self._loop.create_future(), conditions, changes, home)
         if pending.is_large or pending.ranges:
-            return await self._transaction_client(pending.method).transact(pending, timeout)
-        client = self.ttl_client(needs_fine_grained_ttl(changes))
-        return await client.engine.transact(pending, timeout)
+            engine = self._transaction_client(pending.method)
+        else:
+            engine = self.ttl_client(needs_fine_grained_ttl(changes)).engine
+        started = self._loop.time()
+        try:
+            return await engine.transact(pending, timeout)
+        except UniqueCheckNeeded as error:
+            left = self.seconds_left(timeout, self._loop.time() - started)
+            return await self.write_unique(error, conditions, changes, None, left, home)
 
     def new_ticket(self) -> int:
         """Return the ticket of a transaction that starts now. Thread-safe."""
@@ -439,13 +453,68 @@ class ClientInternals:
         timeout: float | None,
         *,
         session: ReadSession | None = None,
+        verified: tuple[bytes, ...] = (),
+        home: bytes | None = None,
     ) -> Awaitable[TxnResult]:
-        """Run a transaction in format 8, which may write the rows of indexes."""
-        pending = build_transaction(self._loop.create_future(), checks, writes)
-        pending.read_session = check_session(session, self.cluster)
+        """Run a transaction in format 8, which may write the rows of indexes.
+
+        Args:
+            verified: See `Commit.verified`.
+            home: See `txn_with_home`.
+        """
+        if len(verified) > VERIFIED_INDEXES_MAX:
+            raise InvalidArgument(
+                f"a transaction can give records new values in at most {VERIFIED_INDEXES_MAX} "
+                "unique indexes"
+            )
+        future = self._loop.create_future()
+        pending = (
+            build_transaction(future, checks, writes)
+            if home is None
+            else AnchoredPending(future, tuple(checks), tuple(writes), home)
+        )
+        pending.read_session, pending.verified = check_session(session, self.cluster), verified
         if not pending.ranges:  # Those get their ticket when they are divided among the shards.
             pending.ticket = self.new_ticket()
         return self._transaction_client(KV_8).transact(pending, timeout)
+
+    async def write_unique(
+        self,
+        rejection: UniqueCheckNeeded,
+        checks: Sequence[Condition],
+        writes: Sequence[Write],
+        session: ReadSession | None,
+        seconds: float,
+        home: bytes | None = None,
+    ) -> TxnResult:
+        """Verify the new unique values for which a transaction was rejected, and run it again."""
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.indexes.unique import UniqueWrite
+
+        try:
+            return await UniqueWrite(self, checks, writes, seconds, session, home).run(rejection)
+        except ShardKVError as error:
+            error.__suppress_context__ = True  # The rejection would only confuse a traceback.
+            raise
+
+    async def put_unique(
+        self,
+        rejection: UniqueCheckNeeded,
+        write: BatchWrite,
+        session: ReadSession | None,
+        seconds: float,
+    ) -> KeyVersion:
+        """Like `write_unique`, for a single write."""
+        try:
+            done = await self.write_unique(rejection, (), (write,), session, seconds)
+        except ShardKVError as error:
+            error.operation = None  # A single write needs no index.
+            raise
+        return KeyVersion(done.versions[0])
+
+    def seconds_left(self, timeout: float | None, elapsed: float) -> float:
+        """Return what remains of a timeout, but enough for one more attempt. Thread-safe."""
+        return max(TICK_SECONDS, self.engine.resolve_timeout(timeout) - elapsed)
 
     async def run_index_step(self, command: IndexStep, timeout: float | None) -> Answer:
         """See `Transactions.run_index_step`."""
@@ -546,7 +615,14 @@ class ClientInternals:
         check_transaction([Participant(ShardId(0), (), writes)])
         client = self.ttl_client(needs_fine_grained_ttl(writes))
         session = check_session(session, self.cluster)
-        done = await client.write(writes, idempotency_digest(idempotency_key), session, timeout)
+        started = self._loop.time()
+        try:
+            done = await client.write(writes, idempotency_digest(idempotency_key), session, timeout)
+        except UniqueCheckNeeded as error:
+            if idempotency_key is not None:
+                raise
+            left = self.seconds_left(timeout, self._loop.time() - started)
+            done = await self.write_unique(error, (), writes, session, left)
         return self.hints.record_writes(writes, done.versions)
 
     async def call_per_shard(

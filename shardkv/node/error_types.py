@@ -24,6 +24,7 @@ _ROWS: Final[dict[type, ErrorRow]] = {
     errors.NotOneShard: ErrorRow("not-one-shard", 400, "FAILED_PRECONDITION"),
     errors.VersionMismatch: ErrorRow("version-mismatch", 412, "FAILED_PRECONDITION"),
     errors.CheckFailed: ErrorRow("check-failed", 412, "FAILED_PRECONDITION"),
+    errors.UniqueViolation: ErrorRow("unique-violation", 409, "ALREADY_EXISTS"),
     errors.NotANumber: ErrorRow("not-a-number", 409, "FAILED_PRECONDITION"),
     errors.IdempotencyKeyReused: ErrorRow("idempotency-key-reused", 409, "FAILED_PRECONDITION"),
     errors.SequenceReused: ErrorRow("request-id-reused", 409, "FAILED_PRECONDITION"),

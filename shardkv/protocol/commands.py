@@ -413,6 +413,11 @@ class Commit(NamedTuple):
     idempotency_key: IdempotencyKey | None = None
     ticket: int = 0
     """The transaction's age for `server/reservations.py`, or 0. A range check requires one."""
+    verified: tuple[bytes, ...] = ()
+    """The `Index.head` of each unique index in which the client has found the new values free.
+
+    This requires a ticket too (`shardkv/client/indexes/unique.py`).
+    """
 
     @property
     def id(self) -> TransactionId:
@@ -466,6 +471,8 @@ class Prepare(NamedTuple):
     """Whether this is a piece of a large transaction. Any shard may hold several of those."""
     ticket: int = 0
     """See `Commit.ticket`."""
+    verified: tuple[bytes, ...] = ()
+    """See `Commit.verified`."""
 
     @property
     def part(self) -> Participant:

@@ -49,6 +49,7 @@ PROGRESS: Final = INDEX_ROWS + b"p"
 REVERSE: Final = INDEX_ROWS + b"r"
 
 ID_BYTES: Final = 16
+GUARD_BYTES_MAX: Final = 512
 _FORMAT: Final = 1
 _ID: Final = re.compile(rb"[0-9a-f]{%d}" % ID_BYTES)
 _HEXADECIMAL: Final = re.compile(rb"(?:[0-9a-f]{2})+")

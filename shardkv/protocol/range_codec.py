@@ -2,12 +2,14 @@
 
     [8, 13]                                                              RaiseFeatureLevel to 8
     [8, 30, shard, session, seq, floor, [home, session, seq, floor], checks, writes,
-            whether it is a piece, ticket]                               Prepare
-    [8, 31, home, session, seq, floor, [part, ...], [other shard, ...], nil, ticket]     Commit
+            whether it is a piece, ticket, verified]                     Prepare
+    [8, 31, home, session, seq, floor, [part, ...], [other shard, ...], nil, ticket,
+            verified]                                                    Commit
     [8, 39, shard, ticket, lease in ms, whether it is exclusive,
             [[prefix, start, end or nil], ...]]                          Reserve
     [8, 40, shard, prefix, index ID, keys]                               IndexStep
-    check   as in format 2, or [4, prefix, [start, end or nil, number of keys, digest]]
+    verified   [the head of a unique index, ...]
+    check      as in format 2, or [4, prefix, [start, end or nil, number of keys, digest]]
 
 A `Prepare` or `Commit` has this format exactly if it has a ticket, and only then may it check a
 range or write the rows of an index. The other fields are those of format 3 (`two_phase_codec.py`),
@@ -28,6 +30,7 @@ from shardkv.limits import (
     SLOTS,
     TRANSACTION_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
+    VERIFIED_INDEXES_MAX,
 )
 from shardkv.protocol.commands import (
     Check,
@@ -131,8 +134,8 @@ def _are_empty_ranges(checks: Sequence[Check]) -> bool:
 
 
 def _decode_commit(fields: list[Any]) -> Commit:
-    home, session, seq, floor, rows, participants, idempotency_key, ticket = command_fields(
-        fields, "Commit", 8
+    home, session, seq, floor, rows, participants, idempotency_key, ticket, verified = (
+        command_fields(fields, "Commit", 9)
     )
     if idempotency_key is not None:
         raise BadCommand("a transaction with a ticket must not have an idempotency key")
@@ -148,12 +151,13 @@ def _decode_commit(fields: list[Any]) -> Commit:
         decode_participants(participants, shards),
         None,
         integer("ticket", ticket, 1),
+        _decode_verified(verified),
     )
 
 
 def _decode_prepare(fields: list[Any]) -> Prepare:
-    shard, session, seq, floor, txn, checks, writes, piece_flag, ticket = command_fields(
-        fields, "Prepare", 9
+    shard, session, seq, floor, txn, checks, writes, piece_flag, ticket, verified = command_fields(
+        fields, "Prepare", 10
     )
     home, home_session, home_seq, home_floor = expect_fields(txn, "transaction", 4)
     is_piece = _piece_flag(piece_flag)
@@ -174,9 +178,13 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
         part.writes,
         is_piece,
         integer("ticket", ticket, 1),
+        _decode_verified(verified),
     )
 
 
+_decode_verified: Final = list_of(
+    "verified indexes", blob("index", KEY_BYTES_MAX), 0, VERIFIED_INDEXES_MAX
+)
 _piece_flag: Final = flag("piece flag")
 _reserved_range: Final = array(
     ReservedRange, blob("prefix", KEY_BYTES_MAX), blob("start", _BOUND_BYTES_MAX), _decode_end

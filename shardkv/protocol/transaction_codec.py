@@ -86,7 +86,7 @@ def commit_format(command: Commit) -> int:
     The command is always encoded in this format, so a group can use it to decide whether every node
     can read the command.
     """
-    home, _, _, _, parts, participants, digest, ticket = command
+    home, _, _, _, parts, participants, digest, ticket, _ = command
     if ticket:
         return TICKET_FORMAT
     if not parts:
@@ -105,7 +105,7 @@ def commit_format(command: Commit) -> int:
 
 def commit_fields(command: Commit) -> tuple[Any, ...]:
     """Return the fields to pack for a `Commit`."""
-    shard, session, seq, floor, parts, participants, digest, ticket = command
+    shard, session, seq, floor, parts, participants, digest, ticket, verified = command
     rows = [(part.shard, part.checks, part.writes and write_rows(part.writes)) for part in parts]
     fields = (
         commit_format(command),
@@ -118,7 +118,7 @@ def commit_fields(command: Commit) -> tuple[Any, ...]:
         participants,
         digest,
     )
-    return (*fields, ticket) if ticket else fields
+    return (*fields, ticket, verified) if ticket else fields
 
 
 def write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]:
@@ -137,12 +137,12 @@ def _decode_commit(fields: list[Any]) -> Commit:
     if plain is not None and has_valid_sequence(session, seq, floor) and plain[0].shard == home:
         home = plain[0].shard  # a true int, whereas 9.0 and True only compare equal to one
         if fields[0] == FORMAT and participants == [] and digest is None:
-            return _new(Commit, (home, session, seq, floor, plain, (), None, 0))
+            return _new(Commit, (home, session, seq, floor, plain, (), None, 0, ()))
         if fields[0] == TWO_PHASE_FORMAT and participants and digest is None:
             others = decode_participants(participants, [part.shard for part in plain])
-            return _new(Commit, (home, session, seq, floor, plain, others, None, 0))
+            return _new(Commit, (home, session, seq, floor, plain, others, None, 0, ()))
         if fields[0] == TWO_PHASE_FORMAT and participants == [] and digest is None:
-            command = _new(Commit, (home, session, seq, floor, plain, (), None, 0))
+            command = _new(Commit, (home, session, seq, floor, plain, (), None, 0, ()))
             if commit_format(command) == TWO_PHASE_FORMAT:
                 return command
     if type(rows) is not list:

@@ -89,13 +89,15 @@ def prepare_format(command: Prepare) -> int:
 
 
 def _prepare_fields(command: Prepare) -> tuple[Any, ...]:
-    shard, session, seq, floor, id_, home_floor, checks, writes, is_piece, ticket = command
+    shard, session, seq, floor, id_, home_floor, checks, writes, is_piece, ticket, verified = (
+        command
+    )
     txn = (*id_, home_floor)
     fields = (
         prepare_format(command),
         PREPARE, shard, session, seq, floor, txn, checks, write_rows(writes),
     )  # fmt: skip
-    return (*fields, is_piece, ticket) if ticket else fields
+    return (*fields, is_piece, ticket, verified) if ticket else fields
 
 
 def _decode_prepare(fields: list[Any]) -> Prepare:
@@ -116,7 +118,7 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
     ):  # the common case
         id_ = _new(TransactionId, (home, home_session, home_seq))
         numbers = shard, session, seq, floor, id_, home_floor
-        return _new(Prepare, (*numbers, *plain[0][1:], is_piece, 0))
+        return _new(Prepare, (*numbers, *plain[0][1:], is_piece, 0, ()))
     part = Participant(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
     length_max = FENCED_KEY_BYTES_MAX if is_oversize else TRANSACTION_BYTES_MAX
     length = check_transaction((part,), length_max=length_max)

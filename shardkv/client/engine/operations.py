@@ -697,7 +697,7 @@ class Operations:
                 self._fail(
                     pending, OutcomeUnknown("the shard has reached its limit of idempotency keys")
                 )
-            case Code.BAD_COMMAND if pending.maybe_applied:
+            case Code.BAD_COMMAND if pending.maybe_applied and not result.needs_unique_check:
                 self._fail(pending, OutcomeUnknown("the group does not recognize the command"))
             case _:
                 error = error_of(result, shard=pending.shard, group=gid)

@@ -5,7 +5,9 @@ therefore agree unless a shard has lost data, and any number of clients may work
 
 1. `building`: the shards maintain the entries of new writes. The client sends each shard steps that
    index its older records (`statemachine/index_builds.py`).
-2. `ready`: queries may use the index.
+2. `enforced`, only for a unique index: the shards reject new values that are not verified. The
+   client looks for older duplicates, and drops the index if it finds one (`duplicates.py`).
+3. `ready`: queries may use the index.
 
 A drop removes the index from the catalog, and steps then delete its rows. All progress is stored in
 the shards, so the next call continues whatever a crashed client has left.
@@ -23,9 +25,10 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import check_progress
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.priority import prioritized
+from shardkv.client.indexes import duplicates
 from shardkv.client.indexes.catalogs import IndexClient, catalog_keys, list_rows
 from shardkv.client.views.records import IndexInfo
-from shardkv.errors import CheckFailed, InvalidArgument
+from shardkv.errors import CheckFailed, InvalidArgument, NoIndex
 from shardkv.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, IndexStep, Op
 from shardkv.protocol.indexes import (
@@ -112,9 +115,12 @@ class PrefixIndexes:
             elif index.state is IndexState.READY:
                 await self._finish_cleanups()
                 return
-            else:
+            elif index.state is IndexState.BUILDING:
                 await self._run_steps(index.id)
-                await self._advance(copies, index, IndexState.READY)
+                state = IndexState.ENFORCED if is_unique else IndexState.READY  # U5
+                await self._advance(copies, index, state)
+            else:
+                await self._verify(copies, index)
 
     async def drop(self, fields: Sequence[object], unique: object) -> bool:
         names, is_unique = check_fields(fields), _check_flag(unique)
@@ -124,6 +130,18 @@ class PrefixIndexes:
             if index is None or await self._remove(copies, index):
                 await self._finish_cleanups()
                 return index is not None
+
+    async def _verify(self, copies: _Copies, index: Index) -> None:
+        """Make an enforced index ready, or drop it and raise `UniqueViolation`."""
+        try:
+            with prioritized(BULK):
+                violation = await duplicates.verify(self._client, index, self._timeout)
+        except NoIndex:
+            return  # The catalog has changed.
+        if violation is None:
+            await self._advance(copies, index, IndexState.READY)
+        elif await self._remove(copies, index):
+            raise violation
 
     async def _read_copies(self) -> _Copies:
         """Read the copies. If a concurrent change makes them disagree, `_replace` fails."""
@@ -213,6 +231,4 @@ class PrefixIndexes:
 def _check_flag(unique: object) -> bool:
     if type(unique) is not bool:
         raise InvalidArgument(f"unique must be True or False, not {unique!r:.40}")
-    if unique:
-        raise InvalidArgument("unique indexes are not supported")
     return unique

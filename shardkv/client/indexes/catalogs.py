@@ -54,7 +54,8 @@ class IndexClient(Protocol):
     async def run_index_step(self, command: IndexStep, timeout: float | None) -> Answer: ...
     def transact_with_indexes(
         self, checks: Sequence[Condition], writes: Sequence[Write], timeout: float | None, *,
-        session: ReadSession | None = ...,
+        session: ReadSession | None = ..., verified: tuple[bytes, ...] = ...,
+        home: bytes | None = ...,
     ) -> Awaitable[TxnResult]: ...  # fmt: skip
 
 
@@ -84,8 +85,13 @@ async def read_catalog(
 
 
 def list_rows(
-    client: IndexClient, prefix: bytes, timeout: float | None, *, values: bool
+    client: IndexClient,
+    prefix: bytes,
+    timeout: float | None,
+    *,
+    values: bool,
+    limit: int | None = None,
 ) -> AsyncIterator[ListEntry]:
     """List rows of indexes."""
     how = ReadArguments(values, Consistency.LINEARIZABLE, None, None, timeout)
-    return client.lists.rows(select(prefix), None, None, how)
+    return client.lists.rows(select(prefix), None, limit, how)

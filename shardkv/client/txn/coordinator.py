@@ -129,6 +129,8 @@ class AllocatedId(NamedTuple):
     floor: int
     ticket: int = 0
     """The ticket that the attempt's commands carry. The coordinator adds it."""
+    verified: tuple[bytes, ...] = ()
+    """The same for `Commit.verified`."""
 
 
 class PrepareAll(NamedTuple):
@@ -260,6 +262,7 @@ class Coordinator:
         ticket: The ticket of a transaction that checks ranges (`group/server/reservations.py`).
         new_ticket: Returns one for any other transaction, once a leader has deferred it.
         can_rerun: Whether a function has listed the ranges, so that a conflict raises `Rerun`.
+        verified: See `Commit.verified`.
     """
 
     def __init__(
@@ -274,7 +277,9 @@ class Coordinator:
         ticket: int = 0,
         new_ticket: Callable[[], int] = int,
         can_rerun: bool = False,
+        verified: tuple[bytes, ...] = (),
     ) -> None:
+        self._verified = verified
         self._can_rerun = can_rerun
         self._ticket = ticket
         self._new_ticket = new_ticket
@@ -346,7 +351,7 @@ class Coordinator:
         if isinstance(allocated, ShardKVError):
             return self._abort_error(local, allocated)
         if self._ticket:
-            allocated = allocated._replace(ticket=self._ticket)
+            allocated = allocated._replace(ticket=self._ticket, verified=self._verified)
         tally = WriteResults(self._writes)
         is_ready, error = True, None
         self._shed = []
@@ -491,7 +496,7 @@ class Coordinator:
         commit = Decide(allocated, parts, others, self._remaining)
         reply = yield from self._await_home(commit)
         committed = isinstance(reply, Answer) and reply.code is Code.OK
-        if not isinstance(reply, Answer) or reply.code not in _DECIDED:  # W1, W3
+        if not (isinstance(reply, Answer) and _is_decided(reply)):  # W1, W3
             self._home_part_only = self._home_part_only or reply != DEFERRED
             settled = yield from self._await_home(QueryOutcome(allocated, self._remaining))
             if not isinstance(settled, Answer) or settled.code is not Code.OK:
@@ -533,6 +538,10 @@ class Coordinator:
         return reply
 
 
+def _is_decided(reply: Answer) -> bool:
+    return reply.code in _DECIDED or reply.needs_unique_check
+
+
 def _finish_participants(
     transaction: TransactionId, remote: Sequence[ShardPart], *, committed: bool
 ) -> "Generator[Step, Any, None]":
@@ -547,7 +556,7 @@ def _finish_participants(
 
 def _caller_order(share: ShardPart) -> tuple[bool, tuple[int, ...], tuple[int, ...]]:
     """Sort key for the caller's order: parts by first write, then read-only parts by check."""
-    return not share.writes, share.writes, share.checks
+    return not share.writes, tuple(share.writes), share.checks
 
 
 def _is_version_sensitive(check: Check) -> bool:

@@ -81,7 +81,7 @@ class KeepAliveTimer:
         if self._loop.time() >= self._until or self._result.done():  # W10
             return
         engine = self._engine()
-        (id_, floor, ticket), parts, _, are_pieces = self._step
+        (id_, floor, ticket, _), parts, _, are_pieces = self._step
         groups = engine.locate([part.shard for part in parts])
         # One keepalive covers all of a group's shards.
         for part in {groups[part.shard]: part for part in reversed(parts)}.values():

@@ -11,6 +11,7 @@ instead of `InvalidArgument`.
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from labrpc.calls import CONTROL
@@ -79,7 +80,7 @@ class ShardPart(NamedTuple):
 
     part: Participant
     checks: tuple[int, ...]
-    writes: tuple[int, ...]
+    writes: Sequence[int]
 
 
 _ShardLists: TypeAlias = tuple[list[Check], list[int], list[Write], list[int]]
@@ -155,7 +156,8 @@ def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
         index, check = [each for pair in pairs for each in pair][details[0]]
         flag = (True,) if check.kind is CheckKind.RANGE else ()
         return Answer(code, (index, *details[1:], *flag))
-    if code in (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NOT_A_NUMBER):
+    names_write = code in (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG, Code.NOT_A_NUMBER)
+    if names_write or answer.needs_unique_check:
         indexes = [index for share in shares for index in share.writes]
         return Answer(code, (*details[:-1], indexes[details[-1]]))
     return answer
@@ -176,6 +178,7 @@ class TransactionPending(Pending):
         "parts",
         "ranges",
         "ticket",
+        "verified",
         "writes",
     )
 
@@ -193,6 +196,7 @@ class TransactionPending(Pending):
         """
         self.ranges = [each for each in checks if isinstance(each, RangeRead)] if checks else []
         self.ticket = 0  # Set by `plan_ranges`.
+        self.verified: tuple[bytes, ...] = ()  # See `Commit.verified`.
         if length is None:
             length = check_transaction([Participant(NO_SHARD, _once_each(checks), writes)])
         super().__init__(future, (writes[0] if writes else checks[0]).key, _PUT)
@@ -249,7 +253,7 @@ class TransactionPending(Pending):
         assert session is not None, "a write must have a sequence number"
         parts = tuple([share.part for share in self.parts])
         numbers = session.number, self.seq, session.floor
-        details = parts, (), self.idempotency_key, self.ticket
+        details = parts, (), self.idempotency_key, self.ticket, self.verified
         return encode(_new(Commit, (self.shard, *numbers, *details)))
 
     @property
@@ -326,7 +330,13 @@ class ChunkPending(TransactionPending):
         self, future: "asyncio.Future[Any]", parts: Sequence[Participant], length: int
     ) -> None:
         super().__init__(future, (), tuple([put for part in parts for put in part.writes]), length)
-        self.parts = tuple([ShardPart(part, (), ()) for part in parts])
+        ends = accumulate([len(part.writes) for part in parts])
+        self.parts = tuple(
+            [
+                ShardPart(part, (), range(end - len(part.writes), end))
+                for part, end in zip(parts, ends, strict=True)
+            ]
+        )
 
     def locate_shard(self, routing: Routing) -> ShardId:
         return self.parts[0].part.shard
@@ -387,7 +397,7 @@ class FinishPending(ControlPending):
 class PreparePending(Pending):
     """A `Prepare`, which is deduplicated like a write by the client's session in its shard."""
 
-    __slots__ = ("home_floor", "id", "is_piece", "part", "ticket")
+    __slots__ = ("home_floor", "id", "is_piece", "part", "ticket", "verified")
 
     def __init__(
         self,
@@ -398,9 +408,11 @@ class PreparePending(Pending):
         session: ReadSession | None = None,
         is_piece: bool = False,
         ticket: int = 0,
+        verified: tuple[bytes, ...] = (),
     ) -> None:
         super().__init__(future, b"", _PUT)
         self.ticket = ticket
+        self.verified = verified
         self.read_session = session
         self.id = transaction
         self.home_floor = home_floor
@@ -428,6 +440,7 @@ class PreparePending(Pending):
                 writes,
                 self.is_piece,
                 self.ticket,
+                self.verified,
             )
         )
 

@@ -499,11 +499,18 @@ class _Run:
         return self._send_all((pending,), self._remaining, self._on_id_allocated)
 
     def _prepare_all(self, step: PrepareAll) -> Any:
-        (transaction, floor, ticket), parts, seconds, are_pieces = step
+        (transaction, floor, ticket, verified), parts, seconds, are_pieces = step
         loop, session = self._runner.loop, self._read_session
         prepares = [
             PreparePending(
-                loop.create_future(), transaction, floor, part, session, are_pieces, ticket
+                loop.create_future(),
+                transaction,
+                floor,
+                part,
+                session,
+                are_pieces,
+                ticket,
+                verified,
             )
             for part in parts
         ]
@@ -638,9 +645,10 @@ class _Run:
         engine, loop = self._runner.engine, self._runner.loop
         commit = self._commit
         if commit is None or commit.future.done():
-            (home, session, seq), floor, ticket = step.allocated
-            ticket = ticket if step.parts else 0  # A leader has no reason to defer the others.
-            command = Commit(home, session, seq, floor, step.parts, step.others, None, ticket)
+            (home, session, seq), floor, ticket, verified = step.allocated
+            command = Commit(home, session, seq, floor, step.parts, step.others)
+            if step.parts:  # Without them, it neither waits nor writes.
+                command = command._replace(ticket=ticket, verified=verified)
             commit = self._commit = CommitPending(loop.create_future(), command)
             commit.read_session, commit.on_timeout = self._read_session, self._on_commit_done
             engine.start(commit, step.seconds, self._on_commit_done)

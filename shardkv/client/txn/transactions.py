@@ -108,15 +108,16 @@ class Transactions(Operations):
             deadline=deadline,
             rng=self._rng,
             size=pending.size,
-            **self._fairness_options(pending),
+            **self._format_8_options(pending),
         )
         return self._get_runner().transact(coordinator, pending.read_session, pending.size)
 
-    def _fairness_options(self, pending: TransactionPending) -> dict[str, Any]:
+    def _format_8_options(self, pending: TransactionPending) -> dict[str, Any]:
         return {
             "ticket": pending.ticket,
             "new_ticket": self.shared.new_ticket,
             "can_rerun": pending.can_rerun,
+            "verified": pending.verified,
         }
 
     async def transact_large(
@@ -140,7 +141,7 @@ class Transactions(Operations):
         pieces = [piece for share in pending.parts for piece in split_into_pieces(share, limit)]
         more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
         coordinator = (
-            LargeCoordinator(pieces, pending.writes, **more, **self._fairness_options(pending))
+            LargeCoordinator(pieces, pending.writes, **more, **self._format_8_options(pending))
             if read is None
             else LockedRead(pieces, read, **more)
         )

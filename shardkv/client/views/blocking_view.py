@@ -258,6 +258,7 @@ class View(MutableMapping[str, V]):
 
         Raises:
             InvalidArgument: The view does not store JSON objects, or a field cannot be indexed.
+            UniqueViolation: Two records already have the same values. No index was created.
         """
         self._schema.check_index(fields)
         self._store._on_loop(self._indexes(timeout, progress).create, fields, unique)

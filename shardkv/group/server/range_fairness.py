@@ -85,11 +85,12 @@ class RangeFairness:
         return DEFERRED if _holds_locks(command) else LOCKED
 
     def on_applied(self, command: ClientRequest, answer: Answer) -> None:
-        """End the reservation of a command, unless it has met a lock and will be retried."""
+        """End the reservation of a command, unless its client is about to send it again."""
         if (
             isinstance(command, Writer)
             and answer != LOCKED
             and answer.code is not Code.LOCK_CONFLICT
+            and not answer.needs_unique_check
         ):
             self.reservations.remove(_request_of(command, _parts_of(command)).owner)
 

@@ -57,13 +57,20 @@ def write(
     if_version: KeyVersion | None,
     rows: Rows,
     stamp: WriteStamp = NO_STAMP,
+    verified: tuple[bytes, ...] = (),
 ) -> Answer:
     """Execute one write or reject it permanently. The caller records either result.
 
     A version that a client has read is never reused for another value; see `shard.py`.
+
+    Args:
+        verified: See `Commit.verified`.
     """
     user_key, key = key, held.data_prefix + key
+    indexes = held.indexes
     if op is _PUT and if_version is None:  # a blind write, which needs no lookup
+        if indexes.unique and (rejection := indexes.check_unique(rows, user_key, value, verified)):
+            return rejection
         version = held.highest + 1
         held.record_version(version, rows)
         rows.put(key, encode_row(version, value))
@@ -85,6 +92,8 @@ def write(
         if length > VALUE_BYTES_MAX:
             return Answer(Code.VALUE_TOO_LONG, (length,))
         value = row[ROW_OVERHEAD_BYTES:] + value
+    if indexes.unique and (rejection := indexes.check_unique(rows, user_key, value, verified)):
+        return rejection
     version = version or held.highest_deleted
     if version < held.epoch_start:
         version = held.epoch_start

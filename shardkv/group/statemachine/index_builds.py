@@ -34,6 +34,7 @@ from shardkv.protocol.indexes import (
     REVERSE,
     Index,
     decode_catalog,
+    head_of,
     prefix_of,
     row_head,
     shard_tags,
@@ -47,7 +48,14 @@ BYTES_PER_KEY: Final = KIB
 
 
 def check_index_writes(held: HeldShard, writes: Sequence[BatchWrite | Addition]) -> Answer | None:
-    """Return the rejection of a transaction that would give the shard too many indexes."""
+    """Return the rejection of a transaction that would give the shard too many indexes.
+
+    The guard of an index that the shard does not have is rejected too. Otherwise, it would never be
+    deleted, and a guard that was lost with its shard would look like that of a free value.
+    """
+    for write in writes:
+        if write.key.startswith(GUARD) and head_of(write.key) not in held.indexes.by_head:
+            return Answer(Code.NO_INDEX)
     catalogs = {
         prefix: len(decode_catalog(prefix, write.value if write.op is Op.PUT else None))
         for write in writes

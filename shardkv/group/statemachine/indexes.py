@@ -41,10 +41,12 @@ from shardkv.protocol.indexes import (
     Index,
     IndexState,
     decode_catalog,
+    has_null,
     prefix_of,
     row_head,
 )
 from shardkv.protocol.internal_keys import form_of
+from shardkv.types import Answer, Code
 
 PARSED_ROW_BYTES_MAX: Final = 2 * KIB
 """A record with a larger row has reverse rows. This is part of the stored format."""
@@ -69,9 +71,10 @@ class ShardIndexes:
         listable: The heads of those that have all of their entries (I6).
         prefixes: The indexed prefixes.
         tag: The hash tag that routes to this shard, or empty if it has no index.
+        unique: The unique indexes that are enforced.
     """
 
-    __slots__ = ("_base", "by_head", "listable", "prefixes", "tag")
+    __slots__ = ("_base", "by_head", "listable", "prefixes", "tag", "unique")
 
     def __init__(self, data_prefix: bytes) -> None:
         self._base = data_prefix
@@ -79,6 +82,7 @@ class ShardIndexes:
         self.listable: frozenset[bytes] = frozenset()
         self.prefixes: tuple[bytes, ...] = ()
         self.tag = b""
+        self.unique: tuple[Index, ...] = ()
 
     def load(self, rows: Reader) -> None:
         """Read the catalogs.
@@ -101,6 +105,9 @@ class ShardIndexes:
         self.by_head = found
         self.listable = frozenset(
             [head for head, index in found.items() if index.state is not IndexState.BUILDING]
+        )
+        self.unique = tuple(
+            [index for index in found.values() if index.is_unique and index.head in self.listable]
         )
         self.prefixes = tuple({index.prefix: None for index in found.values()})
 
@@ -151,6 +158,28 @@ class ShardIndexes:
             old = self.stored_entries(rows, indexes, key, rows.get(self._base + key))
             found[key] = [*dict.fromkeys(old + self.entries(indexes, key, value))]
         return found
+
+    def may_reject(self, writes: Sequence[KeyWrite | Addition], verified: Sequence[bytes]) -> bool:
+        """Return False if `check_unique` would accept these writes whatever their values."""
+        prefixes = tuple([index.prefix for index in self.unique if index.head not in verified])
+        return bool(prefixes) and any(write.key.startswith(prefixes) for write in writes)
+
+    def check_unique(
+        self, rows: Reader, key: bytes, value: bytes, verified: Sequence[bytes]
+    ) -> Answer | None:
+        """Reject a value that is new to its record in a unique index, unless it is verified.
+
+        This is U1 in `shardkv/client/indexes/unique.py`.
+        """
+        indexes = [
+            each for each in self.covering(key) if each in self.unique and each.head not in verified
+        ]
+        new = self.entries(indexes, key, value) if indexes else ()
+        old = self.stored_entries(rows, indexes, key, rows.get(self._base + key)) if new else ()
+        for index, entry in zip(indexes, new, strict=False):
+            if entry not in old and not has_null(index.terms_in(entry)):
+                return Answer(Code.BAD_COMMAND, (len(index.prefix),))
+        return None
 
     def update(self, rows: Rows, key: bytes, row: bytes | None) -> None:
         """Change a key's entries, before its row is replaced by `row` or deleted (I1)."""

@@ -459,6 +459,8 @@ class StoreMachine(OwnedShards):
         answer = execution.write(
             self, held, command.op, key, command.value or b"", None, rows, stamp
         )
+        if answer.needs_unique_check:  # The node stores the value as a sibling instead.
+            return Answer(Code.VERSION_MISMATCH, _base_of(held, version))
         if command.value is not None:
             held.history.record_writer(rows, key, answer.details[0], stamp)
         return Answer(_OK, _base_of(held, answer.details[0]))

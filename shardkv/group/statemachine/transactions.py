@@ -46,6 +46,7 @@ from shardkv.group.statemachine.shard import HeldShard
 from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
+    NO_STAMP,
     Addition,
     BatchWrite,
     Check,
@@ -66,11 +67,16 @@ Puts: TypeAlias = tuple[BatchWrite, ...]
 """Writes for which `are_puts` is true."""
 
 
-def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -> Answer:
+def transact(
+    machine: OwnedShards,
+    parts: tuple[Participant, ...],
+    rows: Rows,
+    verified: tuple[bytes, ...] = (),
+) -> Answer:
     """Evaluate all checks and apply all writes, or reject permanently without side effects."""
     if (rejection := failed_check(machine, parts, rows)) is not None:
         return rejection
-    if _are_plain_puts(machine, parts):  # nothing else can fail, so no overlay is needed
+    if _are_plain_puts(machine, parts, verified):  # nothing else can fail, so no overlay is needed
         versions: list[int] = []
         for shard, _, writes in parts:
             if writes:
@@ -81,7 +87,7 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
     if len(parts) == 1 and len(parts[0].writes) == 1:
         held, write = machine.shards[parts[0].shard], parts[0].writes[0]
         if held.changes is None and write.ttl_ms != KEEP_TTL_MS:
-            return _write_alone(machine, held, write, machine.track_changes(held, rows))
+            return _write_alone(machine, held, write, machine.track_changes(held, rows), verified)
     shards = [machine.shards[part.shard] for part in parts]
     highest = [(held.highest, held.highest_deleted) for held in shards]
     overlays = [Overlay(rows) for _ in parts]
@@ -91,7 +97,7 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
         for write in part.writes:
             keeps_ttl = write.ttl_ms == KEEP_TTL_MS
             before = held.ttls.key_version(overlay, write.key) if keeps_ttl else 0
-            code, new = try_write(machine, held, write, overlay)
+            code, new = try_write(machine, held, write, overlay, verified)
             if code is not _OK:
                 for changed, (issued, deleted) in zip(shards, highest, strict=True):
                     changed.highest, changed.highest_deleted = issued, deleted
@@ -108,10 +114,14 @@ def transact(machine: OwnedShards, parts: tuple[Participant, ...], rows: Rows) -
 
 
 def _write_alone(
-    machine: OwnedShards, held: HeldShard, write: BatchWrite | Addition, rows: Rows
+    machine: OwnedShards,
+    held: HeldShard,
+    write: BatchWrite | Addition,
+    rows: Rows,
+    verified: tuple[bytes, ...],
 ) -> Answer:
     """Execute a transaction's only write. A rejected write changes nothing that needs undoing."""
-    answer = try_write(machine, held, write, rows)
+    answer = try_write(machine, held, write, rows, verified)
     if answer.code is not _OK:
         return Answer(answer.code, (*answer.details, 0))
     if write.ttl_ms is not None:
@@ -135,16 +145,27 @@ def transact_idempotent(
     )
 
 
-def _are_plain_puts(machine: OwnedShards, parts: tuple[Participant, ...]) -> bool:
-    """Return whether all writes are unconditional puts and no shard is being transferred.
+def _are_plain_puts(
+    machine: OwnedShards, parts: tuple[Participant, ...], verified: tuple[bytes, ...]
+) -> bool:
+    """Return whether no write can fail and no shard is being transferred.
 
     During a transfer, the overlay ensures that each row is tracked once per transaction,
     however often the transaction writes it.
     """
     for shard, _, writes in parts:
-        if writes and (machine.shards[shard].changes is not None or not are_puts(writes)):
+        held = machine.shards[shard]
+        if writes and (held.changes is not None or not cannot_fail(held, writes, verified)):
             return False
     return True
+
+
+def cannot_fail(
+    held: HeldShard, writes: Sequence[BatchWrite | Addition], verified: tuple[bytes, ...]
+) -> bool:
+    """Return whether all writes are plain puts that no unique index can reject."""
+    indexes = held.indexes
+    return are_puts(writes) and not (indexes.unique and indexes.may_reject(writes, verified))
 
 
 def are_puts(writes: Sequence[BatchWrite | Addition]) -> bool:
@@ -170,11 +191,15 @@ def _put_all(held: HeldShard, writes: Sequence[BatchWrite], rows: Rows) -> list[
 
 
 def try_write(
-    machine: OwnedShards, held: HeldShard, write: BatchWrite | Addition, overlay: Rows
+    machine: OwnedShards,
+    held: HeldShard,
+    write: BatchWrite | Addition,
+    overlay: Rows,
+    verified: tuple[bytes, ...],
 ) -> Answer:
     if isinstance(write, Addition):
         return _add(machine, held, write, overlay)
-    return execution.write(machine, held, *write[:4], overlay)
+    return execution.write(machine, held, *write[:4], overlay, NO_STAMP, verified)
 
 
 def _add(machine: OwnedShards, held: HeldShard, addition: Addition, rows: Rows) -> Answer:

@@ -167,7 +167,7 @@ def _transact_with_indexes(machine: OwnedShards, command: Commit, rows: Rows) ->
     for held, writes in writing:
         if (rejection := index_builds.check_index_writes(held, writes)) is not None:
             return rejection
-    answer = transactions.transact(machine, command.parts, rows)
+    answer = transactions.transact(machine, command.parts, rows, command.verified)
     if answer.code is _OK:
         for held, writes in writing:
             index_builds.after_writes(machine, held, writes, machine.track_changes(held, rows))
@@ -264,7 +264,7 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     highest = held.highest, held.highest_deleted
     details: list[int] = []
     prepared: list[PreparedWrite] = []
-    if transactions.are_puts(writes):  # these cannot fail, so no trial run is needed
+    if transactions.cannot_fail(held, writes, command.verified):  # so no trial run is needed
         for put in cast(transactions.Puts, writes):
             held.highest += 1
             details.append(held.highest)
@@ -272,7 +272,7 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     else:
         overlay = Overlay(rows)
         for at, write in enumerate(writes):
-            code, new = transactions.try_write(machine, held, write, overlay)
+            code, new = transactions.try_write(machine, held, write, overlay, command.verified)
             if code is not _OK:
                 held.highest, held.highest_deleted = highest
                 return Answer(code, (*new, at))

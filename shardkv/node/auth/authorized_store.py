@@ -24,6 +24,7 @@ from shardkv.access.rules import denial_error, require_permission
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import to_bytes
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.indexes.unique import authorized_by
 from shardkv.client.internals import ClientInternals, internals_of
 from shardkv.client.key_range import KeyRange
 from shardkv.client.listing import ListPage
@@ -35,6 +36,7 @@ from shardkv.client.watches import Watch
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import IdempotencyRecord
 from shardkv.protocol.hinted_handoff import HintedWriteResult
+from shardkv.protocol.indexes import GUARD, row_head
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.usage import LIMIT_DEFAULT
@@ -103,14 +105,22 @@ class AuthorizedClerk:
     get_row = _requires_permission(READ)(Clerk.get_row)
     get_with_ttl = _requires_permission(READ)(Clerk.get_with_ttl)
     get_living = get_with_ttl
-    put = _requires_permission(WRITE)(Clerk.put)
     append = _requires_permission(WRITE)(Clerk.append)
     delete = _requires_permission(WRITE)(Clerk.delete)
     expire = _requires_permission(WRITE)(Clerk.expire)
     persist = _requires_permission(WRITE)(Clerk.persist)
     copies = _requires_permission(READ)(Clerk.copies)
     with_copies = _requires_permission(LIST)(Clerk.with_copies)
-    merge = _requires_permission(HINTED_WRITE)(Clerk.merge)  # it accepts only siblings of this key
+
+    async def put(self, key: bytes | str, value: bytes | str, **options: Any) -> KeyVersion:
+        self.require(WRITE, key)
+        with authorized_by(self._authorize_indexes):
+            return await self.clerk.put(key, value, **options)
+
+    async def merge(self, key: bytes | str, *arguments: Any, **options: Any) -> KeyVersion:
+        self.require(HINTED_WRITE, key)  # It accepts only siblings of this key.
+        with authorized_by(self._authorize_indexes):
+            return await self.clerk.merge(key, *arguments, **options)
 
     async def renew(
         self, keys: Mapping[bytes, KeyVersion], *, timeout: float | None = None
@@ -162,13 +172,14 @@ class AuthorizedClerk:
     ) -> Sequence[KeyVersion]:
         operation_list = list(operations)
         self._authorize_all(WRITE, [each.key for each in operation_list])
-        return await self.clerk.batch(
-            operation_list,
-            session=session,
-            idempotency_key=idempotency_key,
-            once=once,
-            timeout=timeout,
-        )
+        with authorized_by(self._authorize_indexes):
+            return await self.clerk.batch(
+                operation_list,
+                session=session,
+                idempotency_key=idempotency_key,
+                once=once,
+                timeout=timeout,
+            )
 
     async def txn(
         self,
@@ -184,7 +195,8 @@ class AuthorizedClerk:
             if isinstance(check, Range):
                 self._authorize_range(check.prefix, {"start": check.start, "end": check.end})
         self._authorize_all(WRITE, [write.key for write in all_writes])
-        return await self.clerk.txn(all_checks, all_writes, session=session, timeout=timeout)
+        with authorized_by(self._authorize_indexes):
+            return await self.clerk.txn(all_checks, all_writes, session=session, timeout=timeout)
 
     async def list_page(self, prefix: bytes | str = b"", **options: Any) -> ListPage:
         self._authorize_range(prefix, options)
@@ -238,6 +250,10 @@ class AuthorizedClerk:
 
     def _authorize_range(self, prefix: bytes | str, options: Mapping[str, Any]) -> None:
         self.require(LIST, select(prefix, options.get("start"), options.get("end")).scope)
+
+    def _authorize_indexes(self, prefix: bytes) -> None:
+        """A new unique value is compared with all records, and its error names one of them."""
+        self.require(WRITE, row_head(GUARD, prefix))
 
     def _authorize_all(self, need: RequiredPermission, keys: Iterable[bytes | str]) -> None:
         for key in keys:
