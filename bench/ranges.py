@@ -53,14 +53,14 @@ def cpu_per_call(
     found: dict[str, list[dict[str, float]]] = {name: [] for name in calls}
     for _ in range(rounds):
         for name, call in calls.items():
-            before = _cpu_seconds(pids)
+            before = cpu_seconds(pids)
             for _ in range(CALLS):
                 call(next(numbers))
-            found[name].append({"cpu_us": (_cpu_seconds(pids) - before) / CALLS * 1e6})
+            found[name].append({"cpu_us": (cpu_seconds(pids) - before) / CALLS * 1e6})
     return found
 
 
-def _cpu_seconds(pids: Sequence[int]) -> float:
+def cpu_seconds(pids: Sequence[int]) -> float:
     return time.process_time() + sum(map(precise_cpu_seconds, pids))
 
 

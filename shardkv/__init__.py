@@ -57,9 +57,9 @@ if TYPE_CHECKING:
         ShardUsage,
         UsageReport,
     )
+    from shardkv.client.views.blocking_query import Query
     from shardkv.client.views.blocking_view import TransactionView, View, ViewWatch
     from shardkv.client.views.codecs import Codec
-    from shardkv.client.views.queries import Query
     from shardkv.client.views.records import IndexInfo, ViewChange, ViewPage
     from shardkv.codec_errors import DecodeError, EncodeError
     from shardkv.consistency import Consistency
@@ -191,7 +191,7 @@ _provided_by("shardkv.client.views.blocking_view")
 __all__ += ["Codec"]
 _provided_by("shardkv.client.views.codecs")
 __all__ += ["Query"]
-_provided_by("shardkv.client.views.queries")
+_provided_by("shardkv.client.views.blocking_query")
 __all__ += ["IndexInfo", "ViewChange", "ViewPage"]
 _provided_by("shardkv.client.views.records")
 __all__ += ["DecodeError", "EncodeError"]

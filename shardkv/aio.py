@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from shardkv.client.recipes.files import FileWriter as FileWriter
     from shardkv.client.recipes.leases import Lease as Lease
     from shardkv.client.recipes.locks import Lock as Lock
-    from shardkv.client.views import queries
+    from shardkv.client.views.async_query import Query as Query
     from shardkv.client.views.async_view import TransactionView as TransactionView
     from shardkv.client.views.async_view import View as View
     from shardkv.client.views.async_view import ViewWatch as ViewWatch
@@ -65,7 +65,6 @@ if TYPE_CHECKING:
 
     FileOpening = files.FileOpening
     HeldLock = locks.HeldLock
-    Query = queries.AsyncQuery
 
 Store = Clerk
 """The asyncio client, which `open` and `connect` return."""
@@ -79,7 +78,7 @@ _LAZY: Final = {
     "HeldLock": ("shardkv.client.recipes.locks", "HeldLock"),
     "Lease": ("shardkv.client.recipes.leases", "Lease"),
     "Lock": ("shardkv.client.recipes.locks", "Lock"),
-    "Query": ("shardkv.client.views.queries", "AsyncQuery"),
+    "Query": ("shardkv.client.views.async_query", "Query"),
     "TransactionView": ("shardkv.client.views.async_view", "TransactionView"),
     "View": ("shardkv.client.views.async_view", "View"),
     "ViewWatch": ("shardkv.client.views.async_view", "ViewWatch"),

@@ -4,11 +4,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Itera
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
-from shardkv.client.indexes.builds import PrefixIndexes
 from shardkv.client.indexes.plans import to_conditions
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.client.txn.unchecked_reads import current_watch, record_read
-from shardkv.client.views.queries import AsyncQuery
+from shardkv.client.views.async_query import Query
 from shardkv.client.views.records import IndexInfo, ViewChange, ViewPage
 from shardkv.client.views.schema import (
     MISSING,
@@ -20,8 +19,10 @@ from shardkv.client.views.schema import (
 )
 from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.limits import PAGE_ROWS_MAX
+from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
+    from shardkv.client.indexes.builds import PrefixIndexes
     from shardkv.client.stores import ViewStore
     from shardkv.client.watches import Watch
 
@@ -211,13 +212,16 @@ class View(Generic[V]):
         """Return the indexes of the view's prefix, in the order of their creation."""
         return await self._indexes(timeout).describe()
 
-    def where(self, /, **conditions: object) -> AsyncQuery[V]:
+    def where(self, /, **conditions: object) -> Query[V]:
         """Return the records whose fields match, with the conditions of the blocking view."""
-        return AsyncQuery(self._clerk, self._schema, to_conditions(conditions))
+        return Query(self._clerk, self._schema, to_conditions(conditions))
 
     def _indexes(
         self, timeout: float | None, progress: Callable[[int], object] | None = None
-    ) -> PrefixIndexes:
+    ) -> "PrefixIndexes":
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.indexes.builds import PrefixIndexes
+
         return PrefixIndexes(self._clerk._internals, self._schema.prefix, timeout, progress)
 
     # Many keys
@@ -407,11 +411,11 @@ class TransactionView(Generic[V]):
         )
         return [schema.item(row) for row in rows]
 
-    def where(self, /, **conditions: object) -> AsyncQuery[V]:
+    def where(self, /, **conditions: object) -> Query[V]:
         """Return a query as `View.where` does. The transaction commits only if it is unchanged."""
         if self._clerk is None:
             raise InvalidArgument("only the object that `View.within` returns can be queried")
-        return AsyncQuery(self._clerk, self._schema, to_conditions(conditions), self._transaction)
+        return Query(self._clerk, self._schema, to_conditions(conditions), self._transaction)
 
     def put(self, key: str, value: V, *, ttl: WriteTtl = ...) -> None:
         """Set the value of a key when the transaction commits. `ttl` is as for `View.put`."""

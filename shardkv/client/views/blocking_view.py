@@ -19,9 +19,8 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar, overload
 
 from shardkv.client.blocking import Transaction
-from shardkv.client.indexes.builds import PrefixIndexes
 from shardkv.client.indexes.plans import to_conditions
-from shardkv.client.views.queries import Query
+from shardkv.client.views.blocking_query import Query
 from shardkv.client.views.records import IndexInfo, ViewChange, ViewPage
 from shardkv.client.views.schema import (
     MISSING,
@@ -33,11 +32,13 @@ from shardkv.client.views.schema import (
 )
 from shardkv.errors import InvalidArgument, ShardKVError, VersionMismatch
 from shardkv.limits import PAGE_ROWS_MAX
+from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from _typeshed import SupportsKeysAndGetItem
 
     from shardkv.client.blocking_watches import Watch
+    from shardkv.client.indexes.builds import PrefixIndexes
     from shardkv.client.stores import BlockingViewStore
     from shardkv.coordination import Change
 
@@ -292,7 +293,10 @@ class View(MutableMapping[str, V]):
 
     def _indexes(
         self, timeout: float | None, progress: Callable[[int], object] | None = None
-    ) -> PrefixIndexes:
+    ) -> "PrefixIndexes":
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.indexes.builds import PrefixIndexes
+
         client = self._store._wrapped._internals
         return PrefixIndexes(client, self._schema.prefix, timeout, progress)
 

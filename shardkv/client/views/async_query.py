@@ -1,0 +1,114 @@
+"""The asyncio view's queries."""
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, NoReturn, TypeVar
+
+from shardkv.client.indexes.catalogs import Catalog, read_catalog
+from shardkv.client.indexes.entry_listing import EntryListing, record_query
+from shardkv.client.indexes.plans import Conditions
+from shardkv.client.listing import ListPage
+from shardkv.client.txn import optimistic
+from shardkv.client.views.queries import BaseQuery
+from shardkv.client.views.records import ViewPage
+from shardkv.client.views.schema import Schema
+from shardkv.errors import InvalidArgument
+from shardkv.limits import PAGE_ROWS_MAX
+from shardkv.protocol.lists import ListEntry
+
+if TYPE_CHECKING:
+    from shardkv.client.stores import ViewStore
+
+T = TypeVar("T")
+V = TypeVar("V")
+
+
+class Query(BaseQuery[V]):
+    """The records of an asyncio view that match some conditions, returned by `View.where`.
+
+    It behaves like the blocking `shardkv.Query`. Iterate over it with `async for`.
+    """
+
+    def __init__(
+        self,
+        clerk: "ViewStore",
+        schema: Schema[V],
+        conditions: Conditions,
+        transaction: optimistic.Transaction | None = None,
+    ) -> None:
+        super().__init__(schema, conditions, None if transaction is None else transaction.notes)
+        self._clerk = clerk
+        self._transaction = transaction
+
+    def __aiter__(self) -> AsyncIterator[tuple[str, V]]:
+        return self.items()
+
+    def __bool__(self) -> NoReturn:
+        raise TypeError("an asyncio query has no truth value; use `await query.first()`")
+
+    async def first(self, *, timeout: float | None = None) -> tuple[str, V] | None:
+        """Return the first key with its record, or None if no record matches."""
+        found = [item async for item in self.items(limit=1, timeout=timeout)]
+        return found[0] if found else None
+
+    def items(
+        self, *, limit: int | None = None, timeout: float | None = None
+    ) -> AsyncIterator[tuple[str, V]]:
+        """Iterate over the keys with their records, with the arguments of the blocking query."""
+        return self._iterate(self._item, limit, timeout)
+
+    def keys(self, *, limit: int | None = None, timeout: float | None = None) -> AsyncIterator[str]:
+        """Iterate over the keys, without decoding their records."""
+        return self._iterate(self._key, limit, timeout)
+
+    def values(self, *, limit: int | None = None, timeout: float | None = None) -> AsyncIterator[V]:
+        """Iterate over the records."""
+        return self._iterate(lambda entry: self._item(entry)[1], limit, timeout)
+
+    async def list_page(
+        self, *, limit: int = PAGE_ROWS_MAX, token: str | None = None, timeout: float | None = None
+    ) -> ViewPage[V]:
+        """Return one page of the records, as the blocking query does."""
+        self._check_pageable()
+
+        def read(catalog: Catalog) -> Awaitable[ListPage]:
+            found = self._plan(catalog)
+            return self._clerk.list_page(
+                found.prefix, limit=limit, token=token, timeout=timeout, **found.arguments
+            )
+
+        return self._page(await self._with_catalog(read, timeout))
+
+    async def _iterate(
+        self, convert: Callable[[ListEntry], T], limit: int | None, timeout: float | None
+    ) -> AsyncIterator[T]:
+        async def read(
+            catalog: Catalog,
+        ) -> tuple[Sequence[ListEntry], AsyncIterator[ListEntry] | None]:
+            found, transaction = self._plan(catalog), self._transaction
+            if transaction is None:
+                rows = self._clerk.list(
+                    found.prefix, limit=limit, timeout=timeout, **found.arguments
+                )
+                first = await anext(rows, None)  # This shows that the index exists.
+                return ((), None) if first is None else ((first,), rows)
+            listing = EntryListing(found, limit, transaction.notes.values)
+            entries = await transaction._complete(listing)
+            record_query(transaction.notes, catalog, entries)
+            return entries, None
+
+        received, rest = await self._with_catalog(read, timeout)
+        for entry in received:
+            yield convert(entry)
+        if rest is not None:
+            async for entry in rest:
+                yield convert(entry)
+
+    async def _with_catalog(
+        self, read: Callable[[Catalog], Awaitable[T]], timeout: float | None
+    ) -> T:
+        client = self._clerk._internals
+        if (cached := self._cached(client)) is not None:
+            with suppress(InvalidArgument):  # It is raised again unless the catalog was outdated.
+                return await read(cached)
+        return await read(await read_catalog(client, self._schema.prefix, timeout))

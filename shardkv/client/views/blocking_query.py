@@ -1,0 +1,118 @@
+"""The blocking view's queries."""
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import chain, islice
+from typing import TYPE_CHECKING, TypeVar
+
+from shardkv.client import blocking
+from shardkv.client.indexes.catalogs import Catalog, read_catalog
+from shardkv.client.indexes.entry_listing import EntryListing, record_query
+from shardkv.client.indexes.plans import Conditions
+from shardkv.client.listing import ListPage
+from shardkv.client.views.queries import BaseQuery
+from shardkv.client.views.records import ViewPage
+from shardkv.client.views.schema import Schema
+from shardkv.errors import InvalidArgument
+from shardkv.limits import PAGE_ROWS_MAX
+from shardkv.protocol.lists import ListEntry
+
+if TYPE_CHECKING:
+    from shardkv.client.stores import BlockingViewStore
+
+T = TypeVar("T")
+V = TypeVar("V")
+
+
+class Query(BaseQuery[V]):
+    """The records of a view that match some conditions, returned by `View.where`.
+
+    Iterating over it yields keys with their records, in the order of the index and then by key.
+    Every iteration reads the store again, a page at a time.
+
+    Outside a transaction, the result is not a snapshot. Each record matched when it was read, and
+    one whose indexed fields do not change meanwhile appears exactly once. Within a transaction, the
+    result includes its own writes, and it commits only if the result is still the same.
+
+    The methods raise `NoIndex` unless an index for the query is ready.
+    """
+
+    def __init__(
+        self,
+        store: "BlockingViewStore",
+        schema: Schema[V],
+        conditions: Conditions,
+        transaction: blocking.Transaction | None = None,
+    ) -> None:
+        super().__init__(schema, conditions, None if transaction is None else transaction.notes)
+        self._store = store
+        self._transaction = transaction
+
+    def __iter__(self) -> Iterator[tuple[str, V]]:
+        return self.items()
+
+    def __bool__(self) -> bool:
+        return next(self._entries(1, None), None) is not None
+
+    def first(self, *, timeout: float | None = None) -> tuple[str, V] | None:
+        """Return the first key with its record, or None if no record matches."""
+        return next(self.items(limit=1, timeout=timeout), None)
+
+    def items(
+        self, *, limit: int | None = None, timeout: float | None = None
+    ) -> Iterator[tuple[str, V]]:
+        """Iterate over the keys with their records.
+
+        Args:
+            limit: The maximum number of records, or None for all.
+            timeout: The timeout for each page, in seconds. A transaction has its own.
+        """
+        return map(self._item, self._entries(limit, timeout))
+
+    def keys(self, *, limit: int | None = None, timeout: float | None = None) -> Iterator[str]:
+        """Iterate over the keys, without decoding their records."""
+        return map(self._key, self._entries(limit, timeout))
+
+    def values(self, *, limit: int | None = None, timeout: float | None = None) -> Iterator[V]:
+        """Iterate over the records."""
+        return (value for _, value in self.items(limit=limit, timeout=timeout))
+
+    def list_page(
+        self, *, limit: int = PAGE_ROWS_MAX, token: str | None = None, timeout: float | None = None
+    ) -> ViewPage[V]:
+        """Return one page of the records, as `View.list_page` does.
+
+        Raises:
+            InvalidArgument: The token belongs to another query or to a dropped index, or the query
+                is part of a transaction.
+        """
+        self._check_pageable()
+
+        def read(catalog: Catalog) -> ListPage:
+            found = self._plan(catalog)
+            return self._store.list_page(
+                found.prefix, limit=limit, token=token, timeout=timeout, **found.arguments
+            )
+
+        return self._page(self._with_catalog(read, timeout))
+
+    def _entries(self, limit: int | None, timeout: float | None) -> Iterator[ListEntry]:
+        def read(catalog: Catalog) -> Iterator[ListEntry]:
+            found, transaction = self._plan(catalog), self._transaction
+            if transaction is None:
+                rows = self._store.list(
+                    found.prefix, limit=limit, timeout=timeout, **found.arguments
+                )
+                return chain([*islice(rows, 1)], rows)  # The first row shows that the index exists.
+            entries = transaction._complete(EntryListing(found, limit, transaction.notes.values))
+            record_query(transaction.notes, catalog, entries)
+            return iter(entries)
+
+        return self._with_catalog(read, timeout)
+
+    def _with_catalog(self, read: Callable[[Catalog], T], timeout: float | None) -> T:
+        client = self._store._wrapped._internals
+        if (cached := self._cached(client)) is not None:
+            with suppress(InvalidArgument):  # It is raised again unless the catalog was outdated.
+                return read(cached)
+        return read(self._store._on_loop(read_catalog, client, self._schema.prefix, timeout))
