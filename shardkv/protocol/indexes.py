@@ -9,7 +9,8 @@ Key                                      Value
                                          version: the record's key
 `REVERSE scope ID digest {shard}`        for a large record, the key of its entry
 `PROGRESS scope ID {shard}`              where an unfinished build or cleanup continues
-`GUARD scope ID bucket`                  fingerprints of unique values (`client/indexes/unique.py`)
+`GUARD scope ID bucket`                  fingerprints of unique values
+                                         (`shardkv/client/indexes/unique.py`)
 =======================================  ===========================================================
 
 The *scope* is the indexed prefix in hexadecimal, followed by its hash tag if it has one, so that

@@ -10,7 +10,7 @@ deliberately, delete its files first.)
 in separate files. The groups in `store-5` have applied commands of format 4, and those in `store-6`
 are at feature level 5. `store-7` is at level 6 and has applied range deletes.
 `store-8` is at level 7, and its range deletes have format 7. `store-9` has batch files in both
-databases. `store-10` is at level 8, and has applied range checks.
+databases. `store-10` is at level 8, has applied range checks, and has indexes in every state.
 """
 
 import asyncio
@@ -34,6 +34,10 @@ SHARDS = 4
 NUMBER = 10
 """The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
+INDEXED = ("ready", "building", "dropped")
+RECORDS = {f"{at:03}": {"email": f"{at}@example.org", "team": at % 7} for at in range(100)}
+RECORDS["large"] = {"email": "large@example.org", "team": 3, "notes": "." * 3000}
+"""The records of each indexed prefix. The large one has reverse rows."""
 
 
 async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
@@ -89,13 +93,37 @@ async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
     return held
 
 
+class Interrupted(Exception):
+    """Ends a build or a cleanup after its first steps."""
+
+
+def interrupt(examined: int) -> None:
+    raise Interrupted
+
+
+async def add_indexes(clerk: Clerk, name: str) -> None:
+    """Leave a ready unique index, an unfinished build and an unfinished cleanup."""
+    ready, building, dropped = (clerk.view(f"{name}/{kind}/", "json") for kind in INDEXED)
+    for view in (ready, building, dropped):
+        await view.put_many(RECORDS)
+    await ready.create_index("email", unique=True)
+    await ready.put("new", {"email": "new@example.org"})
+    await dropped.create_index("email", unique=True)
+    with suppress(Interrupted):
+        await dropped.drop_index("email", unique=True, progress=interrupt)
+    with suppress(Interrupted):
+        await building.create_index("team", "email", progress=interrupt)
+
+
 async def make(directory: Path) -> dict[str, tuple[str, int]]:
     """Create a store with half its data in tables behind a compacted log, and half in the log."""
     async with open_store(directory, shards=SHARDS) as clerk:
         held = await fill(clerk, "cut")
+        await add_indexes(clerk, "cut")
         await clerk.compact()
     async with open_store(directory) as clerk:
         held |= await fill(clerk, "logged")
+        await add_indexes(clerk, "logged")
     return held
 
 

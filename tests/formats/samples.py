@@ -191,6 +191,7 @@ SEATS = store.Check(
 )  # fmt: skip
 NO_KEYS = store.Check(store.CheckKind.RANGE, b"", store.RangeState(b"", None, 0, b""))
 BOOKING = (store.BatchWrite(store.Op.PUT, b"seat/3", b"Cy", None, 500),)
+VERIFIED = (b"\xff\xffshardkv\xffxe736561742f/0123456789abcdef",)
 FORMAT_8: dict[str, store.Command] = {
     "Raise": store.RaiseFeatureLevel(8),
     "Commit of ranges": store.Commit(
@@ -210,6 +211,14 @@ FORMAT_8: dict[str, store.Command] = {
         (store.ReservedRange(b"seat/", b"seat/1", b"seat/9"), store.ReservedRange(b"", b"", None)),
     ),
     "end of a reservation": store.Reserve(ShardId(3), TICKET),
+    "verified Commit": store.Commit(
+        ShardId(3), SessionId(8), 5, 4, (store.Participant(ShardId(3), (), BOOKING),),
+        ticket=TICKET, verified=VERIFIED,
+    ),
+    "verified Prepare": store.Prepare(
+        ShardId(1), SessionId(9), 6, 4, LARGE_ID, 4, (), BOOKING, ticket=TICKET, verified=VERIFIED
+    ),
+    "IndexStep": store.IndexStep(ShardId(3), b"seat/", b"0123456789abcdef", 256),
 }  # fmt: skip
 """These are named instead of numbered, so a new one may go anywhere."""
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)

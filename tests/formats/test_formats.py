@@ -17,8 +17,13 @@ import pytest
 
 from raft.core.messages import AnyMessage
 from shardctrler import commands as controller
+from shardkv.client.indexes.catalogs import list_rows
+from shardkv.client.internals import internals_of
+from shardkv.errors import UniqueViolation
 from shardkv.node.embedded import open_store
 from shardkv.protocol import commands as store
+from shardkv.protocol.indexes import ENTRY, GUARD, PROGRESS, REVERSE, row_head
+from tests.formats.make import INDEXED, RECORDS
 from tests.formats.samples import (
     CONTROLLER,
     FORMAT_8,
@@ -104,3 +109,42 @@ def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path:
                 assert row.version == (version + 1 if version else 0)
 
     asyncio.run(check())
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_golden_indexes_are_enforced_and_their_unfinished_work_continues(tmp_path: Path) -> None:
+    with tarfile.open(HERE / "store-10.tar.gz") as tar:
+        extract(tar, tmp_path)
+
+    async def check(clerk: Any, name: str) -> None:
+        async def count(kind: bytes, state: str) -> int:
+            head = row_head(kind, f"{name}/{state}/".encode())
+            rows = list_rows(internals_of(clerk), head, None, values=False)
+            return len([row async for row in rows])
+
+        ready, building, dropped = (clerk.view(f"{name}/{kind}/", "json") for kind in INDEXED)
+        for email in ("7@example.org", "large@example.org", "new@example.org"):
+            with pytest.raises(UniqueViolation):
+                await ready.put("other", {"email": email})
+        assert await count(REVERSE, "ready") == 1
+        await ready.delete("large")
+        assert await ready.where(email="large@example.org").first() is None
+        assert await count(REVERSE, "ready") == 0
+
+        assert await count(PROGRESS, "building")
+        assert [index.state for index in await building.indexes()] == ["building"]
+        await building.create_index("team", "email")
+        expected = {key: record for key, record in RECORDS.items() if record["team"] == 3}
+        assert {key: record async for key, record in building.where(team=3)} == expected
+
+        assert await count(PROGRESS, "dropped")
+        assert not await dropped.drop_index("email", unique=True)
+        assert not any([await count(kind, "dropped") for kind in (ENTRY, GUARD, PROGRESS, REVERSE)])
+
+    async def check_both() -> None:
+        async with open_store(tmp_path / "store") as clerk:
+            await check(clerk, "cut")
+            await check(clerk, "logged")
+
+    asyncio.run(check_both())

@@ -125,6 +125,8 @@ def test_codes_keep_their_numbers() -> None:
         "SEQUENCE_REUSED": 13,
         "SESSIONS_FULL": 14,
         "TOO_MANY_IDEMPOTENCY_KEYS": 15,
+        "TOO_MANY_INDEXES": 16,
+        "NO_INDEX": 17,
         "WRONG_GROUP": 20,
         "NOT_READY": 21,
         "SHARD_NOT_LOCAL": 23,

@@ -19,8 +19,10 @@ STATE = [b"a", b"z", 2, b"d" * 16]
 RANGE = [4, b"seat/", STATE]
 EMPTY = [4, b"", [b"", None, 0, b""]]
 WRITE = [1, b"k", b"v", None, None]
-COMMIT: list[Any] = [8, 31, 9, 1, 4, 2, [[9, [EMPTY], [WRITE]], [3, [EMPTY], []]], [12], None, 77]
-PREPARE: list[Any] = [8, 30, 3, 1, 4, 2, [9, 7, 5, 1], [RANGE], [WRITE], False, 77]
+PARTS = [[9, [EMPTY], [WRITE]], [3, [EMPTY], []]]
+COMMIT: list[Any] = [8, 31, 9, 1, 4, 2, PARTS, [12], None, 77, [b"index"]]
+PREPARE: list[Any] = [8, 30, 3, 1, 4, 2, [9, 7, 5, 1], [RANGE], [WRITE], False, 77, []]
+STEP: list[Any] = [8, 40, 3, b"seat/", b"0" * 16, 256]
 RESERVE: list[Any] = [8, 39, 3, 77, 250, True, [[b"seat/", b"", None]]]
 TOO_LONG = b"k" * (KEY_BYTES_MAX + 2)
 HOSTILE = [None, 0, 1, -1, 4, 2**63, 2**64 - 1, True, False, 0.0, 4.0, "k", b"", TOO_LONG, [], {}]
@@ -35,13 +37,19 @@ def with_state(at: int, value: Any) -> list[Any]:
 
 
 MALFORMED = {
-    "a range in format 3": (changed(PREPARE[:-2], 0, 3), StopReplica),
+    "a range in format 3": (changed(PREPARE[:-3], 0, 3), StopReplica),
     "an unknown check": (changed(PREPARE, 7, [changed(RANGE, 0, 99)]), StopReplica),
     "an unknown command": (changed(RESERVE, 1, 99), StopReplica),
     "a Prepare with ticket 0": (changed(PREPARE, 10, 0), BadCommand),
     "a Commit with ticket 0": (changed(COMMIT, 9, 0), BadCommand),
     "a Reserve with ticket 0": (changed(RESERVE, 3, 0), BadCommand),
-    "no ticket": (COMMIT[:-1], BadCommand),
+    "no ticket": (COMMIT[:-2], BadCommand),
+    "no verified indexes": (COMMIT[:-1], BadCommand),
+    "too many verified indexes": (changed(COMMIT, 10, [b"i"] * 65), BadCommand),
+    "a step without keys": (changed(STEP, 5, 0), BadCommand),
+    "a step with too many keys": (changed(STEP, 5, 257), BadCommand),
+    "a step with a long prefix": (changed(STEP, 3, bytes(257)), BadCommand),
+    "a step with a long ID": (changed(STEP, 4, b"0" * 17), BadCommand),
     "a long prefix": (changed(PREPARE, 7, [changed(RANGE, 1, TOO_LONG[1:])]), BadCommand),
     "a long start": (with_state(0, TOO_LONG), BadCommand),
     "a long end": (with_state(1, TOO_LONG), BadCommand),
@@ -81,7 +89,7 @@ def variants(value: Any) -> Iterator[Any]:
 SAMPLES = {name: msgpack.unpackb(encode(command)) for name, command in FORMAT_8.items()}
 
 
-@pytest.mark.parametrize("fields", [COMMIT, PREPARE, RESERVE, *SAMPLES.values()])
+@pytest.mark.parametrize("fields", [COMMIT, PREPARE, RESERVE, STEP, *SAMPLES.values()])
 def test_a_hostile_field_is_rejected_or_decodes_to_what_was_sent(fields: list[Any]) -> None:
     decode(msgpack.packb(fields))
     for variant in variants(fields):

@@ -19,6 +19,7 @@ from shardkv.group.server.reads import SmallestKeys
 from shardkv.group.statemachine.rows import RowDamaged, encode_row
 from shardkv.limits import KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
+from shardkv.protocol.indexes import join_record
 from shardkv.protocol.kv import BadFrame, pack
 from shardkv.protocol.lists import (
     LIST_ROWS_MAX,
@@ -291,18 +292,22 @@ def test_damaged_row_fails_the_page(row: bytes) -> None:
         store.least(50).take_page(50, MANY, values=False)
 
 
+LONGEST_RECORD = join_record(bytes(KEY_BYTES_MAX), bytes(VALUE_BYTES_MAX))
+"""The longest value in a listing, which is that of an index entry."""
+
+
 @pytest.mark.parametrize("at", range(3))
 @pytest.mark.parametrize(
     "row",
     [
         ["k", 1, b"v"], [bytes(KEY_BYTES_MAX + 1), 1, b"v"], [None, 1, b"v"], [b"k", -1, b"v"],
         [b"k", 2**63, b"v"], [b"k", True, b"v"], [b"k", 1.0, b"v"], [b"k", 1, "v"], [b"k", 1, 0],
-        [b"k", 1, bytes(VALUE_BYTES_MAX + 1)], [b"k", 1], [b"k", 1, b"v", 0], b"kv1", None,
+        [b"k", 1, LONGEST_RECORD + b"!"], [b"k", 1], [b"k", 1, b"v", 0], b"kv1", None,
     ],
     ids=lambda row: repr(row)[:20],
 )  # fmt: skip
 def test_one_malformed_row_among_valid_ones_is_rejected(row: object, at: int) -> None:
-    rows: list[object] = [[b"a", 1, b"v"], [b"z", 2, b"w"]]
+    rows: list[object] = [[b"a", 1, b"v"], [b"z", 2, LONGEST_RECORD]]
     assert len(protocol_lists.decode_list_reply(pack([1, 0, 7, 100, [], rows])).rows) == 2
     rows.insert(at, row)
 

@@ -43,6 +43,7 @@ from shardkv.protocol import (
 from shardkv.protocol import commands as c
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
+from shardkv.protocol.indexes import ENTRY, row_head
 from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
 from shardkv.transactions import Range
 from shardkv.types import Answer, Code, Put
@@ -391,6 +392,7 @@ TYPED = [
 
 # The native protocol. The requests are built by hand, because a clerk sends only some of the forms.
 
+INDEX_ID = b"0123456789abcdef"
 REQUEST = c.IdempotencyKey.named(b"once")
 OWN_IN = {shard_of(key): key for key in (b"%b%d" % (OWN.encode(), at) for at in range(64))}
 """For each shard, a key with the same permissions as `OWN`."""
@@ -537,6 +539,19 @@ async def send_reservation(caller, keys):
     return result
 
 
+async def send_index_step(caller, keys):
+    return await caller.frame(0, [c.IndexStep(0, keys.prefix.encode(), INDEX_ID, 1)])
+
+
+async def send_verified(caller, keys):
+    """Claim that a permitted write is verified for an index of the prefix."""
+    heads = (row_head(ENTRY, keys.prefix.encode()) + INDEX_ID,)
+    numbers = await caller.numbered(0)
+    return await caller.frame(
+        0, [carried(c.Commit, numbers, (), (own_put(0),), ticket=1, verified=heads)]
+    )
+
+
 def rpc(method, need, selections, build):
     """Return a request that sends `build(gid, shard, selection)` for each shard that it selects."""
 
@@ -625,6 +640,8 @@ NATIVE = [
         for kind in (c.Commit, c.Prepare)
     ],
     Request("Reserve", READ, RAW_SPANS, send_reservation, READ),
+    Request("IndexStep", WRITE, PREFIXES, send_index_step),
+    Request("Commit", WRITE, PREFIXES, send_verified, WRITE),
     Request("Commit", WRITE, KEYS, send_second_part, WRITE),
     *[
         Request("DeleteRange", WRITE, RAW_SPANS, partial(send_delete_range, defers))

@@ -1,0 +1,119 @@
+"""Every replica must extract the same terms from a value, and must store the same rows for it.
+
+`index-terms-1.txt` is never modified. These tests are in the quick tier, so the release check also
+runs them on the newest Python and on the compiled build.
+"""
+
+import calendar
+import inspect
+import json
+import re
+import sys
+from fractions import Fraction
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from shardkv.protocol.index_terms import DEPTH_MAX, NULL
+from tests.formats import index_samples
+from tests.formats.index_samples import LARGEST_INTEGER, Fuzzer, term, with_field
+
+GOLDEN = Path(__file__).with_name("index-terms-1.txt").read_text().splitlines()
+TIMESTAMP = re.compile(
+    r"(\d{4})-(\d\d)-(\d\d)T(\d\d):(\d\d):(\d\d)(?:\.(\d{1,9}))?(Z|([+-])(\d\d):(\d\d))?", re.ASCII
+)
+
+
+def test_terms_and_rows_match_the_golden_file():
+    assert [*index_samples.lines()] == GOLDEN
+
+
+def test_terms_do_not_depend_on_the_interpreters_limits():
+    recursion, digits = sys.getrecursionlimit(), sys.get_int_max_str_digits()
+    sys.setrecursionlimit(len(inspect.stack(0)) + DEPTH_MAX + 40)
+    sys.set_int_max_str_digits(sys.int_info.str_digits_check_threshold)
+    try:
+        found = [*index_samples.lines()]
+    finally:
+        sys.setrecursionlimit(recursion)
+        sys.set_int_max_str_digits(digits)
+
+    assert found == GOLDEN
+
+
+def days_in(year, month):
+    return calendar.mdays[month] + (month == 2 and calendar.isleap(year))
+
+
+def normalized(text):
+    """Return a timestamp in UTC without using `datetime`, and any other text as it is."""
+    if not (found := TIMESTAMP.fullmatch(text)):
+        return text
+    year, month, day, hour, minute, second = map(int, found.groups()[:6])
+    fraction, zone, sign, hours, minutes = found.groups("0")[6:]
+    if not (year and 1 <= month <= 12 and 1 <= day <= days_in(year, month)):
+        return text
+    if max(hour, int(hours)) > 23 or max(minute, second, int(minutes)) > 59:
+        return text
+    offset = (int(hours) * 60 + int(minutes)) * (-1 if sign == "-" else 1)
+    days, minute = divmod(hour * 60 + minute - offset, 24 * 60)
+    day += days
+    if day == 0:
+        year, month = (year, month - 1) if month > 1 else (year - 1, 12)
+        day = days_in(year, month)
+    elif day > days_in(year, month):
+        year, month, day = (year, month + 1, 1) if month < 12 else (year + 1, 1, 1)
+    if not 1 <= year <= 9999:
+        return text
+    time = f"{minute // 60:02}:{minute % 60:02}:{second:02}.{fraction[:6]:0<6}"
+    return f"{year:04}-{month:02}-{day:02}T{time}" + ("" if zone == "0" else "+00:00")
+
+
+def rank(value):
+    """Return a sort key for a JSON value."""
+    if isinstance(value, bool):
+        return 1, value
+    if isinstance(value, int | float):
+        return (2, Fraction(value)) if abs(value) <= LARGEST_INTEGER else (0, 0)
+    if isinstance(value, str):
+        return 3, [*map(ord, normalized(value))]
+    return 0, 0
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_terms_sort_as_their_values_do(seed):
+    fuzzer = Fuzzer(seed)
+    literals = [each for each in (fuzzer.scalar() for _ in range(1500)) if len(each) < 400]
+    ranked = sorted((rank(json.loads(each)), term(with_field(each)), each) for each in literals)
+
+    for (low, low_term, first), (high, high_term, second) in pairwise(ranked):
+        assert (low_term == high_term) == (low == high), (first, second)
+        if len(first) <= 256 or low[0] != 3:  # Longer text keeps only equality.
+            assert low_term <= high_term, (first, second)
+        assert low_term.index(b"\0") == len(low_term) - 1 and b"{" not in low_term
+
+
+def depth_of(value):
+    return 1 + max(map(depth_of, value), default=0) if isinstance(value, list) else 0
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_damaged_value_is_a_document_exactly_if_it_is_shallow_json(seed):
+    fuzzer, outcomes = Fuzzer(seed), set()
+    for _ in range(500):
+        value = fuzzer.value()
+        try:
+            parsed = json.loads(
+                value.decode(),
+                parse_int=float,
+                object_pairs_hook=lambda pairs: [each for _, each in pairs],
+            )
+            expected = value.lstrip().startswith(b"{") and depth_of(parsed) <= DEPTH_MAX
+        except ValueError:
+            expected = False
+        found = term(value)
+        outcomes.add(found if found in (None, NULL) else found[:1])
+
+        assert (found is not None) == expected, value
+    assert outcomes >= {None, NULL, b"3", b"4"}
