@@ -201,25 +201,22 @@ def decode_catalog(prefix: bytes, value: bytes | None) -> tuple[Index, ...]:
     if value is None:
         return ()
     try:
-        number, rows = msgpack.unpackb(value)
+        _, rows = msgpack.unpackb(value, max_array_len=INDEXES_MAX)
         indexes = tuple([_decode_index(prefix, *row) for row in rows])
     except (TypeError, ValueError, msgpack.UnpackException) as error:
         raise InvalidArgument(f"the catalog of an index is malformed: {error}") from None
-    if number != _FORMAT or not len({each.id for each in indexes}) == len(indexes) <= INDEXES_MAX:
+    # A catalog has only one encoding, so no replica depends on what else msgpack would accept.
+    if encode_catalog(indexes) != value or len({each.id for each in indexes}) < len(indexes):
         raise InvalidArgument("the catalog of an index is malformed, or has a newer format")
     return indexes
 
 
 def _decode_index(prefix: bytes, id_: Any, fields: Any, is_unique: Any, state: Any) -> Index:
-    if not _ID.fullmatch(id_) or type(is_unique) is not bool:
-        raise ValueError("an index has an invalid ID or flag")
-    return Index(prefix, id_, tuple(map(_decode_field, fields)), is_unique, IndexState(state))
-
-
-def _decode_field(field: object) -> str:
-    if type(field) is not str:
-        raise TypeError("a field is not text")
-    return field
+    if not _ID.fullmatch(id_) or type(is_unique) is not bool or type(state) is not str:
+        raise ValueError("an index has an invalid ID, flag or state")
+    if type(fields) is not list or not all(type(field) is str for field in fields):
+        raise TypeError("an index has invalid fields")
+    return Index(prefix, id_, tuple(fields), is_unique, IndexState(state))
 
 
 # Listings of entries

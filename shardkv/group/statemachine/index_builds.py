@@ -15,6 +15,7 @@ from typing import Final
 
 from raft.disk.range_heads import RangeHead, heads
 from raft.ports import Rows
+from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine.indexes import KeyWrite
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
@@ -33,6 +34,7 @@ from shardkv.protocol.indexes import (
     PROGRESS,
     REVERSE,
     Index,
+    IndexState,
     decode_catalog,
     head_of,
     prefix_of,
@@ -47,8 +49,10 @@ BYTES_PER_KEY: Final = KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
 
 
-def check_index_writes(held: HeldShard, writes: Sequence[BatchWrite | Addition]) -> Answer | None:
-    """Return the rejection of a transaction that would give the shard too many indexes.
+def check_index_writes(
+    machine: OwnedShards, held: HeldShard, writes: Sequence[BatchWrite | Addition], rows: Rows
+) -> Answer | None:
+    """Return the rejection of a transaction that would damage an index, or add one too many.
 
     The guard of an index that the shard does not have is rejected too. Otherwise, it would never be
     deleted, and a guard that was lost with its shard would look like that of a free value.
@@ -56,18 +60,49 @@ def check_index_writes(held: HeldShard, writes: Sequence[BatchWrite | Addition])
     for write in writes:
         if write.key.startswith(GUARD) and head_of(write.key) not in held.indexes.by_head:
             return Answer(Code.NO_INDEX)
-    catalogs = {
-        prefix: len(decode_catalog(prefix, write.value if write.op is Op.PUT else None))
+    if not [write for write in writes if write.key.startswith(CATALOG)]:  # faster than `any`
+        return None
+    try:
+        catalogs = _catalogs_in(writes)
+    except InvalidArgument:
+        return Answer(Code.BAD_COMMAND)
+    prepared = _catalogs_in([each for part in held.txns.stored_parts(rows) for each in part.writes])
+    for prefix, indexes in catalogs.items():
+        # Only another piece of this transaction can have prepared the same catalog.
+        if prefix in prepared or not all(_may_follow(machine, held, rows, new) for new in indexes):
+            return Answer(Code.BAD_COMMAND)
+    existing = {head for head, each in held.indexes.by_head.items() if each.prefix not in catalogs}
+    written = {index.head for each in (*catalogs.values(), *prepared.values()) for index in each}
+    adds_index = any(
+        new.head not in held.indexes.by_head for each in catalogs.values() for new in each
+    )
+    is_over_limit = adds_index and len(existing | written) > INDEXES_MAX
+    return Answer(Code.TOO_MANY_INDEXES) if is_over_limit else None
+
+
+def _catalogs_in(writes: Sequence[KeyWrite | Addition]) -> dict[bytes, tuple[Index, ...]]:
+    """Return the indexes that each prefix has after these writes, if they change its catalog."""
+    return {
+        prefix: decode_catalog(prefix, None if write.op is Op.DELETE else write.value)
         for write in writes
         if write.key.startswith(CATALOG)
-        and isinstance(write, BatchWrite)
+        and not isinstance(write, Addition)
         and (prefix := prefix_of(write.key)) is not None
     }
-    if not catalogs:
-        return None
-    existing = held.indexes.by_head.values()
-    total = sum(catalogs.values()) + sum([index.prefix not in catalogs for index in existing])
-    return Answer(Code.TOO_MANY_INDEXES) if total > max(INDEXES_MAX, len(existing)) else None
+
+
+def _may_follow(machine: OwnedShards, held: HeldShard, rows: Rows, new: Index) -> bool:
+    """Return whether the shard's rows are right for an index in a new catalog.
+
+    Otherwise, a client could leave entries whose records are gone, which a listing cannot read.
+    """
+    old = held.indexes.by_head.get(new.head)
+    is_building = new.state is IndexState.BUILDING
+    has_work_left = rows.get(_progress_key(machine, held, new.head)) is not None
+    if old is None:
+        return is_building and not has_work_left
+    is_same = (old.fields, old.is_unique) == (new.fields, new.is_unique)
+    return is_same and (is_building or not has_work_left)
 
 
 def after_writes(

@@ -165,8 +165,9 @@ def _transact_with_indexes(machine: OwnedShards, command: Commit, rows: Rows) ->
     """Apply the parts of a transaction of format 8, which may write the rows of indexes."""
     writing = [(machine.shards[shard], writes) for shard, _, writes in command.parts if writes]
     for held, writes in writing:
-        if (rejection := index_builds.check_index_writes(held, writes)) is not None:
-            return rejection
+        if (rejection := index_builds.check_index_writes(machine, held, writes, rows)) is not None:
+            # A client whose catalog is merely outdated expects its check to fail.
+            return transactions.failed_check(machine, command.parts, rows) or rejection
     answer = transactions.transact(machine, command.parts, rows, command.verified)
     if answer.code is _OK:
         for held, writes in writing:
@@ -257,9 +258,10 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     is_piece = command.is_piece
     if not txns.can_add_part(id_, is_piece) or held.has_conflict(rows, command.checks, writes, id_):
         return _LOCK_CONFLICT
-    if command.ticket and (rejection := index_builds.check_index_writes(held, writes)) is not None:
-        return rejection
-    if (rejection := transactions.failed_check(machine, (command.part,), rows)) is not None:
+    rejection = transactions.failed_check(machine, (command.part,), rows)
+    if rejection is None and command.ticket:
+        rejection = index_builds.check_index_writes(machine, held, writes, rows)
+    if rejection is not None:
         return rejection
     highest = held.highest, held.highest_deleted
     details: list[int] = []
