@@ -116,6 +116,15 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "a replica's key index returns exactly the keys that a scan of its served shards finds "
         "(`key_index_checker.py`) [periodically, while entries are applied]"
     ),
+    "S14": (
+        "a shard's index entries and reverse rows are a function of its records; only those "
+        "beyond the cursor of an unfinished build may be missing [every command; less often in a "
+        "large shard]"
+    ),
+    "S15": (
+        "a dropped index has no row in a shard once its cleanup has finished there [every "
+        "command; less often in a large shard]"
+    ),
     # Clients.
     "C1": (
         "the client history of each key is linearizable (a black-box check that also fails if "
@@ -219,6 +228,14 @@ INVARIANTS: Final[Mapping[str, str]] = {
     "X10": (
         "transactions that list ranges are strictly serializable: some order is consistent with "
         "real time and with every listing, including the keys that it lacks [end of run]"
+    ),
+    "X11": (
+        "no two records of the map have the same value in a ready unique index [every command, "
+        "until a group is recovered]"
+    ),
+    "X12": (
+        "the guards of a ready unique index hold the fingerprint of every value in the map "
+        "[every command, until a group is recovered]"
     ),
     # Coordination.
     "K1": (

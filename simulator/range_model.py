@@ -5,7 +5,8 @@
 
 The model shares no code with the range checks of the client or the state machine. It implements
 the wire format of the digest again, and it decides whether a key is in a range by comparing the key
-with the check's fields instead of computing bounds.
+with the check's fields instead of computing bounds. A query checks a range of entries, which the
+model computes from the records (`index_model.py`).
 """
 
 from bisect import bisect_left, insort
@@ -16,8 +17,10 @@ from typing import NamedTuple
 
 from shardkv.limits import RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.protocol.commands import Check, RangeState
+from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.internal_keys import SIBLING_ROW, form_of
 from simulator.commit_checker import State
+from simulator.index_model import IndexModel, find_complete
 
 Contents = list[tuple[bytes, int]]
 """Keys in order, each with its version."""
@@ -36,7 +39,7 @@ class KeyRange(NamedTuple):
 
     def covers(self, key: bytes) -> bool:
         """Return whether a check or a lock of this range applies to a key."""
-        return self.spans(key) and form_of(key) in (None, SIBLING_ROW)
+        return self.spans(key) and (form_of(key) in (None, SIBLING_ROW) or key.startswith(ENTRY))
 
 
 class RangeClaim(NamedTuple):
@@ -78,6 +81,7 @@ class RangeModel:
         self._keys, self._state_of, self.shard_of = keys, state_of, shard_of
         self._sorted: dict[int, list[bytes]] = {}  # Built on demand: most runs check no range.
         self._indexed = 0
+        self.indexes = IndexModel(state_of, shard_of)
 
     def _index_new_keys(self) -> None:
         if self._indexed < len(self._keys):
@@ -85,8 +89,11 @@ class RangeModel:
                 insort(self._sorted.setdefault(self.shard_of(key), []), key)
             self._indexed = len(self._keys)
 
-    def _rows(self, shard: int, where: KeyRange) -> Iterator[tuple[bytes, bytes, int]]:
+    def rows(self, shard: int, where: KeyRange) -> Iterator[tuple[bytes, bytes, int]]:
         """Yield the keys that exist in a shard's range, including internal ones."""
+        if where.prefix.startswith(ENTRY):
+            yield from sorted(self._entries(shard, where))
+            return
         self._index_new_keys()
         keys = self._sorted.get(shard, [])
         for at in range(bisect_left(keys, max(where.prefix, where.start)), len(keys)):
@@ -96,8 +103,27 @@ class RangeModel:
             if value is not None:
                 yield keys[at], value, version
 
+    def _entries(self, shard: int, where: KeyRange) -> Iterator[tuple[bytes, bytes, int]]:
+        if (index := self.indexes.named_by(shard, where.prefix)) is not None:
+            for key, value, version in self.rows(shard, KeyRange(index.prefix, b"", None)):
+                if (entry := index.entry(key, value)) is not None and where.spans(entry):
+                    yield entry, key, version
+
+    def is_predictable(self, claim: RangeClaim) -> bool:
+        """Return False for entries that the shard may have deleted in part, after a drop."""
+        prefix, stored = claim.range.prefix, self.indexes.stored.get(claim.shard, ())
+        return not prefix.startswith(ENTRY) or find_complete(stored, prefix) is not None
+
+    def find_dropped_index(self, claims: Iterable[RangeClaim]) -> str:
+        """Describe a claim about an index that the map does not have, or return ""."""
+        for claim in claims:
+            prefix, committed = claim.range.prefix, self.indexes.committed(claim.shard)
+            if prefix.startswith(ENTRY) and find_complete(committed, prefix) is None:
+                return f"the index of {claim} has been dropped"
+        return ""
+
     def contents(self, shard: int, where: KeyRange) -> Contents:
-        return [(key, version) for key, _, version in self._rows(shard, where) if where.covers(key)]
+        return [(key, version) for key, _, version in self.rows(shard, where) if where.covers(key)]
 
     def find_false_claim(self, claims: Iterable[RangeClaim]) -> str:
         """Describe a claim that does not hold in the map, or return "" if all do."""
@@ -121,7 +147,7 @@ class RangeModel:
 
     def exceed_limits(self, claims: Iterable[RangeClaim]) -> bool:
         """Return whether ranges hold more than a transaction may list, counting internal rows."""
-        sizes = [len(value) for each in claims for _, value, _ in self._rows(*each[:2])]
+        sizes = [len(value) for each in claims for _, value, _ in self.rows(*each[:2])]
         return len(sizes) > RANGE_KEYS_MAX or sum(sizes) > RANGE_BYTES_MAX
 
 

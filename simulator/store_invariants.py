@@ -32,7 +32,8 @@ installed.
 - C12: A conditional write succeeds at the expected version and fails at any other.
 - X4: No read returns a state that was overwritten before the read started.
 
-`transaction_checker.py` checks the other transaction invariants.
+`transaction_checker.py` checks the other transaction invariants, and `index_checker.py` those of
+indexes.
 """
 
 import asyncio
@@ -90,9 +91,11 @@ from shardkv.protocol.commands import (
     Transaction,
     WithShardTimes,
 )
+from shardkv.protocol.indexes import ENTRY, INDEX_ROWS, REVERSE
 from shardkv.routing import SlotRouting
 from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, KeyVersion
 from simulator.history import Kind, Operation
+from simulator.index_checker import IndexChecker
 from simulator.observer import Observer
 from simulator.range_model import RangeModel
 from simulator.recovered_groups import KeyTimeline, OracleState, RecoveryOracle, State, TrackedGroup
@@ -110,6 +113,8 @@ _SESSION_ERRORS: Final = (
     Code.SEQUENCE_STALE, Code.SESSION_EXPIRED, Code.SEQUENCE_OVER_WINDOW, Code.SEQUENCE_REUSED
 )  # fmt: skip
 _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
+_DERIVED_ROWS: Final = (ENTRY, REVERSE)
+"""The rows of indexes that are deleted with their record. The map does not have them."""
 
 
 class _ShardHashes(NamedTuple):
@@ -177,6 +182,10 @@ class StoreInvariants:
         self.recovery = RecoveryOracle(recalled, routing)
         self.ranges = RangeModel(self._keys, self.state_of, routing)
         self.transactions = TransactionChecker(observer, self, self._now, self.ranges)
+        self.indexes = IndexChecker(
+            observer, self.ranges.indexes, self._keys, self.state_of, routing, nshards
+        )
+        self._is_lossless = True
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -269,6 +278,26 @@ class StoreInvariants:
         decoded = machine._decode(command) if isinstance(command, bytes) else command
         if isinstance(decoded, WithShardTimes):
             decoded = machine._decode(decoded.command)
+        if self.indexes.is_active:
+            self.indexes.before_command(machine.data_prefixes(decoded), rows)
+        answer = self._apply_first(machine, group, (index, at), decoded, rows, execute)
+        self._is_lossless &= machine.is_named
+        if self.indexes.is_active:
+            bases = machine.data_prefixes(decoded)
+            self.indexes.after_command(bases, rows, is_lossless=self._is_lossless)
+        return answer
+
+    def _apply_first(
+        self,
+        machine: "WatchedMachine",
+        group: TrackedGroup,
+        place: tuple[Index, int],
+        decoded: Command,
+        rows: Rows,
+        execute: Callable[[], Answer],
+    ) -> Answer:
+        """Apply and check a command that no other replica has applied."""
+        index, at = place
         hinted = decoded if isinstance(decoded, HintedWrite) else None
         if isinstance(decoded, HintedWrite):
             decoded = Mutation(decoded.op, *decoded[:5], decoded.value or b"")
@@ -424,7 +453,8 @@ class StoreInvariants:
         """Apply one step of a range delete, check it, and record each removed key as a delete."""
         gid, index = machine.gid, place[0]
         base = generation_prefix(command.shard, machine.record(command.shard).generation) + DATA
-        before = [key for key, _ in rows.range(base, after_prefix(base))]
+        stored = rows.range(base, after_prefix(base))
+        before = [key for key, _ in stored if not key.startswith(_DERIVED_ROWS, len(base))]
         answer = execute()
         group.at = place
         group.answers[place] = answer
@@ -826,27 +856,28 @@ class StoreInvariants:
             if isinstance(write, Batch):
                 self.observer.probe("batch repeated")
             return
-        if answer.code in _FINAL:
+        if _is_final(answer):
             self._answers[request] = (answer, gid, self._term_of(gid, index), index)
         locks = self.transactions.map
         if answer == LOCKED:
             self.observer.probe("write that met a lock")
-            if all(locks.lock_holder(one.key, writes=True) is None for one in _writes(write)):
+            if locks.find_conflict((), (), _writes(write), None) is None:
                 self.observer.fail(
                     "X4",
                     f"group {gid}: {write} hit a lock conflict, but none of its keys is locked",
                 )
-        if changed:
-            for one in _writes(write):
-                locks.check_unlocked(one.key, f"group {gid}: {write} at index {index}")
+        if changed and (holder := locks.find_conflict((), (), _writes(write), None)) is not None:
+            self.observer.fail(
+                "X4", f"group {gid}: {write} at index {index} modified a key locked by {holder}"
+            )
         if answer.code is Code.VALUE_TOO_LONG:
             batch = isinstance(write, Batch)
             self.observer.probe(f"{'batch' if batch else 'append'} refused at the value limit")
         if self.is_idempotent_retry(gid, index, write, answer, changed=changed):
             return
-        if answer.code in _FINAL:
+        if _is_final(answer):
             self._check_conditions(gid, index, write, answer, keys, before)
-        if isinstance(write, Batch) and answer.code in _FINAL:
+        if isinstance(write, Batch) and _is_final(answer):
             self._check_batch(gid, index, write, answer, keys, before, after)
         elif changed and answer.code is not Code.OK:
             self.observer.fail(
@@ -873,7 +904,7 @@ class StoreInvariants:
         changed: bool,
     ) -> bool:
         """Return whether a write's idempotency key was already used, and if so check C3 and C5."""
-        if write.idempotency_key is None or answer.code not in _FINAL:
+        if write.idempotency_key is None or not _is_final(answer):
             return False
         name = (write.shard, write.idempotency_key)
         known = self._by_token.get(name)
@@ -1009,8 +1040,9 @@ class StoreInvariants:
             states.append(state)
             self._keys[key].origins.append((gid, index))
             self._check_version(gid, index, key, state)
+            self.indexes.on_state(key)
         at = len(states) - 1
-        if written is None or not self.values_are_unique:
+        if written is None or not self.values_are_unique or key.startswith(INDEX_ROWS):
             return at
         named = (key, written)
         known = self.effects.setdefault(named, at)
@@ -1235,12 +1267,28 @@ class WatchedMachine(StoreMachine):
     def has_garbage(self) -> bool:
         return bool(self._garbage_cursors)
 
+    def data_prefixes(self, command: Command) -> dict[int, bytes]:
+        """Return the prefix of the data rows of each served shard that a command names."""
+        if isinstance(command, WithShardTimes | Configure | AbandonTransfer | RaiseFeatureLevel):
+            return {}
+        parts = command.parts if isinstance(command, Commit) else ()
+        return {
+            shard: generation_prefix(shard, self.record(shard).generation) + DATA
+            for shard in (command.shard, *[part.shard for part in parts])
+            if shard < self.nshards and self.serves(shard)
+        }
+
     def row_keys(
         self, shard: ShardId, writes: Sequence[Mutation | BatchWrite]
     ) -> tuple[bytes, ...]:
         """Return the storage key of each write to a shard."""
         prefix = generation_prefix(shard, self.record(shard).generation) + DATA
         return tuple([prefix + write.key for write in writes])
+
+
+def _is_final(answer: Answer) -> bool:
+    """Return whether a session records this result of a write."""
+    return answer.code in _FINAL or answer.needs_unique_check
 
 
 def _decode_state(row_key: bytes, row: bytes | None) -> tuple[bytes | None, int]:

@@ -10,6 +10,7 @@ from `transaction_map.py` for two-phase commit across groups.
 - X4: A transaction fails with a lock conflict if and only if another prepared transaction has
   locked one of its keys, or its home shard's outcome table is full.
 - X9: A range check passes if and only if the range holds in the map what its client saw.
+- X12: A cleanup deletes only the guards of a dropped index.
 - C3: A retried transaction is not applied again.
 - S9: A transaction is processed only by a group that serves its shards.
 """
@@ -20,11 +21,13 @@ from typing import Final, Protocol
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
 from shardkv.protocol.commands import (
+    BatchWrite,
     Check,
     Commit,
     Finish,
     ForgetOutcomes,
     IndexStep,
+    Op,
     Participant,
     Prepare,
     Reserve,
@@ -32,11 +35,12 @@ from shardkv.protocol.commands import (
     Transaction,
     TransactionId,
 )
+from shardkv.protocol.indexes import GUARD
 from shardkv.types import LOCKED, Answer, Code
 from simulator import commit_checker
 from simulator.commit_checker import State, Write
 from simulator.observer import Observer
-from simulator.range_model import RangeClaim, RangeModel, split_checks
+from simulator.range_model import KeyRange, RangeClaim, RangeModel, split_checks
 from simulator.transaction_map import TransactionMap
 
 NOT_SERVED: Final = (
@@ -47,7 +51,8 @@ SESSION_ERRORS: Final = (
     Code.SEQUENCE_STALE, Code.SESSION_EXPIRED, Code.SEQUENCE_OVER_WINDOW, Code.SEQUENCE_REUSED
 )  # fmt: skip
 FINAL: Final = (
-    Code.OK, Code.LOCK_CONFLICT, Code.ABORTED, Code.RANGE_TOO_LARGE, *commit_checker.REJECTIONS
+    Code.OK, Code.LOCK_CONFLICT, Code.ABORTED, Code.RANGE_TOO_LARGE, Code.NO_INDEX,
+    Code.TOO_MANY_INDEXES, *commit_checker.REJECTIONS,
 )  # fmt: skip
 ABORTED: Final = Answer(Code.ABORTED)
 
@@ -95,7 +100,7 @@ class TransactionChecker:
         now: Callable[[], float],
         ranges: RangeModel,
     ) -> None:
-        self._observer, self._canonical = observer, canonical
+        self._observer, self._canonical, self._ranges = observer, canonical, ranges
         self.map = TransactionMap(observer.fail, canonical.state_of, now, ranges)
         self.on_step: Callable[[str], None] = _ignore_step
         """Called at each two-phase commit step with `prepare`, `commit`, `finish` or `forget`."""
@@ -110,7 +115,10 @@ class TransactionChecker:
             case Finish():
                 held = self.map.parts_of(command.id, command.shard)
                 return {command.shard: list(held[0].versions) if held else []}
-            case ResolveOutcome() | ForgetOutcomes() | Reserve() | IndexStep():
+            case IndexStep():  # Of the rows that it may delete, only guards are in the map.
+                scope = KeyRange(GUARD + command.prefix.hex().encode(), b"", None)
+                return {command.shard: [row[0] for row in self._ranges.rows(command.shard, scope)]}
+            case ResolveOutcome() | ForgetOutcomes() | Reserve():
                 return {}
 
     def check_applied(
@@ -129,7 +137,8 @@ class TransactionChecker:
             return  # It changes nothing, and safety does not depend on its result.
         what = f"group {gid}: {command} returned {answer} at index {index}"
         has_more = isinstance(command, Finish) and answer == LOCKED
-        if not has_more and (answer.code in NOT_SERVED or answer.code in SESSION_ERRORS):
+        is_processed = has_more or answer.needs_unique_check
+        if not is_processed and (answer.code in NOT_SERVED or answer.code in SESSION_ERRORS):
             if before != after:
                 self._observer.fail("X1", f"{what}, but modified a key")
             if answer == LOCKED and isinstance(command, Commit) and not self._lock_holder(command):
@@ -149,8 +158,21 @@ class TransactionChecker:
                     self.map.on_forget(id_)
             case ResolveOutcome():
                 self._check_settle(gid, index, command, answer)
+            case IndexStep():
+                for key in [key for key in before if before[key] != after[key]]:
+                    self._record_cleanup(gid, index, command, key, what)
             case Commit() | Prepare():
                 self._check_request(gid, index, command, answer, before, after, what)
+
+    def _record_cleanup(
+        self, gid: GroupId, index: Index, step: IndexStep, guard: bytes, what: str
+    ) -> None:
+        """Record that a step has deleted a guard, which must belong to a dropped index."""
+        self.map.check_unlocked(guard, what)
+        for each in self._ranges.indexes.committed(step.shard):
+            if guard.startswith(each.head(b"g")):
+                self._observer.fail("X12", f"{what}, and deleted a guard of {each}")
+        self._canonical.record_writes(gid, index, [(BatchWrite(Op.DELETE, guard), (None, 0))])
 
     def _check_settle(
         self, gid: GroupId, index: Index, command: ResolveOutcome, answer: Answer
@@ -179,7 +201,7 @@ class TransactionChecker:
             if answer != first:
                 self._observer.fail("X3", f"{what}, but originally returned {first}")
             return
-        if answer.code not in FINAL:
+        if answer.code not in FINAL and not answer.needs_unique_check:
             return
         self._canonical.record_answer(request, answer, gid, index)
         if isinstance(command, Prepare):

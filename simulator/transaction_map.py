@@ -14,7 +14,8 @@ checked against that:
   because of a lock that does not exist.
 - X5: A commit record is discarded only after every participant has applied its writes.
 - X9: When a transaction commits, its ranges hold what its client saw (`range_model.py`). A checked
-  range locks all of its keys, present or not, and X4 applies to those locks too.
+  range locks all of its keys, present or not, and X4 applies to those locks too. A write also
+  changes and locks the old and new entries of its record (`index_model.py`).
 
 The map shares no code with the state machine. It knows nothing of groups or logs, because prepared
 state migrates with its shard.
@@ -24,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from shardkv.protocol.commands import Addition, Check, TransactionId
+from shardkv.protocol.commands import Addition, Check, Mutation, Op, TransactionId
 from shardkv.types import Answer, Code
 from simulator.commit_checker import REJECTIONS, State, Write, check_holds, expected_result
 from simulator.range_model import RangeClaim, RangeModel, split_checks
@@ -45,6 +46,8 @@ class PreparedPart(NamedTuple):
     versions: dict[bytes, int]
     """The version that each written key will have, or 0 if it will be deleted."""
     since: float
+    values: Mapping[bytes, tuple[bytes | None, bytes | None]]
+    """The old and the new value of each written key."""
 
     def has_read_lock_on(self, key: bytes, shard: int | None) -> bool:
         return any(check.key == key for check in self.checks) or any(
@@ -123,24 +126,58 @@ class TransactionMap:
             is_read_locked = writes and held.has_read_lock_on(key, shard)
             if place.id != but and (key in held.versions or is_read_locked):
                 return place.id
+        if writes and self.parts:
+            return self._entry_lock_holder(key, self._state_of(key)[0], but)
         return None
+
+    def _entry_lock_holder(
+        self, key: bytes, value: bytes | None, but: TransactionId | None
+    ) -> TransactionId | None:
+        """Return the transaction that has locked a range with an entry of this record, or None."""
+        for entry in self._ranges.indexes.entries(key, [value]):
+            shard = self._ranges.shard_of(key)
+            for place, held in self.parts.items():
+                if place.id != but and held.has_read_lock_on(entry, shard):
+                    return place.id
+        return None
+
+    def _write_locks(self, held: PreparedPart) -> Iterator[bytes]:
+        for key, values in held.values.items():
+            yield key
+            yield from self._ranges.indexes.entries(key, values)
+
+    def _new_values(self, writes: Iterable[Write | Mutation]) -> dict[bytes, bytes | None]:
+        """Return the values that writes would leave, or None for those that have no entries."""
+        values: dict[bytes, bytes | None] = {}
+        for write in writes:
+            if isinstance(write, Addition) or write.op is Op.DELETE:
+                values[write.key] = None
+            elif write.op is Op.APPEND:
+                old = values.get(write.key, self._state_of(write.key)[0])
+                values[write.key] = (old or b"") + write.value
+            else:
+                values[write.key] = write.value
+        return values
 
     def find_conflict(
         self,
         checks: Iterable[Check],
         ranges: Iterable[RangeClaim],
-        writes: Iterable[Write],
-        id_: TransactionId,
+        writes: Sequence[Write | Mutation],
+        id_: TransactionId | None,
     ) -> TransactionId | None:
         """Return the transaction whose lock blocks these checks and writes, or None."""
         keys = [(check.key, False) for check in checks] + [(write.key, True) for write in writes]
         for key, changes in keys:
             if (other := self.lock_holder(key, writes=changes, but=id_)) is not None:
                 return other
+        for key, value in self._new_values(writes if self.parts else ()).items():
+            if (other := self._entry_lock_holder(key, value, id_)) is not None:
+                return other
         for claim in ranges:
             for place, held in self.parts.items():
                 is_rival = place.id != id_ and place.shard == claim.shard
-                if is_rival and any(map(claim.range.covers, held.versions)):
+                if is_rival and any(map(claim.range.covers, self._write_locks(held))):
                     return place.id
         return None
 
@@ -154,7 +191,10 @@ class TransactionMap:
             return True
         if answer.code is not Code.OK and answer.code not in REJECTIONS:
             return False
-        false_claim = self._ranges.find_false_claim(ranges)
+        predictable = [*filter(self._ranges.is_predictable, ranges)]
+        if len(predictable) < len(ranges) and answer.code is Code.CHECK_FAILED:
+            return True
+        false_claim = self._ranges.find_false_claim(predictable)
         if false_claim and answer.code is not Code.CHECK_FAILED:
             self._fail("X9", f"{what}, but {false_claim}")
         return bool(false_claim)
@@ -205,10 +245,11 @@ class TransactionMap:
             self._fail("X2", f"{what} was prepared after it committed")
         record.participants[shard] = None
         versions = dict(versions_of(writes, answer.details))
+        values = {key: (rows[key][0], new) for key, new in self._new_values(writes).items()}
         self._arrivals += 1
         smallest = min((each.key for each in (*checks, *writes)), default=b"")
         self.parts[Place(id_, shard, smallest, self._arrivals)] = PreparedPart(
-            tuple(checks), tuple(ranges), tuple(writes), versions, self._now()
+            tuple(checks), tuple(ranges), tuple(writes), versions, self._now(), values
         )
 
     def on_commit(
@@ -246,8 +287,10 @@ class TransactionMap:
             for part in held:
                 made += self._resulting_writes(id_, part)
                 claims += part.ranges
-        if wrong := self._ranges.find_false_claim(claims) or self._ranges.find_unchecked_key(
-            claims
+        if wrong := (
+            self._ranges.find_dropped_index(claims)
+            or self._ranges.find_false_claim(claims)
+            or self._ranges.find_unchecked_key(claims)
         ):
             self._fail("X9", f"{id_} committed, but {wrong}")
         if others:

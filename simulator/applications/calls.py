@@ -18,7 +18,7 @@ from simulator.applications.trace import Event
 _NAMES: Final = {
     "Store": "kv", "HeldLock": "held", "Transaction": "t", "Files": "files", "Lock": "",
     "Lease": "", "Watch": "", "Cache": "", "View": "", "ViewWatch": "", "TransactionView": "",
-    "FileReader": "", "FileWriter": "", "FileOpening": "",
+    "FileReader": "", "FileWriter": "", "FileOpening": "", "Query": "",
 }  # fmt: skip
 CLASSES: Final = {
     getattr(module, name): label
@@ -32,6 +32,7 @@ FORMS: Final = {
     "__aexit__": "exit {0}", "__next__": "next({0})", "__anext__": "next({0})",
     "__getitem__": "{0}[{1}]", "__setitem__": "{0}[{1}] = {2}", "__delitem__": "del {0}[{1}]",
     "__contains__": "{1} in {0}", "__len__": "len({0})", "__iter__": "iter({0})",
+    "__aiter__": "aiter({0})", "__bool__": "bool({0})",
 }  # fmt: skip
 CLEANUP: Final = ("__aexit__", "aclose", "close", "release")
 """Methods that must start without a delay, because a cancellation would skip them."""
@@ -61,6 +62,8 @@ def caller(frame: FrameType | None) -> str:
 
 
 def show(value: object) -> str:
+    if name := CLASSES.get(type(value)):
+        return name
     text = value.__name__ if inspect.isroutine(value) else repr(value)
     text = re.sub(r"( object)? at 0x[0-9a-f]+|\n", "", text)
     return text if len(text) <= VALUE_CHARACTERS_MAX else text[:VALUE_CHARACTERS_MAX] + "..."

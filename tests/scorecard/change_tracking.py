@@ -33,8 +33,8 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "H22", "a transaction is tracked only if its home shard moves",
-        Edit(TRANSACTIONS, "machine.shards[shard].changes is not None or",
-             "machine.shards[parts[0].shard].changes is not None or"),
+        Edit(TRANSACTIONS, "overlay, machine.track_changes(held, rows))",
+             "overlay, rows if shards[0].changes is None else machine.track_changes(held, rows))"),
         cases("Commit"),
     ),
     (
@@ -57,8 +57,8 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "H26", "a write is not tracked while another key is locked",
-        Edit(MACHINE, "            if held.changes is not None:\n",
-             "            if held.changes is not None and not held.txns.parts:\n"),
+        Edit(MACHINE, f"{TRACKED}\n            if held.txns.parts:",
+             f"rows if held.txns.parts else {TRACKED}\n            if held.txns.parts:"),
         cases("Mutation"),
     ),
     (

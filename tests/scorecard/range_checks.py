@@ -51,8 +51,8 @@ _ROWS = (
     (
         "RC5", "a key expires in a locked range",
         Edit(
-            MACHINE + "ttl_commands", "held.txns.is_locked, delete",
-            "held.txns.write_locks.__contains__, delete",
+            MACHINE + "ttl_commands", "held.is_locked(tracked, key)",
+            "key in held.txns.write_locks",
         ),
     ),
     (

@@ -69,7 +69,7 @@ def half_of_it(patch: pytest.MonkeyPatch) -> None:
 
 
 def checks_are_taken_for_true(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(transactions, "first_failed_check", lambda rows, prefix, checks: None)
+    patch.setattr(transactions, "failed_check", lambda machine, parts, rows: None)
 
 
 def sessions_forget(patch: pytest.MonkeyPatch) -> None:
