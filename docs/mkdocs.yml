@@ -45,6 +45,7 @@ nav:
       - python.md
       - embedded.md
       - views.md
+      - records.md
       - app-testing.md
       - data-model.md
       - transactions.md
@@ -74,6 +75,7 @@ nav:
       - design/raft.md
       - design/storage.md
       - design/commands.md
+      - design/indexes.md
       - design/overload.md
       - design/migration.md
       - design/membership.md

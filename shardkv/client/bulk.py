@@ -11,7 +11,8 @@ chunk only saves work, so it must not change the outcome of any key:
 - **No key waits for an upgrade.** Chunks are used only if every node supports all of their TTLs.
 
 Chunks that give records new unique values are rejected, and their puts are then verified together
-(`indexes/unique.py`). Those transactions run one after another, because they may share guards.
+(`indexes/unique.py`). If other writers keep changing their guards, fewer are sent at a time. Later
+waves of the same call verify their puts to that prefix without asking first.
 """
 
 import asyncio
@@ -25,7 +26,8 @@ from labrpc.calls import BULK
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import encode_key, positive_seconds, to_bytes, to_ttl_ms
-from shardkv.client.engine.operation import TICK_SECONDS, Pending, consume_exception
+from shardkv.client.engine.many_rows import get_rows
+from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.priority import PRIORITY
 from shardkv.client.engine.read_session import ReadSession
@@ -40,19 +42,17 @@ from shardkv.errors import (
     Unavailable,
     UniqueCheckNeeded,
 )
-from shardkv.file_errors import IsAFile
 from shardkv.limits import KEY_BYTES_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.commands import KEEP_TTL_MS, BatchWrite, Op, Participant
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT
 from shardkv.types import KEEP, KeyVersion, Row
+from shardkv.util.lazy_import import fork_safe
 
 CONCURRENT_BYTES_MAX: Final = OPERATIONS_BYTES_MAX // 8
 """The bytes that one bulk call may have in flight, so that other callers are not rejected."""
 CHUNK_BYTES_MAX: Final = 60 * KIB
 """The size limit of a chunk, which is about that of a full log entry of single puts."""
-UNIQUE_KEYS: Final = 170
-"""The puts that are verified together. With the guards of one index, they fit in a command."""
 BULK_ROWS: Final = 256
 BULK_BYTES: Final = 1024 * KIB
 """From either size, a call without a timeout of its own yields and waits during overload."""
@@ -90,31 +90,6 @@ async def get_values(engine: Operations, keys: Iterable[Any], timeout: Any) -> l
     return [row.value for row in await get_rows(engine, keys, timeout)]
 
 
-async def get_rows(engine: Operations, keys: Iterable[Any], timeout: Any) -> list[Row]:
-    """Like `get_values`, but return the versions too."""
-    loop, reads = asyncio.get_running_loop(), list[Pending]()
-    rows: list[Row] = []
-    for key in keys:
-        future = loop.create_future()
-        try:
-            engine.submit(read := Pending(future, encode_key(key)), timeout)
-        except ShardKVError as error:  # It must not overtake the errors of earlier keys.
-            future.set_exception(error)
-            read = Pending(future, None)
-        reads.append(read)
-    try:
-        for read in reads:
-            row = await read.future
-            if row.value is not None and row.value.startswith(HEAD):
-                raise IsAFile(encode_key(read.key))
-            rows.append(row)
-    finally:
-        for read in reads[len(rows) :]:
-            engine.abandon(read)
-            consume_exception(read.future)
-    return rows
-
-
 class Wave:
     """Takes as many rows from an iterator as may be in flight together, and writes them.
 
@@ -122,8 +97,10 @@ class Wave:
 
     Args:
         put: `Store.put`, which sends the rows that do not travel in a chunk.
+        rejection: The previous wave's attribute of that name.
 
     Attributes:
+        rejection: A shard's rejection of a new unique value, if there was one.
         outcomes: After `run`, the version or the error of each row, as `put` would report it.
     """
 
@@ -133,7 +110,9 @@ class Wave:
         put: Callable[..., Awaitable[KeyVersion]],
         rows: Iterator[PutRow],
         session: ReadSession | None,
+        rejection: UniqueCheckNeeded | None = None,
     ) -> None:
+        self.rejection = rejection
         self._client = client
         self._put = put
         self._session = session
@@ -142,7 +121,7 @@ class Wave:
         self._others: dict[int, PutRow] = {}
         self._sizes: list[int] = []
         self._shards: dict[int, ShardId] = {}
-        self._unverified: list[tuple[list[int], UniqueCheckNeeded]] = []
+        self._unverified: list[int] = []
         total = 0
         for at, (key, value, ttl) in enumerate(rows):
             try:
@@ -182,20 +161,22 @@ class Wave:
             self._record(self._writes, repeat(error))
             return
         self._shards = {at: routing(write.key) for at, write in self._writes.items()}
-        await asyncio.gather(*[self._send(chunk, deadline) for chunk in self._pack()])
-        for chunk, rejection in self._unverified:
-            for begin in range(0, len(chunk), UNIQUE_KEYS):
-                if PRIORITY.get() == BULK:  # Its timeout applies to each step.
-                    deadline = self._loop.time() + engine.resolve_timeout(timeout)
-                await self._send_verified(chunk[begin : begin + UNIQUE_KEYS], rejection, deadline)
+        plain = [*self._writes]
+        if self.rejection is not None:
+            prefix = self.rejection.key[: self.rejection.prefix_bytes]
+            self._unverified = [at for at in plain if self._writes[at].key.startswith(prefix)]
+            plain = [at for at in plain if not self._writes[at].key.startswith(prefix)]
+        await asyncio.gather(*[self._send(chunk, deadline) for chunk in self._pack(plain)])
+        if self._unverified:
+            await self._send_all_verified(deadline, timeout)
 
-    def _pack(self) -> Iterator[list[int]]:
+    def _pack(self, plain: list[int]) -> Iterator[list[int]]:
         engine = self._client.engine
         view = engine.shared.view.view
         if view is None or cluster_level(view.directory) < FINE_TTL_FORMAT:
-            yield from [[at] for at in self._writes]
+            yield from [[at] for at in plain]
             return
-        by_shard = self._by_shard(sorted(self._writes, key=self._shards.__getitem__, reverse=True))
+        by_shard = self._by_shard(sorted(plain, key=self._shards.__getitem__, reverse=True))
         # A migrating shard is served by one group and assigned to another, so it stays apart.
         by_group = defaultdict[object, list[int]](list)
         for shard, gid in engine.locate([*by_shard]).items():
@@ -232,7 +213,8 @@ class Wave:
             self._record(chunk, repeat(error))
         except UniqueCheckNeeded as error:
             error.key = pending.writes[error.operation or 0].key  # The chunk will be divided.
-            self._unverified.append((chunk, error))
+            self.rejection = error
+            self._unverified += chunk
         except ShardKVError:
             if pending.priority == BULK:  # It may have been held back beyond the deadline.
                 deadline = self._loop.time() + left
@@ -242,20 +224,43 @@ class Wave:
             self._client.hints.record_writes(pending.writes, done.versions)
             self._record(chunk, done.versions)
 
-    async def _send_verified(
-        self, chunk: list[int], rejection: UniqueCheckNeeded, deadline: float
-    ) -> None:
+    async def _send_all_verified(self, deadline: float, timeout: float | None) -> None:
+        engine, rest = self._client.engine, sorted(self._unverified)
+        count = len(rest)
+        while rest:
+            if PRIORITY.get() == BULK:  # Its timeout applies to each step.
+                deadline = self._loop.time() + engine.resolve_timeout(timeout)
+            if count > 1 and await self._send_verified(rest[:count], deadline):
+                del rest[:count]
+            elif count > 1:
+                count = min(count, len(rest)) // 2
+            else:
+                await asyncio.gather(*[self._send([at], deadline) for at in rest])
+                return
+
+    async def _send_verified(self, chunk: list[int], deadline: float) -> bool:
+        """Send puts with new unique values. Return False if fewer of them should be tried."""
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.indexes.unique import UniqueWriter
+
+        assert self.rejection is not None, "only a rejection makes a put unverified"
         left = max(deadline - self._loop.time(), TICK_SECONDS)
         writes = [self._writes[at] for at in chunk]
         try:
-            done = await self._client.write_unique(rejection, (), writes, self._session, left)
+            writer = UniqueWriter(self._client, writes, left, self._session)
+            outcomes = await writer.put_each(self.rejection)
         except (OutcomeUnknown, SessionError, Unavailable, DiskFull) as error:
             self._record(chunk, repeat(error))
-        except ShardKVError:
-            await asyncio.gather(*[self._send([at], deadline) for at in chunk])
-        else:
-            self._client.hints.record_writes(writes, done.versions)
-            self._record(chunk, done.versions)
+            return True
+        except ShardKVError:  # It concerns some of the keys, and their own puts will report it.
+            return False
+        if outcomes is None:
+            return False
+        self._record(chunk, outcomes)
+        for write, outcome in zip(writes, outcomes, strict=True):
+            if isinstance(outcome, int):
+                self._client.hints.record_write(write.key, KeyVersion(outcome), False)
+        return True
 
     async def _send_one(self, at: int, row: PutRow, timeout: float | None) -> None:
         put = self._put(row[0], row[1], ttl=row[2], session=self._session, timeout=timeout)

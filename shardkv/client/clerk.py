@@ -1689,14 +1689,17 @@ class Store(metaclass=WithMovedMembers):
 
         session, rest = check_session(session, self._cluster), iter(rows)
         outcomes: list[KeyVersion | ShardKVError] = []
-        while (
-            wave := Wave(self._internals, self.put, islice(rest, CONCURRENT_KEYS_MAX), session)
-        ).outcomes:
+        rejection = None
+        while True:
+            taken = islice(rest, CONCURRENT_KEYS_MAX)
+            wave = Wave(self._internals, self.put, taken, session, rejection)
+            if not wave.outcomes:
+                return outcomes
             is_bulk = timeout is None and (wave.is_large or bool(outcomes))
             with prioritized(BULK if is_bulk else PRIORITY.get()):
                 await wave.run(timeout)
             outcomes += wave.outcomes
-        return outcomes
+            rejection = wave.rejection
 
     def _write_to_all(
         self, key: bytes | str, write: Callable[..., Awaitable[T]], timeout: float | None

@@ -489,10 +489,12 @@ class ClientInternals:
     ) -> TxnResult:
         """Verify the new unique values for which a transaction was rejected, and run it again."""
         with fork_safe():  # Imported on first use.
-            from shardkv.client.indexes.unique import UniqueWrite
+            from shardkv.client.indexes.unique import UniqueWriter
 
         try:
-            return await UniqueWrite(self, checks, writes, seconds, session, home).run(rejection)
+            return await UniqueWriter(self, writes, seconds, session, home).transact(
+                rejection, checks
+            )
         except ShardKVError as error:
             error.__suppress_context__ = True  # The rejection would only confuse a traceback.
             raise

@@ -1,8 +1,6 @@
 """Which rows of indexes a client may write. The leader checks this before it proposes a command."""
 
-import re
 from collections.abc import Sequence
-from typing import Final
 
 from shardctrler.types import ShardId
 from shardkv.errors import InvalidArgument
@@ -25,13 +23,11 @@ from shardkv.protocol.indexes import (
     check_fields,
     check_prefix,
     decode_catalog,
-    head_of,
+    head_of_guard,
     prefix_of,
     row_head,
     shard_tags,
 )
-
-_BUCKET: Final = re.compile(rb"[0-9a-f]{4}")
 
 
 def are_allowed(command: ClientRequest, nshards: int) -> bool:
@@ -69,14 +65,13 @@ def _are_allowed(
 
 
 def _is_allowed(write: BatchWrite | Addition, tag: bytes) -> bool:
-    prefix = prefix_of(write.key)
-    if prefix is None or isinstance(write, Addition) or write.ttl_ms is not None:
+    if isinstance(write, Addition) or write.op is Op.APPEND or write.ttl_ms is not None:
         return False
     if write.key.startswith(GUARD):
-        head = head_of(write.key)
-        is_guard = head is not None and _BUCKET.fullmatch(write.key, len(head)) is not None
+        is_guard = head_of_guard(write.key) is not None
         return is_guard and write.op is Op.PUT and len(write.value) <= GUARD_BYTES_MAX
-    if write.key != row_head(CATALOG, prefix) + tag or write.op is Op.APPEND:
+    prefix = prefix_of(write.key)
+    if prefix is None or write.key != row_head(CATALOG, prefix) + tag:
         return False
     try:
         check_prefix(prefix)

@@ -50,9 +50,11 @@ PROGRESS: Final = INDEX_ROWS + b"p"
 REVERSE: Final = INDEX_ROWS + b"r"
 
 ID_BYTES: Final = 16
+BUCKET_BYTES: Final = 4
 GUARD_BYTES_MAX: Final = 512
 _FORMAT: Final = 1
 _ID: Final = re.compile(rb"[0-9a-f]{%d}" % ID_BYTES)
+_BUCKET: Final = re.compile(rb"[0-9a-f]{%d}" % BUCKET_BYTES)
 _HEXADECIMAL: Final = re.compile(rb"(?:[0-9a-f]{2})+")
 _KEY_LENGTH: Final = Struct(">H")
 
@@ -151,6 +153,17 @@ def head_of(key: bytes) -> bytes | None:
     start = row_head(ENTRY, prefix)
     found = _ID.match(key, len(start))
     return None if found is None else start + found[0]
+
+
+def head_of_guard(key: bytes) -> bytes | None:
+    """Return the `Index.head` of the index that has a guard with this key, if that is valid."""
+    return _exact_head(key[:-BUCKET_BYTES]) if _BUCKET.fullmatch(key[-BUCKET_BYTES:]) else None
+
+
+@lru_cache(maxsize=256)  # A bulk load writes a guard for every record.
+def _exact_head(start: bytes) -> bytes | None:
+    head = head_of(start)
+    return head if head is not None and with_kind(GUARD, head) == start else None
 
 
 def with_kind(kind: bytes, head: bytes) -> bytes:

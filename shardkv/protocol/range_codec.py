@@ -66,6 +66,7 @@ from shardkv.protocol.transaction_codec import (
     check_part_order,
     decode_check,
     decode_participants,
+    decode_simple_parts,
     decode_write,
     expect_fields,
 )
@@ -101,6 +102,8 @@ def _decode_check(row: Any) -> Check:
 def _decode_parts(rows: Any, length_max: int = TRANSACTION_BYTES_MAX) -> tuple[Participant, ...]:
     if type(rows) is not list:
         raise BadCommand(f"parts must be an array, got {type(rows).__name__}")
+    if (simple := decode_simple_parts(rows)) is not None:
+        return simple
     parts: list[Participant] = []
     count = 0
     # Most shards have no key in a checked range, and therefore have identical checks.

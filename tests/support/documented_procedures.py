@@ -27,6 +27,7 @@ PAGES = (
     "python.md",
     "embedded.md",
     "views.md",
+    "records.md",
     "data-model.md",
     "transactions.md",
     "ttl.md",

@@ -38,10 +38,13 @@ ARGUMENTS = {
 def calls(kv, stack, duration):
     """Yield the name and the function of each call that passes `duration` to the store."""
     view = kv.view("v/", codec="bytes")
+    indexed = kv.view("indexed/")
+    indexed.create_index("queried")
     held = stack.enter_context(kv.lock("held"))
     owners = {
         "Store": kv,
         "View": view,
+        "Query": indexed.where(queried=1),
         "Files": kv.files,
         "HeldLock": held,
         "Lease": stack.enter_context(kv.lease()),
@@ -55,6 +58,9 @@ def calls(kv, stack, duration):
             if not inspect.ismethod(method):
                 continue
             parameters = inspect.signature(method).parameters
+            if "fields" in parameters:  # Only JSON can be indexed.
+                method = partial(getattr(indexed, member), "field")
+                parameters = {name: parameters[name] for name in DURATIONS.intersection(parameters)}
             required = [name for name, one in parameters.items() if one.default is one.empty]
             for name in DURATIONS.intersection(parameters):
                 given = {each: ARGUMENTS[each] for each in required} | {name: duration}

@@ -42,6 +42,7 @@ class Catalog(NamedTuple):
 class IndexClient(Protocol):
     """The members of `ClientInternals` that indexes need."""
 
+    cluster: bytes
     engine: Operations
     rng: Random
     catalogs: dict[bytes, Catalog]

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from typing import Final
 
-from shardkv.client.bulk import get_rows
+from shardkv.client.engine.many_rows import get_rows
 from shardkv.client.indexes.catalogs import IndexClient
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.indexes import GUARD, GUARD_BYTES_MAX, Index, with_kind
@@ -44,8 +44,8 @@ def guard_updates(
     guards: Mapping[bytes, Row], added: Iterable[tuple[bytes, bytes]]
 ) -> tuple[list[Check], list[BatchWrite]]:
     """Return the checks and writes that add fingerprints to guards, unless those have changed."""
-    values = {key: row.value or b"" for key, row in guards.items()}
+    values: dict[bytes, bytes] = {}
     for key, fingerprint in added:
-        values[key] = with_fingerprint(values[key], fingerprint)
-    checks = [Check(CheckKind.VERSION, key, row.version) for key, row in guards.items()]
+        values[key] = with_fingerprint(values.get(key) or guards[key].value or b"", fingerprint)
+    checks = [Check(CheckKind.VERSION, key, guards[key].version) for key in values]
     return checks, [BatchWrite(Op.PUT, key, value) for key, value in values.items()]

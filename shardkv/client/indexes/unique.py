@@ -20,22 +20,28 @@ value has a *guard*, one of 65,536 rows chosen by its hash, which orders the wri
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Final, NamedTuple
+from itertools import groupby
+from typing import Final, NamedTuple, TypeVar
 
 from shardkv.client.engine.group_calls import gather_all
+from shardkv.client.engine.many_rows import get_rows
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.indexes.catalogs import Catalog, IndexClient, list_rows, read_catalog
 from shardkv.client.indexes.guards import guard_of, guard_updates, may_contain, read_guards
 from shardkv.client.txn.transaction import Condition, Write
 from shardkv.errors import CheckFailed, NoIndex, UniqueCheckNeeded, UniqueViolation, VersionMismatch
-from shardkv.protocol.commands import Addition, Check, CheckKind, Op
+from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import Index, IndexState, has_null, split_record
 from shardkv.protocol.internal_keys import form_of
 from shardkv.transactions import TxnResult
+from shardkv.types import Row
+
+T = TypeVar("T")
 
 LOOKUPS_AT_ONCE: Final = 16
 _authorize: "ContextVar[Callable[[bytes], None] | None]" = ContextVar("authorize", default=None)
@@ -55,32 +61,47 @@ def authorized_by(authorize: Callable[[bytes], None]) -> Iterator[None]:
 
 
 class _Claim(NamedTuple):
-    """A unique value that a transaction gives a record, with its guard and fingerprint."""
+    """A unique value that a write gives a record."""
 
     unique: Index
     terms: bytes
     key: bytes
-    guard: tuple[bytes, bytes]
+    guard: bytes
+    fingerprint: bytes
 
 
-class UniqueWrite:
-    """Runs a transaction again, as a verified one, after a shard has rejected it (U1).
+class _Verification(NamedTuple):
+    """What is known about the unique values of some writes.
+
+    Attributes:
+        indexes: The heads of the indexes in which they were looked up.
+        violations: The error of each key whose value is taken.
+        checks: With `writes`, the updates of the guards for all other keys (U2).
+    """
+
+    indexes: tuple[bytes, ...]
+    violations: dict[bytes, UniqueViolation]
+    checks: list[Check]
+    writes: list[BatchWrite]
+
+
+class UniqueWriter:
+    """Sends writes again, as a verified transaction, after a shard has rejected them (U1).
 
     Args:
+        seconds: The time for all attempts.
         home: The key whose shard must coordinate the transaction, if any.
     """
 
     def __init__(
         self,
         client: IndexClient,
-        checks: Sequence[Condition],
         writes: Sequence[Write],
         seconds: float,
         session: ReadSession | None = None,
         home: bytes | None = None,
     ) -> None:
         self._client = client
-        self._checks = checks
         self._writes = writes
         self._session = session
         self._home = home
@@ -88,15 +109,52 @@ class UniqueWrite:
         self._catalogs: dict[bytes, Catalog] = {}
         self._examples: dict[bytes, bytes] = {}  # A rejected key of each prefix.
 
-    async def run(self, rejection: UniqueCheckNeeded) -> TxnResult:
-        """Return the transaction's result, or raise `UniqueViolation` or its other errors."""
+    async def transact(
+        self, rejection: UniqueCheckNeeded, checks: Sequence[Condition]
+    ) -> TxnResult:
+        """Apply all writes or none. Raise `UniqueViolation`, or the errors of `txn`."""
+
+        async def attempt() -> TxnResult | None:
+            found = await self._verify(is_atomic=True)
+            for violation in found.violations.values():
+                await self._check_conditions(checks)
+                raise violation
+            return await self._commit(checks, self._writes, found)
+
         await self._add_catalog(rejection)
         while True:
+            if (done := await self._with_current_catalogs(attempt)) is not None:
+                return done
+            await asyncio.sleep(self._policy.next_backoff())
+
+    async def put_each(self, rejection: UniqueCheckNeeded) -> list[int | UniqueViolation] | None:
+        """Apply the puts whose values are free, and return the version or the error of each.
+
+        Return None if another client has changed a guard, so that nothing was written. Fewer puts
+        at a time are more likely to pass.
+        """
+
+        async def attempt() -> list[int | UniqueViolation] | None:
+            found = await self._verify(is_atomic=False)
+            free = [write for write in self._writes if write.key not in found.violations]
+            done = await self._commit((), free, found) if free else TxnResult((), ())
+            if done is None:
+                return None
+            versions = iter(done.versions)
+            return [found.violations.get(write.key) or next(versions) for write in self._writes]
+
+        await self._add_catalog(rejection)
+        return await self._with_current_catalogs(attempt)
+
+    # Catalogs
+
+    async def _with_current_catalogs(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an attempt until it has used all indexes that the shards enforce, and no other."""
+        while True:
             try:
-                if (done := await self._attempt()) is not None:
-                    return done
-            except UniqueCheckNeeded as again:
-                if await self._add_catalog(again):
+                return await attempt()
+            except UniqueCheckNeeded as rejection:
+                if await self._add_catalog(rejection):
                     continue
             except NoIndex:
                 if not await self._reload_catalogs():
@@ -121,9 +179,7 @@ class UniqueWrite:
         """Read the catalogs again, and return whether any has changed."""
         before = self._catalogs
         self._catalogs = {prefix: await self._read_catalog(prefix) for prefix in before}
-        return any(
-            self._catalogs[prefix].row.value != before[prefix].row.value for prefix in before
-        )
+        return any(self._catalogs[each].row.value != before[each].row.value for each in before)
 
     async def _read_catalog(self, prefix: bytes) -> Catalog:
         """Read the copy in the shard that has rejected a write."""
@@ -131,97 +187,139 @@ class UniqueWrite:
         shard = routing(self._examples[prefix])
         return await read_catalog(self._client, prefix, self._policy.remaining, shard)
 
-    async def _attempt(self) -> TxnResult | None:
-        """Try to commit, and return None if a guard has changed meanwhile."""
-        client, policy = self._client, self._policy
+    # One attempt
+
+    async def _verify(self, *, is_atomic: bool) -> _Verification:
+        """Find out which of the written unique values are free.
+
+        Args:
+            is_atomic: Whether all writes take effect together, so that records may swap values.
+        """
         indexes = [
             index
             for catalog in self._catalogs.values()
             for index in catalog.indexes
             if index.is_unique and index.state is not IndexState.BUILDING
         ]
-        claims = await self._distinct_claims(indexes)
-        guards = await read_guards(client, [claim.guard[0] for claim in claims], policy.remaining)
-        doubtful = [  # U3, U6
-            claim
-            for claim in claims
-            if claim.unique.state is not IndexState.READY
-            or may_contain(guards[claim.guard[0]].value or b"", claim.guard[1])
-        ]
-        await self._look_up(doubtful)
-        checks, writes = guard_updates(guards, [claim.guard for claim in claims])  # U2
+        claims = _claims_of(self._writes, indexes)
+        guards = await read_guards(self._client, [each.guard for each in claims], self._seconds)
+        holders = await self._look_up(_doubtful(claims, guards))  # U3
+        positions = {write.key: at for at, write in enumerate(self._writes)}
+        violations: dict[bytes, UniqueViolation] = {}
+        taken: dict[tuple[Index, bytes], bytes] = {}  # By the records that are accepted so far.
+        for key, group in groupby(claims, lambda claim: claim.key):
+            own = [*group]
+            for index, terms, *_ in own:
+                stored = holders.get((index, terms), ())
+                others = [
+                    each for each in stored if each != key and not (is_atomic and each in positions)
+                ]
+                if holder := taken.get((index, terms)) or next(iter(others), None):
+                    violations[key] = UniqueViolation(index.fields, key, holder)
+                    violations[key].operation = positions[key] if is_atomic else None
+            if key not in violations:
+                taken.update({(claim.unique, claim.terms): key for claim in own})
+        added = [(each.guard, each.fingerprint) for each in claims if each.key not in violations]
+        heads = tuple([index.head for index in indexes])
+        return _Verification(heads, violations, *guard_updates(guards, added))
+
+    async def _look_up(
+        self, claims: Sequence[_Claim]
+    ) -> dict[tuple[Index, bytes], Iterable[bytes]]:
+        """Return the records that have the claimed values now."""
+        found: dict[tuple[Index, bytes], Iterable[bytes]] = {}
+        if len(claims) > LOOKUPS_AT_ONCE:  # Most may be unchanged, which a get shows more cheaply.
+            keys, cluster = [claim.key for claim in claims], self._client.cluster
+            rows = await get_rows(self._client.engine, keys, self._seconds, ReadSession(cluster))
+            for (index, terms, key, *_), row in zip(claims, rows, strict=True):
+                document = parse(row.value) if index.state is IndexState.READY else None
+                if document is not None and index.terms(document) == terms:
+                    found[index, terms] = [key]
+        rest = [each for each in {claim[:2]: None for claim in claims} if each not in found]
+        for begin in range(0, len(rest), LOOKUPS_AT_ONCE):
+            wave = rest[begin : begin + LOOKUPS_AT_ONCE]
+            lookups = [holders_of(self._client, *each, self._seconds) for each in wave]
+            found.update(zip(wave, await gather_all(lookups), strict=True))
+        return found
+
+    async def _commit(
+        self, checks: Sequence[Condition], writes: Sequence[Write], found: _Verification
+    ) -> TxnResult | None:
+        """Send the verified transaction, and return None if a guard has changed meanwhile."""
         try:
-            done = await client.transact_with_indexes(
-                [*self._checks, *checks],
-                [*self._writes, *writes],
-                policy.remaining,
+            done = await self._client.transact_with_indexes(
+                [*checks, *found.checks],
+                [*writes, *found.writes],
+                self._seconds,
                 session=self._session,
-                verified=tuple([index.head for index in indexes]),
+                verified=found.indexes,
                 home=self._home,
             )
+        except UniqueCheckNeeded as rejection:
+            rejection.key = writes[rejection.operation or 0].key
+            raise
         except CheckFailed as error:
-            if error.check < len(self._checks):
+            if error.check < len(checks):
                 raise
             return None
-        count = len(self._writes)
-        return TxnResult(done.versions[:count], done.numbers[:count])
+        return TxnResult(done.versions[: len(writes)], done.numbers[: len(writes)])
 
-    async def _distinct_claims(self, indexes: Sequence[Index]) -> list[_Claim]:
-        """Return the unique values of the written records, which must all differ."""
-        claims: dict[tuple[bytes, bytes], _Claim] = {}
-        prefixes = tuple(self._catalogs)
-        for key, write in {write.key: write for write in self._writes}.items():
-            if isinstance(write, Addition) or not key.startswith(prefixes) or form_of(key):
-                continue
-            if (document := parse(write.value)) is None:
-                continue
-            for index in indexes:
-                if key.startswith(index.prefix) and not has_null(terms := index.terms(document)):
-                    claim = _Claim(index, terms, key, guard_of(index, terms))
-                    if (first := claims.setdefault((index.head, terms), claim)) is not claim:
-                        await self._confirm_index(index, terms)
-                        raise await self._violation(claim, first.key)
-        return [*claims.values()]
+    async def _check_conditions(self, checks: Sequence[Condition]) -> None:
+        """Raise the error of a failed check or `if_version`, which outranks a taken value."""
+        first_writes: dict[bytes, int] = {}
+        for at, write in enumerate(self._writes):
+            first_writes.setdefault(write.key, at)
+        versions = {
+            at: Check(CheckKind.VERSION, key, self._writes[at].if_version)
+            for key, at in first_writes.items()
+            if self._writes[at].if_version is not None
+        }
+        if not checks and not versions:
+            return
+        try:
+            await self._client.transact_with_indexes(
+                [*checks, *versions.values()], (), self._seconds, home=self._home
+            )
+        except CheckFailed as failed:
+            if failed.check < len(checks):
+                raise
+            mismatch = VersionMismatch(failed.version)
+            mismatch.operation = [*versions][failed.check - len(checks)]
+            raise mismatch from None
 
-    async def _confirm_index(self, index: Index, terms: bytes) -> None:
-        """Raise `NoIndex` if an index is known only from an outdated catalog."""
-        await holders_of(self._client, index, terms, self._policy.remaining, limit=1)
+    @property
+    def _seconds(self) -> float:
+        return self._policy.remaining
 
-    async def _look_up(self, claims: Sequence[_Claim]) -> None:
-        """Raise `UniqueViolation` if a record that the transaction does not write has a value."""
-        written = {write.key for write in self._writes} if claims else set()
-        for begin in range(0, len(claims), LOOKUPS_AT_ONCE):
-            wave, seconds = claims[begin : begin + LOOKUPS_AT_ONCE], self._policy.remaining
-            lookups = [holders_of(self._client, each.unique, each.terms, seconds) for each in wave]
-            for claim, holders in zip(wave, await gather_all(lookups), strict=True):
-                for holder in holders:
-                    if holder not in written:
-                        raise await self._violation(claim, holder)
 
-    async def _violation(self, claim: _Claim, holder: bytes) -> Exception:
-        """Return the error for a taken value. A failed condition of the caller takes precedence."""
-        first_writes = {write.key: at for at, write in reversed([*enumerate(self._writes)])}
-        conditional = [
-            at for at in first_writes.values() if self._writes[at].if_version is not None
-        ]
-        versions = [
-            Check(CheckKind.VERSION, self._writes[at].key, self._writes[at].if_version)
-            for at in conditional
-        ]
-        error: UniqueViolation | VersionMismatch
-        error = UniqueViolation(claim.unique.fields, claim.key, holder)
-        error.operation = max(at for at, each in enumerate(self._writes) if each.key == claim.key)
-        if self._checks or versions:
-            try:
-                await self._client.transact_with_indexes(
-                    [*self._checks, *versions], (), self._policy.remaining, home=self._home
-                )
-            except CheckFailed as failed:
-                if failed.check < len(self._checks):
-                    return failed
-                error = VersionMismatch(failed.version)
-                error.operation = conditional[failed.check - len(self._checks)]
-        return error
+def _claims_of(writes: Sequence[Write], indexes: Sequence[Index]) -> list[_Claim]:
+    """Return the unique values that the records have after these writes, record by record."""
+    claims: list[_Claim] = []
+    prefixes = tuple([index.prefix for index in indexes])
+    for key, write in {write.key: write for write in writes}.items():
+        if isinstance(write, Addition) or not key.startswith(prefixes) or form_of(key):
+            continue
+        if (document := parse(write.value)) is None:
+            continue
+        for index in indexes:
+            if key.startswith(index.prefix) and not has_null(terms := index.terms(document)):
+                claims.append(_Claim(index, terms, key, *guard_of(index, terms)))
+    return claims
+
+
+def _doubtful(claims: Sequence[_Claim], guards: Mapping[bytes, Row]) -> list[_Claim]:
+    """Return the claims that need a lookup (U6).
+
+    A value that is claimed twice gets one too, which shows that its index has not been dropped.
+    """
+    counts = Counter([claim[:2] for claim in claims])
+    return [
+        claim
+        for claim in claims
+        if may_contain(guards[claim.guard].value or b"", claim.fingerprint)
+        or claim.unique.state is not IndexState.READY
+        or counts[claim[:2]] > 1
+    ]
 
 
 def _is_append(write: Write) -> bool:

@@ -36,7 +36,7 @@ from shardkv.protocol.indexes import (
     Index,
     IndexState,
     decode_catalog,
-    head_of,
+    head_of_guard,
     prefix_of,
     row_head,
     shard_tags,
@@ -58,7 +58,7 @@ def check_index_writes(
     deleted, and a guard that was lost with its shard would look like that of a free value.
     """
     for write in writes:
-        if write.key.startswith(GUARD) and head_of(write.key) not in held.indexes.by_head:
+        if write.key.startswith(GUARD) and head_of_guard(write.key) not in held.indexes.by_head:
             return Answer(Code.NO_INDEX)
     if not [write for write in writes if write.key.startswith(CATALOG)]:  # faster than `any`
         return None
