@@ -803,6 +803,13 @@ OF_A_TRANSACTION: Final = (
 """Rejections that are specific to transactions and also reveal the state of a key."""
 OF_AN_OPERATION: Final = (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
 """Rejections that include the index of the operation when they refer to a batch."""
+_EXCEEDED_LIMITS: Final = {
+    Code.RANGE_TOO_LARGE: (
+        f"the ranges of a transaction are limited to {RANGE_KEYS_MAX} keys and "
+        f"{RANGE_BYTES_MAX} bytes of values, including internal rows; narrow the range"
+    ),
+    Code.TOO_MANY_INDEXES: f"a shard is limited to {INDEXES_MAX} indexes; drop one first",
+}
 
 
 def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError | None:
@@ -823,13 +830,8 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
         case Code.CHECK_FAILED:
             check, version, *more = details
             return CheckFailed(check, KeyVersion(version), is_range=more == [True])
-        case Code.RANGE_TOO_LARGE:
-            return InvalidArgument(
-                f"the ranges of a transaction are limited to {RANGE_KEYS_MAX} keys and "
-                f"{RANGE_BYTES_MAX} bytes of values, including internal rows; narrow the range"
-            )
-        case Code.TOO_MANY_INDEXES:
-            return InvalidArgument(f"a shard is limited to {INDEXES_MAX} indexes; drop one first")
+        case Code.RANGE_TOO_LARGE | Code.TOO_MANY_INDEXES:
+            return InvalidArgument(_EXCEEDED_LIMITS[code])
         case Code.NO_INDEX:
             return NoIndex(MISSING_INDEX.format(shard))
         case Code.NOT_A_NUMBER:

@@ -139,7 +139,7 @@ async def test_every_call_keeps_its_timeout_if_the_cluster_is_gone():
         await users.create_index("team")
         await users.where(team=1).first()
         for each in node.cluster.nodes.values():
-            await each.crash()
+            each.crash()
 
         for call in (
             partial(users.create_index, "email"),
