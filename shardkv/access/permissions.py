@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.hinted_handoff import SIBLING, sibling_prefix
-from shardkv.protocol.indexes import prefix_of
+from shardkv.protocol.indexes import CATALOG, prefix_of, row_head, start_of
 from shardkv.protocol.internal_keys import CLAIM, PUBSUB_PREFIX
 from shardkv.protocol.redis_segments import INFIX
 
@@ -57,6 +57,8 @@ class KeyPermissions(NamedTuple):
 
         Lists are never filtered: they are either allowed or denied as a whole.
         """
+        if (start := start_of(prefix)) is not None:  # The rows of all indexes below `start`.
+            return self.may_list(row_head(CATALOG, start))
         if _partly_overlaps(prefix, _SPECIAL_PREFIXES):
             return ALL in self.reads
         return _covers(self.reads, prefix, whole=False) or _is_channel_prefix(self.reads, prefix)

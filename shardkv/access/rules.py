@@ -18,7 +18,7 @@ from shardkv.errors import (
     Unauthenticated,
     Unavailable,
 )
-from shardkv.protocol.indexes import prefix_of
+from shardkv.protocol.indexes import prefix_of, start_of
 from shardkv.util.text import shown
 
 KEY_CHARACTERS_MAX: Final = 64
@@ -70,7 +70,7 @@ def require_permission(permissions: KeyPermissions, need: RequiredPermission, ke
     """Raise `PermissionDenied` if the user lacks a permission on a key or prefix."""
     if need.is_granted(permissions, key):
         return
-    if (indexed := prefix_of(key)) is not None:
+    if (indexed := prefix_of(key) or start_of(key)) is not None:
         action = "write" if need is WRITE else "read"
         what = f"use an index, which needs permission to {action} all keys with prefix"
         raise denial_error(permissions.name, what, indexed)

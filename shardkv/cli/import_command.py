@@ -34,7 +34,14 @@ from shardkv.client.interchange.omissions import Omission, warnings_for
 from shardkv.client.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
 from shardkv.client.interchange.source import Source, check_export, open_rereadable
 from shardkv.client.interchange.writers import WRITERS
-from shardkv.errors import InvalidArgument, KeyTooLong, PermissionDenied, ShardKVError, ValueTooLong
+from shardkv.errors import (
+    InvalidArgument,
+    KeyTooLong,
+    PermissionDenied,
+    ShardKVError,
+    UniqueViolation,
+    ValueTooLong,
+)
 from shardkv.limits import MIB, VALUE_BYTES_MAX
 from shardkv.types import KeyVersion
 from shardkv.util.text import shown, shown_path
@@ -313,6 +320,9 @@ def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
         message = f"import incomplete: {written()}: {failure.message}"
         if isinstance(error, PermissionDenied):  # Retrying would not help.
             raise Failure(failure.status, message, failure.code) from error
+        if isinstance(error, UniqueViolation):
+            hint = "change or remove one of the two records, and run the command again"
+            raise Failure(failure.status, message, failure.code, hint) from error
         raise Failure(Exit.UNKNOWN, message, failure.code, "run the command again") from error
 
 

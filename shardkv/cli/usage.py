@@ -2,8 +2,8 @@
 
 import os
 import sys
-from collections.abc import Iterable, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -11,9 +11,13 @@ from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run_on_store
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
+from shardkv.errors import PermissionDenied, Unauthenticated
 from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
 from shardkv.util.text import byte_size, shown, text_fields
+
+if TYPE_CHECKING:
+    from shardkv.client.clerk import Clerk
 
 _prefix_argument: Final = click.argument("prefix", default="", type=click.UNPROCESSED)
 _limit_option: Final = click.option(
@@ -57,24 +61,48 @@ def du(
     """Show the largest prefixes, keys and shards among the keys that start with PREFIX.
 
     A key's size is its length plus the length of its value or file, for one replica. The nodes scan
-    the keys in small steps without sending any values. --timeout applies to each step.
+    the keys in small steps without sending any values. --timeout applies to each step. The
+    indexes of prefixes that start with PREFIX are reported as a separate total.
     """
     start = key_bytes(prefix, escaped=escaped)
-    with progress_line() as show:
-        report = run_on_store(
-            request,
-            lambda kv: kv.usage(
-                start,
-                delimiter=os.fsencode(delimiter),
-                depth=depth,
-                limit=limit,
-                progress=lambda so_far: show(f"scanned {so_far:,} keys"),
-            ),
+
+    async def measure(kv: "Clerk") -> tuple[UsageReport, int]:
+        report = await kv.usage(
+            start,
+            delimiter=os.fsencode(delimiter),
+            depth=depth,
+            limit=limit,
+            progress=lambda so_far: show(f"scanned {so_far:,} keys"),
         )
+        return report, await _index_size(kv, start, show)
+
+    with progress_line() as show:
+        report, index_size = run_on_store(request, measure)
     if request.as_json:
-        print_json(usage_document(report, text_fields))
-    else:
-        sys.stdout.write(usage_text(report, limit))
+        indexes = {"index_size": index_size} if index_size else {}
+        print_json(usage_document(report, text_fields) | indexes)
+        return
+    sys.stdout.write(usage_text(report, limit))
+    if index_size:
+        sys.stdout.write(
+            f"\nIndexes take another {byte_size(index_size)}; see `shardkv indexes`.\n"
+        )
+
+
+async def _index_size(kv: "Clerk", start: bytes, show: Callable[[str], None]) -> int:
+    """Return the size of the indexes whose prefixes begin with `start`."""
+    from shardkv.client.indexes.reports import measure_indexes
+    from shardkv.client.internals import internals_of
+
+    try:
+        found = await measure_indexes(
+            internals_of(kv), [start], lambda so_far: show(f"scanned {so_far:,} rows of indexes")
+        )
+    except Unauthenticated:
+        raise
+    except PermissionDenied:  # Older nodes deny this, but a cluster with one has no indexes.
+        return 0
+    return sum(index.size for index in found)
 
 
 @click.command(

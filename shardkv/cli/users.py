@@ -29,6 +29,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.access import tokens
 from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserTable
 from shardkv.access.tokens import Credential
+from shardkv.cli.confirmation import confirm, yes_option
 from shardkv.cli.connection import ClusterConnection, connect_controller
 from shardkv.cli.failures import Exit, Failure, refused, usage_error
 from shardkv.cli.login import (
@@ -442,7 +443,7 @@ Examples:
     is_flag=True,
     help="Restrict administration to operators, but leave all keys open.",
 )
-@click.option("--yes", "-y", is_flag=True, help="Do not prompt for confirmation.")
+@yes_option
 @operator_options
 def on(request: Request, keep_keys: bool, yes: bool) -> None:
     """Require authentication by revoking all permissions of the user `anybody`.
@@ -469,7 +470,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
                 f"{count} connections are unauthenticated and {outcome}; see `shardkv access who`"
             )
         if not yes:
-            _confirm(
+            confirm(
                 "Restrict administration to these operators?"
                 if keep_keys
                 else "Reject all unauthenticated clients?"
@@ -589,19 +590,6 @@ def _all_operators_expire(table: UserTable) -> bool:
         for one in table.users
         if one.is_operator
     )
-
-
-def _confirm(question: str) -> None:
-    click.echo(f"{question} [y/N] ", err=True, nl=False)
-    line = sys.stdin.readline() if sys.stdin is not None else ""
-    if not line or not sys.stdin.isatty():
-        click.echo(line.strip(), err=True)
-    if not line:
-        raise usage_error(
-            "nothing was changed: no confirmation on standard input; in a script, pass --yes"
-        )
-    if line.strip().lower() not in ("y", "yes"):
-        raise refused("nothing was changed")
 
 
 # Applying changes

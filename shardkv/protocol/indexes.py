@@ -146,6 +146,17 @@ def prefix_of(key: bytes) -> bytes | None:
     return prefix if key.startswith(row_head(key[: len(CATALOG)], prefix)) else None
 
 
+def rows_under(kind: bytes, start: bytes) -> bytes:
+    """Return what one kind of rows starts with, for all prefixes that begin with `start`."""
+    return kind + start.hex().encode()
+
+
+def start_of(listed: bytes) -> bytes | None:
+    """Return the `start` for which `rows_under` gives this, unless that is empty."""
+    found = _HEXADECIMAL.fullmatch(listed, len(CATALOG)) if listed.startswith(INDEX_ROWS) else None
+    return None if found is None else bytes.fromhex(found[0].decode())
+
+
 def head_of(key: bytes) -> bytes | None:
     """Return the `Index.head` of the index that a key or prefix of any kind names, if any."""
     if (prefix := prefix_of(key)) is None:

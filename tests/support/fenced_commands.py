@@ -29,5 +29,6 @@ NO_FENCED_WRITES = {
     *("ctl", "backup", "restore", "user", "access", "login", "logout", "whoami"),
     *("up", "node", "auto", "server", "redis", "init", "demo", "rescue"),
     "lock",  # A nested lock is acquired like any other.
+    "indexes",  # It refuses to drop an index under a lock.
     "bench",  # It measures plain writes.
 }

@@ -91,13 +91,14 @@ class PrefixIndexes:
         self._examined = 0
 
     async def describe(self) -> list[IndexInfo]:
+        found = await self.read()
+        return [IndexInfo(index.fields, index.is_unique, index.state.value) for index in found]
+
+    async def read(self) -> list[Index]:
+        """Return the indexes. One that a shard has lost counts as `building`."""
         copies = await self._read_copies()
         return [
-            IndexInfo(
-                index.fields,
-                index.is_unique,
-                (IndexState.BUILDING if index in copies.incomplete else index.state).value,
-            )
+            index.in_state(IndexState.BUILDING) if index in copies.incomplete else index
             for index in copies.indexes
         ]
 
@@ -113,7 +114,7 @@ class PrefixIndexes:
             elif index in copies.incomplete:
                 await self._replace(copies, copies.indexes)
             elif index.state is IndexState.READY:
-                await self._finish_cleanups()
+                await self.finish_cleanups()
                 return
             elif index.state is IndexState.BUILDING:
                 await self._run_steps(index.id)
@@ -128,7 +129,7 @@ class PrefixIndexes:
             copies = await self._read_copies()
             index = copies.find(names, is_unique)
             if index is None or await self._remove(copies, index):
-                await self._finish_cleanups()
+                await self.finish_cleanups()
                 return index is not None
 
     async def _verify(self, copies: _Copies, index: Index) -> None:
@@ -197,15 +198,16 @@ class PrefixIndexes:
         id_ = b"%0*x" % (ID_BYTES, self._client.rng.getrandbits(4 * ID_BYTES))
         return Index(self._prefix, id_, fields, is_unique, IndexState.BUILDING)
 
-    async def _finish_cleanups(self) -> None:
-        """Delete the rows of indexes whose drop was interrupted."""
+    async def finish_cleanups(self) -> int:
+        """Delete the rows of indexes whose drop was interrupted, and return their number."""
         head = row_head(PROGRESS, self._prefix)
         rows = list_rows(self._client, head, self._timeout, values=False)
         unfinished = {row.key[len(head) : len(head) + ID_BYTES] async for row in rows}
         if unfinished:
-            building = {index.id for index in (await self._read_copies()).indexes}
-            for id_ in sorted(unfinished - building):
-                await self._run_steps(id_)
+            unfinished -= {index.id for index in (await self._read_copies()).indexes}
+        for id_ in sorted(unfinished):
+            await self._run_steps(id_)
+        return len(unfinished)
 
     async def _run_steps(self, id_: bytes) -> None:
         """Return once no shard has work left for an index."""

@@ -35,6 +35,7 @@ from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import (
     CONFIG_KEY,
     DATA,
+    DATA_KEY_BYTES,
     GENERATIONS,
     RECORDS,
     SESSIONS,
@@ -47,6 +48,7 @@ from shardkv.group.statemachine.rows import (
     record_shard,
 )
 from shardkv.group.statemachine.transaction_table import PARTS
+from shardkv.protocol.indexes import INDEX_ROWS, prefix_of
 from shardkv.types import Generation
 
 _PREFIX_BYTES: Final = len(generation_prefix(ShardId(0), Generation(0)))
@@ -64,7 +66,7 @@ class GroupSummary(NamedTuple):
     rows: int  # the number of rows
     config: ShardConfig | None  # the applied configuration; for the controller, the newest
     phases: tuple[tuple[ShardId, Phase], ...]  # for each shard that is not ABSENT
-    keys: int  # the number of client keys
+    keys: int  # the number of client keys, without the rows of indexes
     sessions: int
     access: Access = NO_ACCESS  # the user table (controller only)
     directory: Directory = Directory()  # the controller's groups and nodes, without the version
@@ -158,7 +160,7 @@ class RowReader:
                 return  # The row is awaiting garbage collection.
             kind, rest = key[_PREFIX_BYTES : _PREFIX_BYTES + 1], key[_PREFIX_BYTES + 1 :]
             if kind == DATA:
-                self._keys += 1
+                self._keys += not _is_index_row(rest)
             elif kind == SESSIONS and any(rest):
                 self._sessions += 1
             elif kind == PARTS:
@@ -172,8 +174,13 @@ def count_keys(rows: Reader) -> int:
         record = decode_record(key, row)
         if record.phase is Phase.SERVING:
             prefix = generation_prefix(record_shard(key), record.generation)
-            count += sum(1 for _ in rows.range(prefix + DATA, prefix + after_prefix(DATA)))
+            data = rows.range(prefix + DATA, prefix + after_prefix(DATA))
+            count += sum(not _is_index_row(name[DATA_KEY_BYTES:]) for name, _ in data)
     return count
+
+
+def _is_index_row(key: bytes) -> bool:
+    return key.startswith(INDEX_ROWS) and prefix_of(key) is not None
 
 
 def check_cut(contents: dict[GroupId, GroupSummary]) -> None:

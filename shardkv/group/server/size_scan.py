@@ -23,6 +23,7 @@ from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, ROW_OVERHEAD_BYTES
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.files import HEAD, INLINE_BYTES_MAX, decode_head
+from shardkv.protocol.indexes import INDEX_ROWS
 from shardkv.protocol.usage import ScanOptions, ScanReply, ShardScanResult
 from shardkv.types import Answer
 
@@ -54,7 +55,10 @@ def scan_step(
             results.append(ShardScanResult(refusal=(refusal.code, *refusal.details)))
             continue
         lo, hi = span
-        rows = visible_rows(partial(stored_rows, reader), lo[:DATA_KEY_BYTES], lo, hi)
+        if options.prefix.startswith(INDEX_ROWS):  # `shardkv indexes` asks for them by name.
+            rows = stored_rows(reader, lo, hi)
+        else:
+            rows = visible_rows(partial(stored_rows, reader), lo[:DATA_KEY_BYTES], lo, hi)
         results.append(step.read(rows))
         if results[-1].after:
             break
