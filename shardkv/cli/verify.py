@@ -15,8 +15,9 @@ from shardkv.cluster.admin.replica_moves import groups_of, title
 from shardkv.cluster.verify.comparison import Comparison, DivergentReplica, Group, Verifier
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import leader_of
+from shardkv.protocol.index_advice import create_call, describe_index, drop_command
 from shardkv.protocol.verify import VerifyProgress
-from shardkv.util.text import byte_size, plural
+from shardkv.util.text import byte_size, plural, text_fields
 
 VERIFY_SECONDS: Final = 600.0
 ATTEMPTS: Final = 3
@@ -36,10 +37,11 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
     """Check that the replicas of each group, or of the given groups, are identical.
 
     The replicas of a group are compared shard by shard at the same log index, while writes and
-    migrations continue. Group 0 is the controller.
+    migrations continue. Group 0 is the controller. Each replica also checks that its indexes match
+    its records.
 
-    Exits with status 1 if a replica differs; the output names it and shows how to replace it. Exits
-    with status 3 if some replicas could not be compared.
+    Exits with status 1 if a replica differs or an index is damaged; the output names it and shows
+    how to repair it. Exits with status 3 if some replicas could not be compared.
     """
 
     async def work(show: Callable[[str], None]) -> list[Comparison]:
@@ -71,8 +73,8 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
 
 
 def exit_status(found: Sequence[Comparison]) -> int:
-    """Return the exit status, which is 0 only if all replicas were compared and are identical."""
-    if any(map(_differs, found)):
+    """Return the exit status, which is 0 only if all replicas were compared and are correct."""
+    if any(_differs(one) or one.damaged_indexes for one in found):
         return 1
     return 3 if any(one.failure or one.skipped for one in found) else 0
 
@@ -144,6 +146,12 @@ def format_comparison(found: Comparison) -> list[str]:
             f"have been reading from the leader, {found.group.leader}, so take a backup first "
             "(`shardkv backup`), then replace one of the other replicas"
         )
+    for prefix, fields, is_unique, shards in found.damaged_indexes:
+        index = prefix, fields, bool(is_unique)
+        output.append(
+            f"{name}: {describe_index(*index)} does not match its records{_where(gid, shards)}; "
+            f"run `{drop_command(*index)}`, and then build it again with {create_call(*index)}"
+        )
     return output + [f"{name}: {node} not compared: {why}" for node, why in found.skipped.items()]
 
 
@@ -174,6 +182,15 @@ def _comparison_json(found: Comparison) -> Mapping[str, Any]:
         "compared": list(found.digests),
         "differs": {one.node: list(one.shards) for one in verdict.divergent},
         "undecided": list(verdict.undecided),
+        "damaged_indexes": [
+            {
+                **text_fields("prefix", index.prefix),
+                "fields": index.fields,
+                "unique": bool(index.is_unique),
+                "shards": index.shards,
+            }
+            for index in found.damaged_indexes
+        ],
         "not_compared": dict(found.skipped),
         "trouble": found.failure or None,
     }

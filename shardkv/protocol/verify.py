@@ -67,6 +67,15 @@ class ShardDigest(NamedTuple):
     digest: bytes
 
 
+class DamagedIndex(NamedTuple):
+    """An index whose rows on this replica do not match its records (`index_audit.py`)."""
+
+    prefix: bytes
+    fields: tuple[str, ...]
+    is_unique: int  # 1 if it is unique
+    shards: tuple[int, ...]
+
+
 class VerifyProgress(NamedTuple):
     """The progress of a verification. The digests cover all shards only in state `DONE`."""
 
@@ -75,6 +84,7 @@ class VerifyProgress(NamedTuple):
     term: int
     bytes_read: int
     digests: tuple[ShardDigest, ...]
+    damaged_indexes: tuple[DamagedIndex, ...] = ()
 
 
 class DiscardReplica(NamedTuple):

@@ -9,6 +9,9 @@ rules, so a divergent one has had a local fault, such as a wrong setting, a bad 
 version. If a majority of the voters agrees, the others count as divergent, because that majority
 decides what is committed and keeps the group running. If there are only two voters or no majority
 agrees, the difference is only reported.
+
+Each replica also checks its indexes against its own records. That finds damage which all replicas
+share, and which only a new build of the index repairs.
 """
 
 import asyncio
@@ -30,6 +33,7 @@ from shardkv.protocol.verify import (
     AppendMarker,
     BeginDigest,
     BeginDigestReply,
+    DamagedIndex,
     DiscardReplica,
     MarkerPosition,
     ProgressQuery,
@@ -102,10 +106,19 @@ class Comparison:
     skipped: Mapping[str, str] = field(default_factory=dict)  # node -> why it was not compared
     tickets: Mapping[str, int] = field(default_factory=dict)
     failure: str = ""  # why nothing was compared; "" if the comparison ran
+    # node -> the indexes that do not match its records
+    mismatches: Mapping[str, Sequence[DamagedIndex]] = field(default_factory=dict)
 
     @property
     def verdict(self) -> DigestComparison:
         return compare_digests(self.group.voters, self.digests)
+
+    @property
+    def damaged_indexes(self) -> list[DamagedIndex]:
+        """The indexes that would still be damaged after the divergent replicas are replaced."""
+        divergent = {one.node for one in self.verdict.divergent}
+        found = [each for node, each in self.mismatches.items() if node not in divergent]
+        return sorted({index for each in found for index in each})
 
     @property
     def shards(self) -> int:
@@ -195,7 +208,12 @@ class Verifier:
         except (RpcError, BadAdmin, _RetryComparison) as error:
             return Comparison(group=group, skipped=skipped, failure=str(error))
         return Comparison(
-            group=group, index=marked.index, digests=by_node, skipped=skipped, tickets=tickets
+            group=group,
+            index=marked.index,
+            digests={node: dict(reply.digests) for node, reply in by_node.items()},
+            skipped=skipped,
+            tickets=tickets,
+            mismatches={node: reply.damaged_indexes for node, reply in by_node.items()},
         )
 
     async def condemn(self, found: Comparison, divergent: DivergentReplica) -> None:
@@ -230,8 +248,8 @@ class Verifier:
         skipped: dict[str, str],
         marked: MarkerPosition,
         deadline: float,
-    ) -> dict[str, dict[int, bytes]]:
-        """Return each replica's digests at the marker, adding replicas that fail to `skipped`.
+    ) -> dict[str, VerifyProgress]:
+        """Return each replica's final report, adding replicas that fail to `skipped`.
 
         Raises:
             _RetryComparison: The leader's replica returned no digests, or a replica reached another
@@ -239,7 +257,7 @@ class Verifier:
         """
         loop = asyncio.get_running_loop()
         marker_deadline, pause = loop.time() + WAIT_SECONDS, POLL_SECONDS
-        by_node: dict[str, dict[int, bytes]] = {}
+        by_node: dict[str, VerifyProgress] = {}
         left, timeouts = dict(tickets), dict.fromkeys(tickets, 0)
         while left:
             answers = await asyncio.gather(
@@ -263,7 +281,7 @@ class Verifier:
                 elif (reply.index, reply.term) != (marked.index, marked.term):
                     raise _RetryComparison("another comparison interfered; try again")
                 elif reply.state == DONE:
-                    by_node[node] = {one.shard: one.digest for one in reply.digests}
+                    by_node[node] = reply
                 elif now < deadline:
                     continue
                 else:

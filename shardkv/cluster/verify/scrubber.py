@@ -19,6 +19,8 @@ its data once the others can commit without it (`replica_eviction.py`). The grou
 a voter that lost its disk: its ID never votes again, and self-healing replaces it with a new
 replica copied from the others (`healing/repair.py`). If it was the leader, another replica takes
 over when it stops, so it is never the source of that copy.
+
+An index that is damaged on all replicas is only reported.
 """
 
 import asyncio
@@ -165,7 +167,9 @@ class Scrubber:
         self.compared += 1
         verdict = found.verdict
         if not verdict.divergent and not verdict.undecided:
-            if not found.skipped:
+            if found.damaged_indexes:  # The warning names no prefix, because `/health` shows it.
+                self._report(gid, shard, found, "an index does not match its records")
+            elif not found.skipped:
                 self._differences.pop((gid, shard), None)
             return
         again = await self._compare(gid, replica, shards)
@@ -180,17 +184,22 @@ class Scrubber:
     def _report_difference(
         self, gid: GroupId, shard: int, found: Comparison, divergent: Sequence[DivergentReplica]
     ) -> None:
-        what = title(gid) if shard == WHOLE_GROUP else f"{title(gid)}, shard {shard}"
         if divergent:
             names = ", ".join(one.node for one in divergent)
-            text = f"{what}: the replica on {names} differs from the others"
+            text = f"the replica on {names} differs from the others"
         else:
             text = (
-                f"{what}: the replicas on {', '.join(found.digests)} differ, and no majority "
+                f"the replicas on {', '.join(found.digests)} differ, and no majority "
                 "shows which is correct"
             )
         if (gid, shard) not in self._differences:
             self.found += max(1, len(divergent))
+        self._report(gid, shard, found, text)
+
+    def _report(self, gid: GroupId, shard: int, found: Comparison, problem: str) -> None:
+        what = title(gid) if shard == WHOLE_GROUP else f"{title(gid)}, shard {shard}"
+        text = f"{what}: {problem}"
+        if (gid, shard) not in self._differences:
             self._recheck_at = asyncio.get_running_loop().time() + RECHECK_SECONDS
             log.error("%s, at entry %d", text, found.index)
         self._differences[gid, shard] = f"{text} (run `shardkv ctl verify {gid}` for next steps)"

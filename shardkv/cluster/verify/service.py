@@ -38,7 +38,7 @@ from raft.ports import Capture
 from raft.types import GroupId
 from shardkv.cluster.verify.replica_eviction import can_still_commit
 from shardkv.group.server.transfer_throttle import TransferThrottle
-from shardkv.group.statemachine.digests import Digest, digests
+from shardkv.group.statemachine.digests import Digest, IndexMismatch, digests
 from shardkv.protocol.admin import rpc_handler
 from shardkv.protocol.verify import (
     BEGIN,
@@ -51,6 +51,7 @@ from shardkv.protocol.verify import (
     AppendMarker,
     BeginDigest,
     BeginDigestReply,
+    DamagedIndex,
     DiscardReplica,
     MarkerPosition,
     ProgressQuery,
@@ -87,6 +88,7 @@ class _DigestJob:
         self.capture: Capture | None = None
         self.index = self.term = self.bytes_read = 0
         self.digests: dict[int, bytes] = {}
+        self.damaged: dict[bytes, DamagedIndex] = {}  # by `Index.head`
         self.task: asyncio.Task[None] | None = None
         self.timer: asyncio.TimerHandle | None = None
         self.cancel_capture = replica.capture_after(NO_COMMANDS, self._on_captured)
@@ -100,10 +102,14 @@ class _DigestJob:
         clock = self.throttle.clock
         try:
             started = clock()
-            with closing(digests(capture.reader, self.replica.gid, self.wanted)) as slices:
+            slices = digests(capture.reader, self.replica.gid, self.wanted, checks_indexes=True)
+            with closing(slices):
                 for found in slices:
                     if isinstance(found, Digest):
                         self.digests[found.shard] = found.digest
+                        continue
+                    if isinstance(found, IndexMismatch):
+                        self._add_mismatch(found)
                         continue
                     self.bytes_read += found
                     await self.throttle.pause_scan(clock() - started)
@@ -115,6 +121,13 @@ class _DigestJob:
             self.failure = str(error)
         finally:
             self.release_snapshot()
+
+    def _add_mismatch(self, mismatch: IndexMismatch) -> None:
+        shard, index = mismatch
+        earlier = self.damaged[index.head].shards if index.head in self.damaged else ()
+        self.damaged[index.head] = DamagedIndex(
+            index.prefix, index.fields, int(index.is_unique), (*earlier, shard)
+        )
 
     def release_snapshot(self) -> None:
         """Release the database snapshot."""
@@ -204,7 +217,8 @@ class VerifyService:
             _check_running(job.replica)
         self._reset_idle_timer(request.ticket)
         shards = tuple(ShardDigest(*one) for one in sorted(job.digests.items()))
-        return VerifyProgress(job.state, job.index, job.term, job.bytes_read, shards)
+        damaged = tuple(job.damaged.values())
+        return VerifyProgress(job.state, job.index, job.term, job.bytes_read, shards, damaged)
 
     async def condemn(self, request: DiscardReplica) -> ReplicaDiscarded:
         """Stop a divergent replica, so that it cannot lead, serve reads or send snapshots.

@@ -129,12 +129,12 @@ def test_digest_is_reported_after_rate_limited_read_completes(
         begun = loop.time()
         (state,) = replica.apply_mark(rows)
         await asyncio.sleep(4.5)
-        assert await verify.progress(ProgressQuery(ticket)) == (READING, 9, 2, 500, ())
+        assert await verify.progress(ProgressQuery(ticket)) == (READING, 9, 2, 500, (), ())
         assert not state.closed
 
         while (progress := await verify.progress(ProgressQuery(ticket))).state != DONE:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-        assert progress == (DONE, 9, 2, 1_000, (ShardDigest(*whole),))
+        assert progress == (DONE, 9, 2, 1_000, (ShardDigest(*whole),), ())
         assert 9.9 < loop.time() - begun < 10.5, "reading takes one second per 100 bytes"
         assert state.closed == 1
 
@@ -149,7 +149,7 @@ def test_a_comparison_pauses_in_proportion_to_the_client_load(
 ) -> None:
     slices = 0
 
-    def two_seconds_of_work(*_: object) -> Iterator[int]:
+    def two_seconds_of_work(*_: object, **__: object) -> Iterator[int]:
         nonlocal slices
         for _slice in range(1000):
             slices += 1
