@@ -2,9 +2,10 @@
 
 A file or a large Redis collection is copied whole or not at all. If a chunk or a segment is lost,
 the key that holds the head is left out. The remaining parts are then ordinary garbage, which the
-usual collectors delete.
+usual collectors delete. The rows of indexes are never copied (`indexes.py`).
 """
 
+from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from typing import Final, TextIO
 
@@ -15,8 +16,10 @@ from shardkv.file_errors import FileDamaged
 from shardkv.group.statemachine import rows as layout
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 from shardkv.protocol import files
+from shardkv.protocol.indexes import prefix_of
 from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, segment_key
 from shardkv.rescue import rows as salvaged
+from shardkv.rescue.indexes import index_warnings
 from shardkv.rescue.metadata import report_lost_idempotency_records
 from shardkv.rescue.report import LostKey, Reason, Report
 from shardkv.rescue.rows import kind_of, placeholder_in
@@ -72,9 +75,16 @@ class Contents:
                     yield new + key[len(old) :], row
             if any(key.startswith(old + salvaged.IDEMPOTENCY_RECORDS) for key in rows.unreadable):
                 report_lost_idempotency_records(self._report)
+        shards = self._shards.values()
+        self._report.warnings += index_warnings(
+            [shard.held for shard in shards],
+            ChainMap(*[shard.replay.rows.unknown_catalogs for shard in shards]),
+        )
 
     def _select(self, key: bytes, row: bytes) -> bytes:
         """Return the row to store for a key, or b"" for none."""
+        if prefix_of(key) is not None:
+            return b""
         unknown = placeholder_in(row)
         if unknown is not None:
             row = unknown.older_row if self._keeps_uncertain else b""

@@ -13,6 +13,7 @@ from shardkv.group.statemachine.rows import ShardRecord, after_prefix, generatio
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.transaction_table import PARTS
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.indexes import ENTRY, INDEX_ROWS
 from shardkv.rescue.report import LostRange, Report
 from shardkv.rescue.rows import IDEMPOTENCY_RECORDS, TTLS, SalvagedRows
 from shardkv.types import Generation
@@ -108,8 +109,10 @@ def report_gaps(rows: SalvagedRows, held: HeldShard, report: Report) -> None:
     for kind in (layout.DATA, TTLS):
         lo, hi = held.prefix + kind, held.prefix + after_prefix(kind)
         for start, end in rows.gaps_in(lo, hi):
-            last = None if end == hi else end[len(lo) :]
-            report.ranges.append(LostRange(held.id, start[len(lo) :], last, kind == TTLS))
+            first, last = start[len(lo) :], None if end == hi else end[len(lo) :]
+            if first >= ENTRY and last is not None and last.startswith(INDEX_ROWS):
+                continue  # A new build derives these rows again.
+            report.ranges.append(LostRange(held.id, first, last, kind == TTLS))
     parts = held.prefix + PARTS
     is_unreadable = any(key.startswith(parts) for key in rows.unreadable)
     if is_unreadable or rows.gaps_in(parts, after_prefix(parts)):

@@ -4,7 +4,8 @@ The log holds commands, not their results, so damage can make a result impossibl
 
 - *The command depends on a placeholder,* as an append or a conditional write does. It is skipped,
   and every key that it writes becomes a placeholder, because it was applied whole or not at all. A
-  range check depends on every key in its range, including those that a damaged table may hide.
+  range check depends on every key in its range, including those that a damaged table may hide. A
+  write may also depend on a unique index (`indexes.py`).
 - *Its version is inexact.* A skipped command may have used up versions of its shard, so later puts
   there get lower ones than their clients were told. Such keys are *renumbered* in the end
   (`settling.py`), and a command that compares their versions is skipped too.
@@ -31,8 +32,10 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol import commands
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import Command, TransactionId
+from shardkv.protocol.indexes import CATALOG, ENTRY
 from shardkv.protocol.range_checks import is_covered
 from shardkv.rescue.accesses import Access, accesses_of
+from shardkv.rescue.indexes import IndexDoubts
 from shardkv.rescue.report import LostRange, Reason, Report
 from shardkv.rescue.rows import SalvagedRows, placeholder_in
 from shardkv.rescue.stopped_log import LostEntry
@@ -71,6 +74,7 @@ class Replay:
         self._inexact_shards = inexact_shards
         self._report = report
         self.machine.reload(rows)
+        self._doubts = IndexDoubts(rows, self.machine.shards)
         rows.unknown_versions.clear()  # Loading a shard does not use its keys' versions.
 
     async def apply(self, entries: Iterable[Entry | LostEntry]) -> None:
@@ -115,15 +119,27 @@ class Replay:
         if isinstance(command, _SessionCommand) and command.session and not self._is_fresh(command):
             return
         accesses = [each for each in accesses_of(command) if self._serves(each.shard)]
-        if any(map(self._is_undecidable, accesses)):
+        verified = (
+            command.verified if isinstance(command, commands.Commit | commands.Prepare) else ()
+        )
+        if any(
+            self._is_undecidable(each) or self._doubts.is_undecidable(each, verified)
+            for each in accesses
+        ):
             self._mark(accesses, Reason.UNDECIDED_WRITE)
             if isinstance(command, commands.Commit):
                 self.undecided.add(command.id)
             return
         if isinstance(command, commands.RenewTtls) and self._serves(command.shard):
             self._mark(self._undecidable_renewals(command), Reason.UNDECIDED_WRITE)
+        if isinstance(command, commands.IndexStep) and self._has_unknown_entries(command.shard):
+            self._inexact_shards.add(command.shard)  # Only an unfinished step uses up a version.
         inexact = [(each.shard, each.key) for each in accesses if self._gets_inexact_version(each)]
         answer = self.machine.apply(index, logged, self.rows)
+        if isinstance(command, commands.Finish) or any(
+            each.is_write and each.key.startswith(CATALOG) for each in accesses
+        ):
+            self._doubts.refresh()
         if answer.code is Code.OK:
             self.renumbered.update(inexact)
             self._inexact_shards.update(shard for shard, _ in inexact)
@@ -137,6 +153,9 @@ class Replay:
 
     def _lacks_rows(self, shard: ShardId) -> bool:
         return self._serves(shard) and self.is_damaged(self.machine.shards[shard])
+
+    def _has_unknown_entries(self, shard: ShardId) -> bool:
+        return self._lacks_rows(shard) or self._doubts.has_unknown_entries(shard)
 
     def _is_fresh(self, command: _SessionCommand) -> bool:
         """Return whether a command is not a retry. A lost session is opened again."""
@@ -171,6 +190,9 @@ class Replay:
 
     def _is_range_undecidable(self, check: Access, end: bytes) -> bool:
         """Return whether a range check depends on a key whose existence or version is unknown."""
+        if check.key.startswith(ENTRY):  # Entries have the versions of their records.
+            is_inexact = check.shard in self._inexact_shards
+            return is_inexact or self._has_unknown_entries(check.shard)
         base = self.machine.shards[check.shard].data_prefix
         lo, hi = base + check.key, base + end
         is_in_doubt, existing = lo < hi and bool(self.rows.gaps_in(lo, hi)), 0
@@ -210,6 +232,7 @@ class Replay:
                 data_prefix = self.machine.shards[access.shard].data_prefix
                 self.rows.mark_unknown(data_prefix + access.key, reason)
                 self._inexact_shards.add(access.shard)
+                self._doubts.note_unknown_write(access.key)
 
 
 def _commands_in(entry: Entry) -> Iterator[tuple[Command, Command]]:

@@ -31,6 +31,7 @@ from shardkv.group.statemachine.rows import (
     row_version,
 )
 from shardkv.group.statemachine.transaction_table import PARTS
+from shardkv.protocol.indexes import CATALOG, prefix_of
 from shardkv.rescue.report import Reason
 from shardkv.rescue.source import Source
 
@@ -42,6 +43,7 @@ TTLS: Final = b"l"
 IDEMPOTENCY_RECORDS: Final = b"i"
 
 _MARK: Final = secrets.token_bytes(16)
+_CATALOGS: Final = DATA + CATALOG
 _REASONS: Final = tuple(Reason)
 _REASON_AT: Final = ROW_OVERHEAD_BYTES + len(_MARK)
 
@@ -87,6 +89,10 @@ class SalvagedRows:
         """The keys of the unreadable rows seen so far, other than data rows."""
         self.unknown_versions: set[ShardId] = set()
         """The shards in which a placeholder without a version has been read."""
+        self.shards_with_placeholders: set[ShardId] = set()
+        """The shards in which any placeholder has been read or written."""
+        self.unknown_catalogs: dict[bytes, bytes] = {}
+        """The prefixes of which `range` has left out a catalog, each with an older row, if any."""
         self._source = source
         self._disk = source.data
         self._prefix = prefix
@@ -116,8 +122,18 @@ class SalvagedRows:
             row = self._read_file(key, stored) if stored.startswith(REFERENCE_PREFIX) else stored
             if has_gaps:
                 row = self._hide_if_outdated(key, row)
-            if row is not None:
+            if row is not None and not self._is_unknown_catalog(key, row):
                 yield key, row
+
+    def _is_unknown_catalog(self, key: bytes, row: bytes) -> bool:
+        """A shard could not load a placeholder as a catalog, so it must not find one."""
+        if not key.startswith(_CATALOGS, DATA_KEY_BYTES - len(DATA)):
+            return False
+        prefix, unknown = prefix_of(key[DATA_KEY_BYTES:]), placeholder_in(row)
+        if prefix is None or unknown is None:
+            return False
+        self.unknown_catalogs[prefix] = unknown.older_row or self.unknown_catalogs.get(prefix, b"")
+        return True
 
     def stored_rows(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
@@ -145,6 +161,7 @@ class SalvagedRows:
         if kind_of(key) != DATA:
             return None if kind_of(key) in self._harmful_if_outdated else row
         self.unknown_versions.add(parse_prefix(key)[0])
+        self.shards_with_placeholders.add(parse_prefix(key)[0])
         older_row = b"" if row is None or placeholder_in(row) else row
         return Placeholder(Reason.DAMAGED_TABLE, older_row).encode()
 
@@ -171,6 +188,7 @@ class SalvagedRows:
         if kind_of(key) != DATA:
             self.unreadable.add(key)
             return None
+        self.shards_with_placeholders.add(parse_prefix(key)[0])
         has_version = reason is Reason.UNREADABLE and len(reference.head) >= ROW_OVERHEAD_BYTES
         version = row_version(key, reference.head) if has_version else 0
         if not version:
@@ -200,6 +218,7 @@ class SalvagedRows:
         """Replace a data row, or its absence, with a placeholder."""
         row = self.get(key)
         known = placeholder_in(row) or Placeholder(reason, row or b"")
+        self.shards_with_placeholders.add(parse_prefix(key)[0])
         self.put(key, known._replace(version=0).encode())
 
     async def pause(self) -> None:

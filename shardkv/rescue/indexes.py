@@ -1,0 +1,104 @@
+"""What a rescue knows about indexes. It copies none of their rows, and reports their definitions.
+
+A lost record would leave its entries behind, and a lost guard would let a duplicate in, so only a
+new build is safe. The replay still maintains the indexes, because commands depend on them: a unique
+index rejects some writes, and a query in a transaction checks a range of entries.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from shardctrler.types import ShardId
+from shardkv.group.statemachine.indexes import PARSED_ROW_BYTES_MAX
+from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
+from shardkv.group.statemachine.shard import HeldShard
+from shardkv.protocol.index_advice import create_call, describe_index
+from shardkv.protocol.indexes import (
+    CATALOG,
+    ENTRY,
+    Index,
+    decode_catalog,
+    prefix_of,
+    row_head,
+    shard_tags,
+)
+from shardkv.rescue.accesses import Access
+from shardkv.rescue.rows import SalvagedRows, placeholder_in
+from shardkv.util.text import quoted
+
+
+class IndexDoubts:
+    """Decides whether the outcome of a logged command depends on an unknown row of an index."""
+
+    def __init__(self, rows: SalvagedRows, shards: Sequence[HeldShard]) -> None:
+        self._rows = rows
+        self._shards = shards
+        self._has_unique: dict[bytes, bool] = {}
+        """Each indexed prefix so far, and whether it may have had a unique index."""
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Note the catalogs that the shards have loaded, and those that they could not load."""
+        for held in self._shards:
+            for index in held.indexes.by_head.values():
+                earlier = self._has_unique.get(index.prefix, False)
+                self._has_unique[index.prefix] = earlier or index.is_unique
+        for prefix in self._rows.unknown_catalogs:
+            self._has_unique.setdefault(prefix, True)
+
+    def note_unknown_write(self, key: bytes) -> None:
+        if key.startswith(CATALOG) and (prefix := prefix_of(key)) is not None:
+            self._has_unique[prefix] = True
+
+    def has_unknown_entries(self, shard: ShardId) -> bool:
+        """Return whether a placeholder may have kept the replay from maintaining an entry."""
+        return shard in self._rows.shards_with_placeholders
+
+    def is_undecidable(self, access: Access, verified: Sequence[bytes]) -> bool:
+        """Return whether a unique index may or may not have rejected a write (U1)."""
+        if not access.is_write or access.is_delete or not self._has_unique:
+            return False
+        held, key = self._shards[access.shard], access.key
+        if (prefix := prefix_of(key)) is not None:  # A guard needs its index in the catalog.
+            return self._is_catalog_unknown(held, prefix)
+        for prefix, has_unique in self._has_unique.items():
+            if has_unique and key.startswith(prefix):
+                is_verified = any(head.startswith(row_head(ENTRY, prefix)) for head in verified)
+                if not is_verified and self._is_catalog_unknown(held, prefix):
+                    return True
+        return any(
+            index.head not in verified and self._is_entry_unknown(held, index, key)
+            for index in held.indexes.covering(key)
+            if index in held.indexes.unique
+        )
+
+    def _is_catalog_unknown(self, held: HeldShard, prefix: bytes) -> bool:
+        key = row_head(CATALOG, prefix) + shard_tags(len(self._shards))[held.id]
+        return placeholder_in(self._rows.get(held.data_prefix + key)) is not None
+
+    def _is_entry_unknown(self, held: HeldShard, index: Index, key: bytes) -> bool:
+        row = self._rows.get(held.data_prefix + key)
+        unknown = placeholder_in(row)
+        if row is not None and len(row) > PARSED_ROW_BYTES_MAX and (not unknown or unknown.version):
+            # The record is current, even if it is unreadable, and its reverse row has the entry.
+            reverse = index.reverse_key(key, held.indexes.tag)
+            unknown = placeholder_in(self._rows.get(held.data_prefix + reverse))
+        return unknown is not None
+
+
+def index_warnings(
+    shards: Sequence[HeldShard], unknown_catalogs: Mapping[bytes, bytes]
+) -> list[str]:
+    """Return a warning for each index that the new store lacks."""
+    indexes = [index for held in shards for index in held.indexes.by_head.values()]
+    warnings = []
+    for prefix in sorted(unknown_catalogs.keys() - {index.prefix for index in indexes}):
+        indexes += decode_catalog(prefix, unknown_catalogs[prefix][ROW_OVERHEAD_BYTES:] or None)
+        warnings.append(
+            f"the current list of the indexes of {quoted(prefix)} is lost, so those named here may "
+            "be outdated or incomplete; create the ones that your programs use"
+        )
+    definitions = dict.fromkeys([(each.prefix, each.fields, each.is_unique) for each in indexes])
+    return warnings + [
+        f"{describe_index(*each)} was not copied; create it again with {create_call(*each)}"
+        for each in definitions
+    ]

@@ -1,0 +1,144 @@
+"""Rescues of stores with indexes. Their rows are not copied, but logged commands depend on them."""
+
+import json
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import NamedTuple
+
+import pytest
+
+import shardkv
+from shardkv import Put
+from shardkv.protocol.indexes import INDEX_ROWS
+from shardkv.rescue.report import Reason
+from shardkv.rescue.run import rescue
+from shardkv.routing import SlotRouting
+from tests.support.rescues import crash_image, flip_bit, flush, lost_in, rows_in, rows_of
+from tests.support.seeds import some
+
+pytestmark = pytest.mark.slow
+
+SHARDS = 2
+
+
+class Indexed(NamedTuple):
+    path: Path
+    rows: dict[str, tuple[bytes, int]]
+
+
+def record(number: int, email: int | None = None, size: int = 40) -> dict:
+    text = Random(number).randbytes(size).hex()
+    return {"email": number if email is None else email, "team": number % 50, "text": text}
+
+
+@pytest.fixture(scope="module")
+def indexed(tmp_path_factory: pytest.TempPathFactory) -> Indexed:
+    """Return a store whose log has each kind of command that depends on an index."""
+    live = tmp_path_factory.mktemp("indexed") / "live"
+    with shardkv.open(live, shards=SHARDS) as kv:
+        users = kv.view("user/")
+        users.put_many({str(n): record(n) for n in range(400)})
+        users["large"] = record(1000, size=100_000)
+        users.create_index("email", unique=True)
+        users.create_index("team")
+        users.create_index("gone")
+    flush(live, trims_log=True)
+    with shardkv.open(live) as kv:
+        users = kv.view("user/")
+
+        def count_team(t) -> None:
+            t["team size"] = str(len([*users.within(t).where(team=7)]))
+
+        for n in range(0, 400, 20):
+            same_email = json.dumps(record(n + 1, email=n))
+            kv.txn([], [Put(f"user/{n}", same_email), Put(f"beside/{n}", "")])
+            with suppress(shardkv.UniqueViolation):
+                users[f"duplicate{n}"] = record(n)
+        kv.txn([], [Put("user/large", json.dumps(record(1000))), Put("beside/large", "")])
+        users["new"] = record(2000)
+        kv.transact(count_team)
+        users.drop_index("gone")
+        users.create_index("text")
+        kv.put("last", "")
+        return Indexed(crash_image(live, live.with_name("old")), rows_in(kv))
+
+
+def check(indexed: Indexed, old: Path, new: Path):
+    """Rescue a store, and check that it has only current keys and reports all others."""
+    report = rescue(old, new)
+    lost = lost_in(new)
+    with shardkv.open(new) as kv:
+        found = rows_in(kv)
+        assert not [*kv.list(INDEX_ROWS)]
+        users = kv.view("user/")
+        users.create_index("email", unique=True)
+        assert len([*users.where(email__gte=0)]) == kv.count("user/")
+    assert report.keys == len(found) and not [key for key in lost if "shardkv" in key]
+    for key, (value, version) in found.items():
+        assert value == indexed.rows[key][0] and version >= indexed.rows[key][1], key
+    for key in indexed.rows.keys() - found.keys() - lost.keys():
+        name = key.encode()
+        ranges = [each for each in report.ranges if each.shard == SlotRouting(SHARDS)(name)]
+        assert any(each.start <= name < (each.end or b"\xff") for each in ranges), key
+    return report
+
+
+def test_the_report_names_the_indexes_to_create(indexed: Indexed, tmp_path: Path) -> None:
+    report = check(indexed, indexed.path, tmp_path / "new")
+
+    assert report.is_complete and rows_of(tmp_path / "new") == indexed.rows
+    assert [text.partition(" again with ")[2] for text in report.warnings] == [
+        "kv.view('user/').create_index('email', unique=True)",
+        "kv.view('user/').create_index('team')",
+        "kv.view('user/').create_index('text')",
+    ]
+
+
+def damaged(indexed: Indexed, tmp_path: Path, text: bytes, pattern: str = "*.ldb") -> Path:
+    old = shutil.copytree(indexed.path, tmp_path / "old")
+    flip_bit(old / "data", text, pattern)
+    return old
+
+
+def test_a_write_is_listed_if_its_unique_check_needed_a_lost_record(
+    indexed: Indexed, tmp_path: Path
+) -> None:
+    old = damaged(indexed, tmp_path, record(200)["text"].encode())
+
+    check(indexed, old, tmp_path / "new")
+
+    lost = lost_in(tmp_path / "new")
+    assert lost["beside/200"] is lost["team size"] is Reason.UNDECIDED_WRITE
+
+
+def test_a_large_record_is_replaced_even_if_its_old_value_is_lost(
+    indexed: Indexed, tmp_path: Path
+) -> None:
+    old = damaged(indexed, tmp_path, record(1000, size=100_000)["text"].encode(), "*/*")
+
+    check(indexed, old, tmp_path / "new")
+
+    assert {"user/large", "beside/large"} <= rows_of(tmp_path / "new").keys()
+
+
+def test_a_lost_catalog_lets_no_rejected_duplicate_in(indexed: Indexed, tmp_path: Path) -> None:
+    old = damaged(indexed, tmp_path, b"\xa5email\xc3\xa5ready")
+
+    report = check(indexed, old, tmp_path / "new")
+
+    assert any(key.startswith("duplicate", 5) for key in lost_in(tmp_path / "new"))
+    assert "create_index('email', unique=True)" in "".join(report.warnings)
+
+
+@pytest.mark.parametrize("seed", some(range(40), 2))
+def test_the_report_covers_random_damage(seed: int, indexed: Indexed, tmp_path: Path) -> None:
+    old, rng = shutil.copytree(indexed.path, tmp_path / "old"), Random(seed)
+    table = max((old / "data").glob("*.ldb"), key=lambda file: file.stat().st_size)
+    content = bytearray(table.read_bytes())
+    for _ in range(3):
+        content[rng.randrange(len(content) * 9 // 10)] ^= 1
+    table.write_bytes(content)
+
+    check(indexed, old, tmp_path / "new")
