@@ -146,6 +146,8 @@ class ClientInternals:
         """Queues in which this client's transaction functions wait for contended keys."""
         self.catalogs: dict[bytes, Catalog] = {}
         """The catalog of each indexed prefix, as it was last read (`indexes/catalogs.py`)."""
+        self.verifies_unique_values = True
+        """If False, every write of a new unique value raises `UniqueCheckNeeded`."""
         self.hints = HintedClient(engine, cluster, nodes, rng)
         self.cached_row: Callable[[bytes], Row | None] | None = None
         """Returns a key's current row if a shared store has it in shared memory. Thread-safe."""
@@ -488,6 +490,8 @@ class ClientInternals:
         home: bytes | None = None,
     ) -> TxnResult:
         """Verify the new unique values for which a transaction was rejected, and run it again."""
+        if not self.verifies_unique_values:
+            raise rejection
         with fork_safe():  # Imported on first use.
             from shardkv.client.indexes.unique import UniqueWriter
 

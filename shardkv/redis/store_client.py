@@ -29,6 +29,7 @@ class StoreInternals(Protocol):
 
     rng: Random
     key_queues: KeyQueues
+    verifies_unique_values: bool
 
     @property
     def engine(self) -> Operations: ...

@@ -30,6 +30,8 @@ def fill(directory: Path) -> int:
         kv.put("session", "Ada", ttl=3600)
         with kv.files.open("video", "wb") as file:
             file.write(FILE)
+        kv.view("user/").create_index("email", unique=True)
+        kv.view("user/")["ada"] = {"email": "ada@example.org"}
         kv.put("key", "first")
         return kv.put("key", "second")
 
@@ -39,6 +41,10 @@ def check_contents(kv: shardkv.Store, version: int) -> None:
     assert 3000 < kv.remaining("session") <= 3600
     with kv.files.open("video") as file:
         assert file.read() == FILE
+    users, ada = kv.view("user/"), {"email": "ada@example.org"}
+    assert users.where(**ada).first() == ("ada", ada)
+    with pytest.raises(shardkv.UniqueViolation):
+        users["bob"] = ada
     kv.add("checks")
 
 

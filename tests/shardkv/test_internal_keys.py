@@ -14,6 +14,7 @@ from shardkv.client.interchange.rows import ImportOptions
 from shardkv.client.interchange.writers import WRITERS
 from shardkv.client.range_delete import RangeDeleteEngine
 from shardkv.errors import LockLost, Unavailable
+from shardkv.protocol import indexes
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.internal_keys import FORMS, form_of
@@ -351,6 +352,95 @@ async def test_a_cache_does_not_keep_a_key_that_its_watch_omits():
         await asyncio.sleep(1)
 
         assert await cache.get(claim) == b"holder"
+
+
+# The rows of indexes, which only shards write
+
+RECORDS = {b"user/1": b'{"email": 1}', b"user/2": b'{"email": 2, "text": "%b"}' % (b"." * 3000)}
+AROUND_INDEXES = {b"\xff": b"v", b"\xff\xff/": b"v", b"\xff\xff\xff": b"v"}
+INDEXED_KEYS = sorted(RECORDS | AROUND_INDEXES)
+
+
+async def add_index(kv) -> None:
+    """Store every kind of row that a ready index has."""
+    await kv.view("user/").create_index("email", unique=True)
+    await kv.put_many(RECORDS | AROUND_INDEXES)
+    kinds = {key[: len(indexes.ENTRY)] for key in await stored(kv)}
+    assert kinds >= {indexes.CATALOG, indexes.ENTRY, indexes.GUARD, indexes.REVERSE}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("interface", [Python, Http, Grpc])
+@in_virtual_time
+async def test_bulk_operations_select_no_row_of_an_index(interface, tmp_path):
+    chosen = [Selected(prefix) for prefix in (b"", b"\xff", table.HIDDEN[:-1])]
+    for bound in (b"\xff", table.HIDDEN, indexes.INDEX_ROWS, indexes.ENTRY, indexes.REVERSE):
+        chosen += [Selected(None, bound), Selected(None, b"", bound)]
+    async with filled(is_empty=True) as world:
+        api = interface(world, tmp_path)
+        for keys in chosen:
+            await add_index(world.kv)
+            expected = [key for key in INDEXED_KEYS if keys.contains(key)]
+            assert await api.list(keys) == expected, keys
+            assert await api.count(keys) == await api.dry_run(keys) == len(expected), keys
+            assert await api.delete(keys) == len(expected), keys
+            found = [key async for key, _ in world.kv.view("user/").where(email__gte=0)]
+            assert len(found) == len(RECORDS.keys() - expected), keys
+        await api.close()
+
+
+@pytest.mark.slow
+@in_virtual_time
+async def test_no_listing_report_or_watch_shows_a_row_of_an_index(tmp_path):
+    async with filled(is_empty=True) as world, await world.kv.watch("") as watch:
+        kv = world.kv
+        for _ in range(5):  # `hot` reports a key after a few operations.
+            await kv.delete_many(RECORDS)
+            await add_index(kv)
+
+        for delimiter in (None, b"/", b"shardkv", b"{"):
+            expected = {b"".join(key.partition(delimiter or b"\0")[:2]) for key in INDEXED_KEYS}
+            for reverse in (False, True):
+                how = {"delimiter": delimiter, "reverse": reverse, "limit": 1}
+                pages = [await kv.list_page("", **how)]
+                while pages[-1].token:
+                    pages.append(await kv.list_page("", token=pages[-1].token, **how))
+                listed = [row.key for page in pages for row in page.rows]
+                assert listed == sorted(expected, reverse=reverse), how
+        assert [row.key async for row in kv.list(after=indexes.CATALOG)] == INDEXED_KEYS[-1:]
+        assert [*await kv.snapshot(prefix=b"\xff")] == sorted(AROUND_INDEXES)
+        usage, hot = await kv.usage(), await kv.hot()
+        assert sorted(key for key, _ in usage.largest) == INDEXED_KEYS
+        assert usage.keys == len(INDEXED_KEYS)
+        assert {key for key, _ in hot.read_keys + hot.written_keys} <= {*INDEXED_KEYS}
+        assert hot.written_keys
+        await asyncio.sleep(2)
+        assert {change.key for change in await watch.some(1000)} == {*INDEXED_KEYS}
+        async with await kv.watch("", existing=True) as existing:
+            await asyncio.sleep(2)
+            assert sorted(change.key for change in await existing.some(1000)) == INDEXED_KEYS
+        async with kv.cache(b"\xff") as cache:
+            assert await cache.get(b"\xff") == b"v"
+        lines = (await export(kv, b"", tmp_path / "export", None)).read_text().splitlines()
+        assert len(lines[1:-1]) == len(INDEXED_KEYS)
+
+
+@pytest.mark.slow
+def test_the_gateway_shows_and_flushes_no_row_of_an_index():
+    async def scenario(world: World) -> None:
+        await add_index(world.kv)
+        client, shown = world.client(), [key.decode("latin-1") for key in INDEXED_KEYS]
+
+        assert await client.ask("KEYS *") == shown
+        assert await client.ask("SCAN 0 COUNT 1000") == ["0", shown]
+        assert await client.ask("DBSIZE") == len(shown)
+        assert {await client.ask("RANDOMKEY") for _ in range(10)} <= {*shown}
+        assert await client.ask("FLUSHALL") == "OK"
+        assert await client.ask("RANDOMKEY") is None
+        assert not [key for key in await stored(world.kv) if key.startswith(indexes.ENTRY)]
+        assert await world.kv.view("user/").indexes() == [(("email",), True, "ready")]
+
+    run_with_gateways(scenario, gateways=1)
 
 
 # Exports, imports and the Redis gateway

@@ -79,7 +79,7 @@ from shardkv.protocol.commands import (
     TransactionId,
     unlocks_keys,
 )
-from shardkv.protocol.indexes import CATALOG, ENTRY, INDEX_ROWS, row_head
+from shardkv.protocol.indexes import CATALOG, ENTRY, INDEX_ROWS, decode_catalog, prefix_of, row_head
 from shardkv.protocol.kv import (
     FailureReason,
     Frame,
@@ -187,8 +187,23 @@ class ProposalFilter:
             head = row_head(ENTRY, command.prefix) + command.id
             is_allowed = head not in machine.shards[command.shard].indexes.by_head
         else:
-            is_allowed = is_allowed_when_disk_full(command)
+            is_allowed = is_allowed_when_disk_full(command) and not self._adds_an_index(command)
         return None if is_allowed else FailureReason.DISK_FULL
+
+    def _adds_an_index(self, command: ClientRequest) -> bool:
+        """Return whether a command would start a build, which a full disk could not continue."""
+        if not isinstance(command, Commit | Prepare):
+            return False
+        for shard, _, writes in command.parts if isinstance(command, Commit) else [command.part]:
+            for write in writes:
+                prefix = prefix_of(write.key) if write.key.startswith(CATALOG) else None
+                if prefix is None or not isinstance(write, BatchWrite) or not self.serves(shard):
+                    continue
+                existing = self._machine.shards[shard].indexes.by_head
+                written = decode_catalog(prefix, write.value if write.op is Op.PUT else None)
+                if any(index.head not in existing for index in written):
+                    return True
+        return False
 
     def serves(self, shard: ShardId) -> bool:
         """Return whether `shard` is valid and served by this group."""
