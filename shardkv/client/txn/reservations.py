@@ -15,11 +15,15 @@ from shardkv.errors import Closed, OutcomeUnknown, ShardKVError, Unavailable, er
 from shardkv.limits import RESERVED_RANGES_MAX
 from shardkv.protocol.commands import Reserve, ReservedRange
 from shardkv.types import DEFERRED, Answer
-from shardkv.util.backoff import exponential_delay
 
 PAUSE_SECONDS_MIN: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.05
-"""Bounds of the backoff while an older request has reserved the range."""
+PAUSE_SHARE: Final = 0.1
+"""While an older request has the range, a pause is this share of the wait so far, within bounds.
+
+The range stays idle until the oldest waiter asks again. Doubling its pause would soon make that the
+longest part of every turn.
+"""
 RELEASE_SECONDS: Final = 1.0
 """How long a release is retried. If it is lost, the reservation lapses."""
 
@@ -95,14 +99,14 @@ class RangeReservations:
         if len(self._ranges) < RESERVED_RANGES_MAX:
             self._ranges[bounds] = None
         self._shards.update(dict.fromkeys(shards))
-        pauses = 0
+        waiting_since = self._clock()
         while not await self._try_reserve():
             if self._clock() >= self._deadline():
                 raise Unavailable(
                     "timed out waiting behind older requests on the same range: nothing was done"
                 )
-            await asyncio.sleep(exponential_delay(pauses, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX))
-            pauses += 1
+            pause = PAUSE_SHARE * (self._clock() - waiting_since)
+            await asyncio.sleep(min(max(PAUSE_SECONDS_MIN, pause), PAUSE_SECONDS_MAX))
         if is_first:  # The wait says nothing about how long an attempt takes.
             self._started = self._clock()
 
