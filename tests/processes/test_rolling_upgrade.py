@@ -1,4 +1,4 @@
-"""Tests rolling upgrades with large transactions, segmented Redis collections and ranges.
+"""Tests rolling upgrades with large transactions, segmented Redis collections, ranges and indexes.
 
 The nodes and a gateway or client of a release store the data. For a gateway, a real Redis server
 receives the same commands and serves as the model.
@@ -99,9 +99,41 @@ print(number + 1)
 """
 """Renames one key from shard to shard, and writes others in the same range."""
 
+OLD_RECORD_WRITER = """
+import sys, shardkv
+from shardkv import Put
+assert shardkv.__version__ == "0.8.0"
+with shardkv.connect(sys.argv[1].split(","), timeout=10) as kv:
+    kv.put("user/ada", '{"email": "ada", "team": "old"}')
+    kv.put_many({f"user/{number}": '{"team": "old"}' for number in range(3)})
+    kv.txn([], [Put("user/3", '{"team": "old"}'), shardkv.Delete("user/0")])
+
+    new, others = '{"email": "new"}', [Put(f"other/{number}", "") for number in range(20)]
+    for write in (
+        lambda: kv.put("user/new", new),
+        lambda: kv.put("user/new", new, ttl=600),
+        lambda: kv.append("user/new", new),
+        lambda: kv.batch([Put("user/new", new)]),
+        lambda: kv.txn([], [Put("user/new", new), *others]),
+        lambda: kv.txn([], [*others, Put("user/new", new)]),
+        lambda: kv.txn([], [Put(f"user/new{at}", '{"email": %d}' % at) for at in range(600)]),
+        lambda: kv.put_many({f"user/new{at}": '{"email": %d}' % at for at in range(200)}),
+        *[lambda at=at: kv.txn([], [*others, Put(f"user/new{at}", new)]) for at in range(8)],
+    ):
+        try:
+            write()
+        except shardkv.ShardKVError as error:
+            print(type(error).__name__, error.retriable)
+        else:
+            print("written")
+"""
+"""Changes indexed records, and then tries to give some a new unique value."""
+
 
 @pytest.mark.gate
-def test_ranges_wait_for_the_last_node_and_then_isolate_a_0_8_0_client(tmp_path: Path) -> None:
+def test_ranges_and_indexes_wait_for_the_last_node_and_then_cover_a_0_8_0_client(
+    tmp_path: Path,
+) -> None:
     source = version_of(RELEASES["0.8.0"], tmp_path / "old")[-1]
     with ExitStack() as stack:
         settings = {"PYTHONPATH": source}
@@ -110,6 +142,8 @@ def test_ranges_wait_for_the_last_node_and_then_isolate_a_0_8_0_client(tmp_path:
         endpoints = [node.client for node in cluster.nodes.values()]
         kv = stack.enter_context(shardkv.connect(endpoints, timeout=60))
         kv.put("token/0", "moved")
+        users = kv.view("user/", "json")
+        users["ada"] = {"email": "ada", "team": "new"}
         command = [sys.executable, "-c", OLD_WRITER, ",".join(endpoints), tmp_path / "stop"]
         writer = stack.enter_context(subprocess.Popen(command, cwd=source, stdout=subprocess.PIPE))
         stack.callback(writer.kill)
@@ -129,6 +163,8 @@ def test_ranges_wait_for_the_last_node_and_then_isolate_a_0_8_0_client(tmp_path:
                 with pytest.raises(shardkv.Unavailable, match="n3 runs an older"):
                     kv.transact(record_tokens, timeout=2)
                 assert "seen" not in kv
+                with pytest.raises(shardkv.Unavailable, match="n3 runs an older"):
+                    users.create_index("team", timeout=1)
             cluster.kill(name)
             cluster.restart(name)
             cluster.wait_until_healthy()
@@ -142,4 +178,13 @@ def test_ranges_wait_for_the_last_node_and_then_isolate_a_0_8_0_client(tmp_path:
         total = int(writer.communicate(timeout=60)[0])
         assert int(kv.get("rounds") or 0) == total
         assert kv.transact(record_tokens) == [b"token/%d" % total]
+
+        assert not users.indexes()
+        users.create_index("team")
+        users.create_index("email", unique=True)
+        command = [sys.executable, "-c", OLD_RECORD_WRITER, ",".join(endpoints)]
+        outcomes = subprocess.check_output(command, cwd=source, text=True, timeout=60)
+        assert {*outcomes.splitlines()} == {"BadCommand False"}, outcomes
+        assert [*users.where(team="old").keys()] == [*users.keys()] == ["1", "2", "3", "ada"]
+        assert not kv.count("other/")
         assert cluster.cli("ctl", "verify").status == 0

@@ -1,4 +1,4 @@
-"""Tests range transactions below feature level 8, and in backups."""
+"""Tests range transactions and indexes below feature level 8, and ranges in backups."""
 
 import asyncio
 from contextlib import suppress
@@ -31,12 +31,14 @@ CALLS = {
     "tagged txn": lambda kv: kv.txn([Range("{tag}/")], [Put("seat/{tag}", "")], timeout=3.0),
     "transact": lambda kv: kv.transact(book, timeout=3.0),
     "snapshot": lambda kv: kv.snapshot(prefix="seat/", timeout=3.0),
+    "create_index": lambda kv: kv.view("seat/", "json").create_index("row", timeout=3.0),
+    "tagged create_index": lambda kv: kv.view("{tag}/", "json").create_index("row", timeout=3.0),
 }
 
 
 @pytest.mark.parametrize("groups", [1, 2])
 @pytest.mark.parametrize(("older", "level"), [("n1", FORMAT - 1), ("n2", FORMAT - 1), ("n3", 2)])
-def test_below_level_8_a_range_has_no_effect_and_names_the_older_node(
+def test_below_level_8_a_range_or_an_index_has_no_effect_and_names_the_older_node(
     older: str, level: int, groups: int
 ) -> None:
     async def main() -> None:
@@ -54,6 +56,7 @@ def test_below_level_8_a_range_has_no_effect_and_names_the_older_node(
         upgrade()
         await asyncio.sleep(5.0)
         assert [*await kv.snapshot(prefix="seat/")] == [b"seat/000"]
+        assert not await kv.view("seat/", "json").indexes()
         for call in CALLS.values():
             await call(kv)
 

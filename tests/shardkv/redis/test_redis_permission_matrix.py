@@ -5,30 +5,22 @@ The command must fail with NOPERM and change nothing, not even the user's own ke
 `tests/shardkv/node/auth/test_permission_matrix.py`.
 """
 
-import asyncio
-from contextlib import asynccontextmanager
-from random import Random
-
 import pytest
 
-from shardkv.protocol.access import Identity
-from shardkv.redis.accounts import StoreSession
 from shardkv.redis.commands.table import COMMANDS
-from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS
+from tests.support.permission_gateway import with_gateway
 from tests.support.permission_matrix import (
     PREFIXES,
     READ,
-    TABLE,
     USERS,
     WRITE,
     Keys,
     may,
     settle,
-    with_matrix,
 )
-from tests.support.redis_cluster import Client, Error
-from tests.support.users import OPS, secret
+from tests.support.redis_cluster import Error
+from tests.support.users import OPS
 
 CREATE = {
     "string": ["SET {} 15 EX 90000"],
@@ -100,48 +92,6 @@ OWN, READABLE, FOREIGN = "b/1", "a/", "c/"
 
 def examples(kind):
     return [each.split() for each in EXAMPLES[kind].split(";")]
-
-
-class Gateways:
-    """One gateway for all users, so that its caches are shared if they can be. Also its `Store`."""
-
-    def __init__(self, matrix):
-        self.matrix = matrix
-        time = asyncio.get_running_loop().time
-        self.gateway = Gateway(self, lambda: 1_700_000_000 + time(), Random(0))
-        self.gateway.timer = time
-
-    @asynccontextmanager
-    async def open_session(self, credential):
-        one = TABLE.user(credential.name)
-
-        async def who(is_used):
-            return Identity(one.name, one.is_operator, one.reads, one.writes)
-
-        yield StoreSession(self.matrix.native.clerk(one), who), await who(False)
-
-    async def salt(self):
-        return b""
-
-    async def client(self, one):
-        client = Client(self.gateway)
-        assert await client.ask(["AUTH", secret(one.name).token]) == "OK"
-        return client
-
-
-def with_gateway(directory, scenario):
-    async def main(matrix):
-        gateways = Gateways(matrix)
-        await gateways.gateway.accounts.check_cluster()
-        try:
-            await scenario(matrix, gateways)
-        finally:
-            for connection in [*gateways.gateway.connections.values()]:
-                connection.abort()
-            await asyncio.sleep(0)
-            await gateways.gateway.accounts.close()
-
-    with_matrix(directory, main)
 
 
 async def create(ops, kind, prefixes):

@@ -27,7 +27,7 @@ from shardkv.protocol.indexes import (
     shard_tags,
 )
 from shardkv.types import DONE, Answer, Code
-from tests.support.stores import S0, S3, served
+from tests.support.stores import S0, S3, A, B, Group, configures, served
 
 TAG = shard_tags(4)[S0]
 IDS = [b"0" * 16, b"1" * 16]
@@ -217,3 +217,15 @@ def test_no_command_may_write_the_rows_that_a_shard_maintains(kind, op):
         c.RenewTtls(S0, ((write.key, 1),), (1,), 1, 1, 1),
     ):
         assert not are_allowed(command, 4)
+
+
+def test_a_shard_with_an_index_moves_only_to_a_group_at_level_8():
+    shard, destination = Shard(), Group(B)
+    shard.commit(catalog(index()))
+    first, moved = configures([A, A, A, B], [B, A, A, B])
+    assert destination.entry(first, c.RaiseFeatureLevel(7), moved) == [DONE] * 3
+    assert shard.apply(moved) == DONE
+    chunk = shard.steady.pull(S0, 2)
+
+    assert destination.apply(chunk) == Answer(Code.FEATURE_LEVEL_TOO_LOW, (7,))
+    assert destination.entry(c.RaiseFeatureLevel(8), chunk) == [DONE] * 2
