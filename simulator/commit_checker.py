@@ -78,14 +78,14 @@ def expected_result(
             values[write.key] = b"%d" % total
         else:
             values[write.key] = _value_after(write, old)
-            extends_file = write.op is Op.APPEND and is_head(old)
-            if extends_file or len(values[write.key] or b"") > _value_limit():
+            is_too_long = len(values[write.key] or b"") > _value_limit()
+            if write.op is Op.APPEND and (is_too_long or is_head(old)):
                 return Code.VALUE_TOO_LONG, values
     return Code.OK, values
 
 
 def _value_limit() -> int:
-    """Return the current value size limit, which some runs lower (`knobs.py`)."""
+    """Return the size to which an append may extend a value, which some runs lower (`knobs.py`)."""
     longest: int = vars(execution)["VALUE_BYTES_MAX"]
     return longest
 

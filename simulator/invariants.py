@@ -237,6 +237,15 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "the guards of a ready unique index hold the fingerprint of every value in the map "
         "[every command, until a group is recovered]"
     ),
+    "X13": (
+        "a query in a committed transaction returned what the map held at one moment of the "
+        "call; any other query returns only records that matched during the call, and each one "
+        "that matched unchanged throughout [every query of the index workload]"
+    ),
+    "X14": (
+        "a UniqueViolation names an index that existed during the call, and another record that "
+        "had the value then or gets it in the same write [every violation in the index workload]"
+    ),
     # Coordination.
     "K1": (
         "no key expires before its TTL has elapsed in true time, allowing for clock drift and "

@@ -64,12 +64,13 @@ NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff", "
 - `rollback`: The whole cluster returns to disk snapshots while its clients keep running
   (`simulator/rollback_runs.py`).
 """
-OPTIONAL_FAULTS: Final = ("read-leases", "bulk", "ranges")
+OPTIONAL_FAULTS: Final = ("read-leases", "bulk", "ranges", "indexes")
 """Fault types that no seed draws, and that can be added to an ordinary run by name.
 
 - `read-leases`: Most nodes use read leases, on drifting clocks (`simulator/read_leases.py`).
 - `bulk`: More clients write many keys at once, as `put_many` does (`simulator/bulk_writers.py`).
 - `ranges`: More clients list ranges in transactions (`simulator/range_workload.py`).
+- `indexes`: More clients write and query indexed records (`simulator/index_workload.py`).
 """
 FAULT_ALIASES: Final = {"bereft": "quorum-loss", "extinct": "group-loss", "kept": "hinted-handoff"}
 """Names that earlier releases used, which `--faults` and `--also` still accept."""
@@ -78,7 +79,7 @@ INJECTED_ELSEWHERE: Final = frozenset(
     {
         "deadlines", "changes", "two-admins", "transfer", "members", "controller-members", "drift",
         "points", "overload", "swaps", "quorum-loss", "group-loss", "hinted-handoff",
-        "rollback", "read-leases", "bulk", "ranges",
+        "rollback", "read-leases", "bulk", "ranges", "indexes",
     }
 )  # fmt: skip
 """Fault types injected by the workload, the operator, the loop or patched code instead."""

@@ -36,6 +36,7 @@ from simulator.healing import POLICY, SPARE_SECONDS, Administrators
 from simulator.hinted_runs import FAULTS as HINTED_FAULTS
 from simulator.hinted_runs import HINTED_HANDOFF, HintedRun, HintedRunConfig
 from simulator.history import History, Kind
+from simulator.index_workload import INDEXES, SimulatedIndexClients
 from simulator.knobs import Knobs, applied_knobs
 from simulator.linearizability import check_list, check_register
 from simulator.nemesis import (
@@ -266,6 +267,9 @@ class Scenario:
         ranges = SimulatedRangeClients(cluster, chance) if RANGES in self.faults else None
         if ranges is not None:
             changing.append(ranges.run_for(config.seconds))
+        indexes = SimulatedIndexClients(cluster, chance) if INDEXES in self.faults else None
+        if indexes is not None:
+            changing.append(indexes.run_for(config.seconds))
         await asyncio.gather(injecting, *changing)
         workload.stop()
         weaker.stop()
@@ -310,6 +314,8 @@ class Scenario:
         await tellers.close()
         if ranges is not None:
             await ranges.workload.check(clerks[0], checker.answer_seconds)
+        if indexes is not None:
+            await indexes.workload.check(clerks[0], checker.answer_seconds)
         configs = (await checker.latest_config()).number
         for clerk, controller in pairs + readers:
             await clerk.close()

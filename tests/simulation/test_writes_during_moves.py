@@ -36,6 +36,7 @@ MOVED, LOCAL, PARTICIPANT, HOME = (
 SOURCE, DESTINATION = 2, 3
 OWNERS = (SOURCE, SOURCE, 1, 4)
 ROUNDS = 6
+RECORDS = MOVED + b"~records/"
 DELETED = (b"delete", b"one delete", b"batch delete", b"range/1", b"range/2", b"expires")
 NOT_SENT = {commands.OpenSessionFor, commands.ResolveOutcome, commands.ForgetOutcomes}
 """These need a restricted user or a crashed client, or are sent some time later."""
@@ -56,6 +57,7 @@ class Writer:
         self.expected |= dict.fromkeys(keys, b"old")
         for name in (b" first", b"~last", b"~very last"):  # so that the rows need three chunks
             await clerk.put(MOVED + name, bytes(CHUNK_BYTES_MAX * 2 // 3))
+        await clerk.put_many({RECORDS + b"%d/a" % n: '{"x": 1}' for n in range(ROUNDS)})
         await clerk.delete_prefix("none")  # raises the feature level
 
     def key(self, number, name):
@@ -70,6 +72,7 @@ class Writer:
         idempotency_key = f"round {number}"
         written = ["put", "one", "all", "if", "append", "once", "batch", "local", "remote"]
         await asyncio.gather(
+            records_of(clerk, number).create_index("x", unique=True),
             clerk.put(key("put"), b"1"),
             clerk.put(key("large"), large),
             clerk.put(key("one"), b"1", consistency="one"),
@@ -96,6 +99,10 @@ class Writer:
         self.retries.append((key("once"), idempotency_key))
         await clerk.close()
         await controller.close()
+
+
+def records_of(clerk, number):
+    return clerk.view(f"{RECORDS.decode()}{number}/")
 
 
 async def move(cluster, admin, shard, gid):
@@ -168,6 +175,8 @@ async def move_while_writing(monkeypatch, crash=None):
         assert original_of(sibling).endswith(b"one delete")
         del found[sibling], found[original_of(sibling)]
     assert found == writer.expected
+    for number in range(len(tasks)):
+        assert await records_of(clerk, number).where(x=1).first() == ("a", {"x": 1})
     assert {key for key in writer.expected if await clerk.remaining(key)} == writer.with_ttl
     await clerk.close()
     await admin.close()

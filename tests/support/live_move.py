@@ -218,5 +218,6 @@ def derived_state(group, shard):
         or shard in group.machine.clocks_set | group.machine.clocks_loaded,
         "tracked prefixes": held.history._horizons,
         "transactions": (txns.parts, txns.pieces, txns.with_ttl, txns.commit_records),
+        "indexes": {head: index.state for head, index in held.indexes.by_head.items()},
         "locks": (txns.write_locks, txns._read_locks, sorted(txns.range_locks)),
     }

@@ -32,6 +32,16 @@ from shardkv.protocol.commands import (
     Participant,
 )
 from shardkv.protocol.files import chunk_key
+from shardkv.protocol.indexes import (
+    CATALOG,
+    GUARD,
+    Index,
+    IndexState,
+    encode_catalog,
+    row_head,
+    shard_tags,
+    with_kind,
+)
 from shardkv.protocol.internal_keys import CLAIM
 from shardkv.protocol.redis_segments import TREE_HEAD
 from shardkv.types import LOCKED, Code
@@ -224,6 +234,26 @@ RANGE_PIECES = (
     ticketed(prepare(checks=RANGES, is_piece=True)),
     ticketed(prepare(put(b"r/3"), seq=2, is_piece=True)),
 )
+INDEX = Index(b"i/", b"0" * 16, ("x",), True, IndexState.BUILDING)
+CATALOG_KEY = row_head(CATALOG, INDEX.prefix) + shard_tags(SHARDS)[S0]
+NEW_CATALOG = put(CATALOG_KEY, encode_catalog([INDEX]))
+READY_CATALOG = put(CATALOG_KEY, encode_catalog([INDEX.in_state(IndexState.READY)]))
+RECORD = put(b"i/1", b'{"x": 3}')
+GUARDED = (RECORD, put(with_kind(GUARD, INDEX.head) + b"0000"))
+STEP = c.IndexStep(S0, INDEX.prefix, INDEX.id, 100)
+RECORDS = batch(
+    put(b"i/1", b'{"x": 1}'), put(b"i/large", b'{"x": 2}'.ljust(3000)), session=SETUP, seq=4
+)
+BUILDING = (RECORDS, ticketed(commit(NEW_CATALOG, session=SETUP, seq=5)))
+BUILT = (*BUILDING, STEP)
+READY = (*BUILT, ticketed(commit(READY_CATALOG, session=SETUP, seq=6)))
+DROP = ticketed(commit(delete(CATALOG_KEY), session=SETUP, seq=8))
+
+
+def verified(command):
+    return ticketed(command)._replace(verified=(INDEX.head,))
+
+
 CASES = {
     **dict(carried_writes()),
     "Mutation: at feature level 1": Case(single(put(b"a")), level=1),
@@ -309,6 +339,29 @@ CASES = {
             expiring(b"t"),
             LOCKED_RANGES._replace(checks=(range_check(b"t", {b"t": 7}),)),
         ),
+    ),
+    "IndexStep: whole build": Case(STEP, BUILDING),
+    "IndexStep: part of a build": Case(STEP._replace(keys_max=1), BUILDING),
+    "IndexStep: cleanup": Case(
+        STEP, (*READY, verified(commit(*GUARDED, session=SETUP, seq=7)), DROP)
+    ),
+    "IndexStep: part of a cleanup": Case(STEP._replace(keys_max=1), (*READY, DROP)),
+    "Commit: new index": Case(ticketed(commit(NEW_CATALOG)), (RECORDS,)),
+    "Commit: new index of a locked record": Case(
+        ticketed(commit(NEW_CATALOG)), (RECORDS, prepare(RECORD, session=SETUP, seq=5))
+    ),
+    "Commit: dropped index": Case(ticketed(commit(delete(CATALOG_KEY))), READY),
+    "Commit: verified record": Case(verified(commit(*GUARDED)), READY),
+    "Prepare: verified record": Case(verified(prepare(*GUARDED)), READY),
+    "Finish: verified record": Case(FINISH, (*READY, verified(prepare(*GUARDED)))),
+    "Finish: new index": Case(FINISH, (RECORDS, ticketed(prepare(NEW_CATALOG)))),
+    "Mutation: indexed record": Case(single(RECORD), BUILT),
+    "Batch: indexed records": Case(batch(RECORD, delete(b"i/large")), BUILT),
+    "HintedWrite: indexed record": Case(hinted(RECORD.key, RECORD.value), BUILT),
+    "DeleteRange: indexed records": Case(delete_range(INDEX.prefix), READY),
+    "ExpireKeys: indexed record": Case(
+        c.ExpireKeys(S0, 7000, 0, 10),
+        (*BUILT, at(1000, commit(RECORD._replace(ttl_ms=5000), session=SETUP, seq=6))),
     ),
     "Reserve": Case(c.Reserve(S0, 77, 500, True, (c.ReservedRange(b"r/", b"", None),))),
     "ResolveOutcome: undecided": Case(c.ResolveOutcome(S0, TESTED, 1, 1)),

@@ -1,0 +1,377 @@
+"""Index workload (`--also indexes`): clients write and query records while their indexes change.
+
+There are two tables of a few records each. One is spread over all shards, and the other has a hash
+tag. Clients make every kind of write, query with and without a transaction, and create and drop the
+indexes. Occasionally a client crashes during an operation and a new one replaces it.
+
+The oracle checks the stored rows (`index_checker.py`). The workload checks the clients' results:
+
+- X13, X14: Queries and violations agree with the map (`index_history.py`).
+- C4: An acknowledged write has taken effect, and a rejected one never does.
+- S15: After all indexes have been dropped, none of their rows remains.
+"""
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, Final
+
+from labrpc.sim.chance import RngStreams
+from shardkv import errors
+from shardkv.client.clerk import Clerk
+from shardkv.client.txn.optimistic import Transaction
+from shardkv.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
+from shardkv.transactions import Version
+from shardkv.types import Delete, Put
+from simulator import index_history
+from simulator.cluster import SimCluster
+from simulator.index_history import Query, Question, Records, document_in
+from simulator.observer import InvariantBroken
+from simulator.store_invariants import StoreInvariants
+from simulator.transfers import BankClients
+
+INDEXES: Final = "indexes"
+CLIENTS: Final = 5
+TABLES: Final = {b"user/": 3, b"{tagged} user/": 1}
+"""The prefix of each table, and how often it is used."""
+NAMES: Final = [b"%c%d" % (group, number) for group in b"abc" for number in range(4)]
+DEFINITIONS: Final = (
+    (b"", ("email",), True),
+    (b"", ("team", "age"), False),
+    (b"", ("age",), False),
+    (b"a", ("age", "team"), True),
+)
+"""Each index of a table: the rest of its prefix, its fields and whether it is unique."""
+EMAILS: Final = [f"{name}@x" for name in ("ada", "bob", "{z}", "\0", "é", "long" * 70)]
+TEAMS: Final = ("core", "web")
+AGES: Final = range(-3, 5)
+KINDS: Final = {
+    "put": 12, "put if unchanged": 4, "put with a TTL": 6, "idempotent put": 2, "append": 5,
+    "delete": 4, "delete prefix": 2, "batch": 5, "txn": 5, "large txn": 1, "put_many": 4,
+    "fenced put": 2, "swap": 6, "query": 12, "query and write": 12, "checked query": 5,
+    "create index": 10, "drop index": 3,
+}  # fmt: skip
+"""The relative frequency of each operation."""
+TIMEOUT_SECONDS: Final = 3.0
+CRASH_RATE: Final = 0.02
+BUILDER_CRASH_RATE: Final = 0.1
+_UNCERTAIN: Final = (errors.OutcomeUnknown, errors.Unavailable, errors.LockTimeout, errors.LockLost)
+_REJECTED: Final = (errors.CheckFailed, errors.VersionMismatch, errors.ValueTooLong)
+_QUERIES: Final = ("query", "query and write", "checked query")
+_UNVERIFIED: Final = ("append", "idempotent put")
+
+
+@dataclass(slots=True)
+class _Call:
+    """One operation. `written` and `queries` are those of its last attempt."""
+
+    name: str
+    kind: str
+    table: bytes
+    rng: Random
+    first_state: int
+    written: dict[bytes, bytes | None] = field(default_factory=dict)
+    queries: list[Query] = field(default_factory=list)
+    records_made: int = 0
+
+    def keys(self, count: int) -> list[bytes]:
+        return [self.table + name for name in self.rng.sample(NAMES, count)]
+
+    def record(self, key: bytes, **fields: object) -> bytes:
+        """Note a put of the key, and return a value that no other write has."""
+        rng = self.rng
+        self.records_made += 1
+        by = f"{self.name}.{self.records_made}"
+        document = {
+            "by": by,
+            "email": rng.choices((rng.choice(EMAILS), f"{by}@x", None), (5, 4, 1))[0],
+            "team": rng.choice(TEAMS),
+            "age": rng.choices((rng.choice(AGES), float(rng.choice(AGES)), None), (8, 1, 1))[0],
+            "padding": "." * rng.choices((0, rng.randrange(1900, 2100)), (3, 1))[0],
+        }
+        value = json.dumps(document | fields).encode()
+        if rng.random() < 0.08:
+            value = value.removesuffix(b"}")  # An append may complete it.
+        self.written[key] = value
+        return value
+
+    def writes(self) -> list[Put | Delete]:
+        """Note a few writes, and return them."""
+        first, *others = self.keys(self.rng.randint(2, 3))
+        if self.rng.random() < 0.5:
+            return [Put(key, self.record(key)) for key in (first, *others)]
+        self.written[first] = None
+        return [Delete(first), *[Put(key, self.record(key)) for key in others]]
+
+    def question(self, *, may_limit: bool) -> Question:
+        rng = self.rng
+        if rng.random() < 0.25:
+            return Question(self.table, {"email": rng.choice(EMAILS)})
+        low, high = sorted(rng.sample(AGES, 2))
+        equal = rng.choice(({}, {"team": rng.choice(TEAMS)}))
+        limit = rng.choice((None, 1, 2)) if may_limit else None
+        return Question(self.table, equal, range(low, high + 1), rng.random() < 0.3, limit)
+
+    async def ask(self, view: Any, question: Question, timeout: float | None = None) -> None:
+        """Run a query on a view or on a transaction's view, and note its result."""
+        if (ages := question.ages) is None:
+            query = view.where(**question.equal)
+        else:
+            query = view.where(**question.equal, age__gte=ages.start, age__lt=ages.stop)
+            query = query.order_by("-age" if question.reverse else "age")
+        items = query.items(limit=question.limit, timeout=timeout)
+        result = [(self.table + name.encode(), record) async for name, record in items]
+        self.queries.append(Query(question, result, dict(self.written)))
+
+
+class IndexWorkload:
+    """Clients that run the index workload until they are stopped.
+
+    Args:
+        clerks: One clerk per client.
+        pause_max: The maximum think time between two operations, in seconds.
+        respawn: Crashes a client's process and returns the clerk of its replacement. If None,
+            clients never crash.
+
+    Attributes:
+        succeeded: The number of operations of each kind that succeeded, and of violations.
+    """
+
+    def __init__(
+        self,
+        clerks: Sequence[Clerk],
+        oracle: StoreInvariants,
+        rng: Random,
+        *,
+        pause_max: float = 0.1,
+        respawn: Callable[[int], Clerk] | None = None,
+    ) -> None:
+        self._clerks, self._oracle = list(clerks), oracle
+        self._rngs = [Random(f"{rng.random()}/{client}") for client in range(len(clerks))]
+        self._pause_max, self._respawn = pause_max, respawn
+        self._stopping = False
+        self._states: list[Records] = [{}]
+        """Every state that the tables have had in the map."""
+        self._unique: list[set[tuple[bytes, tuple[str, ...]]]] = [set()]
+        """The prefix and the fields of each unique index in those states."""
+        self._stored: set[bytes | None] = {None}
+        self._rejected: list[_Call] = []
+        self.succeeded: Counter[str] = Counter()
+        oracle.indexes.on_change = self._add_state
+
+    def _add_state(self, keys: Collection[bytes]) -> None:
+        own = [key for key in keys if key.startswith(tuple(TABLES))]
+        changes = {key: self._oracle.state_of(key)[0] for key in own}
+        unique, model = self._unique[-1], self._oracle.ranges.indexes
+        if any(key.startswith(CATALOG) for key in keys):
+            indexes = [index for shard in model.catalog_keys for index in model.committed(shard)]
+            unique = {(index.prefix, index.fields) for index in indexes if index.is_unique}
+        if changes or unique != self._unique[-1]:
+            self._states.append({**self._states[-1], **changes})
+            self._unique.append(unique)
+            self._stored.update(changes.values())
+
+    async def run(self) -> None:
+        await asyncio.gather(*[self._run_client(client) for client in range(len(self._clerks))])
+
+    def stop(self) -> None:
+        self._stopping = True
+
+    async def _run_client(self, client: int) -> None:
+        rng, made, interrupted = self._rngs[client], 0, []
+        while not self._stopping:
+            made += 1
+            kind = rng.choices(list(KINDS), list(KINDS.values()))[0]
+            if made <= len(DEFINITIONS) and client % 2:  # The others already write.
+                kind = "create index"
+            table = rng.choices(list(TABLES), list(TABLES.values()))[0]
+            call = _Call(f"{client}.{made}", kind, table, Random(rng.random()), self._now())
+            request = asyncio.ensure_future(self._run_call(self._clerks[client], call))
+            crash_rate = BUILDER_CRASH_RATE if kind.endswith("index") else CRASH_RATE
+            if self._respawn is not None and rng.random() < crash_rate:
+                await asyncio.sleep(rng.uniform(0, 0.05))
+                self._clerks[client] = self._respawn(client)
+                interrupted.append(request)
+            else:
+                await request
+            await asyncio.sleep(rng.uniform(0, self._pause_max))
+        await asyncio.gather(*interrupted)
+
+    def _now(self) -> int:
+        """Return the number of the tables' current state."""
+        return len(self._states) - 1
+
+    async def _run_call(self, clerk: Clerk, call: _Call) -> None:
+        try:
+            await self._send(clerk, call)
+        except _UNCERTAIN:
+            return
+        except errors.UniqueViolation as error:
+            self._check_violation(call, error)
+        except errors.NoIndex:
+            if call.kind not in _QUERIES:
+                raise
+        except errors.UniqueCheckNeeded:
+            if call.kind not in _UNVERIFIED:
+                raise
+        except _REJECTED:
+            pass
+        else:
+            self._check_success(call)
+            return
+        if call.kind != "put_many":
+            self._rejected.append(call)
+
+    def _check_violation(self, call: _Call, error: errors.UniqueViolation) -> None:
+        self.succeeded["violation"] += 1
+        states, written = self._states[call.first_state :], call.written
+        indexes = [index for unique in self._unique[call.first_state :] for index in unique]
+        if not any(error.key.startswith(prefix) and by == error.fields for prefix, by in indexes):
+            raise InvariantBroken("X14", f"{call.kind} {call.name} met no such index: {error}")
+        if call.kind == "put_many":  # Its writes take effect one by one.
+            alone = {error.key: written[error.key]}
+            if not index_history.find_false_violation(error, alone, states):
+                return
+        if wrong := index_history.find_false_violation(error, written, states):
+            raise InvariantBroken("X14", f"{call.kind} {call.name}: {wrong}")
+
+    def _check_success(self, call: _Call) -> None:
+        self.succeeded[call.kind] += 1
+        states, what = self._states[call.first_state :], f"{call.kind} {call.name}"
+        if not self._stored.issuperset(call.written.values()):
+            raise InvariantBroken("C4", f"{what} was acknowledged but did not take effect")
+        if call.kind == "query":
+            wrong = index_history.find_wrong_result(call.queries[0], states)
+        else:
+            wrong = index_history.find_phantom(call.queries, states)
+        if wrong:
+            raise InvariantBroken("X13", f"{what}: {wrong}")
+
+    async def _send(self, clerk: Clerk, call: _Call) -> None:
+        rng, seconds, (key,) = call.rng, TIMEOUT_SECONDS, call.keys(1)
+        match call.kind:
+            case "put":
+                await clerk.put(key, call.record(key), timeout=seconds)
+            case "put if unchanged":
+                old = await clerk.get_row(key, timeout=seconds)
+                email = (document_in(old.value) or {}).get("email")
+                value = call.record(key, **rng.choice(({}, {"email": email})))
+                await clerk.put(key, value, if_version=old.version, timeout=seconds)
+            case "put with a TTL":
+                ttl = rng.choice((0.05, 0.1, 0.3))
+                await clerk.put(key, call.record(key), ttl=ttl, timeout=seconds)
+            case "idempotent put":
+                await clerk.put(key, call.record(key), idempotency_key=call.name, timeout=seconds)
+            case "append":  # White space keeps a document valid, and makes the write unique.
+                blanks = f"{rng.getrandbits(40):b}".replace("0", " ").replace("1", "\t")
+                await clerk.append(key, rng.choice(("", "}")) + blanks, timeout=seconds)
+            case "delete":
+                await clerk.delete(key, timeout=seconds)
+            case "delete prefix":
+                await clerk.delete_prefix(key[:-1], timeout=seconds)
+            case "batch":
+                await clerk.batch(call.writes(), timeout=seconds)
+            case "txn" | "large txn":
+                padding = range(TRANSACTION_OPERATIONS_MAX if call.kind == "large txn" else 1)
+                checks = [Version(b"{tagged} absent/%d" % number, 0) for number in padding]
+                await clerk.txn(checks, call.writes(), timeout=seconds)
+            case "put_many":
+                values = {each: call.record(each) for each in call.keys(4)}
+                await clerk.put_many(values, timeout=seconds)
+            case "fenced put":
+                async with clerk.lock(f"lock of {call.name}", wait=seconds) as held:
+                    await held.put(key, call.record(key), timeout=seconds)
+            case "swap":
+                await clerk.transact(lambda t: _swap(t, call), timeout=seconds)
+            case "query":
+                view = clerk.view(call.table.decode())
+                await call.ask(view, call.question(may_limit=False), seconds)
+            case "query and write" | "checked query":
+                await clerk.transact(lambda t: self._query(clerk, t, call), timeout=seconds)
+            case "create index":
+                await self._create(clerk, call, rng.choice(DEFINITIONS), seconds)
+            case "drop index":
+                rest, fields, is_unique = rng.choice(DEFINITIONS)
+                view = clerk.view((call.table + rest).decode())
+                await view.drop_index(*fields, unique=is_unique, timeout=seconds)
+
+    async def _query(self, clerk: Clerk, t: Transaction, call: _Call) -> None:
+        """Run a transaction function once."""
+        call.written.clear()
+        call.queries.clear()
+        view, question = clerk.view(call.table.decode()).within(t), call.question(may_limit=True)
+        await call.ask(view, question)
+        if call.rng.random() < 0.3:
+            await asyncio.sleep(call.rng.uniform(0, self._pause_max))
+        if call.kind == "query and write":
+            for write in call.writes():
+                if isinstance(write, Put):
+                    t[write.key] = write.value
+                else:
+                    del t[write.key]
+        if call.rng.random() < 0.4:
+            await call.ask(view, call.rng.choice((question, call.question(may_limit=True))))
+
+    async def _create(
+        self,
+        clerk: Clerk,
+        call: _Call,
+        definition: tuple[bytes, tuple[str, ...], bool],
+        seconds: float,
+    ) -> None:
+        """Create an index, and delete the duplicates that prevent it."""
+        rest, fields, is_unique = definition
+        view = clerk.view((call.table + rest).decode())
+        while True:
+            try:
+                return await view.create_index(*fields, unique=is_unique, timeout=seconds)
+            except errors.UniqueViolation as error:
+                self._check_violation(call, error)
+                await clerk.delete(error.key, timeout=seconds)
+
+    async def check(self, clerk: Clerk, timeout: float = 30.0) -> None:
+        """Finish all builds, query them, and drop them, after the clients have stopped."""
+        for table in TABLES:
+            call = _Call("at the end", "query", table, Random(0), self._now())
+            for definition in DEFINITIONS:
+                await self._create(clerk, call, definition, timeout)
+            for equal in ({}, *[{"team": team} for team in TEAMS]):
+                call.queries.clear()
+                await call.ask(clerk.view(table.decode()), Question(table, equal, AGES), timeout)
+                self._check_success(call)
+            for rest, fields, is_unique in DEFINITIONS:
+                view = clerk.view((table + rest).decode())
+                await view.drop_index(*fields, unique=is_unique, timeout=timeout)
+        async for row in clerk.list(INDEX_ROWS, timeout=timeout):
+            raise InvariantBroken("S15", f"{row.key!r} remains after all indexes were dropped")
+        for call in self._rejected:
+            if self._stored.intersection(filter(None, call.written.values())):
+                raise InvariantBroken("C4", f"{call.kind} {call.name} failed but took effect")
+
+
+class SimulatedIndexClients:
+    """The index workload and its client processes in a simulated cluster."""
+
+    def __init__(self, cluster: SimCluster, chance: RngStreams) -> None:
+        self._processes = processes = BankClients(cluster, CLIENTS)
+        self.workload = IndexWorkload(
+            processes.clerks, cluster.oracle, chance.rng("indexes"), respawn=processes.respawn
+        )
+
+    async def run_for(self, seconds: float) -> None:
+        asyncio.get_running_loop().call_later(seconds, self.workload.stop)
+        await self.workload.run()
+        await self._processes.close()
+
+
+async def _swap(t: Transaction, call: _Call) -> None:
+    """Give each of two records the other's email address."""
+    call.written.clear()
+    keys = call.keys(2)
+    emails = [(document_in(await t.get(key)) or {}).get("email") for key in keys]
+    for key, email in zip(keys, reversed(emails), strict=True):
+        t[key] = call.record(key, email=email)

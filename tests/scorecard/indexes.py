@@ -1,0 +1,146 @@
+"""Scorecard rows for the rules of indexes (`statemachine/indexes.py`, `client/indexes/unique.py`).
+
+Row IX1 breaks rule I1, UQ1 breaks U1, and so on. Most trials are runs of the index workload, so
+those rows also show that a checker understands the rule.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+
+from tests.scorecard.edits import Edit
+from tests.scorecard.trials import Row, Trial, _quietly, tests
+from tests.support.simulated_indexes import run_indexes
+
+SEEDS = 30
+MACHINE, CLIENT = "shardkv.group.statemachine.", "shardkv.client.indexes."
+INDEXES, BUILDS, UNIQUE = MACHINE + "indexes", MACHINE + "index_builds", CLIENT + "unique"
+HISTORIES = "tests/simulation/test_index_histories.py::test_"
+LOCKS = "tests/shardkv/group/statemachine/test_index_locks.py::test_"
+LISTABLE = "if head in held.indexes.listable:"
+
+_SIMULATED = (
+    (
+        "IX1", "a delete leaves its record's entries", ("S14",),
+        Edit(INDEXES, "self._indexes.update(self._rows, key[DATA_KEY_BYTES:], None)", "pass"),
+    ),
+    (
+        "IX1b", "a large record's reverse row outlives it", ("S14",),
+        Edit(INDEXES, "rows.delete(base + index.reverse_key(key, self.tag))", "pass"),
+    ),
+    (
+        "IX2", "a prepared write does not lock its entries", ("X4", "X9", "X13", "X14"),
+        Edit(MACHINE + "two_phase_commit", "held.indexes.affected_entries(rows, part.writes)",
+             "{}"),
+    ),
+    (
+        "IX3", "a write ignores the range locks on its entries", ("X4",),
+        Edit(MACHINE + "shard", "txns.is_range_locked(entry, own)", "False"),
+    ),
+    (
+        "IX4", "an entry keeps the version with which it was created", ("S14",),
+        Edit(INDEXES, "entry, header + key)", "entry, rows.get(base + entry) or header + key)"),
+    ),
+    (
+        "IX6", "a shard lists an index that it has dropped", ("X13", "X14", "H1"),
+        Edit(MACHINE + "store_machine", LISTABLE, "if True:"),
+    ),
+    (
+        "IX7", "a query in a transaction does not check the catalog", ("X9",),
+        Edit(CLIENT + "entry_listing", "rw_set.rows[catalog.key] = catalog.row", "pass"),
+    ),
+    (
+        "IX8", "a listing returns an entry with an earlier state of its record", ("X13",),
+        Edit("shardkv.group.server.reads", "joined = join_record(",
+             "row = vars(server).setdefault(row_key.hex(), row); joined = join_record("),
+    ),
+    (
+        "UQ1", "a shard accepts an unverified value", ("X11", "X12"),
+        Edit(INDEXES, "if entry not in old and not has_null(", "if False and not has_null("),
+    ),
+    (
+        "UQ2", "a verified write does not check its guards", ("X11", "X12"),
+        Edit(UNIQUE, "[*checks, *found.checks],", "[*checks],"),
+    ),
+    (
+        "UQ3", "a client reads the guards only after its lookups", ("X11",),
+        Edit(UNIQUE, "  # U3\n", "; guards = await read_guards(self._client, guards, 3.0)\n"),
+    ),
+    (
+        "UQ5", "a build looks for duplicates before the shards reject them", ("X11", "X12"),
+        Edit(INDEXES, "index.is_unique and index.head in self.listable",
+             "index.is_unique and index.state is IndexState.READY"),
+    ),
+    (
+        "UQ6", "a build does not fill the guards", ("X12",),
+        Edit(CLIENT + "duplicates", "await _fill_guards(client, wanted, timeout)", "pass"),
+    ),
+    (
+        "UQ8", "a swap of two unique values is reported as a violation", ("X14",),
+        Edit(UNIQUE, " and not (is_atomic and each in positions)", ""),
+    ),
+    (
+        "IX11", "a cleanup leaves the guards", ("S15",),
+        Edit(BUILDS, "for kind in (ENTRY, GUARD, REVERSE):", "for kind in (ENTRY, REVERSE):"),
+    ),
+)  # fmt: skip
+
+_TESTED = (
+    (
+        "IX2b", "the locks on entries are not derived again when a catalog changes",
+        LOCKS + "i2_the_locks_of_a_prepared_write_follow_the_catalog",
+        Edit(BUILDS, "held.lock_entries(rows)", "pass"),
+    ),
+    (
+        "IX2c", "the locks on entries are lost in a restart",
+        LOCKS + "a_restart_after_any_command_changes_no_lock_and_no_result[0]",
+        Edit(MACHINE + "shard", "self.lock_entries(rows)", "pass"),
+    ),
+    (
+        "IX5", "a build passes a locked record", LOCKS + "i5_a_build_waits_for_a_locked_record",
+        Edit(BUILDS, "if key >= start and key.startswith(prefix)]", "if False]"),
+    ),
+    (
+        "IX9", "a shard accepts the guard of an index that it does not have",
+        LOCKS + "the_guard_of_a_dropped_index_is_rejected",
+        Edit(BUILDS, "return Answer(Code.NO_INDEX)", "pass"),
+    ),
+    (
+        "IX10", "a step does not wait for a prepared catalog",
+        LOCKS + "a_step_waits_for_a_prepared_catalog",
+        Edit(BUILDS, "if catalog in held.txns.write_locks:", "if False:"),
+    ),
+    (
+        "IX12", "a cleanup deletes the rows of the prefix's other indexes",
+        LOCKS + "a_cleanup_deletes_only_the_rows_of_its_dropped_index",
+        Edit(BUILDS, "with_kind(kind, head), cursor", "with_kind(kind, head[:-1]), cursor"),
+    ),
+    (
+        "UQ4", "a shard answers lookups before it rejects unverified values",
+        LOCKS + "u4_a_shard_answers_lookups_only_once_it_rejects_unverified_values",
+        Edit(MACHINE + "store_machine", LISTABLE, "if head in held.indexes.by_head:"),
+    ),
+    (
+        "UQ6b", "a write trusts the guards before the build has filled them",
+        HISTORIES + "a_duplicate_is_rejected_before_the_build_has_filled_the_guards",
+        Edit(UNIQUE, "or claim.unique.state is not IndexState.READY", ""),
+    ),
+    (
+        "UQ7", "the rejection of an unverified value is not recorded",
+        LOCKS + "u7_a_duplicate_of_a_rejected_write_is_never_applied[Batch]",
+        Edit(MACHINE + "execution", "held.sessions.record(rows, session, seq, floor, identity,",
+             "answer.needs_unique_check or held.sessions.record("
+             "rows, session, seq, floor, identity,"),
+    ),
+)  # fmt: skip
+
+
+def trials() -> Iterator[Trial]:
+    for seed in range(SEEDS):
+        yield Trial(f"index workload, seed {seed}", partial(_quietly, run_indexes, seed))
+
+
+def rows() -> Iterator[Row]:
+    for id_, what, caught_by, edit in _SIMULATED:
+        yield Row(id_, what, edit, caught_by, trials)
+    for id_, what, test, edit in _TESTED:
+        yield Row(id_, what, edit, ("test",), tests(test))
