@@ -228,6 +228,7 @@ class UniqueWriter:
     ) -> dict[tuple[Index, bytes], Iterable[bytes]]:
         """Return the records that have the claimed values now."""
         found: dict[tuple[Index, bytes], Iterable[bytes]] = {}
+        counts = Counter([claim[:2] for claim in claims])
         if len(claims) > LOOKUPS_AT_ONCE:  # Most may be unchanged, which a get shows more cheaply.
             keys, cluster = [claim.key for claim in claims], self._client.cluster
             rows = await get_rows(self._client.engine, keys, self._seconds, ReadSession(cluster))
@@ -235,7 +236,8 @@ class UniqueWriter:
                 document = parse(row.value) if index.state is IndexState.READY else None
                 if document is not None and index.terms(document) == terms:
                     found[index, terms] = [key]
-        rest = [each for each in {claim[:2]: None for claim in claims} if each not in found]
+        # A get cannot show that the index still exists, which a violation requires.
+        rest = [each for each, count in counts.items() if each not in found or count > 1]
         for begin in range(0, len(rest), LOOKUPS_AT_ONCE):
             wave = rest[begin : begin + LOOKUPS_AT_ONCE]
             lookups = [holders_of(self._client, *each, self._seconds) for each in wave]
