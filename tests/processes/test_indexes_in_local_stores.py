@@ -2,8 +2,10 @@
 
 import json
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
+import fsspec
 import pytest
 
 import shardkv
@@ -42,3 +44,15 @@ def test_clients_of_a_shared_store_see_each_others_records_and_indexes(tmp_path:
             with pytest.raises(shardkv.NoIndex):
                 reader.where(email__gte=0).first()
             reader["duplicate"] = record
+
+
+def test_fsspec_shows_no_row_of_an_index(tmp_path: Path) -> None:
+    with shardkv.open(tmp_path / "store", shards=2) as kv:
+        kv.view("user/").create_index("email", unique=True)
+        kv.view("user/")["ada"] = {"email": "ada@example.org"}
+
+    with closing(fsspec.filesystem("shardkv", path=str(tmp_path / "store"))) as files:
+        files.pipe_file("user/photo", b"pixels")
+
+        assert files.ls("", detail=False) == ["user"]
+        assert files.find("") == ["user/photo"]

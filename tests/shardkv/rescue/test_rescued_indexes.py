@@ -123,6 +123,18 @@ def test_a_large_record_is_replaced_even_if_its_old_value_is_lost(
     assert {"user/large", "beside/large"} <= rows_of(tmp_path / "new").keys()
 
 
+def test_damage_that_takes_only_entries_loses_nothing(tmp_path: Path) -> None:
+    with shardkv.open(tmp_path / "old", shards=1) as kv:
+        kv.view("user/").put_many({f"{n:03}": {"rank": f"{n:03} of all"} for n in range(400)})
+        kv.view("user/").create_index("rank")
+    flush(tmp_path / "old", trims_log=True)
+    flip_bit(tmp_path / "old" / "data", b" of all\x00201\x00{", "*.ldb")
+
+    report = rescue(tmp_path / "old", tmp_path / "new")
+
+    assert report.is_complete and report.keys == 400
+
+
 def test_a_lost_catalog_lets_no_rejected_duplicate_in(indexed: Indexed, tmp_path: Path) -> None:
     old = damaged(indexed, tmp_path, b"\xa5email\xc3\xa5ready")
 
