@@ -10,7 +10,10 @@ from unittest.mock import patch
 
 from shardkv.client.engine.operation import Pending
 from shardkv.group.server.change_feed import RecentChanges
+from shardkv.group.statemachine.indexes import ShardIndexes
+from simulator.index_checker import IndexChecker
 from simulator.spikes.service_rate import Cost, Costs, finite_service_rate
+from simulator.store_invariants import StoreInvariants
 
 COSTS = Costs(
     receive=Cost(40e-6, 1e-9),
@@ -24,6 +27,10 @@ ROW = Cost(10e-6, 1e-9)
 """Reading a stored row, or examining a recent change."""
 OPERATION = Cost(10e-6, 0.0)
 """Starting an operation in the client of a node or a gateway."""
+PARSE = Cost(3e-6, 20e-9)
+"""Parsing a record for its indexes."""
+INDEX_ENTRY = Cost(5e-6, 0.0)
+"""Computing an entry, and writing or deleting it."""
 ENCODE = Cost(40e-6, 4e-9)
 """Encoding a response of HTTP, gRPC or Redis."""
 
@@ -37,8 +44,20 @@ class Reading:
 
     def __init__(self):
         self.total_bytes = 0
+        self.is_free = False
+
+    def for_free(self, function, is_free=True):
+        """Return a version of a function whose reads are free, or are charged again."""
+
+        def free(*arguments, **options):
+            with patch.object(self, "is_free", is_free):
+                return function(*arguments, **options)
+
+        return free
 
     def charge(self, value):
+        if self.is_free:
+            return value
         size = len(value) if isinstance(value, bytes) else 0
         self.total_bytes += size
         spend(ROW, size)
@@ -52,8 +71,9 @@ class Reading:
 def charging(processes, disk_class):
     """Make work take time in these processes for the duration of the block."""
     get, scan, changes_after = disk_class.get, disk_class.range, RecentChanges.changes_after
-    new_pending = Pending.__init__
+    new_pending, entries = Pending.__init__, ShardIndexes.entries
     reading = Reading()
+    check_range_delete = reading.for_free(StoreInvariants._apply_delete_range)
 
     def charged_get(disk, key):
         return reading.charge(get(disk, key))
@@ -68,10 +88,25 @@ def charging(processes, disk_class):
         spend(OPERATION, 0)
         new_pending(pending, *arguments, **options)
 
+    def charged_entries(shard, indexes, key, value):
+        spend(PARSE, len(value or b""))
+        asyncio.get_running_loop().spend(INDEX_ENTRY.of(len(indexes), 0))
+        return entries(shard, indexes, key, value)
+
+    def check_for_free(*arguments):
+        *others, execute = arguments
+        return check_range_delete(*others, reading.for_free(execute, is_free=False))
+
     with ExitStack() as stack:
         stack.enter_context(finite_service_rate(processes, COSTS))
         stack.enter_context(patch.object(disk_class, "get", charged_get))
         stack.enter_context(patch.object(disk_class, "range", charged_range))
         stack.enter_context(patch.object(RecentChanges, "changes_after", charged_changes))
         stack.enter_context(patch.object(Pending, "__init__", charged_pending))
+        stack.enter_context(patch.object(ShardIndexes, "entries", charged_entries))
+        # These checkers scan whole shards, but a real node does not run them.
+        stack.enter_context(patch.object(StoreInvariants, "_apply_delete_range", check_for_free))
+        for name in ("before_command", "after_command"):
+            free = reading.for_free(getattr(IndexChecker, name))
+            stack.enter_context(patch.object(IndexChecker, name, free))
         yield reading

@@ -9,7 +9,13 @@ from functools import partial
 import pytest
 
 from shardkv.redis.keyspace_commands import FLUSH_COMMANDS
-from tests.overload import grpc_requests, http_requests, redis_requests, rpc_requests
+from tests.overload import (
+    grpc_requests,
+    http_requests,
+    index_requests,
+    redis_requests,
+    rpc_requests,
+)
 from tests.overload.scene import measure
 
 ITERATION_SECONDS_MAX = 0.3
@@ -24,11 +30,13 @@ INTERFACES = {
     "grpc": grpc_requests,
     "rpc": rpc_requests,
     "redis": redis_requests,
+    "index": index_requests,
 }
 IN_THE_GATE = {
     *("http GET /kv", "http GET /count", "http POST /delete", "grpc Count", "grpc DeleteRange"),
     *("rpc count.user", "rpc kv", "rpc news", "rpc keep", "redis keys", "redis mget"),
     *("http POST /txn large/", "grpc Transact large/", "rpc kv.8 small/"),
+    *("index append", "index transaction"),
 }
 """One case for each mechanism, whatever it costs."""
 

@@ -26,6 +26,8 @@ VALUE_WEIGHT: Final = 512
 """The same for a value, whose size is unknown. At worst, an entry reads 128 of the largest."""
 INDEXED_ROW_WEIGHT: Final = 128
 """The same for a record that a step of an index's build examines."""
+STEP_WEIGHT: Final = 16 * 1024
+"""The same for the step itself. However few keys it may examine, one may have the largest value."""
 VALUES_MAX: Final = BYTES_MAX // VALUE_BYTES_MAX
 """This many of the largest values exhaust what one command may read."""
 IN_FLIGHT_WEIGHT_MAX: Final = 1024 * 1024
@@ -49,7 +51,7 @@ def checked_rows(command: ClientRequest) -> tuple[int, int]:
 def weight_of(command: ClientRequest) -> int:
     """Return what a command's checks count toward the size of its entry, in bytes."""
     if isinstance(command, IndexStep):
-        return INDEXED_ROW_WEIGHT * command.keys_max
+        return STEP_WEIGHT + INDEXED_ROW_WEIGHT * command.keys_max
     seeks, keys = checked_rows(command)
     if not seeks:
         return 0

@@ -41,6 +41,7 @@ from shardkv.group.server.check_costs import ChecksInFlight, weight_of
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.server.feature_levels import FeatureLevelUpgrader
 from shardkv.group.server.group_machine import GroupStateMachine
+from shardkv.group.server.index_costs import index_weight
 from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.key_index.index import KeyIndex
 from shardkv.group.server.node_services import NodeServices, always
@@ -486,7 +487,7 @@ class GroupServer:
         if proposals and may_expire and caller.deadline < self._loop.time():
             return Reply(Status.BUSY, self.machine.config_number)
         weights = None
-        if _may_have_weight(proposals):
+        if self._may_have_weight(proposals):
             writes, proposals, weights = self._admit_checks(writes, proposals, results)
         is_urgent = frame.is_urgent
         proposed = self._propose(proposals, weights, is_timed, is_urgent) if proposals else None
@@ -534,17 +535,32 @@ class GroupServer:
                 results[at] = refused
         return admitted, proposals
 
+    def _may_have_weight(self, proposals: Sequence[Proposal]) -> bool:
+        """Return whether any of the commands may check a range or do much work for indexes."""
+        machine = self.machine
+        for _, command in proposals:  # A generator would cost every frame more.
+            if (type(command) is Commit or type(command) is Prepare) and command.ticket:
+                return True
+            if type(command) is Mutation and not machine.shards[command.shard].indexes.prefixes:
+                continue  # the common case
+            if type(command) is IndexStep or index_weight(machine, command, None):
+                return True
+        return False
+
     def _admit_checks(
         self, writes: list[int], proposals: list[Proposal], results: list[Result]
     ) -> tuple[list[int], list[Proposal], list[int]]:
-        """Like `_admit`, for the limit on range checks in flight. Also return their weights."""
+        """Like `_admit`, for the limit on the weight in flight. Also return the weights."""
         admitted: list[int] = []
         kept: list[Proposal] = []
         weights: list[int] = []
         total = 0
         for at, proposal in zip(writes, proposals, strict=True):
-            weight = weight_of(proposal.command)
-            if not weight or self._checks.has_capacity(total) or unlocks_keys(proposal.command):
+            command = proposal.command
+            fits = self._checks.has_capacity(total) or unlocks_keys(command)
+            rows = self.replica.store.reader if fits else None  # A rejection reads nothing.
+            weight = weight_of(command) + index_weight(self.machine, command, rows)
+            if fits or not weight:
                 admitted.append(at)
                 kept.append(proposal)
                 weights.append(weight)
@@ -726,16 +742,6 @@ class GroupServer:
         leader = self.leader() if is_live else None
         address = "" if leader is None else leader.address
         return migration.TakeoverReply(taken_over, self.machine.config_number, staged, address)
-
-
-def _may_have_weight(proposals: Sequence[Proposal]) -> bool:
-    """Return whether any of the commands may check a range or build an index."""
-    for _, command in proposals:  # A generator would cost every frame more.
-        if (type(command) is Commit or type(command) is Prepare) and command.ticket:
-            return True
-        if type(command) is IndexStep:
-            return True
-    return False
 
 
 def _has_finish(proposals: Sequence[Proposal]) -> bool:

@@ -126,12 +126,7 @@ class RangeFairness:
         if not writes or not indexes.prefixes:
             return part
         if isinstance(command, DeleteRange):
-            spans = [
-                span_of(head, b"", None)
-                for head, index in indexes.by_head.items()
-                if index.prefix.startswith(command.prefix)
-                or command.prefix.startswith(index.prefix)
-            ]
+            spans = [span_of(each.head, b"", None) for each in indexes.overlapping(command.prefix)]
         else:
             entries = self._entries(shard, _writes_in(command, shard)).values()
             spans = [key_span(entry) for each in entries for entry in each]

@@ -117,6 +117,11 @@ class ShardIndexes:
             return []
         return [index for index in self.by_head.values() if key.startswith(index.prefix)]
 
+    def overlapping(self, prefix: bytes) -> list[Index]:
+        """Return the indexes in which a key with this prefix may have an entry."""
+        indexes = self.by_head.values()
+        return [each for each in indexes if each.prefix.startswith(prefix[: len(each.prefix)])]
+
     def entries(self, indexes: Sequence[Index], key: bytes, value: bytes | None) -> list[bytes]:
         """Return a value's entry in each of the indexes, or none if it is not a document."""
         document = parse(value)

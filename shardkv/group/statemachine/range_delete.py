@@ -47,6 +47,8 @@ from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, is_segment_k
 
 BYTES_PER_KEY: Final = 4 * KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
+ENTRIES_PER_STEP: Final = 4096
+"""A step examines fewer keys if they could have more entries in indexes. This is a format."""
 _OPEN_BRACE: Final = ord("{")
 _HEADS: Final = (TREE_HEAD, LEGACY_HEAD)
 _CLAIM_AT_LEVEL_6: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
@@ -71,6 +73,9 @@ class Step(NamedTuple):
 
 def delete_step(held: HeldShard, command: DeleteRange, rows: Rows, level: int) -> Step | None:
     """Delete the first keys of the range. Return None if a lock prevents any progress."""
+    indexes = len(held.indexes.overlapping(command.prefix))
+    if command.keys_max * indexes > ENTRIES_PER_STEP:
+        command = command._replace(keys_max=max(1, ENTRIES_PER_STEP // indexes))
     step = _plan_step(held, command, rows, level)
     if step is not None:
         held.record_deleted_version(step.highest, rows)

@@ -219,6 +219,17 @@ def test_no_command_may_write_the_rows_that_a_shard_maintains(kind, op):
         assert not are_allowed(command, 4)
 
 
+@pytest.mark.parametrize(("prefix", "deleted"), [(b"r", 64), (b"r/0", 64), (b"s/", 70)])
+def test_a_step_of_a_range_delete_takes_fewer_keys_if_they_have_many_entries(prefix, deleted):
+    shard = Shard()
+    shard.commit(*[BatchWrite(Op.PUT, prefix + b"/%d" % number, b"") for number in range(70)])
+    shard.commit(catalog(*[index(id_=b"%016x" % number) for number in range(INDEXES_MAX)]))
+
+    assert (
+        shard.apply(c.DeleteRange(*shard.numbers(), prefix, b"", None, 1024)).details[0] == deleted
+    )
+
+
 def test_a_shard_with_an_index_moves_only_to_a_group_at_level_8():
     shard, destination = Shard(), Group(B)
     shard.commit(catalog(index()))
