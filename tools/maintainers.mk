@@ -267,7 +267,7 @@ ON_FAST := PYTHONSAFEPATH=1 $(FAST)/bin/python
 
 # Both builds must produce identical simulator traces. The compiled build then runs every test that does
 # not patch a module, and a few of the slow tests of real processes.
-FAST_TESTS ?= tests/raft tests/labrpc tests/shardctrler tests/shardkv \
+FAST_TESTS ?= tests/raft tests/labrpc tests/shardctrler tests/shardkv tests/formats/test_index_terms.py \
 	$(addprefix tests/processes/test_,up.py kills.py reads.py tls.py)
 TESTED_FAST := PYTHONSAFEPATH=1 $(call TERMINATE_AFTER,$(TEST_SECONDS_MAX)) $(FAST)/bin/python -m pytest -q \
 	--hypothesis-profile=ci -o pythonpath= -o cache_dir=$(FAST)/cache $(FAST_TESTS)

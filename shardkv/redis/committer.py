@@ -21,12 +21,7 @@ from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
 from shardkv.redis.data.rows import ReadRow, is_loaded
 from shardkv.redis.segment_staging import stage_segments, staged_homes
-from shardkv.redis.store_client import (
-    RetryPolicy,
-    StoreClient,
-    internals_of,
-    without_new_unique_values,
-)
+from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
 from shardkv.transactions import TxnWrite, Version
@@ -89,8 +84,7 @@ class Committer:
             stamped = [self._add_message_id(write) for write in staged.writes]
             await writers.release()
             if is_current():
-                with without_new_unique_values():
-                    done = await kv.txn(checks, stamped, timeout=retry_policy.remaining)
+                done = await kv.txn(checks, stamped, timeout=retry_policy.remaining)
                 await self._await_messages(checks, stamped)
                 committed = iter(done.versions)
                 return [

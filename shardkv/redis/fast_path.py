@@ -24,7 +24,7 @@ from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import ReadRow, Rows, store_key
 from shardkv.redis.evaluation import execute_calls, is_blind_write
 from shardkv.redis.outages import STORE_CALL_SECONDS, Deadline
-from shardkv.redis.store_client import StoreClient, internals_of, without_new_unique_values
+from shardkv.redis.store_client import StoreClient, internals_of
 from shardkv.redis.value_cache import ValueCache
 from shardkv.transactions import TxnWrite, Version
 from shardkv.types import Append, Delete
@@ -159,8 +159,7 @@ def _start_write(
         ttl = parse_expiry(unit, time, now, call.name) - now
         if ttl < TTL_SECONDS_MIN:
             return None
-        with without_new_unique_values():  # The task inherits this.
-            return _start_task(kv.put(name, checked_value(value), ttl=ttl), _ok_reply)
+        return _start_task(kv.put(name, checked_value(value), ttl=ttl), _ok_reply)
     if call.name in ("del", "unlink"):
         return _start_task(_write_if_exists(kv, Delete(name)), int)
     if call.name in ("expire", "pexpire") and len(args) == 2:

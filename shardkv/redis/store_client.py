@@ -2,7 +2,6 @@
 
 from asyncio import Future
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
 from random import Random
 from typing import Protocol
 
@@ -11,7 +10,6 @@ from shardkv.client.clerk import reject_file_head as reject_file_head
 from shardkv.client.engine.arguments import to_bytes as to_bytes
 from shardkv.client.engine.operations import Operations
 from shardkv.client.import_export import RowToExport as RowToExport
-from shardkv.client.indexes.unique import authorized_by
 from shardkv.client.internals import internals_of as internals_of
 from shardkv.client.listing import ListPage
 from shardkv.client.stores import ExportInternals as ExportInternals
@@ -20,7 +18,6 @@ from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy as RetryPolicy
 from shardkv.client.txn.optimistic import wait_for_turn as wait_for_turn
 from shardkv.client.watches import Watch
-from shardkv.errors import UniqueCheckNeeded
 from shardkv.protocol.kv import TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
@@ -78,15 +75,3 @@ class StoreClient(Protocol):
     async def txn(
         self, checks: Iterable[TxnCheck], writes: Iterable[TxnWrite], *, timeout: float
     ) -> TxnResult: ...
-
-
-def without_new_unique_values() -> AbstractContextManager[None]:
-    """Reject the block's writes of new values in a unique index, as a plain `SET` does.
-
-    Otherwise, the reply to a command would depend on whether it took the fast path.
-    """
-    return authorized_by(_reject)
-
-
-def _reject(prefix: bytes) -> None:
-    raise UniqueCheckNeeded(len(prefix))

@@ -1,7 +1,7 @@
 """Every replica must extract the same terms from a value, and must store the same rows for it.
 
-`index-terms-1.txt` is never modified. These tests are in the quick tier, so the release check also
-runs them on the newest Python and on the compiled build.
+`index-terms-1.txt` is never modified. `.ci/newest` also runs these tests on the compiled build, and
+`.ci/oldest` and `.ci/pythons` on the other versions of Python.
 """
 
 import calendar
