@@ -1,16 +1,19 @@
 """Tests for indexes in simulated clusters, and for the checker of their clients' results."""
 
+import asyncio
 import json
 
 import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
+from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.indexes import duplicates
 from shardkv.client.indexes.builds import PrefixIndexes
 from shardkv.client.indexes.unique import LOOKUPS_AT_ONCE
-from shardkv.errors import UniqueViolation
-from shardkv.types import Put
+from shardkv.errors import Unavailable, UniqueViolation
+from shardkv.group.statemachine import index_builds
+from shardkv.types import LOCKED, Put
 from simulator import index_history
 from simulator.cluster import SimCluster
 from simulator.index_history import Query, Question
@@ -105,6 +108,31 @@ def test_a_dropped_index_in_a_cached_catalog_reports_no_violation(unchanged, mon
         await kv.batch([*puts, Put("user/new", '{"email": 0, "name": "new"}')])
 
         assert await users.count() == unchanged + 1
+
+    run(main())
+
+
+def test_a_throttled_step_gets_its_whole_timeout_again(monkeypatch) -> None:
+    async def main() -> None:
+        kv, _ = await small_cluster().bootstrap()
+        loop, links, create_link = asyncio.get_running_loop(), [], LeaderLink.__init__
+
+        def record_link(link, *arguments, **options):
+            create_link(link, *arguments, **options)
+            links.append(link)
+
+        monkeypatch.setattr(LeaderLink, "__init__", record_link)
+        monkeypatch.setattr(index_builds, "step", lambda *_: LOCKED)
+        build = asyncio.ensure_future(kv.view("user/").create_index("email", timeout=1))
+        await asyncio.sleep(0.8)
+        throttled_at = loop.time()
+        for link in links:
+            link.throttled_at = throttled_at
+
+        with pytest.raises(Unavailable, match="repeat the call"):
+            await build
+
+        assert 1 <= loop.time() - throttled_at < 1.2
 
     run(main())
 

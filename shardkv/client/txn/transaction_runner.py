@@ -108,7 +108,7 @@ class ControlOperations(Operations):
         if may_shed and self._try_shed(pending, self._loop.time(), seconds):
             return
         self._track(pending)
-        seconds = min(seconds, TIMEOUT_SECONDS_MAX)
+        pending.timeout = seconds = min(seconds, TIMEOUT_SECONDS_MAX)
         self._deadlines.add(pending, self._loop.time() + seconds)
         self._route(pending)
 
