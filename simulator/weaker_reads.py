@@ -260,12 +260,14 @@ class WeakerReads(Workload):
         """Check that a listing has equal values, or none, for both keys of a pair (C10).
 
         The keys of a same-shard pair are adjacent, so they come from one page, which is read at one
-        instant.
+        instant. The exception is a page that ends before a lock on some later key. The next one
+        starts after its last row, which may be the log between two absent keys.
         """
         shown = {row.key: row.value for row in rows}
         for pair in self.pairs:
-            left, right, _ = pair
-            if not (pair.is_same_shard and left.startswith(prefix)):
+            left, right, log = pair
+            may_be_split = not prefix and left not in shown and log in shown
+            if may_be_split or not (pair.is_same_shard and left.startswith(prefix)):
                 continue
             if shown.get(left) != shown.get(right):
                 self._observer.fail(
