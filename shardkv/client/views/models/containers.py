@@ -52,7 +52,7 @@ def tuple_converter(cls: Any, items: Sequence[Converter]) -> Converter:
 def dict_converter(key: Converter, item: Converter) -> Converter:
     if key is ANY:
         key = Converter(_text_key, _text_key, frozenset({str}), is_plain=True)
-    if key.forms not in ({str}, {int}):
+    if key.forms not in (frozenset({str}), frozenset({int})):
         raise TypeError("the keys of a dict must all be stored as text, or all as integers")
     has_text_keys = key.forms == {str}
     # The JSON encoder turns integer keys into text by itself.
