@@ -15,12 +15,18 @@ from shardkv.types import Row
 
 
 async def get_rows(
-    engine: Operations, keys: Iterable[Any], timeout: Any, session: ReadSession | None = None
+    engine: Operations,
+    keys: Iterable[Any],
+    timeout: Any,
+    *,
+    session: ReadSession | None = None,
+    accepts_files: bool = False,
 ) -> list[Row]:
     """Return the rows of keys, or raise the error of the first that fails.
 
     Args:
         session: The session of the reads. With one, they never rely on a read lease.
+        accepts_files: Whether to return the head of a file instead of raising `IsAFile`.
     """
     loop, reads = asyncio.get_running_loop(), list[Pending]()
     rows: list[Row] = []
@@ -37,7 +43,7 @@ async def get_rows(
     try:
         for read in reads:
             row = await read.future
-            if row.value is not None and row.value.startswith(HEAD):
+            if row.value is not None and row.value.startswith(HEAD) and not accepts_files:
                 raise IsAFile(encode_key(read.key))
             rows.append(row)
     finally:

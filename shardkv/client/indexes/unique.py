@@ -231,7 +231,13 @@ class UniqueWriter:
         counts = Counter([claim[:2] for claim in claims])
         if len(claims) > LOOKUPS_AT_ONCE:  # Most may be unchanged, which a get shows more cheaply.
             keys, cluster = [claim.key for claim in claims], self._client.cluster
-            rows = await get_rows(self._client.engine, keys, self._seconds, ReadSession(cluster))
+            rows = await get_rows(
+                self._client.engine,
+                keys,
+                self._seconds,
+                session=ReadSession(cluster),
+                accepts_files=True,
+            )
             for (index, terms, key, *_), row in zip(claims, rows, strict=True):
                 document = parse(row.value) if index.state is IndexState.READY else None
                 if document is not None and index.terms(document) == terms:

@@ -211,6 +211,17 @@ def test_only_a_value_that_was_used_before_is_looked_up(kv, monkeypatch):
     assert len(users) == 1201
 
 
+def test_a_large_write_of_used_values_may_replace_a_file(kv):
+    kv.put_many({f"user/{n}": user(n) for n in range(20)})
+    kv.delete_prefix("user/")
+    with kv.files.open("user/0", "wb") as file:
+        file.write(b"content")
+
+    kv.txn([], [Put(f"user/{n}", user(n)) for n in range(20)])
+
+    assert kv.get("user/0") == user(0).encode()
+
+
 def test_a_guard_never_forgets_a_fingerprint():
     rng, guard, added = Random(1), b"", []
     while len(guard) < GUARD_BYTES_MAX:
