@@ -81,7 +81,7 @@ def test_only_a_single_get_relies_on_the_lease(name: str) -> None:
 
 MAY_USE_LEASE = re.compile(
     r"\.get_(row|many)\b|(kv|clerk|store|client)(\(\))?\.get\b|await [\w.]+\.get\((?!\))"
-    r"|\b(Get|Pending)\("
+    r"|\b(Get|Pending|get_rows)\("
 )
 REVIEWED_READS = {
     # A user's get, in each interface.
@@ -89,13 +89,16 @@ REVIEWED_READS = {
     "http/keys.py": 3, "node/grpc_kv.py": 1, "node/local_reads.py": 2,
     "node/auth/authorized_store.py": 1, "cli/bench.py": 1, "cli/demo.py": 2,
     "client/views/async_view.py": 5, "client/views/blocking_view.py": 2,
-    "client/recipes/cache.py": 1, "client/bulk.py": 2, "node/shared/calls.py": 1,
+    "client/recipes/cache.py": 1, "client/bulk.py": 1, "node/shared/calls.py": 1,
+    "client/engine/many_rows.py": 3,
     # An embedded store has one voter, so no get depends on a lease.
     "node/embedded_client.py": 2,
     # A user's get, whose version is checked by any write that depends on it.
     "client/txn/optimistic.py": 1, "client/blocking.py": 3, "client/siblings.py": 1,
+    "client/indexes/guards.py": 1,
     # Gets in a session or with others in their frame, and a probe that ignores the value.
     "client/internals.py": 1, "client/txn/snapshots.py": 1, "diagnosis/shard_availability.py": 1,
+    "client/indexes/unique.py": 1,
     # Not reads.
     "file_errors.py": 1, "redis/data/stream.py": 3, "protocol/kv.py": 1,
     "client/engine/read_session.py": 1, "client/engine/operations.py": 1,
