@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from bench.builds import ETCD_PROGRAM, BenchmarkError, Build
 from bench.measuring import about, cpu_seconds, median, memory_megabytes, quantile, save
-from bench.pages.bulk import bulk
+from bench.pages.bulk import comparison
 from bench.stores import HOST, Cluster, Etcd, Shardkv
 
 WORKER: Final = Path(__file__).parent / "generators/bulk_worker.py"
@@ -158,7 +158,7 @@ def main() -> None:
             print(f"measuring {name}", flush=True)
             with kind.started(its_build) as store:
                 fields["stores"][name] = measure(store, rows, options)
-    print("", *bulk(fields), sep="\n")
+    print("", *comparison(fields), sep="\n")
     save(options.out, {}, **fields)
 
 

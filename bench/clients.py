@@ -114,7 +114,7 @@ ROWS: Final[Mapping[str, Row]] = {
         operations=("get",),
     ),
 }
-HEADLINE_ROWS: Final = ("p32", "p32-tls", "http32", "grpc32", "p32-indirect", "delay")
+HEADLINE_ROWS: Final = ("p32", "http32", "grpc32")
 """The rows that the README shows. They are measured in several separate runs."""
 
 

@@ -164,7 +164,8 @@ def commit_of(directory: Path) -> str:
     A trailing "+" marks uncommitted changes, other than to the files that benchmarks write.
     """
     git = ("git", "-C", str(directory))
-    written = (":/!bench/results", ":/!docs/performance.md", ":/!docs/overload.svg", ":/!README.md")
+    pages = ("docs/performance.md", "docs/sizing.md", "docs/overload.svg", "README.md")
+    written = [f":/!{path}" for path in ("bench/results", *pages)]
     changed = _said(*git, "status", "--porcelain", "--untracked-files=no", ":/", *written)
     return _said(*git, "rev-parse", "--short", "HEAD") + ("+" if changed else "")
 

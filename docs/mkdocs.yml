@@ -65,6 +65,7 @@ nav:
       - security.md
       - disaster-recovery.md
       - performance.md
+      - sizing.md
   - Python API reference:
       - api/blocking.md
       - api/asyncio.md

@@ -4,6 +4,12 @@ from bench.pages.tables import Found, Section, table
 
 
 def bulk(found: Found) -> Section:
+    """Yield the published section, which omits a baseline."""
+    stores = {name: store for name, store in found["stores"].items() if name != "baseline"}
+    return comparison({**found, "stores": stores})
+
+
+def comparison(found: Found) -> Section:
     stores = found["stores"]
     names = {"shardkv": "shardkv", "etcd": "etcd"}
     if "baseline" in stores:

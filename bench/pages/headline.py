@@ -22,6 +22,7 @@ from bench.elections import (
 )
 from bench.failover import ETCD_TIMEOUT_SECONDS, HANG, KILL, POWER_LOSS
 from bench.measuring import median
+from bench.pages import single_client
 from bench.pages.tables import Found, Section, build, ratio, span, spread, table
 from bench.stores import ETCD, KEYS, OURS, VALUE_BYTES
 
@@ -33,9 +34,9 @@ SINGLE_THREADED: Final = ("http32", "http32-tls", "grpc32", "pipelined")
 UNLISTED_ROWS: Final = ("http32-tls", "delay-leases")
 """Rows that the page's tables of rates omit, because another row or table shows the same effect."""
 PERCENTILES: Final = {"p50_ms": "p50", "p99_ms": "p99"}
-_MORE_CORES: Final = (
+MORE_CORES: Final = (
     "Expect etcd to gain on machines with more cores: an etcd node can use them all, while a "
-    "shardkv node uses little more than one."
+    "shardkv node uses little more than one.\n"
 )
 
 Rounds = Sequence[Mapping[str, Any]]
@@ -65,7 +66,7 @@ def clients(found: Found) -> Section:
         yield f"**Not measured:** {ROWS[name].title}: {reason}.\n"
     yield "### Where etcd wins\n"
     yield etcd_wins(found)
-    yield "[One blocking client](#one-blocking-client) has the figures for a single process.\n"
+    yield MORE_CORES
     yield "### Workloads\n"
     yield (
         "**Processes** have one blocking call in flight each, as under gunicorn or Celery, and "
@@ -88,10 +89,10 @@ def clients(found: Found) -> Section:
     yield _generator_load(found)
     yield "### Cost of TLS and authentication\n"
     yield (
-        "The table divides the throughput with TLS on all ports, and a token of a user who is "
-        "limited to one prefix, by the throughput without them.\n"
+        "With TLS on all ports, and a token of a user who is limited to one prefix, the loads of "
+        f"32 processes or HTTP connections keep {_protected_share(found, OURS)} of their "
+        f"throughput on shardkv, and {_protected_share(found, ETCD)} on etcd.\n"
     )
-    yield _protection_table(found)
 
 
 def tables(found: Found) -> Section:
@@ -99,7 +100,7 @@ def tables(found: Found) -> Section:
     stores = (OURS, ETCD) if ETCD in found else (OURS,)
     head = ["Load"]
     for store in stores:
-        head += [f"{store} ops/s", "p50 ms", "p99 ms", "CPU µs"]
+        head += [f"{store} ops/s", "p99 ms", "CPU µs"]
     head += ["Ratio to etcd"] if ETCD in found else []
     rows = _by_name(found)
     for operation in OPERATIONS:
@@ -160,14 +161,8 @@ def _trials(found: Found, store: str, fault: str) -> list[Found]:
 
 
 def _outage_sentence(found: Found) -> str:
-    clauses: list[str] = []
-    for fault, title in FAULT_TITLES.items():
-        if _trials(found, OURS, fault):
-            ours, theirs = (_median(_trials(found, s, fault), "seconds") for s in (OURS, ETCD))
-            subject = "it" if clauses else "the leader"
-            clauses.append(f"in {ours:.2f} s (etcd: {theirs:.2f} s) if {subject} {title}")
-    listed = " and ".join(filter(None, (", ".join(clauses[:-1]), clauses[-1])))
-    return f"With shardkv {found['about']['version']}, writes resume {listed} (medians)."
+    ours, theirs = (_median(_trials(found, store, KILL), "seconds") for store in (OURS, ETCD))
+    return f"After the leader is killed, writes resume in {ours:.1f} s (etcd: {theirs:.1f} s)."
 
 
 def elections(found: Found) -> Section:
@@ -189,7 +184,7 @@ def elections(found: Found) -> Section:
     yield table(("Condition", "Keys written", "Elections"), lines)
 
 
-def readme(loads: Found, outages: Found) -> Section:
+def readme(loads: Found, one_client: Found, outages: Found) -> Section:
     """Yield the generated part of the README's section on speed."""
     runs = _runs(loads)
     yield (
@@ -198,7 +193,7 @@ def readme(loads: Found, outages: Found) -> Section:
         f"{loads[ETCD]}. Each range spans {loads['about']['options']['runs']} separate runs:\n"
     )
     lines = []
-    for name in (name for name in HEADLINE_ROWS if not ROWS[name].is_open_loop):
+    for name in HEADLINE_ROWS:
         cells = [ROWS[name].title]
         for operation in OPERATIONS:
             rates = [_median(run[OURS], "per_second") for run in runs[name, operation]]
@@ -206,17 +201,10 @@ def readme(loads: Found, outages: Found) -> Section:
             cells += [span([round(rate, -1) for rate in rates], ",.0f"), span(ratios, ".1f")]
         lines.append(cells)
     yield table(("Load", "Puts/s", "Ratio to etcd", "Gets/s", "Ratio to etcd"), lines)
-    p50, p99 = (
-        span([_median(run[OURS], q) / _median(run[ETCD], q) for run in runs["delay", "put"]], ".1f")
-        for q in PERCENTILES
-    )
-    yield (
-        f"At {ROWS['delay'].title}, a put takes {p50} times as long as on etcd at the median, and "
-        f"{p99} times at p99. {_outage_sentence(outages)}\n"
-    )
+    yield f"{single_client.sentence(one_client)} {_outage_sentence(outages)}\n"
     if loads["about"]["load_before"] > loads["about"]["cores"]:
         yield "**Warning:** the machine was busy with other work, so the figures are unreliable.\n"
-    if problems(loads):
+    if problems(loads) or single_client.problems(one_client):
         yield "**Warning:** this run had problems, which the performance page lists.\n"
 
 
@@ -235,9 +223,8 @@ def etcd_wins(found: Found) -> str:
             lost = [f"{operation}s"] if share < 1 else []
         if lost:
             wins.setdefault(ROWS[name].title, []).extend(lost)
-    listed = "; ".join(f"{title} ({', '.join(lost)})" for title, lost in wins.items())
-    measured = f"**etcd is faster** with {listed}." if wins else "etcd won no row of this run."
-    return f"{measured} {_MORE_CORES}\n"
+    listed = [f"- {title}: {', '.join(lost)}\n" for title, lost in wins.items()]
+    return "".join(listed) or "etcd won no row of this run.\n"
 
 
 def progress(row: Mapping[str, Any]) -> str:
@@ -353,7 +340,7 @@ def _cells(stores: Mapping[str, Rounds]) -> Iterator[str]:
         client = median(one["cpu_us"]["client"] for one in rounds)
         servers = median(sum(one["cpu_us"].values()) - one["cpu_us"]["client"] for one in rounds)
         yield _rate(rounds)
-        yield from (f"{median(one[name] for one in rounds):.2f}" for name in ("p50_ms", "p99_ms"))
+        yield f"{_median(rounds, 'p99_ms'):.1f}"
         yield f"{servers:,.0f} ({client:,.0f})"
     if ETCD in stores:
         yield spread(_ratios(stores[OURS], stores[ETCD]))
@@ -375,18 +362,16 @@ def _generator_load(found: Found) -> str:
     return text + "\n"
 
 
-def _protection_table(found: Found) -> str:
+def _protected_share(found: Found, store: str) -> str:
+    """Return the range of the shares of its throughput that a load keeps with TLS and a token."""
     rows = _by_name(found)
-    lines = []
+    shares = []
     for (name, operation), stores in rows.items():
         if (plain := ROWS[name].protects) is not None:
-            shares = []
-            for store in (OURS, ETCD):
-                # A row that the README does not show is measured only in the first run.
-                same_rounds = rows[plain, operation][store][: len(stores[store])]
-                shares.append(spread(_ratios(stores[store], same_rounds)))
-            lines.append((f"{ROWS[plain].title}, {operation}s", *shares))
-    return table(("Load", OURS, ETCD), lines)
+            # A row that the README does not show is measured only in the first run.
+            same_rounds = rows[plain, operation][store][: len(stores[store])]
+            shares.append(median(_ratios(stores[store], same_rounds)))
+    return span(shares, ".0%")
 
 
 def _rate(rounds: Rounds) -> str:

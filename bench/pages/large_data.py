@@ -7,14 +7,6 @@ from bench.large_data import clients, dataset, experiment, figures
 from bench.pages.tables import Found, Section, table
 from bench.reports import TARGET_SECONDS
 
-SIZING_STEPS: Final = {
-    "load": "Load",
-    "restart": "Restart a follower",
-    "replace": "Replace a node",
-    "backup": "Back up",
-    "export": "Export",
-    "add": "Rebalance",
-}
 EFFECTS: Final = ("Longest call, s", "Failures", "Elections", "Memory, MB")
 
 METHOD: Final = f"""\
@@ -23,8 +15,7 @@ random order, in key order and in random order again. A batch has {dataset.BATCH
 {dataset.BATCH_BYTES_MAX // 10**6} MB, whichever is less. shardkv gets one `put_many` call at a
 time. etcd gets {experiment.ETCD_BATCHES} batches at a time, as the largest transactions that it
 accepts, and starts compacting its history before each overwrite. With plain puts, both get
-{clients.PUT_CALLERS} at a time. Each run was made once, and its command below shows any changes to
-this method.
+{clients.PUT_CALLERS} at a time. Each run was made once.
 """
 COLUMNS: Final = f"""\
 During every step, a light client in another process alternates small puts and gets, with pauses of
@@ -42,14 +33,17 @@ values with `put_many` at {figures.ETCD_RATIO_MIN} times etcd's rate or more, an
 an idle node's disk should hold at most {figures.DISK_RATIO_MAX:g} times the live data.
 """
 OPERATIONS: Final = f"""\
-These steps follow in order, on the same data. From *restart* to *delete*, the loader overwrites
-random keys at up to {experiment.WRITE_MB_PER_SECOND:g} MB/s. The page cache is not cleared.
+These steps follow in order, on the same data and without clearing the page cache. From *restart* to
+*delete*, the loader overwrites random keys at up to {experiment.WRITE_MB_PER_SECOND:g} MB/s. A cell
+shows the seconds per gigabyte of values and, in parentheses, the light client's longest call in
+seconds. Any other missed target follows in bold. The times include fixed costs, which weigh more in
+small runs. A backup's default `--rate` and the default [move budget](operations.md#speed-up-a-move)
+are lower than those used here.
 """
 STEP_TEXTS: Final = {
-    "idle": "Only the light client runs, until every data directory meets the target or "
-    f"{experiment.IDLE_SECONDS:g} s have passed. The ballast file does not count",
+    "idle": f"Up to {experiment.IDLE_SECONDS:g} s without the loader. The cell shows disk usage",
     "restart": f"A follower is killed and stays down for {experiment.DOWN_SECONDS:g} s. The time "
-    "is from its start until it has caught up",
+    "is from its start until it has verified its data and caught up",
     "replace": "A follower is killed, and `ctl replace` moves its replicas to a new node",
     "add": "A fourth node joins with `ctl move-budget 100`. The time is from its first replica "
     "until the shards are balanced",
@@ -58,18 +52,11 @@ STEP_TEXTS: Final = {
     "delete": "`delete_prefix` of a quarter of the keys",
     "read": "Every key is read, and compared with its last write or delete",
 }
-SIZING: Final = """\
-The table gives seconds per gigabyte of values, in a cluster whose three nodes each start with all
-of the data. The times include fixed costs, such as starting a process, which weigh more in small
-runs. A restart verifies all of the node's data, and then fetches the writes that it missed or a
-snapshot. A backup's default `--rate` and the default
-[move budget](operations.md#speed-up-a-move) are lower than those used here.
-"""
 
 
 def large_data(found: Found) -> Section:
     runs = sorted(found["runs"], key=lambda run: (*_load_of(run), run["system"]))
-    yield "## Loading and operating large data\n"
+    yield "## Large data sets\n"
     yield from (METHOD, COLUMNS, TARGETS)
     yield from _largest(runs)
     yield table(
@@ -78,24 +65,21 @@ def large_data(found: Found) -> Section:
         left=2,
     )
     yield from _growth(runs)
-    yield "### Operations under load\n"
+    yield "### Time per gigabyte\n"
     yield OPERATIONS
-    yield table(("Step", "What is measured"), list(STEP_TEXTS.items()), left=2)
+    operated = [run for run in runs if run["steps"].keys() & STEP_TEXTS.keys()]
     yield table(
-        ("Run", "Step", "Seconds", "Writes, MB/s", *EFFECTS, "Outcome"),
-        [row for run in runs for row in _titled(run, _operation_rows(run))],
+        ("Step", "What is measured", *map(_title, operated)),
+        [
+            (name, text, *(_operation_cell(run, name) for run in operated))
+            for name, text in STEP_TEXTS.items()
+        ],
         left=2,
     )
     for run in runs:
         for name, step in run["steps"].items():
             if "error" in step:
                 yield f"**Failed:** {_title(run)}, {name}: {step['error']}\n"
-    yield "### Time per gigabyte\n"
-    yield SIZING
-    yield table(
-        ("Run", *SIZING_STEPS.values()),
-        [_sizing_row(run) for run in runs if run["system"] == "shardkv"],
-    )
 
 
 def reports(found: Found) -> Section:
@@ -104,7 +88,7 @@ def reports(found: Found) -> Section:
     yield (
         f"Each command runs once on {options['keys']:,} keys of {options['value_bytes']:,} bytes, "
         "in one group whose files are in the page cache. The time includes starting the command. "
-        "The latencies are those of the light client of the previous section.\n"
+        "The latencies are those of the light client above.\n"
     )
     yield table(
         ("Command", "Seconds", "Target, s", "Client's calls/s", "p99, ms", "Longest call, ms"),
@@ -207,42 +191,25 @@ def _growth(runs: Sequence[Found]) -> Section:
             f"In the run *{_title(run)}*, the last gigabyte loaded at {shown} times the rate of "
             f"the first. The target is at least {figures.LAST_GIGABYTE_RATIO_MIN}.\n"
         )
-        yield table(
-            ("Gigabyte", *map(str, range(1, len(gigabytes) + 1))),
-            [
-                (title, *(f"{gigabyte[name]:,.0f}" for gigabyte in gigabytes))
-                for title, name in (("Seconds", "seconds"), ("Memory, MB", "memory_mb"))
-            ],
-        )
 
 
-def _operation_rows(run: Found) -> Iterator[list[str]]:
-    for name, step in run["steps"].items():
-        if name not in STEP_TEXTS:
-            continue
-        if "error" in step:
-            yield [name, "", "", *_effects(run, step), "**failed**"]
-            continue
-        writes = f"{figures.write_rate(step):.1f}" if step["stored_bytes"] else ""
-        yield [name, f"{step['seconds']:.1f}", writes, *_effects(run, step), _outcome(name, step)]
-
-
-def _outcome(name: str, step: Found) -> str:
+def _operation_cell(run: Found, name: str) -> str:
+    step = run["steps"].get(name)
+    if step is None:
+        return ""
+    if "error" in step:
+        return "**failed**"
     if name == "idle":
         ratio = step["disk_ratio"]
-        return _marked(f"{ratio:.2f} times the live data", ratio > figures.DISK_RATIO_MAX)
-    if name in ("restart", "replace"):
-        count = step["snapshots"]
-        return _marked("1 snapshot" if count == 1 else f"{count} snapshots", count > 1)
-    return "all correct" if name == "read" else ""
-
-
-def _sizing_row(run: Found) -> list[str]:
-    def cell(step: Found | None) -> str:
-        if step is None:
-            return ""
-        if "error" in step:
-            return "**failed**"
-        return f"{step['seconds'] * 1000 / run['megabytes']:,.0f}"
-
-    return [_title(run), *(cell(run["steps"].get(name)) for name in SIZING_STEPS)]
+        figure = _marked(f"{ratio:.2f} times the live data", ratio > figures.DISK_RATIO_MAX)
+    else:
+        figure = f"{step['seconds'] * 1000 / run['megabytes']:,.0f}"
+    longest_call, *effects = _effects(run, step)
+    missed = [
+        f"{title}: {effect}"
+        for title, effect in zip(("failures", "elections", "MB of memory"), effects, strict=True)
+        if effect.startswith("**")
+    ]
+    if name in ("restart", "replace") and step["snapshots"] > 1:
+        missed.append(f"**{step['snapshots']} snapshots**")
+    return ", ".join([f"{figure} ({longest_call})", *missed])

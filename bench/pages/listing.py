@@ -22,7 +22,7 @@ def listing(found: Found) -> Section:
         listing_bench.LARGE: f"{keys:,} keys",
         listing_bench.AFTER_DELETES: f"{listing_bench.FEW} keys, after {keys:,} were deleted",
     }
-    stores = list(rows[listing_bench.LARGE])
+    stores = [store for store in rows[listing_bench.LARGE] if store != BASELINE]
 
     def figure(row: str, store: str, name: str) -> str:
         value = median(one[name] for one in rows[row][store])
@@ -41,7 +41,7 @@ def listing(found: Found) -> Section:
     ]
     disturbed = [figure(listing_bench.DISTURBED, store, "p99_ms") for store in stores]
     lines.append(["Another client's p99 during the large listing", *disturbed])
-    yield table(("Listing", *(_name(found, store) for store in stores)), lines)
+    yield table(("Listing", *stores), lines)
 
 
 def range_delete(found: Found) -> Section:
@@ -54,11 +54,8 @@ def range_delete(found: Found) -> Section:
     yield table(
         ("Store", *DELETE_FIGURES.values()),
         [
-            [_name(found, store), *(f"{row[name]:,.1f}" for name in DELETE_FIGURES)]
+            [store, *(f"{row[name]:,.1f}" for name in DELETE_FIGURES)]
             for store, row in found["stores"].items()
+            if store != BASELINE
         ],
     )
-
-
-def _name(found: Found, store: str) -> str:
-    return f"shardkv {found[BASELINE]['version']}" if store == BASELINE else store

@@ -35,7 +35,8 @@ def overload(found: Found) -> Section:
         "*Useful throughput* counts only the successes that arrive within the timeout."
     )
     yield f"![Useful throughput against offered load, for each interface]({PLOT_NAME})\n"
-    yield from results(found)
+    yield _table(found)
+    yield from _notes(found)
     yield from _method(load)
 
 
@@ -45,15 +46,29 @@ def rows(found: Found) -> dict[str, Found]:
 
 
 def results(found: Found) -> Section:
-    """Yield the table, the errors and any warnings."""
-    titled = {TITLES[name]: row for name, row in rows(found).items()}
-    columns = [_column(row, found["load"]) for row in titled.values()]
-    yield table(["", *titled], [[name, *(each[name] for each in columns)] for name in columns[0]])
+    """Yield what a run prints: the table, the errors and any warnings."""
+    yield _table(found)
+    titled = _titled(found)
     errors = [[title, _counts(row["spike"]["errors"])] for title, row in titled.items()]
     yield table(["Interface", "Failed tries in the spike"], errors, left=2)
     for title, row in titled.items():
         if row["failed_probes"]:
             yield f"Failed probes with {title}: {_counts(row['failed_probes'])}."
+    yield from _notes(found)
+
+
+def _titled(found: Found) -> dict[str, Found]:
+    return {TITLES[name]: row for name, row in rows(found).items()}
+
+
+def _table(found: Found) -> str:
+    titled = _titled(found)
+    columns = [_column(row, found["load"]) for row in titled.values()]
+    return table(["", *titled], [[name, *(each[name] for each in columns)] for name in columns[0]])
+
+
+def _notes(found: Found) -> Section:
+    for title, row in _titled(found).items():
         if row["commit"] != found["about"]["commit"]:
             yield f"{title} was measured separately, at commit {row['commit']}."
         if warnings := list(_warnings(row, found["load"])):
@@ -128,10 +143,8 @@ def _method(load: Found) -> Section:
         f"{load['python_quota']:.0%}, because they serve several times as many requests. "
         f"The capacity {capacity}. A closed loop gets the largest batches, so a server is fully "
         "busy even at half of that rate, and a machine whose speed varies shifts every figure. The "
-        "points of the plot between half of the capacity and the spike were "
-        f"measured for only {load['point_seconds']:g} s each, which can hide a slow collapse. "
-        "They follow the spike, each after the servers have finished their backlog. The quota "
-        "also stretches every pause of a server, such as a garbage collection."
+        f"plot's intermediate points last only {load['point_seconds']:g} s each, which can hide a "
+        "slow collapse. The quota also stretches every pause of a server."
     )
     yield (
         "**Clients:** the Python load shares one asyncio client. HTTP and Redis clients send one "
@@ -150,11 +163,8 @@ def _method(load: Found) -> Section:
     )
     yield (
         "**Checks:** every second, `/livez` and `/readyz` (for etcd, `/health`) of each server get "
-        "a probe on a new connection, with a timeout of 1 s. Elections are counted as new Raft "
-        "terms. Both client processes hold a lock and a lease with a TTL of 5 s, through the "
-        "Python client. A store has recovered once 99% of the requests of every later second "
-        "succeed, so one later stall suffices to miss that. "
-        "The load rises to half of the capacity over 4 s, and the phase that follows is "
-        "counted up to one timeout before the spike. "
-        "Memory is that of the server that grew most, relative to the closed loop."
+        "a probe on a new connection, with a timeout of 1 s. Both client processes hold a lock and "
+        "a lease with a TTL of 5 s. A store has recovered once 99% of the requests of every later "
+        "second succeed, so one later stall suffices to miss that. Memory is that of the server "
+        "that grew most."
     )

@@ -13,7 +13,7 @@ STARTUP_FIGURES: Final = {
 
 
 def shared(found: Found) -> Section:
-    yield "## Shared store\n"
+    yield "### Shared store\n"
     most = max(found["about"]["options"]["processes"])
     writers = [
         f"{middle(row, 'rate'):,.0f} puts/s on {row['store']}, where the longest took "

@@ -113,7 +113,7 @@ def events(found: Found) -> Section:
 
 
 def growth(found: Found) -> Section:
-    yield "## Large data sets\n"
+    yield "### Throughput as the data grows\n"
     yield (
         f"Two clusters alternately serve {found['about']['options']['clients']} operations in "
         "flight; the idle one is paused. One stays at 10,000 keys and the other grows. "

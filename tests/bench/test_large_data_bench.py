@@ -70,7 +70,7 @@ def test_a_failed_step_is_recorded_and_the_later_steps_still_run(tmp_path, monke
     steps = found["runs"][0]["steps"]
     assert [name for name, step in steps.items() if "error" in step] == ["delete"]
     assert steps["read"]["bytes"] == 2_000_000
-    assert "delete: injected" in report.page({**published, "large-data": found})
+    assert "delete: injected" in report.sizing_page({**published, "large-data": found})
     assert report.published() == published
 
 

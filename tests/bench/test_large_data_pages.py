@@ -57,8 +57,10 @@ def test_the_sizing_table_divides_by_the_size_of_each_run():
 
     text = page(small, run_of(add=step(seconds=60.0)))
 
-    assert "0.5 GB of 4,000 B | 200 | 8 | **failed** |  |  |  |" in text
-    assert "2 GB of 4,000 B | 50 |  |  |  |  | 30 |" in text
+    assert "| shardkv, 0.5 GB of 4,000 B | shardkv, 2 GB of 4,000 B |" in text
+    assert "caught up | 8 (0.20) |  |" in text
+    assert "a new node | **failed** |  |" in text
+    assert "are balanced |  | 30 (0.20) |" in text
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from bench.pages import listing
 ABOUT = {"about": {"options": {"keys": 5000}}, "baseline": {"version": "0.6.0"}}
 
 
-def test_a_listing_shows_the_medians_of_each_store() -> None:
+def test_a_listing_shows_the_medians_of_each_store_but_no_baseline() -> None:
     def rounds(*values: float) -> list[dict[str, float]]:
         return [{"p50_ms": ms, "cpu_ms": 100 * ms, "p99_ms": 2 * ms} for ms in values]
 
@@ -15,14 +15,16 @@ def test_a_listing_shows_the_medians_of_each_store() -> None:
 
     text = "\n".join(listing.listing({**ABOUT, "rows": rows}))
 
-    assert "| shardkv | shardkv 0.6.0 | etcd |" in text
-    assert "| 5,000 keys | 2.0 (200) | 30.0 (3,000) | 0.5 (50.0) |" in text
-    assert "| 4.0 | 60.0 | 1.0 |" in text
+    assert "| shardkv | etcd |" in text
+    assert "| 5,000 keys | 2.0 (200) | 0.5 (50.0) |" in text
+    assert "| 4.0 | 1.0 |" in text
 
 
 def test_a_prefix_delete_has_a_row_for_each_store() -> None:
     figures = {name: float(at) for at, name in enumerate(listing.DELETE_FIGURES)}
 
-    text = "\n".join(listing.range_delete({**ABOUT, "stores": {"baseline": figures}}))
+    stores = {"shardkv": figures, "baseline": figures}
 
-    assert "| shardkv 0.6.0 | 0.0 | 1.0 | 2.0 | 3.0 | 4.0 |" in text
+    text = "\n".join(listing.range_delete({**ABOUT, "stores": stores}))
+
+    assert text.endswith("| shardkv | 0.0 | 1.0 | 2.0 | 3.0 | 4.0 |\n")

@@ -38,10 +38,11 @@ def result(ours: list[dict[str, Any]], etcd: list[dict[str, Any]]) -> dict[str, 
     return {"about": about, "etcd": "3.5", "etcd_client": "aetcd 1.0", "rows": rows}
 
 
-def test_published_page_matches_the_result_files() -> None:
-    expected = report.page(report.published())
+def test_published_pages_match_the_result_files() -> None:
+    results, advice = report.published(), "run `python -m bench.report`"
 
-    assert report.PAGE.read_text() == expected, "run `python -m bench.report`"
+    assert report.PAGE.read_text() == report.page(results), advice
+    assert report.SIZING_PAGE.read_text() == report.sizing_page(results), advice
 
 
 def test_a_section_names_a_setup_that_differs_from_the_introduction() -> None:
@@ -62,15 +63,16 @@ def test_the_terminal_shows_the_rows_that_the_page_omits() -> None:
 
 
 def test_every_result_file_has_a_section() -> None:
-    assert {path.stem for path in report.RESULTS.glob("*.json")} <= set(report.SECTIONS)
+    sections = {*report.SECTIONS, *report.SIZING_SECTIONS}
+
+    assert {path.stem for path in report.RESULTS.glob("*.json")} <= sections
 
 
 def test_the_ratio_is_the_median_of_the_ratios_within_rounds() -> None:
     text = "\n".join(headline.clients(result(rounds(1000, 2000, 9000), rounds(4000, 1000, 3000))))
 
     assert (
-        "| 32 processes | 2,000 | 1.00 | 2.00 | 70 (10) | 3,000 | 1.00 | 2.00 | 70 (10) "
-        "| 2.00 [0.25, 3.00] |"
+        "| 32 processes | 2,000 | 2.0 | 70 (10) | 3,000 | 2.0 | 70 (10) | 2.00 [0.25, 3.00] |"
     ) in text
     assert "Warning" not in text
     assert "may have limited" not in text
@@ -106,7 +108,7 @@ def test_the_readme_table_also_shows_a_loss() -> None:
     text = report.readme(f"a\n{report.README_BEGIN}stale\n{report.README_END}b\n", results)
 
     assert "| 32 processes | 500 | 0.5 | 500 | 0.5 |" in text
-    assert "writes resume in 2.00 s (etcd: 1.00 s)" in text
+    assert "writes resume in 2.0 s (etcd: 1.0 s)" in text
     assert text.startswith("a\n") and text.endswith("b\n") and "stale" not in text
 
 
@@ -132,23 +134,23 @@ def test_the_loads_where_etcd_wins_are_named() -> None:
     rows["grpc32", "get"]["stores"] = {"shardkv": rounds(450), "etcd": rounds(1000)}
     rows["delay", "put"]["stores"] = {"shardkv": rounds(199, p99_ms=9.0), "etcd": rounds(200)}
 
-    assert headline.etcd_wins(found).startswith(
-        f"**etcd is faster** with 32 gRPC connections (gets); {ROWS['delay'].title} (p99 of puts). "
-    )
+    assert headline.etcd_wins(found).splitlines() == [
+        "- 32 gRPC connections: gets",
+        f"- {ROWS['delay'].title}: p99 of puts",
+    ]
 
 
 def test_the_readme_gives_the_range_of_separate_runs() -> None:
     stores = {"shardkv": [{"seconds": 2.0}], "etcd": [{"seconds": 1.0}]}
     outages = {"about": {"version": "0.7.0"}, "stores": stores}
     found = result(rounds(900, 900, 10), rounds(300, 300, 300))
-    second = result(rounds(1200, p99_ms=5.0), rounds(600))
+    second = result(rounds(1200), rounds(600))
     found["rows"] += [row for row in second["rows"] if row["row"] in HEADLINE_ROWS]
 
-    readme, page = "\n".join(headline.readme(found, outages)), "\n".join(headline.clients(found))
+    readme = "\n".join(headline.readme(found, report.published()["single-client"], outages))
+    page = "\n".join(headline.clients(found))
 
     assert "| 32 processes | 900 to 1,200 | 2.0 to 3.0 | 900 to 1,200 | 2.0 to 3.0 |" in readme
-    assert "takes 1.0 times as long as on etcd at the median, and 1.0 to 2.5 times at p99" in readme
-    assert "| 32 processes, TLS and a token | 900 to 1,200 | 2.0 to 3.0 |" in readme
     assert ROWS["p8"].title not in readme
     assert "| 2.50 [0.03, 3.00] |" in page
 

@@ -10,7 +10,7 @@ import pytest
 
 from bench import cluster, report, single_client
 from bench.generators.single_client_worker import Shardkv, Workload, WrongResult
-from bench.pages.single_client import readme
+from bench.pages.single_client import sentence
 from bench.pages.single_client import single_client as section
 from bench.single_client import ROWS, Row, main, parse
 from tests.support.platforms import needs_linux
@@ -116,21 +116,17 @@ def result() -> dict[str, Any]:
 def test_the_page_shows_the_median_of_the_ratios_within_rounds() -> None:
     text = "\n".join(section(result()))
 
-    assert "| Operation | Default, 1 group | Compiled, 4 groups | 0.7.0, 1 group |\n" in text
-    assert "| Put | 2.00 [0.25, 3.00] | 3.00 [3.00, 3.00] | 0.10 [0.10, 0.10] |\n" in text
-    assert "| Put | 200 (1.0, 2.0) |" in text and "| Put | 400 (30) |" in text
+    assert "| Operation | Default, 1 group | Compiled, 4 groups | etcd |\n" in text
+    assert "| Put | 200 (2.00) | 900 (3.00) | 300 |\n" in text
     assert "Warning" not in text and "Not measured" not in text
 
 
-def test_the_readme_shows_the_medians_without_baselines() -> None:
+def test_the_readme_describes_the_default_build_with_one_group() -> None:
     found = result()
-    found["about"]["options"]["groups"] = [1, 4]
     found["rows"].append({**found["rows"][1], "build": "default"})
+    found["rows"] += [{**row, "operation": "get"} for row in found["rows"]]
 
-    text = "\n".join(readme(found))
-
-    assert "1 / 4 Raft groups" in text
-    assert text.endswith("| Default | 2.0 / 3.0 |\n| Compiled | 3.0 |\n")
+    assert "2.0 times etcd's rate for puts, and 2.0 times for gets" in sentence(found)
 
 
 def test_the_page_reports_an_unreliable_or_incomplete_run() -> None:

@@ -115,8 +115,9 @@ class Project:
             assert self._nodes.pop().wait(60) == 0
 
     def run_readme_example(self) -> bytes:
-        """Run the README's first Python example on the user's machine."""
-        example = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[0]
+        """Run the README's example for a cluster on the user's machine."""
+        blocks = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())
+        [example] = [block for block in blocks if "shardkv.connect(" in block]
         given = {"environment": {"PYTHONPATH": str(ROOT)}, "mounts": {}}
         return succeeded(self._host.run(self._user, [sys.executable, "-c", example], **given))
 
@@ -136,7 +137,7 @@ def test_the_readme_example_works_on_a_host_without_a_route_to_containers(host: 
     with closing(Project(host, "compose.desktop.yaml", host.attach(None))) as project:
         project.up()
 
-        assert project.run_readme_example() == b"b'bye'\n"
+        assert project.run_readme_example() == b"b'Ada'\n"
 
 
 def test_what_the_readme_example_wrote_is_restored_into_new_volumes(
@@ -147,7 +148,7 @@ def test_what_the_readme_example_wrote_is_restored_into_new_volumes(
             "ballast_bytes: 0\nfree_percent_min: 0\nkeep_writes: [cart/]\nheal: false\n"
         )
         project.up()
-        assert project.run_readme_example() == b"b'bye'\n"
+        assert project.run_readme_example() == b"b'Ada'\n"
         project.run("kv-0", "shardkv", "backup", "backup-1")
         project.down()
         backup = (tmp_path / "volumes").rename(tmp_path / "lost") / "kv-0" / "backup-1"
@@ -162,7 +163,7 @@ def test_what_the_readme_example_wrote_is_restored_into_new_volumes(
         log = tmp_path / "kv-0.log"
         wait_for(lambda: "the restore is complete" in log.read_text(), "the restore", 120)
         assert project.run("kv-1", "shardkv", "ctl", "wait") == b"every group is healthy\n"
-        assert project.run("kv-1", "shardkv", "get", "greeting").strip() == b"bye"
+        assert project.run("kv-1", "shardkv", "get", "visits").strip() == b"1"
         recorded = project.run("kv-2", "shardkv", "backup", "backup-2", "--json")
         settings = json.loads(recorded)["settings"]
         assert (settings["heal"], settings["keep_writes"]) == (["false"], ["cart/"])

@@ -31,14 +31,8 @@ TROUBLE = re.compile(r"(?im)^.*\b(?:error|warning|traceback|exited|refused|timed
 START: dict[str, Outcome] = {
     ".venv/bin/shardkv put greeting hello": (0, r"\Aversion 1\n?\Z"),
     ".venv/bin/shardkv get greeting": (0, r"\Ahello\n?\Z"),
+    "curl localhost:7412/kv/greeting": (0, r'\A\{"key":"greeting","value":"hello","version":1\}'),
 }
-HTTP: dict[str, Outcome] = {
-    "curl -X PUT localhost:7402/kv/greeting -H 'Content-Type: application/json' "
-    """-d '{"value": "hello"}'""": (0, "stored"),
-    "curl localhost:7412/kv/greeting": (
-        0, r'^\{"key":"greeting","value":"hello","version":\d+\}'
-    ),
-}  # fmt: skip
 FOR_LONG: dict[str, Outcome] = {
     "shardkv ctl replace n2 n7 --dry-run": (0, "n7"),
     "shardkv ctl plan": (0, ""),
@@ -145,7 +139,8 @@ def test_quick_start_commands_work(newcomer: Newcomer) -> None:
     assert [line for line, _ in lines[:2]] == ["make", ".venv/bin/shardkv up"]
 
     for line, remark in lines[2:]:
-        newcomer.types(line, START[line])
+        if not line.startswith("curl") or shutil.which("curl"):
+            newcomer.types(line.replace("curl ", "curl -sS ", 1), START[line])
         assert re.search(START[line][1], remark), "the comment must match the output"
     assert len(lines) == len(START) + 2
 
@@ -181,14 +176,32 @@ def test_the_demo_succeeds_and_prints_no_error() -> None:
     assert done.stdout.endswith("nothing lost, nothing duplicated\n")
 
 
-def test_python_example_runs(newcomer: Newcomer) -> None:
-    text = section("Example")
-    installed = next(commands(text))[0]
-    assert installed == 'pip install "git+file://$PWD"', "`.ci/pythons` installs a clone"
-    (program,) = re.findall(r"(?ms)^```python\n(.*?)^```", text)
+def test_the_install_command_is_the_one_that_is_tested() -> None:
+    installed = next(commands(section("Use it in your project")))[0]
 
+    assert installed == 'pip install "git+file://$PWD"', "`.ci/pythons` installs a clone"
+
+
+def example(call: str) -> str:
+    """Return the README's program that makes a call."""
+    blocks = re.findall(r"(?ms)^```python\n(.*?)^```", (ROOT / "README.md").read_text())
+    [program] = [block for block in blocks if call in block]
+    return program
+
+
+def test_the_examples_differ_only_in_how_they_get_the_store() -> None:
+    embedded, cluster = (
+        re.sub(r"  # .*|shardkv\.\w+\(.*?\)", "", example(call))
+        for call in ("shardkv.open(", "shardkv.connect(")
+    )
+
+    assert embedded == cluster
+
+
+@pytest.mark.parametrize("call", ["shardkv.open(", "shardkv.connect("])
+def test_python_example_runs(newcomer: Newcomer, call: str) -> None:
     done = subprocess.run(
-        ["python", "-c", newcomer.exchanged(program)],
+        ["python", "-c", newcomer.exchanged(example(call))],
         cwd=newcomer.directory,
         env=newcomer.environment,
         capture_output=True,
@@ -196,16 +209,7 @@ def test_python_example_runs(newcomer: Newcomer) -> None:
         check=False,
     )
 
-    assert (done.returncode, done.stdout, done.stderr) == (0, b"b'bye'\n", b"")
-
-
-@pytest.mark.skipif(shutil.which("curl") is None, reason="no curl here")
-def test_curl_examples_run(newcomer: Newcomer) -> None:
-    lines = [line for line, _ in commands(section("Example")) if "curl" in line]
-
-    for line in lines:
-        newcomer.types(line.replace("curl ", "curl -sS ", 1), HTTP[line])
-    assert len(lines) == len(HTTP)
+    assert (done.returncode, done.stdout, done.stderr) == (0, b"b'Ada'\n", b"")
 
 
 @pytest.mark.release
