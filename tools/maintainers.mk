@@ -115,8 +115,9 @@ signals: $(DEV_STAMP)  ## check the health signals under faults; options: SIGNAL
 
 # These tests run one at a time, because each keeps two cores busy.
 .PHONY: combined
-combined: $(DEV_STAMP)  ## grow, renew, upgrade and restore real clusters under load (as root); full size: COMBINED_MB=1000
-	COMBINED_MB=$(COMBINED_MB) $(call INTERRUPT_AFTER,$(REAL_SECONDS_MAX)) $(BIN)/python -m pytest -q -m real -raP \
+combined: $(DEV_STAMP)  ## grow, renew, upgrade and restore real clusters under load (as root); full size: COMBINED_MB=1000 COMBINED_RECORDS=1000000
+	COMBINED_MB=$(COMBINED_MB) COMBINED_RECORDS=$(COMBINED_RECORDS) \
+		$(call INTERRUPT_AFTER,$(REAL_SECONDS_MAX)) $(BIN)/python -m pytest -q -m real -raP \
 		-o cache_dir=$(VENV)/combined-cache --durations=4 tests/combined $(PYTEST_ARGS)
 
 DEPTH_SECONDS ?= 600

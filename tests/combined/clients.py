@@ -27,7 +27,7 @@ def timed(step: str) -> Iterator[None]:
 
 
 class Client:
-    """A process that runs `worker.py`."""
+    """A process that runs `worker.py` or `record_worker.py`."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
@@ -87,14 +87,14 @@ class Clients(list[Client]):
 
 @contextmanager
 def client_processes(
-    prefix: Sequence[str] = (), sources: Sequence[Path] = (ROOT, ROOT, ROOT)
+    prefix: Sequence[str] = (), sources: Sequence[Path] = (ROOT, ROOT, ROOT), module: str = "worker"
 ) -> Iterator[Clients]:
     """Start a client for each directory in `sources`, from which it imports `shardkv`."""
     with ExitStack() as stack:
         clients = Clients()
         for number, source in enumerate(sources):
             process = subprocess.Popen(
-                [*prefix, sys.executable, "-m", "tests.combined.worker", f"client-{number}"],
+                [*prefix, sys.executable, "-m", f"tests.combined.{module}", f"client-{number}"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 cwd=source,

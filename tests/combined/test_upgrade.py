@@ -1,4 +1,4 @@
-"""Upgrades a cluster from 0.7.0 while clients of both versions load it."""
+"""Upgrades a cluster while clients of both versions load it, and then indexes its records."""
 
 from pathlib import Path
 from typing import Final
@@ -7,7 +7,7 @@ import pytest
 
 import shardkv
 from tests.combined.alarms import RESTART_WARNINGS, check_logs
-from tests.combined.clients import STEP_SECONDS, client_processes, timed
+from tests.combined.clients import MEGABYTES, STEP_SECONDS, client_processes, timed
 from tests.combined.operations import (
     add_application,
     check_value_files,
@@ -17,34 +17,40 @@ from tests.combined.operations import (
 )
 from tests.restarts.cluster import MUTUAL_TLS, SecureCluster, secure_cluster
 from tests.support.processes import PROGRAM, ROOT
-from tests.support.versions import RELEASE_0_7, version_of
+from tests.support.versions import RELEASES, version_of
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(3 * STEP_SECONDS)]
 
 OLD_CLIENT_TIMEOUT: Final = 60
 """docs/upgrading.md tells loaders of 0.7.0 to use a long timeout."""
+RECORDS: Final = 200 * MEGABYTES
 
 
 def node_versions(cluster: SecureCluster) -> list[str]:
     return [cluster.get_json(node, "/status")["version"] for node in cluster.nodes]
 
 
-def test_a_rolling_upgrade_succeeds_during_a_bulk_load(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+def test_a_rolling_upgrade_succeeds_during_a_bulk_load(release: str, tmp_path: Path) -> None:
     old_source = tmp_path / "old"
-    python, *arguments = version_of(RELEASE_0_7, old_source)
+    python, *arguments = version_of(RELEASES[release], old_source)
     # 0.7.0 exits without closing idle TLS connections, and the tests make warnings fatal.
     old_program = (python, "-W", "ignore::ResourceWarning", *arguments)
     with (
         secure_cluster(tmp_path, MUTUAL_TLS, old_program, shards=64, groups=2) as cluster,
         client_processes(cluster.namespace.enter, (old_source, ROOT)) as clients,
+        client_processes(cluster.namespace.enter, (ROOT,), "record_worker") as (indexer,),
         monitor_status(cluster) as monitor,
     ):
-        assert node_versions(cluster) == ["0.7.0"] * 3
-        assert clients.call("version") == ["0.7.0", shardkv.__version__]
+        assert node_versions(cluster) == [release] * 3
+        assert clients.call("version") == [release, shardkv.__version__]
         old_client, new_client = clients
         variables = add_application(cluster)
         old_client.call("connect", variables, OLD_CLIENT_TIMEOUT)
         new_client.call("connect", variables)
+        indexer.call("connect", variables)
+        with timed(f"load of {RECORDS} records"):
+            indexer.call("load_records", RECORDS)
 
         cluster.program = PROGRAM
         with timed("load and upgrade"):
@@ -58,6 +64,8 @@ def test_a_rolling_upgrade_succeeds_during_a_bulk_load(tmp_path: Path) -> None:
         assert node_versions(cluster) == [shardkv.__version__] * 3
         clients.verify()
         clients.check_lock()
+        with timed("indexes and ranges on the old records"):
+            print(indexer.call("index_and_verify_records"))
         compare_replicas(cluster)
         check_value_files(node.data for node in cluster.nodes)
     check_logs((node.data for node in cluster.nodes), RESTART_WARNINGS)

@@ -37,7 +37,7 @@ SOON = 20.0
 START_SECONDS = 60.0
 """The timeout for starting a cluster, which may have to compile its sources first."""
 PROGRAM = (sys.executable, "-m", "shardkv")
-NODE_LINE = re.compile(r"(n\d+) client (\S+) pid (\d+)")
+NODE_LINE = re.compile(r"(\w+) client (\S+) pid (\d+)")
 EXIT_REPORT = re.compile(r"(n\d+) (.+); (?:restart it|start it again) with: (.+)")  # also in 0.3.0
 
 LISTENING = "0A"

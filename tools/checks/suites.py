@@ -83,7 +83,7 @@ RELEASE: Final = (
     Suite("oldest", ".ci/oldest", 4),
     Suite("windows", ".ci/windows", 3),
     Suite("web", "make ci-web", 5),
-    Suite("combined", "make combined", 6),
+    Suite("combined", "make combined", 9),
     Suite("procedures", _release_tests(*_PROCEDURES), 17),
     Suite("some-processes", _release_tests("--sample=2", _PROCESSES, without=_PROCEDURES), 12),
     Suite(
@@ -122,5 +122,6 @@ NIGHTLY: Final = (
         13,
     ),
     Suite("real", "make ci-real", 30),
+    Suite("million", "make combined COMBINED_RECORDS=1000000 PYTEST_ARGS='-k test_records'", 10),
 )
 """Everything that the release check samples or omits."""
