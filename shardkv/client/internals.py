@@ -7,7 +7,7 @@ the client's.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from itertools import starmap
@@ -389,9 +389,9 @@ class ClientInternals:
         assert self.config is not None, "the routing is set with the first configuration"
         return shards_of(prefix, routing, len(self.config.shards))
 
-    async def group_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]:
-        """Return one shard of each group that can have a key with this prefix."""
-        owners = self.engine.locate(await self.range_shards(prefix, timeout))
+    def one_per_group(self, shards: Iterable[ShardId]) -> Sequence[ShardId]:
+        """Return one of these shards for each group that is now believed to serve any of them."""
+        owners = self.engine.locate([*shards])
         return [*{gid: shard for shard, gid in owners.items()}.values()]
 
     def send_reservations(

@@ -152,3 +152,26 @@ def test_other_keys_expire_while_a_range_is_reserved():
         assert await kv.get("busy/brief") is None
 
     run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shard", range(4))
+def test_a_commit_ends_its_reservations_in_a_group_that_has_lost_a_shard(shard):
+    async def main():
+        cluster = SimCluster(RngStreams(1), nodes=2, groups=2, replicas=1, nshards=4)
+        kv, admin = await cluster.bootstrap()
+        (other,) = set(cluster.gids) - {(await admin.query()).shards[shard]}
+        runs = []
+
+        async def function(t):
+            runs.append(await t.list("busy/"))
+            if len(runs) == 1:
+                await kv.put("busy/new", "")
+            elif len(runs) == 2:
+                await admin.move(shard, other)
+            await asyncio.sleep(3 if len(runs) == 1 else 2)  # The lease is six seconds.
+
+        await kv.transact(function)
+        await kv.put_many({f"busy/{number}": "" for number in range(20)}, timeout=1)
+
+    run(main())

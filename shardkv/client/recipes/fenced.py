@@ -25,7 +25,7 @@ INTERNAL_READS: Final = frozenset(
         *("read_row", "read_stale_row", "get_ttl", "is_internal"),
         *("list_for_export", "list_stored", "count_deletable", "config", "shard_of"),
         *("retry_policy", "key_queues", "rng", "clock"),
-        *("new_ticket", "group_shards", "send_reservations"),
+        *("new_ticket", "range_shards", "one_per_group", "send_reservations"),
     }
 )
 """The members of `ClientInternals` that write nothing."""

@@ -6,7 +6,7 @@ reservations until it has committed or given up.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
@@ -41,7 +41,9 @@ class ReservingClient(Protocol):
 
     def new_ticket(self) -> int: ...
 
-    async def group_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]: ...
+    async def range_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]: ...
+
+    def one_per_group(self, shards: Iterable[ShardId]) -> Sequence[ShardId]: ...
 
     def send_reservations(
         self, commands: Sequence[Reserve], seconds: float
@@ -71,7 +73,8 @@ class RangeReservations:
         self._lease_ms = 0
         self._started = clock()
         self._ranges: dict[ReservedRange, None] = {}
-        self._shards: dict[ShardId, None] = {}  # One shard of each group that was asked.
+        self._shards: dict[ShardId, None] = {}
+        """All shards of the ranges. Each request picks one per group again, because shards move."""
         self.ticket = client.new_ticket()
 
     def on_conflict(self, has_written: bool) -> None:
@@ -92,8 +95,8 @@ class RangeReservations:
         Raises:
             Unavailable: The deadline has passed.
         """
-        shards = await self._client.group_shards(bounds.prefix, self._seconds)
-        if len(shards) == 1 and not self._has_conflicted:
+        shards = await self._client.range_shards(bounds.prefix, self._seconds)
+        if not self._has_conflicted and len(self._client.one_per_group(shards)) == 1:
             return  # One command checks the range without locking it, so it will probably pass.
         is_first = not self._ranges
         if len(self._ranges) < RESERVED_RANGES_MAX:
@@ -113,7 +116,7 @@ class RangeReservations:
     async def _try_reserve(self) -> bool:
         """Ask every group, which also renews the reservations that were already granted."""
         details = self.ticket, self._lease_ms, self._is_exclusive, tuple(self._ranges)
-        commands = [Reserve(shard, *details) for shard in self._shards]
+        commands = [Reserve(shard, *details) for shard in self._client.one_per_group(self._shards)]
         sending = self._client.send_reservations(commands, self._seconds)
         try:
             await asyncio.wait([sending])
@@ -134,7 +137,8 @@ class RangeReservations:
 
     def release(self) -> None:
         """End the reservations, without waiting for the groups."""
-        commands = [Reserve(shard, self.ticket) for shard in self._shards]
+        shards = self._client.one_per_group(self._shards)
+        commands = [Reserve(shard, self.ticket) for shard in shards]
         self._shards.clear()
         if commands:
             with suppress(Closed):  # The reservations lapse instead.
