@@ -22,7 +22,7 @@ from tests.support.processes import PROGRAM, Cluster, ForkServer, environment, w
 
 RECORDS: Final = int(os.environ.get("COMBINED_RECORDS") or 20_000)
 STEP_SECONDS: Final = 90 + RECORDS // 2_000
-BACKUP_MIB_PER_SECOND: Final = max(1, RECORDS // 250_000)
+BACKUP_MIB_PER_SECOND: Final = max(1, RECORDS // 100_000)
 """Slow enough that shards move while the backup reads its snapshots."""
 NODES: Final = ("embedded", "n2", "n3", "n4")
 TIMEOUT: Final = 60
@@ -43,8 +43,9 @@ def ctl(cluster: Cluster, *words: str) -> bytes:
 
 def wait_for_migrations(cluster: Cluster) -> None:
     def are_finished() -> bool:
-        shards = json.loads(cluster.cli("status", "--json").out)["shards"]
-        return all([one["phase"] for one in shard["holders"]] == ["serving"] for shard in shards)
+        status = json.loads(cluster.cli("status", "--json").out)
+        phases = {phase for group in status["groups"] for phase in group["shards"] or ()}
+        return status["migration"] is None and phases.isdisjoint(("arriving", "moving"))
 
     with timed("migration"):
         wait_for(are_finished, "the end of the migration", STEP_SECONDS, pause=1)

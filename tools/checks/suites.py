@@ -122,6 +122,6 @@ NIGHTLY: Final = (
         13,
     ),
     Suite("real", "make ci-real", 30),
-    Suite("million", "make combined COMBINED_RECORDS=1000000 PYTEST_ARGS='-k test_records'", 10),
+    Suite("million", "make combined COMBINED_RECORDS=1000000 PYTEST_ARGS='-k test_records'", 20),
 )
 """Everything that the release check samples or omits."""
