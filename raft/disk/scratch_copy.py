@@ -12,7 +12,6 @@ versions of their keys in other tables, so every read of the copy must consult `
 
 import shutil
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 from raft import file_checks
@@ -22,15 +21,14 @@ from raft.disk.file_formats.manifest import (
     TableEntry,
     Version,
     encode_manifest,
-    manifest_for_table,
     table_name,
 )
 from raft.disk.file_formats.table import TableReader, encode_ending
 from raft.disk.large_values.references import DIRECTORY
-from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_opening import check_existing_directory
-from raft.disk.process import error_text, is_damage
+from raft.disk.process import is_damage
 from raft.disk.splits import read_version
+from raft.disk.table_check import has_readable_rows
 from raft.disk.table_gaps import Gap, TableGaps
 from raft.errors import DataUnusable
 
@@ -89,22 +87,7 @@ def _is_intact(table: Path, size: int, scratch: Path) -> bool:
             raise
         return False
     scratch.mkdir()
-    try:
-        (scratch / table_name(2)).symlink_to(table)
-        (scratch / "MANIFEST-000001").write_bytes(manifest_for_table(2, size))
-        (scratch / "CURRENT").write_bytes(b"MANIFEST-000001\n")
-        with (
-            closing(binding().open_database(str(scratch), paranoid_checks=True)) as database,
-            closing(database.raw_iterator(verify_checksums=True, fill_cache=False)) as rows,
-        ):
-            rows.seek_to_first()  # steps over all rows, because they are newer than the database
-    except binding().CorruptionError:
-        return False
-    except binding().Error as error:
-        raise OSError(error_text(error)) from error
-    finally:
-        shutil.rmtree(scratch)
-    return True
+    return has_readable_rows(scratch, size, lambda link: link.symlink_to(table))
 
 
 def _salvage(original: Path, target: Path, table: TableEntry) -> list[Gap]:

@@ -14,7 +14,7 @@ from typing import Final
 
 from raft.disk import splits
 from raft.disk.data_store import ReplicaData
-from raft.disk.integrity.damage import Damage
+from raft.disk.integrity.damage import Advice, Damage
 from raft.disk.large_values.references import REFERENCE_PREFIX, ValueDamaged
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_binding import binding
@@ -58,7 +58,7 @@ class BackgroundCheck:
         self._disk = disk
         self._gids = gids
         self._monitor = monitor
-        self._advice = advice
+        self._advice = Advice(advice)
         self._task: asyncio.Task[None] | None = None
 
     def start(self, position: bytes) -> None:

@@ -10,6 +10,7 @@ from raft.disk.integrity.damage import (
     MISSING,
     REPLACE_NODE_ADVICE,
     REPLACED,
+    Advice,
     Damage,
     stat_or_none,
     unlinked_cause,
@@ -89,7 +90,9 @@ class StorageInspector:
                 raise
             path = Path(error.filename or self.directory)
             found.append(
-                Damage(path, f"cannot be checked ({error_text(error)})", advice=ACCESS_ADVICE)
+                Damage(
+                    path, f"cannot be checked ({error_text(error)})", advice=Advice(ACCESS_ADVICE)
+                )
             )
         self.cpu_seconds = thread_time() - started
         return found
@@ -99,9 +102,9 @@ class StorageInspector:
         causes = [database.displacement() for database in self.databases]
         is_gone = all(causes) or bool(unlinked_cause(self.directory, self._opened))
         if (is_gone and REPLACED in causes) or any(one.is_taken_over() for one in self.databases):
-            return [Damage(self.directory, TAKEN_OVER, advice="Put the original back")]
+            return [Damage(self.directory, TAKEN_OVER, advice=Advice("Put the original back"))]
         if is_gone:
-            advice = f"Move it back if it still exists. Otherwise, {REPLACE_NODE_ADVICE}"
+            advice = Advice("Move it back if it still exists", REPLACE_NODE_ADVICE)
             return [Damage(self.directory, MISSING, advice=advice)]
         return []
 

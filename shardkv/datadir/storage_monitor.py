@@ -27,8 +27,6 @@ from typing import Final, TypeVar
 
 from raft.disk.integrity.damage import (
     MISSING,
-    REPLACE_NODE_ADVICE,
-    RESTART_ADVICE,
     Damage,
     probe_directory,
 )
@@ -353,10 +351,7 @@ class StorageMonitor:
 
 def _alarm(summary: str, damage: Damage, last_resort: str) -> str:
     rejected = "client writes are rejected and " if damage.blocks_writes else ""
-    advice = FLUSH_ADVICE if damage.needs_flush else damage.advice
-    if last_resort:
-        advice = advice.replace(REPLACE_NODE_ADVICE, last_resort)
-        advice = advice.replace(RESTART_ADVICE, last_resort)
+    advice = FLUSH_ADVICE if damage.needs_flush else damage.advice.text(last_resort)
     return f"{summary}, so {rejected}a restart is not safe. {advice}"
 
 

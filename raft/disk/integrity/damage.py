@@ -19,13 +19,29 @@ REPLACE_NODE_ADVICE: Final = (
     "one, move its whole directory aside and add it again under the same name (restart `shardkv "
     "auto` or `shardkv up`, or use `shardkv init --join`). If they are not, restore the backup"
 )
-LOST_ADVICE: Final = f"Put it back if you have an exact copy. Otherwise, {REPLACE_NODE_ADVICE}"
 RESTART_ADVICE: Final = (
     "restart this node anyway if the other nodes are healthy. The cluster then re-creates the "
     "replicas that have values in that file"
 )
-LOST_VALUES_ADVICE: Final = f"Put it back if you have an exact copy. Otherwise, {RESTART_ADVICE}"
 TEMP_NAME: Final = ".shardkv-repair"
+
+
+class Advice(NamedTuple):
+    """What an operator should do about damage."""
+
+    remedy: str
+    last_resort: str = ""
+    """What a cluster's operator can do if the remedy is impossible. It follows "Otherwise,"."""
+
+    def text(self, own_last_resort: str = "") -> str:
+        """Return the advice, with another last resort if it has one and the caller gives one."""
+        if not self.last_resort:
+            return self.remedy
+        return f"{self.remedy}. Otherwise, {own_last_resort or self.last_resort}"
+
+
+LOST_ADVICE: Final = Advice("Put it back if you have an exact copy", REPLACE_NODE_ADVICE)
+LOST_VALUES_ADVICE: Final = Advice(LOST_ADVICE.remedy, RESTART_ADVICE)
 
 
 class Damage(NamedTuple):
@@ -38,7 +54,7 @@ class Damage(NamedTuple):
     """Undoes the damage, or raises `OSError`."""
     needs_flush: bool = False
     """Whether a flush of the database makes the file unnecessary."""
-    advice: str = LOST_ADVICE
+    advice: Advice = LOST_ADVICE
     """What to do if it is not repaired."""
     blocks_writes: bool = True
 
@@ -66,7 +82,7 @@ def check_access(path: Path, mode: int = os.R_OK) -> list[Damage]:
     if os.access(path, mode, effective_ids=True):  # It was created between the two calls.
         return []
     verb = "written" if os.access(path, os.R_OK, effective_ids=True) else "read"
-    advice = "Restore its owner, permissions and attributes (`chown`, `chmod`, `chattr`)"
+    advice = Advice("Restore its owner, permissions and attributes (`chown`, `chmod`, `chattr`)")
     cause = f"cannot be {verb} by {describe_user()}"
     return [Damage(path, cause, advice=advice, blocks_writes=False)]
 

@@ -12,6 +12,7 @@ from raft.disk.file_formats.manifest import table_name
 from raft.disk.integrity.damage import (
     MISSING,
     REPLACED,
+    Advice,
     Damage,
     check_access,
     probe_directory,
@@ -73,7 +74,7 @@ class DatabaseFiles:
     def inspect_directory(self) -> list[Damage]:
         cause = self.displacement()
         if cause == MISSING and os.fstat(self.disk.directory_fd).st_nlink:
-            return [Damage(self.path, "was moved", advice="Move it back")]
+            return [Damage(self.path, "was moved", advice=Advice("Move it back"))]
         if cause:
             return [Damage(self.path, cause, self._create_directory)]
         denied = check_access(self.path, DIRECTORY_ACCESS)
@@ -127,7 +128,7 @@ def check_file_creation(directory: Path) -> list[Damage]:
     except OSError as error:
         if open_files_hint(error):
             raise
-        advice = "Check its permissions, and the free space, inodes and quota of its volume"
+        advice = Advice("Check its permissions, and the free space, inodes and quota of its volume")
         cause = f"does not accept new files ({error_text(error)})"
         return [Damage(directory, cause, advice=advice, blocks_writes=False)]
     return []

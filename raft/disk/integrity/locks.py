@@ -5,7 +5,7 @@ import os
 from functools import partial
 from pathlib import Path
 
-from raft.disk.integrity.damage import MODIFIED, Damage, check_access, unlinked_cause
+from raft.disk.integrity.damage import MODIFIED, Advice, Damage, check_access, unlinked_cause
 from raft.disk.process import held_lock
 
 
@@ -26,7 +26,7 @@ class LockFile:
         cause = unlinked_cause(self._path, os.fstat(held))
         if not cause and os.pread(held, len(self._content), 0) == self._content:
             return []
-        advice = "Stop any other process that uses the directory, and delete the file"
+        advice = Advice("Stop any other process that uses the directory, and delete the file")
         repair = partial(self._lock_again, held)
         return [Damage(self._path, cause or MODIFIED, repair, advice=advice, blocks_writes=False)]
 

@@ -8,18 +8,18 @@ import errno
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from labrpc.system.mappings import read_mapped_file
-from raft.disk.file_formats.manifest import manifest_for_table, table_name
+from raft.disk.file_formats.manifest import table_name
 from raft.disk.file_formats.table import MAGIC
 from raft.disk.integrity.damage import (
     MISSING,
     MODIFIED,
     REPLACED,
+    Advice,
     Damage,
     check_access,
     is_untouched,
@@ -27,8 +27,8 @@ from raft.disk.integrity.damage import (
     stat_or_none,
 )
 from raft.disk.leveldb import LevelDB
-from raft.disk.leveldb_binding import binding
 from raft.disk.process import error_text
+from raft.disk.table_check import has_readable_rows
 from raft.file_checks import Fingerprint, fingerprint
 
 SCRATCH_DIRECTORY: Final = ".shardkv-verify"
@@ -86,7 +86,7 @@ class Tables:
                 raise
             # It may only have been touched, and deletes must keep working on a full disk.
             cause = f"has changed and cannot be verified ({error_text(error)})"
-            return [Damage(path, cause, advice="Free some disk space", blocks_writes=False)]
+            return [Damage(path, cause, advice=Advice("Free some disk space"), blocks_writes=False)]
         if is_intact:
             self._unmapped.discard(number)
             return []
@@ -115,20 +115,4 @@ def _is_readable(table: Path, size: int) -> bool:
     scratch = table.with_name(SCRATCH_DIRECTORY)
     shutil.rmtree(scratch, ignore_errors=True)  # left by a crash; `mkdir` reports a failure
     scratch.mkdir(mode=0o700)
-    try:
-        shutil.copyfile(table, scratch / "000002.ldb")
-        (scratch / "MANIFEST-000001").write_bytes(manifest_for_table(2, size))
-        (scratch / "CURRENT").write_bytes(b"MANIFEST-000001\n")
-        with (
-            closing(binding().open_database(str(scratch), paranoid_checks=True)) as database,
-            closing(database.raw_iterator(verify_checksums=True, fill_cache=False)) as rows,
-        ):
-            # All rows are newer than the database, so this one call steps over all of them.
-            rows.seek_to_first()
-    except binding().CorruptionError:
-        return False
-    except binding().Error as error:
-        raise OSError(error_text(error)) from error
-    finally:
-        shutil.rmtree(scratch)
-    return True
+    return has_readable_rows(scratch, size, partial(shutil.copyfile, table))
