@@ -918,9 +918,8 @@ class LevelDB:
     def _write_rewritten(self, rows: Sequence[Write], retired: Sequence[RetiredFile]) -> None:
         """Write the batch of a rewrite in the same way as the database's other batches."""
         if self._uses_sync:
-            self.space.rewrites += 1
-            self._write_synced(rows, retired)
-            self.space.rewrites += 1
+            with self.space.rewriting():
+                self._write_synced(rows, retired)
         else:
             self._write_unsynced(rows, retired)
 

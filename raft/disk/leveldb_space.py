@@ -92,7 +92,7 @@ class DatabaseSpace:
         self.written = 0
         """The approximate number of bytes passed to LevelDB since the database was opened."""
         self.rewrites = 0
-        """Counts the starts and the ends of this object's own writes to the WAL."""
+        """Counts the starts and the ends of `rewriting`, so it is odd during a rewrite."""
         self.on_slow_scan: Callable[[float, Sequence[Range]], None] | None = None
         """Called with the excess CPU time of each slow scan, and the ranges that it passed over."""
         self._stored = partial(
@@ -301,8 +301,18 @@ class DatabaseSpace:
                 batch.delete(key)
             else:
                 batch.put(key, value)
+        with self.rewriting():
+            self._parts.reclaimer.write_batch(batch)
+
+    @contextlib.contextmanager
+    def rewriting(self) -> Iterator[None]:
+        """Announce a write to the WAL that no caller requested, so that it is not taken for damage.
+
+        As with a seqlock, `WalStatus` reads `rewrites` on another thread to learn whether such a
+        write has run or is running. One that fails never counts as ended.
+        """
         self.rewrites += 1
-        self._parts.reclaimer.write_batch(batch)
+        yield
         self.rewrites += 1
 
     def _tables(self) -> list[Table]:

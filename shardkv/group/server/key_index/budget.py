@@ -33,6 +33,11 @@ class KeyIndexLimits(NamedTuple):
     """An index is released after an interval of this length without a hit."""
 
 
+def _stopped_clock() -> float:
+    """A clock under which no step ever runs out of time."""
+    return 0.0
+
+
 class KeyIndexBudget:
     """Accounts for the memory of a node's indexes, and paces the scans that build them.
 
@@ -42,7 +47,7 @@ class KeyIndexBudget:
     """
 
     def __init__(
-        self, clock: Callable[[], float] = float, limits: KeyIndexLimits | None = None
+        self, clock: Callable[[], float] = _stopped_clock, limits: KeyIndexLimits | None = None
     ) -> None:
         self.limits = limits or KeyIndexLimits()
         self.size = 0
