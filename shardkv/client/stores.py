@@ -1,8 +1,8 @@
 """The protocols through which recipes, views and import/export use a client.
 
-`Clerk` creates these objects, so they cannot import it. It and `ClientInternals` document each
-method. Modules that the package exports import this one only for type checking, which keeps
-`import shardkv` fast.
+`Clerk` creates these objects, so they cannot import it: the client allows no import cycle, even for
+type checking. `Clerk` and `ClientInternals` document each method. Modules that the package exports
+import this one only for type checking, which keeps `import shardkv` fast.
 """
 
 from collections.abc import (

@@ -14,8 +14,8 @@ from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_background_task
 from raft.host.host import Host
 from shardkv.diagnosis.ask_nodes import call_node, is_unsupported
+from shardkv.group.server.admission.write_pacing import WritePacer
 from shardkv.group.server.config_feed import ConfigFeed
-from shardkv.group.server.write_pacing import WritePacer
 from shardkv.protocol.admin import BadAdmin, Empty, rpc_handler
 from shardkv.protocol.monitoring import REPORT_DEBT, DebtReport
 

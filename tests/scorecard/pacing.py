@@ -87,7 +87,7 @@ _ROWS = (
     ),
     (
         "Y15", "a sick follower slows bulk work forever",
-        Edit("shardkv.group.server.write_pacing", "report.severe_ms / PATIENCE_MS", "0"),
+        Edit("shardkv.group.server.admission.write_pacing", "report.severe_ms / PATIENCE_MS", "0"),
         DEBT + "test_one_sick_follower_slows_bulk_work_only_for_a_while",
     ),
     (

@@ -21,7 +21,7 @@ from raft.ports import Rows
 from raft.types import GroupId
 from shardkv.client.engine.operation import Pending
 from shardkv.group.migration.peers import Peers
-from shardkv.group.server.group import ProposalFilter
+from shardkv.group.server.admission.proposal_filter import ProposalFilter
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.statemachine.change_log import ChangeTrackingRows
 from shardkv.group.statemachine.phases import Phase

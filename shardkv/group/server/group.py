@@ -1,30 +1,17 @@
-"""The server for one group's replica: client requests, admission checks and shard transfers.
+"""The server for one group's replica: it runs clients' frames and answers other groups.
 
-A write passes the admission checks (`ProposalFilter`) and is proposed unchanged; the state machine
+A write passes the admission checks (`admission/`) and is proposed unchanged; the state machine
 decides its result. Concurrent reads share one read barrier (ReadIndex). After it, the reads of a
 frame are served from one state, without yielding to the event loop (`StoreMachine.get`). Only the
 leader accepts client frames, but any replica serves shard transfers to other groups.
 
 Two kinds of requests are delayed before admission, for a bounded time: requests for a shard that is
-about to be installed here (`IncomingShardWaiters`), and writes that an outgoing transfer cannot
+about to be installed here (`incoming_shards.py`), and writes that an outgoing transfer cannot
 keep up with (`transfer_source.py`).
-
-**Admission.** Commands that would fail are rejected before they reach the log. For shard ownership
-and key locks, this only saves log space, because the state machine checks both again on apply (S9).
-Three conditions are checked only here: that each key belongs to the shard that the command names,
-because the state machine does not know the routing, that the command spares the rows of indexes,
-and that there is enough free disk space.
-Commands that release key locks are always admitted, even with a full disk or under overload,
-because other requests are waiting for those keys.
-
-**Incoming shards.** No group serves a shard between its freeze and its install. The destination
-holds a request that arrives in this window until the shard is installed, instead of redirecting the
-client. The wait is bounded, so a source that fails after the freeze does not block clients. This
-state exists only in the leader's memory.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -37,50 +24,21 @@ from raft.host.replica import Replica
 from raft.ports import Reader
 from raft.types import GroupId, NodeId
 from shardctrler.types import ShardId
-from shardkv.group.server.check_costs import ChecksInFlight, weight_of
+from shardkv.group.server.admission.proposal_filter import ProposalFilter
+from shardkv.group.server.admission.weights import WeightLimit, may_have_weight
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.server.feature_levels import FeatureLevelUpgrader
 from shardkv.group.server.group_machine import GroupStateMachine
-from shardkv.group.server.index_costs import index_weight
+from shardkv.group.server.incoming_shards import IncomingShardWaiters
 from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.key_index.index import KeyIndex
 from shardkv.group.server.node_services import NodeServices, always
-from shardkv.group.server.range_fairness import RangeFairness, Writer
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import HOLD_SECONDS, KIB, MIB, VALUE_BYTES_MAX
-from shardkv.protocol import (
-    hinted_codec,
-    index_writes,
-    migration,
-    range_codec,
-    range_delete_codec,
-    two_phase_codec,
-)
-from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
-from shardkv.protocol.commands import (
-    Addition,
-    Batch,
-    BatchWrite,
-    Check,
-    CheckKind,
-    ClientRequest,
-    Commit,
-    DeleteRange,
-    Finish,
-    HintedWrite,
-    IndexStep,
-    Mutation,
-    Op,
-    OpenSession,
-    OpenSessionFor,
-    Prepare,
-    RenewTtls,
-    Reserve,
-    TransactionId,
-    unlocks_keys,
-)
-from shardkv.protocol.indexes import CATALOG, ENTRY, INDEX_ROWS, decode_catalog, prefix_of, row_head
+from shardkv.limits import KIB, MIB, VALUE_BYTES_MAX
+from shardkv.protocol import migration
+from shardkv.protocol.command_codec import encode
+from shardkv.protocol.commands import Commit, Finish, OpenSession, OpenSessionFor, unlocks_keys
 from shardkv.protocol.kv import (
     FailureReason,
     Frame,
@@ -96,245 +54,16 @@ from shardkv.protocol.kv import (
     TtlResult,
     TtlRow,
 )
-from shardkv.protocol.ttl_codec import keys_keeping_ttl, oldest_format
+from shardkv.protocol.ttl_codec import keys_keeping_ttl
 from shardkv.routing import Routing
-from shardkv.types import LOCKED, NO_TRANSFER, Answer, Code
+from shardkv.types import NO_TRANSFER, Answer, Code
 
-_BAD_COMMAND = Answer(Code.BAD_COMMAND)
 # Every frame needs these. A lookup in an enum class costs as much as a function call.
 _ANSWERED: Final = Status.ANSWERED
 _NOT_LEADER: Final = FailureReason.NOT_LEADER
 _UNKNOWN: Final = FailureReason.UNKNOWN
-_RANGE: Final = CheckKind.RANGE
 _WRONG_GROUP: Final = Code.WRONG_GROUP
 _new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
-
-
-class ProposalFilter:
-    """Rejects commands before they are proposed to the group's Raft log.
-
-    Shard ownership and key locks are checked here only to save log space; the state machine checks
-    them again on apply. Key-to-shard routing and free disk space are checked only here. The filter
-    also rejects commands above the group's feature level, defers `Prepare` while a backup starts,
-    and lets older requests on a range go first (`reservations.py`). Each replica has one instance.
-
-    Args:
-        replica: Provides the rows that the state machine has applied.
-    """
-
-    def __init__(self, machine: StoreMachine, routing: Routing, replica: Replica) -> None:
-        self._machine = machine
-        self._routing = routing
-        self._replica = replica
-        self._loop = asyncio.get_running_loop()
-        self.fairness = RangeFairness(machine, lambda: replica.store.reader, self._loop.time)
-        self._reservations = self.fairness.reservations
-        self._paused_until = 0.0  # loop time in seconds
-        self.on_prepare: Callable[[TransactionId], None] | None = None
-        """Called for each `Prepare` that arrives, which shows that its client is alive."""
-
-    def pause_transactions(self, seconds: float) -> None:
-        """Block new cross-group transactions for `seconds` while a backup starts."""
-        self._paused_until = self._loop.time() + seconds
-
-    def check(self, command: ClientRequest, *, has_disk_space: bool = True) -> Result | None:
-        """Return the rejection for a command, or None if it may be proposed.
-
-        Args:
-            has_disk_space: Whether there is enough free disk space for client writes.
-        """
-        machine = self._machine
-        if isinstance(command, Mutation):
-            if self._routing(command.key) != command.shard or command.shard >= machine.nshards:
-                return _BAD_COMMAND
-            if command.key.startswith(INDEX_ROWS):
-                return _BAD_COMMAND
-            if (
-                has_disk_space
-                and machine.can_fast_admit(command.shard)
-                and self._reservations.is_idle
-            ):
-                return None  # the common case
-        elif (
-            command.shard >= machine.nshards
-            or not self._is_routed_correctly(command)
-            or not index_writes.are_allowed(command, machine.nshards)
-        ):
-            return _BAD_COMMAND
-        refusal = machine.check_ownership(command.shard)
-        if refusal is not None:
-            return machine.with_owner_hint(refusal, command.shard)
-        if machine.level < NEWEST_FORMAT and machine.level < _format_of(command):
-            # A member that does not support the format would stop.
-            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
-        if isinstance(command, Reserve):
-            return self.fairness.reserve(command)
-        if isinstance(command, Prepare):
-            if self.on_prepare is not None:
-                self.on_prepare(command.id)
-            if self._loop.time() < self._paused_until:
-                return LOCKED  # only new parts are deferred; existing ones can still finish
-        if isinstance(command, Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare):
-            conflict = self._check_conflicts(command)
-            if conflict is not None and machine.is_fresh(self._replica.store.reader, command):
-                return conflict
-        if isinstance(command, DeleteRange) and machine.is_unsafe_at_level(
-            self._replica.store.reader, command
-        ):
-            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
-        if has_disk_space:
-            return None
-        if isinstance(command, IndexStep):  # A cleanup frees space.
-            head = row_head(ENTRY, command.prefix) + command.id
-            is_allowed = head not in machine.shards[command.shard].indexes.by_head
-        else:
-            is_allowed = is_allowed_when_disk_full(command) and not self._adds_an_index(command)
-        return None if is_allowed else FailureReason.DISK_FULL
-
-    def _adds_an_index(self, command: ClientRequest) -> bool:
-        """Return whether a command would start a build, which a full disk could not continue."""
-        if not isinstance(command, Commit | Prepare):
-            return False
-        for shard, _, writes in command.parts if isinstance(command, Commit) else [command.part]:
-            for write in writes:
-                prefix = prefix_of(write.key) if write.key.startswith(CATALOG) else None
-                if prefix is None or not isinstance(write, BatchWrite) or not self.serves(shard):
-                    continue
-                existing = self._machine.shards[shard].indexes.by_head
-                written = decode_catalog(prefix, write.value if write.op is Op.PUT else None)
-                if any(index.head not in existing for index in written):
-                    return True
-        return False
-
-    def serves(self, shard: ShardId) -> bool:
-        """Return whether `shard` is valid and served by this group."""
-        return shard < self._machine.nshards and self._machine.serves(shard)
-
-    def _check_conflicts(self, command: Writer) -> Answer | None:
-        """Return a new command's rejection for a missing shard, a reservation or a lock, if any."""
-        if isinstance(command, Commit):
-            for part in command.parts[1:]:
-                if not self._machine.serves(part.shard):
-                    return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
-        if self.fairness.is_relevant(command):
-            if not self._machine.is_fresh(self._replica.store.reader, command):
-                return None  # A duplicate must not leave a reservation that nobody ends.
-            if (deferral := self.fairness.check(command)) is not None:
-                return deferral
-        if isinstance(command, Mutation | Batch | Commit):
-            return None if self._machine.passes_lock_check(command) else LOCKED
-        return None
-
-    def _is_routed_correctly(self, command: ClientRequest) -> bool:
-        """Return whether every key of a command routes to the shard named for it."""
-        match command:
-            case Batch():
-                return self._all_route_to(command.shard, command.writes)
-            case Prepare():
-                return self._all_route_to(command.shard, command.writes) and self._all_route_to(
-                    command.shard, command.checks
-                )
-            case Commit():
-                nshards = self._machine.nshards
-                for shard, checks, writes in command.parts:
-                    if shard >= nshards or not self._all_route_to(shard, writes):
-                        return False
-                    if checks and not self._all_route_to(shard, checks):
-                        return False
-                return True
-            case HintedWrite():
-                return self._routing(command.key) == command.shard
-            case RenewTtls():
-                return all(self._routing(key) == command.shard for key, _ in command.keys)
-            case _:
-                return True
-
-    def _all_route_to(self, shard: int, keyed: Sequence[BatchWrite | Addition | Check]) -> bool:
-        for each in keyed:
-            # A range check applies to the keys of whichever shard it is sent to.
-            if each[0] is not _RANGE and self._routing(each.key) != shard:
-                return False
-        return True
-
-
-def _format_of(command: ClientRequest) -> int:
-    """Return a command's format, which is the feature level that a group needs to accept it."""
-    if isinstance(command, Commit | Prepare | RenewTtls):
-        return oldest_format(command)
-    if isinstance(command, HintedWrite):
-        return hinted_codec.FORMAT
-    if isinstance(command, DeleteRange):
-        return range_delete_codec.format_of(command)
-    if isinstance(command, Reserve | IndexStep):
-        return range_codec.FORMAT
-    if isinstance(command, OpenSessionFor):
-        return 1  # users require format 4 on every node, and older nodes are then rejected
-    return 1 if isinstance(command, Mutation | Batch | OpenSession) else two_phase_codec.FORMAT
-
-
-def is_allowed_when_disk_full(command: ClientRequest) -> bool:
-    """Return whether a command frees space, uses almost none, or releases key locks."""
-    if unlocks_keys(command):
-        return True
-    if isinstance(command, Commit):
-        return all(_are_all_deletes(part.writes) for part in command.parts)
-    if isinstance(command, Batch | Prepare):
-        return _are_all_deletes(command.writes)
-    return not (isinstance(command, Mutation | HintedWrite) and command.op is not Op.DELETE)
-
-
-def _opens_session(proposal: Proposal) -> bool:
-    """A session holds no data, and a client needs one to learn why its write is rejected."""
-    return isinstance(proposal.command, OpenSession | OpenSessionFor)
-
-
-def _are_all_deletes(writes: Sequence[BatchWrite | Addition]) -> bool:
-    """A change of a catalog counts as a delete, so that an index can be dropped."""
-    return all(
-        isinstance(write, BatchWrite) and (write.op is Op.DELETE or write.key.startswith(CATALOG))
-        for write in writes
-    )
-
-
-class IncomingShardWaiters:
-    """The shards that are about to be installed here, and the requests waiting for them."""
-
-    def __init__(self) -> None:
-        self.requests = 0
-        """The number of client frames that have waited here since startup."""
-        self._shards: dict[ShardId, asyncio.Event] = {}
-
-    def __bool__(self) -> bool:
-        return bool(self._shards)
-
-    def hold(self, shard: ShardId) -> None:
-        """Start holding requests for a shard whose source was asked to freeze it."""
-        self._shards.setdefault(shard, asyncio.Event())
-
-    def release(self, shard: ShardId) -> None:
-        """Release a shard's requests, because its install is done or delayed indefinitely."""
-        event = self._shards.pop(shard, None)
-        if event is not None:
-            event.set()
-
-    def release_all(self) -> None:
-        """Release all requests, because this replica is no longer the leader."""
-        for shard in list(self._shards):
-            self.release(shard)
-
-    async def wait(self, shards: Iterable[ShardId]) -> None:
-        """Wait until none of the shards is held, or for at most `HOLD_SECONDS`."""
-        events = [self._shards[shard] for shard in dict.fromkeys(shards) if shard in self._shards]
-        if not events:
-            return
-        self.requests += 1
-        try:
-            async with asyncio.timeout(HOLD_SECONDS):
-                for event in events:
-                    await event.wait()
-        except TimeoutError:
-            pass  # the rejection names the shard's source group
-
 
 REPLY_BYTES_MAX: Final = 3 * MIB - 64 * KIB
 """Limit on the values in one reply.
@@ -389,7 +118,7 @@ class GroupServer:
         self._routing = routing
         self.proposal_filter = ProposalFilter(machine, routing, replica)
         self._fairness = self.proposal_filter.fairness
-        self._checks = ChecksInFlight()
+        self._weights = WeightLimit(machine, replica)
         services = services or NodeServices()
         self.is_durable = services.is_durable
         self.reading = services.metrics.admission.reading
@@ -487,8 +216,8 @@ class GroupServer:
         if proposals and may_expire and caller.deadline < self._loop.time():
             return Reply(Status.BUSY, self.machine.config_number)
         weights = None
-        if self._may_have_weight(proposals):
-            writes, proposals, weights = self._admit_checks(writes, proposals, results)
+        if may_have_weight(self.machine, proposals):
+            writes, proposals, weights = self._weights.admit(writes, proposals, results)
         is_urgent = frame.is_urgent
         proposed = self._propose(proposals, weights, is_timed, is_urgent) if proposals else None
         if reads:
@@ -535,40 +264,6 @@ class GroupServer:
                 results[at] = refused
         return admitted, proposals
 
-    def _may_have_weight(self, proposals: Sequence[Proposal]) -> bool:
-        """Return whether any of the commands may check a range or do much work for indexes."""
-        machine = self.machine
-        for _, command in proposals:  # A generator would cost every frame more.
-            if (type(command) is Commit or type(command) is Prepare) and command.ticket:
-                return True
-            if type(command) is Mutation and not machine.shards[command.shard].indexes.prefixes:
-                continue  # the common case
-            if type(command) is IndexStep or index_weight(machine, command, None):
-                return True
-        return False
-
-    def _admit_checks(
-        self, writes: list[int], proposals: list[Proposal], results: list[Result]
-    ) -> tuple[list[int], list[Proposal], list[int]]:
-        """Like `_admit`, for the limit on the weight in flight. Also return the weights."""
-        admitted: list[int] = []
-        kept: list[Proposal] = []
-        weights: list[int] = []
-        total = 0
-        for at, proposal in zip(writes, proposals, strict=True):
-            command = proposal.command
-            fits = self._checks.has_capacity(total) or unlocks_keys(command)
-            rows = self.replica.store.reader if fits else None  # A rejection reads nothing.
-            weight = weight_of(command) + index_weight(self.machine, command, rows)
-            if fits or not weight:
-                admitted.append(at)
-                kept.append(proposal)
-                weights.append(weight)
-                total += weight
-            else:
-                results[at] = FailureReason.BUSY
-        return admitted, kept, weights
-
     async def _throttle_writes(self, proposals: Sequence[Proposal]) -> None:
         """Delay writes that a shard transfer in progress cannot keep up with."""
         sizes: list[tuple[ShardId, int]] = []
@@ -597,7 +292,7 @@ class GroupServer:
         if weights is None:
             return self.rsm.submit_frame(commands, decoded, urgent=is_urgent)
         outcomes = self.rsm.submit_frame(commands, decoded, urgent=is_urgent, weights=weights)
-        return self._checks.track(outcomes, weights)
+        return self._weights.in_flight.track(outcomes, weights)
 
     def _to_result(self, outcome: object, proposal: Proposal) -> Result:
         """Convert an outcome of `ReplicatedStateMachine.submit_frame` to a client's result."""
@@ -742,6 +437,11 @@ class GroupServer:
         leader = self.leader() if is_live else None
         address = "" if leader is None else leader.address
         return migration.TakeoverReply(taken_over, self.machine.config_number, staged, address)
+
+
+def _opens_session(proposal: Proposal) -> bool:
+    """A session holds no data, and a client needs one to learn why its write is rejected."""
+    return isinstance(proposal.command, OpenSession | OpenSessionFor)
 
 
 def _has_finish(proposals: Sequence[Proposal]) -> bool:

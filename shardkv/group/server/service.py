@@ -13,7 +13,8 @@ from labrpc.calls import CALLER, CONTROL, OWN_PROCESS, Caller
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.types import GroupId
-from shardkv.group.server.check_costs import SEEK_ROWS, checked_rows
+from shardkv.group.server.admission.check_costs import SEEK_ROWS, checked_rows
+from shardkv.group.server.admission.write_pacing import stored_bytes
 from shardkv.group.server.cluster_level import handle_format_query
 from shardkv.group.server.config_feed import CONFIGS_MAX
 from shardkv.group.server.group import GroupServer
@@ -21,7 +22,6 @@ from shardkv.group.server.invalid_operations import serve_valid_part
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.server.traffic_sampler import TrafficSampler
 from shardkv.group.server.transfer_throttle import TransferThrottle
-from shardkv.group.server.write_pacing import stored_bytes
 from shardkv.limits import BYTES_PER_COST, REPORTED_DELAY_SECONDS, RETRY_SECONDS
 from shardkv.protocol import migration
 from shardkv.protocol.admin import BadAdmin
@@ -171,6 +171,9 @@ class StoreService:
     ) -> Reply:
         """Admit a decoded frame, have its group run it, and count its operations.
 
+        Every frame pays for each call made here, so only the steps of an overloaded node and the
+        metrics are in functions of their own.
+
         Args:
             is_full: Whether to reject all writes but those that unlock keys.
         """
@@ -194,14 +197,11 @@ class StoreService:
         if caller.source is not OWN_PROCESS:  # HTTP and gRPC requests have passed their own queues.
             cost = FRAME_COST + size + write_bytes // BYTES_PER_COST + scan_cost
             ticket = queue.try_admit(cost, caller)
-            # Commands that unlock keys never wait, even if their frame has other commands too.
-            if ticket is None and frame.is_urgent:
-                is_full = True
-                ticket = queue.try_admit(cost, caller._replace(priority=CONTROL))
-            elif ticket is None:
-                ticket = await queue.wait(cost, caller)
             if ticket is None:
-                return self._reject(server, queue, caller, size)
+                is_full = is_full or frame.is_urgent
+                ticket = await _admit_over_limit(queue, cost, caller, frame.is_urgent)
+                if ticket is None:
+                    return self._reject(server, queue, caller, size)
 
         self.operations += size
         server.operation_count += size
@@ -216,18 +216,9 @@ class StoreService:
 
         if not reply.results and reply.status is Status.BUSY:
             return self._reject(server, queue, caller, size)
-        self._record_metrics(frame, reply, caller, started)
-        sampler = self.sampler
-        sampler.skip -= size
-        if sampler.skip < 0:
-            sampler.sample(frame.operations, reply.results, server.routing)
+        self._record_frame(frame, reply, server, caller, started)
         if ticket is not None and queue.limit.is_engaged and caller.is_annotated:
-            if ticket.is_light:
-                return reply  # Sending less would only make this client shed its own requests.
-            delay = queue.delay_of(ticket)
-            if ticket.waited and delay > REPORTED_DELAY_SECONDS:
-                queue.record_backpressure()
-            return _with_delay(reply, delay)
+            return _with_backpressure(reply, queue, ticket)
         return reply
 
     def _end_frame(self, operations: int, queue: AdmissionQueue, ticket: Ticket | None) -> None:
@@ -265,8 +256,10 @@ class StoreService:
                 feature = _FEATURE_NAMES[method]
                 raise Refused(LEVEL_TOO_LOW, f"{feature} are not enabled yet: {failure}")
 
-    def _record_metrics(self, frame: Frame, reply: Reply, caller: Caller, started: float) -> None:
-        """Count the operations that were served, and those that were rejected."""
+    def _record_frame(
+        self, frame: Frame, reply: Reply, server: GroupServer, caller: Caller, started: float
+    ) -> None:
+        """Count the operations that were served or rejected, and sample their keys."""
         operations = frame.operations
         reads = writes = 0
         for at, result in enumerate(reply.results):
@@ -281,6 +274,10 @@ class StoreService:
                 writes += 1
         if reads or writes:
             self.metrics.record_frame(reads, writes, started)
+        sampler = self.sampler
+        sampler.skip -= len(operations)
+        if sampler.skip < 0:
+            sampler.sample(operations, reply.results, server.routing)
 
     async def pull(self, body: bytes) -> bytes:
         """Handle another group's request for the next chunk of a shard transfer."""
@@ -332,6 +329,25 @@ def _scan_cost(command: ClientRequest) -> int:
         return command.keys_max // DELETED_KEYS_PER_COST
     seeks, keys = checked_rows(command)
     return (SEEK_ROWS * seeks + keys) // CHECKED_ROWS_PER_COST
+
+
+async def _admit_over_limit(
+    queue: AdmissionQueue, cost: int, caller: Caller, is_urgent: bool
+) -> Ticket | None:
+    """Return a ticket for a frame that was not admitted at once, or None if it is shed."""
+    if is_urgent:  # Commands that unlock keys never wait, even if their frame has others too.
+        return queue.try_admit(cost, caller._replace(priority=CONTROL))
+    return await queue.wait(cost, caller)
+
+
+def _with_backpressure(reply: Reply, queue: AdmissionQueue, ticket: Ticket) -> Reply:
+    """Tell a client how long the load has delayed its frame, so that it sends less."""
+    if ticket.is_light:
+        return reply  # Sending less would only make this client shed its own requests.
+    delay = queue.delay_of(ticket)
+    if ticket.waited and delay > REPORTED_DELAY_SECONDS:
+        queue.record_backpressure()
+    return _with_delay(reply, delay)
 
 
 def _with_delay(reply: Reply, seconds: float) -> Reply:

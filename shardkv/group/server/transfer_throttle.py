@@ -7,8 +7,8 @@ from typing import Final
 from labrpc.calls import BULK, Caller
 from raft.core.raft import Raft
 from raft.types import GroupId
+from shardkv.group.server.admission.write_pacing import WritePacer
 from shardkv.group.server.move_budget import MoveBudget
-from shardkv.group.server.write_pacing import WritePacer
 from shardkv.limits import TRANSFERS_MAX
 from shardkv.util.backoff import RateLimit
 

@@ -18,7 +18,7 @@ from shardkv.datadir.disk_space import (
     make_ballast,
     release_ballast,
 )
-from shardkv.group.server.group import is_allowed_when_disk_full
+from shardkv.group.server.admission.proposal_filter import is_allowed_when_disk_full
 from shardkv.limits import MIB
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.types import SessionId

@@ -23,7 +23,7 @@ from shardctrler.types import (
 )
 from shardkv.group.migration.driver import MigrationDriver
 from shardkv.group.server.config_feed import CONFIGS_MAX, ConfigFeed
-from shardkv.group.server.group import IncomingShardWaiters
+from shardkv.group.server.incoming_shards import IncomingShardWaiters
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.commands import Freeze

@@ -3,7 +3,7 @@
 import asyncio
 
 from labrpc.sim.loop import run
-from shardkv.group.server.check_costs import IN_FLIGHT_WEIGHT_MAX, ChecksInFlight
+from shardkv.group.server.admission.check_costs import IN_FLIGHT_WEIGHT_MAX, ChecksInFlight
 
 
 def test_checks_count_until_they_are_applied_even_if_their_client_leaves():

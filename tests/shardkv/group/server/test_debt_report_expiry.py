@@ -6,7 +6,7 @@ import pytest
 
 from labrpc.calls import BULK, NORMAL, Caller
 from labrpc.sim.loop import run
-from shardkv.group.server.write_pacing import (
+from shardkv.group.server.admission.write_pacing import (
     FOLLOWER_DEBT_MAX,
     ORDINARY_DEBT_MAX,
     PACING_SECONDS,

@@ -12,7 +12,8 @@ from labrpc.sim.loop import run
 from raft.errors import NotLeader, ReplicaStopped
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.group.server.group import REPLY_BYTES_MAX, IncomingShardWaiters
+from shardkv.group.server.group import REPLY_BYTES_MAX
+from shardkv.group.server.incoming_shards import IncomingShardWaiters
 from shardkv.group.server.reads import ReplicaReads
 from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition

@@ -13,7 +13,7 @@ from raft.types import GroupId, Index, Member, NodeId, ReplicaId
 from shardctrler.types import ConfigNumber
 from shardkv.group.migration.progress import Progress, ProgressMeter
 from shardkv.group.server import transfer_source
-from shardkv.group.server.group import IncomingShardWaiters
+from shardkv.group.server.incoming_shards import IncomingShardWaiters
 from shardkv.group.server.transfer_source import TransferProgress, TransferSource
 from shardkv.group.statemachine.phases import Phase
 from shardkv.limits import (

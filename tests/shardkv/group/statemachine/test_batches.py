@@ -9,7 +9,7 @@ import pytest
 from labrpc.sim.loop import run
 from raft.ports import Rows
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.group.server.group import ProposalFilter
+from shardkv.group.server.admission.proposal_filter import ProposalFilter
 from shardkv.group.statemachine import batches, execution
 from shardkv.group.statemachine.rows import RowDamaged, generation_prefix
 from shardkv.group.statemachine.shard import HeldShard

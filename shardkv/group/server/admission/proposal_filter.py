@@ -1,0 +1,237 @@
+"""Rejects commands that would fail before they reach the log.
+
+For shard ownership and key locks, this only saves log space, because the state machine checks both
+again on apply (S9). Three conditions are checked only here: that each key belongs to the shard that
+the command names, because the state machine does not know the routing, that the command spares the
+rows of indexes, and that there is enough free disk space.
+
+Commands that release key locks are always admitted, even with a full disk or under overload,
+because other requests are waiting for those keys.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from raft.host.replica import Replica
+from shardctrler.types import ShardId
+from shardkv.group.server.range_fairness import RangeFairness, Writer
+from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.protocol import (
+    hinted_codec,
+    index_writes,
+    range_codec,
+    range_delete_codec,
+    two_phase_codec,
+)
+from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.commands import (
+    Addition,
+    Batch,
+    BatchWrite,
+    Check,
+    CheckKind,
+    ClientRequest,
+    Commit,
+    DeleteRange,
+    HintedWrite,
+    IndexStep,
+    Mutation,
+    Op,
+    OpenSession,
+    OpenSessionFor,
+    Prepare,
+    RenewTtls,
+    Reserve,
+    TransactionId,
+    unlocks_keys,
+)
+from shardkv.protocol.indexes import CATALOG, ENTRY, INDEX_ROWS, decode_catalog, prefix_of, row_head
+from shardkv.protocol.kv import FailureReason, Result
+from shardkv.protocol.ttl_codec import oldest_format
+from shardkv.routing import Routing
+from shardkv.types import LOCKED, Answer, Code
+
+_BAD_COMMAND = Answer(Code.BAD_COMMAND)
+_RANGE: Final = CheckKind.RANGE  # A lookup in an enum class costs as much as a function call.
+
+
+class ProposalFilter:
+    """Rejects commands before they are proposed to the group's Raft log.
+
+    Shard ownership and key locks are checked here only to save log space; the state machine checks
+    them again on apply. Key-to-shard routing and free disk space are checked only here. The filter
+    also rejects commands above the group's feature level, defers `Prepare` while a backup starts,
+    and lets older requests on a range go first (`reservations.py`). Each replica has one instance.
+
+    Args:
+        replica: Provides the rows that the state machine has applied.
+    """
+
+    def __init__(self, machine: StoreMachine, routing: Routing, replica: Replica) -> None:
+        self._machine = machine
+        self._routing = routing
+        self._replica = replica
+        self._loop = asyncio.get_running_loop()
+        self.fairness = RangeFairness(machine, lambda: replica.store.reader, self._loop.time)
+        self._reservations = self.fairness.reservations
+        self._paused_until = 0.0  # loop time in seconds
+        self.on_prepare: Callable[[TransactionId], None] | None = None
+        """Called for each `Prepare` that arrives, which shows that its client is alive."""
+
+    def pause_transactions(self, seconds: float) -> None:
+        """Block new cross-group transactions for `seconds` while a backup starts."""
+        self._paused_until = self._loop.time() + seconds
+
+    def check(self, command: ClientRequest, *, has_disk_space: bool = True) -> Result | None:
+        """Return the rejection for a command, or None if it may be proposed.
+
+        Args:
+            has_disk_space: Whether there is enough free disk space for client writes.
+        """
+        machine = self._machine
+        if isinstance(command, Mutation):
+            if self._routing(command.key) != command.shard or command.shard >= machine.nshards:
+                return _BAD_COMMAND
+            if command.key.startswith(INDEX_ROWS):
+                return _BAD_COMMAND
+            if (
+                has_disk_space
+                and machine.can_fast_admit(command.shard)
+                and self._reservations.is_idle
+            ):
+                return None  # the common case
+        elif (
+            command.shard >= machine.nshards
+            or not self._is_routed_correctly(command)
+            or not index_writes.are_allowed(command, machine.nshards)
+        ):
+            return _BAD_COMMAND
+        refusal = machine.check_ownership(command.shard)
+        if refusal is not None:
+            return machine.with_owner_hint(refusal, command.shard)
+        if machine.level < NEWEST_FORMAT and machine.level < _format_of(command):
+            # A member that does not support the format would stop.
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+        if isinstance(command, Reserve):
+            return self.fairness.reserve(command)
+        if isinstance(command, Prepare):
+            if self.on_prepare is not None:
+                self.on_prepare(command.id)
+            if self._loop.time() < self._paused_until:
+                return LOCKED  # only new parts are deferred; existing ones can still finish
+        if isinstance(command, Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare):
+            conflict = self._check_conflicts(command)
+            if conflict is not None and machine.is_fresh(self._replica.store.reader, command):
+                return conflict
+        if isinstance(command, DeleteRange) and machine.is_unsafe_at_level(
+            self._replica.store.reader, command
+        ):
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
+        if has_disk_space:
+            return None
+        if isinstance(command, IndexStep):  # A cleanup frees space.
+            head = row_head(ENTRY, command.prefix) + command.id
+            is_allowed = head not in machine.shards[command.shard].indexes.by_head
+        else:
+            is_allowed = is_allowed_when_disk_full(command) and not self._adds_an_index(command)
+        return None if is_allowed else FailureReason.DISK_FULL
+
+    def _adds_an_index(self, command: ClientRequest) -> bool:
+        """Return whether a command would start a build, which a full disk could not continue."""
+        if not isinstance(command, Commit | Prepare):
+            return False
+        for shard, _, writes in command.parts if isinstance(command, Commit) else [command.part]:
+            for write in writes:
+                prefix = prefix_of(write.key) if write.key.startswith(CATALOG) else None
+                if prefix is None or not isinstance(write, BatchWrite) or not self.serves(shard):
+                    continue
+                existing = self._machine.shards[shard].indexes.by_head
+                written = decode_catalog(prefix, write.value if write.op is Op.PUT else None)
+                if any(index.head not in existing for index in written):
+                    return True
+        return False
+
+    def serves(self, shard: ShardId) -> bool:
+        """Return whether `shard` is valid and served by this group."""
+        return shard < self._machine.nshards and self._machine.serves(shard)
+
+    def _check_conflicts(self, command: Writer) -> Answer | None:
+        """Return a new command's rejection for a missing shard, a reservation or a lock, if any."""
+        if isinstance(command, Commit):
+            for part in command.parts[1:]:
+                if not self._machine.serves(part.shard):
+                    return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
+        if self.fairness.is_relevant(command):
+            if not self._machine.is_fresh(self._replica.store.reader, command):
+                return None  # A duplicate must not leave a reservation that nobody ends.
+            if (deferral := self.fairness.check(command)) is not None:
+                return deferral
+        if isinstance(command, Mutation | Batch | Commit):
+            return None if self._machine.passes_lock_check(command) else LOCKED
+        return None
+
+    def _is_routed_correctly(self, command: ClientRequest) -> bool:
+        """Return whether every key of a command routes to the shard named for it."""
+        match command:
+            case Batch():
+                return self._all_route_to(command.shard, command.writes)
+            case Prepare():
+                return self._all_route_to(command.shard, command.writes) and self._all_route_to(
+                    command.shard, command.checks
+                )
+            case Commit():
+                nshards = self._machine.nshards
+                for shard, checks, writes in command.parts:
+                    if shard >= nshards or not self._all_route_to(shard, writes):
+                        return False
+                    if checks and not self._all_route_to(shard, checks):
+                        return False
+                return True
+            case HintedWrite():
+                return self._routing(command.key) == command.shard
+            case RenewTtls():
+                return all(self._routing(key) == command.shard for key, _ in command.keys)
+            case _:
+                return True
+
+    def _all_route_to(self, shard: int, keyed: Sequence[BatchWrite | Addition | Check]) -> bool:
+        for each in keyed:
+            # A range check applies to the keys of whichever shard it is sent to.
+            if each[0] is not _RANGE and self._routing(each.key) != shard:
+                return False
+        return True
+
+
+def _format_of(command: ClientRequest) -> int:
+    """Return a command's format, which is the feature level that a group needs to accept it."""
+    if isinstance(command, Commit | Prepare | RenewTtls):
+        return oldest_format(command)
+    if isinstance(command, HintedWrite):
+        return hinted_codec.FORMAT
+    if isinstance(command, DeleteRange):
+        return range_delete_codec.format_of(command)
+    if isinstance(command, Reserve | IndexStep):
+        return range_codec.FORMAT
+    if isinstance(command, OpenSessionFor):
+        return 1  # users require format 4 on every node, and older nodes are then rejected
+    return 1 if isinstance(command, Mutation | Batch | OpenSession) else two_phase_codec.FORMAT
+
+
+def is_allowed_when_disk_full(command: ClientRequest) -> bool:
+    """Return whether a command frees space, uses almost none, or releases key locks."""
+    if unlocks_keys(command):
+        return True
+    if isinstance(command, Commit):
+        return all(_are_all_deletes(part.writes) for part in command.parts)
+    if isinstance(command, Batch | Prepare):
+        return _are_all_deletes(command.writes)
+    return not (isinstance(command, Mutation | HintedWrite) and command.op is not Op.DELETE)
+
+
+def _are_all_deletes(writes: Sequence[BatchWrite | Addition]) -> bool:
+    """A change of a catalog counts as a delete, so that an index can be dropped."""
+    return all(
+        isinstance(write, BatchWrite) and (write.op is Op.DELETE or write.key.startswith(CATALOG))
+        for write in writes
+    )
