@@ -492,8 +492,7 @@ class CallingThread:
     def _page_source(self) -> "FetchPages":
         from shardkv.client.leader_pages import LeaderPages
 
-        rng = self._clerk._internals.engine.network.rng
-        return LeaderPages(self._leaders, self._pool, self._is_replaced, rng).fetch
+        return LeaderPages(self._leaders, self._pool, self._is_replaced).fetch
 
     def _submit(
         self, engine: Operations, pending: Pending, timeout: object, lends: bool

@@ -1,28 +1,18 @@
 """Sends the requests for the first page of a blocking listing (`blocking_lists.py`).
 
-A listing of several groups takes one of two routes, which give the same guarantees:
-
-- *Separate:* each group's leader gets a request, and all are sent before a response is read.
-- *Combined:* the leader of one group gets a single request, and serves the other groups by follower
-  reads. Their read barriers share one message to each peer, so this costs much less.
-
-Combining does not suit large pages, distant nodes or a lagging follower. It is therefore used only
-after a listing that was small and quick, and is suspended when it has not paid off.
+Each group's leader gets a request, and all are sent before a response is read.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
-from random import Random
 from typing import TYPE_CHECKING, Final
 
 from labrpc.clock import monotonic
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
 from raft.types import GroupId
-from shardkv.client.compact_pages import SMALL_PAGE_ROWS
 from shardkv.client.engine.leaders import LATE_SECONDS_MIN, Leaders
 from shardkv.protocol.compact_lists import (
     LIST_COMPACT,
@@ -41,11 +31,6 @@ if TYPE_CHECKING:
     from labrpc.grpc.client.blocking import BlockingConnection
     from labrpc.grpc.client.blocking_pool import BlockingPool
 
-QUICK_SECONDS: Final = 0.01
-SUSPENSION_FACTOR: Final = 20
-"""A slow or large combined request suspends combining for this many times its duration."""
-SUSPENSION_SECONDS: Final = 30.0
-"""A failed one suspends it for this long, because the node may lag in a group or not have it."""
 _CAUSED_BY_KEYS: Final = (LOCKED, ReadRejection(ReadFailureReason.REPLY_FULL))
 
 
@@ -62,7 +47,6 @@ class LeaderPages:
 
     Args:
         is_replaced: Returns whether a leader that has been silent since a time has a successor.
-        rng: Spreads the combined requests of different clients over the nodes.
     """
 
     def __init__(
@@ -70,52 +54,20 @@ class LeaderPages:
         leaders: Leaders,
         pool: "BlockingPool",
         is_replaced: Callable[[GroupId, Address, float], bool],
-        rng: Random,
     ) -> None:
         self._leaders = leaders
         self._pool = pool
         self._is_replaced = is_replaced
         self._loop = asyncio.get_running_loop()
-        self._group_choice = rng.getrandbits(16)
-        # These only choose the route, so races between threads are harmless.
-        self._was_cheap = False
-        self._suspended_until = -inf
 
     def fetch(self, request: CompactRequest, seconds: float) -> CompactPage | None:
         """See `blocking_lists.FetchPages`."""
-        if not request.others:
-            return self._fetch([request], seconds)
-        started = monotonic()
         first, prefix, after, bounds, others = request
-        groups = [first, *others]
-        combines = self._was_cheap and started >= self._suspended_until
-        if combines:
-            first = groups.pop(self._group_choice % len(groups))
-            requests = [CompactRequest(first, prefix, after, bounds, tuple(groups))]
-        else:
-            requests = [CompactRequest(options, prefix, after, bounds) for options in groups]
-        try:
-            page = self._fetch(requests, seconds)
-        except PagesUnavailable as error:
-            if not combines or isinstance(error, PrefixUnavailable):
-                raise
-            now = monotonic()
-            self._suspended_until = now + SUSPENSION_SECONDS
-            if now - started > QUICK_SECONDS:
-                raise
-            return None  # The leaders may be able to serve the next listing, so do not pause.
-        if page is not None:
-            took = monotonic() - started
-            self._was_cheap = took <= QUICK_SECONDS and len(page.keys) <= SMALL_PAGE_ROWS
-            if combines and not self._was_cheap:
-                self._suspended_until = started + SUSPENSION_FACTOR * took
-        return page
-
-    def _fetch(self, requests: Sequence[CompactRequest], seconds: float) -> CompactPage | None:
+        requests = [CompactRequest(options, prefix, after, bounds) for options in (first, *others)]
         connections: list[BlockingConnection] = []
         try:
-            for request in requests:
-                self._borrow(request.options.gid, connections)
+            for each in requests:
+                self._borrow(each.options.gid, connections)
             if len(connections) < len(requests):
                 return None
             return self._exchange(requests, connections, seconds)

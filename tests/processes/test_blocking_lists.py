@@ -14,7 +14,7 @@ import shardkv
 from labrpc.grpc.client import blocking_pool
 from labrpc.grpc.client.blocking import BlockingConnection
 from shardkv import Delete, Put
-from shardkv.client import blocking_lists, leader_pages
+from shardkv.client import blocking_lists
 from shardkv.client.clerk import Clerk
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import ListReply, ShardPage, encode_list_reply
@@ -147,8 +147,7 @@ def test_invalid_arguments_and_a_closed_store_raise_the_usual_errors(kv):
         next(rows)
 
 
-def test_groups_are_asked_in_one_request_or_else_in_parallel(cluster, monkeypatch):
-    monkeypatch.setattr(leader_pages, "QUICK_SECONDS", 3600)
+def test_groups_are_asked_in_parallel(cluster, monkeypatch):
     steps = []
 
     def record(method):
@@ -161,11 +160,6 @@ def test_groups_are_asked_in_one_request_or_else_in_parallel(cluster, monkeypatc
     record(BlockingConnection.send_request)
     record(BlockingConnection.receive_reply)
     with shardkv.connect(cluster.endpoints) as kv:
-        warm(kv, "none/")
-        warm(kv, "none/")
-        assert steps[-3:] == ["receive_reply", "send_request", "receive_reply"]
-
-        list_with_reply(kv, "none/", ListReply(Status.NO_SUCH_GROUP))
         warm(kv, "none/")
         assert steps[-4:] == ["send_request"] * 2 + ["receive_reply"] * 2
 
@@ -248,7 +242,6 @@ class Counters:
 @pytest.mark.release
 def test_listings_are_complete_and_current_under_faults_with_tls_and_users(tmp_path, monkeypatch):
     monkeypatch.setattr(blocking_lists, "PAUSE_SECONDS", 0)
-    monkeypatch.setattr(leader_pages, "SUSPENSION_SECONDS", 0.1)
     files = Authority(tmp_path / "ca").sign("node", ["IP:127.0.0.1", "localhost"])
     tls = variables(files)
     with running(tmp_path / "cluster", groups=2, settings=tls) as cluster:
@@ -288,8 +281,6 @@ def test_listings_are_complete_and_current_under_faults_with_tls_and_users(tmp_p
 @pytest.mark.timeout(300)
 def test_listings_are_complete_and_current_during_partitions(tmp_path, monkeypatch):
     monkeypatch.setattr(blocking_lists, "PAUSE_SECONDS", 0)
-    monkeypatch.setattr(leader_pages, "SUSPENSION_SECONDS", 0.1)
-    monkeypatch.setattr(leader_pages, "SUSPENSION_FACTOR", 0)
 
     def scenario(cluster, partitions):
         # The writer has its own client, so that the readers do not learn of new leaders from it.
