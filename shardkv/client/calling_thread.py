@@ -144,15 +144,6 @@ class CallingThread:
         self.transactions = BlockingTransactions(clerk, self._run, on_loop, self._unsent)
 
     @property
-    def pool(self) -> "BlockingPool":
-        return self._pool
-
-    @property
-    def is_crowded(self) -> bool:
-        """Whether a call by one more thread would use the engine."""
-        return len(self._threads) >= THREADS_MAX
-
-    @property
     def lists(self) -> "BlockingLists":
         if self._lists is None:
             self._lists = self._on_loop(self._new_lists)
@@ -282,12 +273,6 @@ class CallingThread:
             )  # fmt: skip
         else:
             self._write(Op.DELETE, key, b"", None, if_version, session, idempotency_key, timeout)
-
-    def delete_as_control(self, key: bytes, version: KeyVersion, timeout: float) -> None:
-        """Delete a key if it has this version, without waiting for admission."""
-        pending = build_write(self._unsent, _DELETE, key, b"", version, None, None, self._cluster)
-        pending.priority = CONTROL
-        self._hints.record_write(key, self._run(self._engine, pending, timeout), True)
 
     def add(
         self,

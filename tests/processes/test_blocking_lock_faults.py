@@ -17,8 +17,6 @@ from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.lock_worker import NAMES, PREFIX, Hold
 from tests.support.processes import ROOT, Cluster, environment, running, wait_for
 from tests.support.proxied_cluster import run_with_partitions
-from tests.support.shared_stores import without_leftovers
-from tests.support.thread_handoffs import hand_offs
 from tests.support.versions import RELEASE_0_7, version_of
 
 HOLDS = 30
@@ -132,9 +130,9 @@ def run_with_faults(directory: Path, faults: Sequence[str]) -> None:
         check(workers.finish())
 
         with shardkv.connect(cluster.endpoints, tls=tls, token=token) as kv:
-            wait_for(lambda: not hand_offs(lambda: use(kv, NAMES[0])), "a warm pool")
+            use(kv, NAMES[0])
             with pytest.raises(shardkv.PermissionDenied):
-                use(kv, f"outside{{{NAMES[0]}}}")  # The same shard, whose session is lent.
+                use(kv, f"outside{{{NAMES[0]}}}")  # The same shard, whose session is open.
 
 
 @pytest.mark.release
@@ -181,10 +179,3 @@ def test_locks_are_exclusive_throughout_an_upgrade_from_0_7(tmp_path: Path) -> N
     with running(tmp_path / "cluster", groups=2, settings=settings) as cluster:
         del cluster.settings["PYTHONPATH"]
         check_through(cluster, upgrade_each_node())
-
-
-@pytest.mark.release
-def test_a_free_lock_in_a_shared_store_needs_no_hand_off(tmp_path: Path) -> None:
-    with without_leftovers(tmp_path), shardkv.open(tmp_path / "store", shared=True, shards=1) as kv:
-        wait_for(lambda: not hand_offs(lambda: use(kv, "job")), "a warm pool")
-        assert kv.holder("job") is None

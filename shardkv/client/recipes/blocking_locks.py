@@ -1,7 +1,4 @@
-"""The blocking client's locks, which wrap those of `locks.py`.
-
-A cluster client first tries to acquire and release a lock on the calling thread (`free_locks.py`).
-"""
+"""The blocking client's locks, which wrap those of `locks.py`."""
 
 import asyncio
 import sys
@@ -26,7 +23,6 @@ from shardkv.errors import Closed, Forked, InvalidArgument, LockLost
 
 if TYPE_CHECKING:
     from shardkv.client.recipes.blocking_files import Files
-    from shardkv.client.recipes.free_locks import FreeLocks, ThreadClaim
 
 
 T = TypeVar("T")
@@ -51,7 +47,6 @@ class HeldLock:
         self.lost = threading.Event()
         self._wrapped = held
         self._on_loop = on_loop
-        self._thread_claim: ThreadClaim | None = None
 
     def _on_lost(self) -> None:
         self.lost.set()
@@ -73,28 +68,14 @@ class HeldLock:
             return self._release(self._on_loop)
         except BaseException:
             with suppress(Closed, Forked):
-                self._on_loop(Cleanup(self._abandon))
+                self._on_loop(Cleanup(self._wrapped.release))
             raise
 
     def _release(self, on_loop: LoopCaller) -> bool:
-        """Release the lock. After an exception, the caller must have the loop run `_abandon`."""
-        claim = self._thread_claim
-        was_held = None if claim is None else claim.try_release(self._wrapped)
-        if was_held is None:
-            was_held = on_loop(Cleanup(self._release_on_loop))
+        """Release the lock. After an exception, the caller must have the loop release it again."""
+        was_held = on_loop(Cleanup(self._wrapped.release))
+        # The store's own threads get None, because they cannot wait for the event loop.
         return not self.lost.is_set() if was_held is None else was_held
-
-    async def _release_on_loop(self) -> bool:
-        if self._thread_claim is None or self._thread_claim.adopt():
-            return await self._wrapped.release()
-        self._wrapped._mark_released()  # An earlier call deletes the claim on its own thread.
-        return True
-
-    async def _abandon(self) -> None:
-        """Release the lock, wherever an exception has interrupted a thread's use of it."""
-        await self._release_on_loop()
-        if self._thread_claim is not None and not self._thread_claim.adopt():
-            await self._thread_claim.withdraw()
 
     release.__doc__ = locks.HeldLock.release.__doc__
     txn = blocking_with_iterables(locks.HeldLock.txn)
@@ -128,7 +109,6 @@ class _Acquisition:
     """One use of a `Lock`, from entering its `with` block to leaving it."""
 
     held: HeldLock | None = None
-    _thread_claim: "ThreadClaim | None" = None
     _waiting: "asyncio.Task[Any] | None" = None
 
     def __init__(self, lock: locks.Lock, on_loop: LoopCaller, block: LockBlock) -> None:
@@ -136,25 +116,15 @@ class _Acquisition:
         self._on_loop = on_loop
         self.block = block
 
-    def acquire(self, free_locks: "FreeLocks | None") -> HeldLock:
+    def acquire(self) -> HeldLock:
         """Wait for the lock. After an exception, the caller must have the loop run `abandon`."""
-        own = self._lock.own(self.block)
-        if own is None and free_locks is not None:
-            claim = self._thread_claim = free_locks.new_claim(self._lock)
-            if claim is not None and (held := claim.try_acquire()) is not None:
-                self._hold(held)
-                free_locks.adopt_later(claim)
-        if self.held is None:
-            self._on_loop(self._acquire_on_loop, own)
+        self._on_loop(self._acquire_on_loop, self._lock.own(self.block))
         assert self.held is not None
-        if free_locks is not None and self.held._wrapped._claim.was_free:
-            free_locks.record_free(self._lock._prefix)
         self.block.record_held(self._lock._clerk, self.held._wrapped)
         return self.held
 
     def _hold(self, held: locks.HeldLock) -> None:
         wrapper = HeldLock(held, self._on_loop)
-        wrapper._thread_claim = self._thread_claim
         self.held = wrapper
         # Through the wrapper, the claim also keeps its store open while the lock is held.
         held._claim.on_lost = wrapper._on_lost
@@ -162,22 +132,17 @@ class _Acquisition:
     async def _acquire_on_loop(self, own: LockBlock | None) -> None:
         self._waiting = asyncio.current_task()
         try:
-            if (claim := self._thread_claim) is not None:
-                self._hold(await self._lock._acquire(claim.resume, claim.age))
-            else:
-                async with nullcontext() if own is None else own.guard_wait():
-                    self._hold(await self._lock._acquire())
+            async with nullcontext() if own is None else own.guard_wait():
+                self._hold(await self._lock._acquire())
         finally:
             self._waiting = None
 
     async def abandon(self) -> None:
         """Leave the lock's queue, however far the thread got."""
         if self.held is not None:
-            await self.held._abandon()
+            await self.held._wrapped.release()
         elif self._waiting is not None:
             self._waiting.cancel()  # The task then deletes its claim.
-        elif self._thread_claim is not None and not self._thread_claim.adopt():
-            await self._thread_claim.withdraw()
 
 
 class Lock:
@@ -205,7 +170,6 @@ class Lock:
         self._new_lock = make
         self._get_caller = get_caller
         self._bound_caller: LoopCaller | None = None
-        self._get_free_locks: Callable[[], FreeLocks | None] = lambda: None
         self._entered: _Acquisition | None = None
         if not lazy:
             self._bind()
@@ -231,7 +195,7 @@ class Lock:
             if self._in_use.setdefault(_USER, acquisition) is not acquisition:
                 raise InvalidArgument(locks.IN_USE_MESSAGE)
             self._entered = acquisition
-            return acquisition.acquire(self._get_free_locks())
+            return acquisition.acquire()
         except BaseException:  # Including Ctrl-C, or an exception from a signal handler.
             self._abandon(acquisition)
             raise

@@ -82,12 +82,11 @@ CLOCK_CHECK_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 0.05
 WITHDRAW_SECONDS: Final = 1.0
 """Maximum time that a client which gives up waits for its claim to be deleted."""
-UNKNOWN_OUTCOMES: Final = (OutcomeUnknown, SessionError)
+_UNKNOWN_OUTCOMES: Final = (OutcomeUnknown, SessionError)
 """Errors after which the claim may have been written."""
 IN_USE_MESSAGE: Final = (
     "this lock object is already held or being acquired; create another with lock()"
 )
-PutClaim = Callable[[], Awaitable[tuple["Claim", Awaitable[QueueStatus]]]]
 
 
 async def holder(clerk: "RecipeStore", name: object, timeout: float | None) -> Holder | None:
@@ -202,26 +201,19 @@ class Lock:
             if not existed and not is_failing:
                 raise LockLost
 
-    async def _acquire(self, resume: PutClaim | None = None, waited: float = 0.0) -> "HeldLock":
-        """Queue for the lock until it is held.
-
-        Args:
-            resume: Replaces the first `_put_claim`, if a calling thread has already done that.
-            waited: The seconds that the thread has spent on it.
-        """
+    async def _acquire(self) -> "HeldLock":
+        """Queue for the lock until it is held."""
         self._loop = asyncio.get_running_loop()
-        until = self._loop.time() + self._wait - waited
+        until = self._loop.time() + self._wait
         if self._wait == 0:
             await self._check_free()
         backoff, has_warned = Backoff(self._clerk._internals.rng), False
         while True:
             failure = None
-            putting = self._put_claim(until) if resume is None else resume()
-            resume = None
             try:
-                claim, queue_status = await putting
+                claim, queue_status = await self._put_claim(until)
             except ShardKVError as error:
-                if not error.retriable and not isinstance(error, UNKNOWN_OUTCOMES):
+                if not error.retriable and not isinstance(error, _UNKNOWN_OUTCOMES):
                     raise
                 failure = error
             # The caller asked for the lock, not for the outcome of one claim.
@@ -272,7 +264,6 @@ class Lock:
         while True:
             found = await queue_status
             if found is QueueStatus.FIRST:
-                claim.was_free = is_first_poll
                 return await claim.confirm()
             if found is QueueStatus.BEHIND:
                 if claim.lost.is_set() or self._loop.time() >= until:
@@ -285,17 +276,11 @@ class Lock:
                 self._prefix, claim.key, until - self._loop.time()
             )
 
-    def _new_key(self) -> bytes:
-        return self._prefix + self._clerk._internals.rng.randbytes(16).hex().encode()
-
-    def _put_timeout(self, remaining: float) -> float:
-        return min(self._ttl, max(remaining, QUERY_SECONDS))
-
     async def _put_claim(self, until: float) -> tuple["Claim", Awaitable[QueueStatus]]:
         """Put a claim, and query its position in the queue in parallel."""
-        key = self._new_key()
+        key = self._prefix + self._clerk._internals.rng.randbytes(16).hex().encode()
         sent = self._clerk._internals.clock()
-        seconds = self._put_timeout(until - self._loop.time())
+        seconds = min(self._ttl, max(until - self._loop.time(), QUERY_SECONDS))
         putting = asyncio.ensure_future(
             self._clerk.put(key, self._value, ttl=self._ttl, timeout=seconds)
         )
@@ -308,16 +293,14 @@ class Lock:
         token: KeyVersion | None = None
         try:
             token = await wait_shielded(putting)
-        except (*UNKNOWN_OUTCOMES, asyncio.CancelledError) as error:
+        except (*_UNKNOWN_OUTCOMES, asyncio.CancelledError) as error:
             failure = error
         else:
-            claim = Claim(self._clerk, key, token, self._ttl, sent)
-            claim.start_renewing()
-            return claim, queue_status
+            return Claim(self._clerk, key, token, self._ttl, sent), queue_status
         finally:
             if token is None:
                 queue_status.cancel()
-        await start_cleanup(self._withdraw(putting, key))
+        await _start_cleanup(self._withdraw(putting, key))
         raise failure
 
     async def _withdraw(self, putting: "asyncio.Future[KeyVersion]", key: bytes) -> None:
@@ -325,7 +308,7 @@ class Lock:
         (found,) = await asyncio.gather(putting, return_exceptions=True)
         if isinstance(found, Unavailable):
             return  # The put was definitely not applied.
-        await discard_claim(self._clerk, key, None, self._ttl)
+        await _discard_claim(self._clerk, key, None, self._ttl)
 
     async def _watch_until_first(self, claim: "Claim", until: float) -> bool:
         """List and watch the queue until the claim is first. Return False if it is gone."""
@@ -383,13 +366,11 @@ def _held_error(key: bytes, value: bytes | None) -> LockTimeout:
 
 
 class Claim:
-    """A client's entry in a lock's queue. It may be created in any thread.
+    """A client's entry in a lock's queue, which is renewed in the background.
 
     Attributes:
         lost: Set when the claim is gone or must be assumed to be gone.
         on_lost: Called once, on the event loop, when `lost` is set.
-        period: The seconds between renewals.
-        was_free: Whether the leader's first response said that no other claim is ahead.
     """
 
     def __init__(
@@ -399,17 +380,11 @@ class Claim:
         self.token = token
         self.lost = asyncio.Event()
         self.on_lost: Callable[[], None] | None = None
-        self.was_free = False
-        self.period = min(ttl / RENEWALS, RENEW_SECONDS_MAX)
         self._clerk = clerk
         self._ttl = ttl
         self._validity = ClaimValidity(ttl, sent)
         self._wait_timeout: asyncio.Timeout | None = None
-        self._renewing: asyncio.Task[None] | None = None
         self._renewals: set[asyncio.Task[None]] = set()
-
-    def start_renewing(self) -> None:
-        """Renew the claim in the background until it is lost or leaves the queue."""
         self._renewing = start_background_task(
             self._renew(), "lock renewal failed; the lock will be lost"
         )
@@ -462,7 +437,7 @@ class Claim:
 
     async def _renew(self) -> None:
         """Start each renewal on schedule, even if earlier ones are pending, and detect loss."""
-        clock, period = self._clerk._internals.clock, self.period
+        clock, period = self._clerk._internals.clock, min(self._ttl / RENEWALS, RENEW_SECONDS_MAX)
         sent_at = self._validity.sent
         while not self.lost.is_set():
             is_answered = self._validity.sent >= sent_at
@@ -502,7 +477,7 @@ class Claim:
     async def give_up(self) -> None:
         """Leave the queue. If the delete fails, the claim expires."""
         self._stop_renewing()
-        await start_cleanup(discard_claim(self._clerk, self.key, self.token, self._ttl))
+        await _start_cleanup(_discard_claim(self._clerk, self.key, self.token, self._ttl))
 
     async def release(self) -> bool:
         """Leave the queue, and return whether the claim still existed."""
@@ -516,11 +491,10 @@ class Claim:
     def _stop_renewing(self) -> None:
         """Cancel renewals, which would otherwise find the claim deleted and report it as lost."""
         for task in (self._renewing, *self._renewals):
-            if task is not None:
-                task.cancel()
+            task.cancel()
 
 
-async def start_cleanup(work: Work) -> None:
+async def _start_cleanup(work: Work) -> None:
     """Run `work` in the background, but wait up to `WITHDRAW_SECONDS` for it first.
 
     A caller that gives up often closes the store next, after which nothing could be sent.
@@ -531,7 +505,7 @@ async def start_cleanup(work: Work) -> None:
             await wait_shielded(task)
 
 
-async def discard_claim(
+async def _discard_claim(
     clerk: "RecipeStore", key: bytes, token: KeyVersion | None, seconds: float
 ) -> None:
     await _delete_claim(clerk, key, token, seconds)
@@ -617,13 +591,9 @@ class HeldLock(Fenced):
         """Release the lock now. Return False if it had already been lost, and True otherwise."""
         if self._released:
             return True
-        self._mark_released()
-        return await self._claim.release() and not self.lost.is_set()
-
-    def _mark_released(self) -> None:
-        """Stop being sure of the lock. This must precede the delete of its claim."""
-        self._released = True
+        self._released = True  # This must precede the delete of the claim.
         self._claim.on_lost = None
+        return await self._claim.release() and not self.lost.is_set()
 
 
 class _GuardedTask:

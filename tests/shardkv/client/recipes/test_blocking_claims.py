@@ -1,4 +1,4 @@
-"""Tests for locks that the calling thread acquires and releases, against a node in this process."""
+"""Tests that a blocking client's lock leaves no claim behind, against a node in this process."""
 
 import asyncio
 import gc
@@ -20,16 +20,13 @@ import pytest
 import shardkv
 from labrpc.calls import CALLER, CONTROL, NORMAL
 from labrpc.errors import Refused
-from labrpc.grpc.client import blocking_pool
 from shardkv import Closed, Forked, InvalidArgument, LockLost, LockTimeout, Store
-from shardkv.client import calling_thread
 from shardkv.client.engine import operation
-from shardkv.client.recipes import free_locks, locks
+from shardkv.client.recipes import locks
 from shardkv.protocol.kv import KV, KV_3
 from shardkv.protocol.locks import QUEUE
 from tests.support.interleaving import before_every_line
 from tests.support.processes import wait_for
-from tests.support.thread_handoffs import hand_offs
 from tests.support.threaded_nodes import ThreadedNode, threaded_node
 from tests.support.wire import until
 
@@ -73,10 +70,7 @@ class Client:
         skipped, clock = [0.0], internals.clock
         internals.clock = lambda: clock() + sum(skipped)
         self.skip = skipped.append
-        self.warm()
-
-    def warm(self) -> None:
-        wait_for(lambda: not hand_offs(lambda: use(self.kv.lock("warm"))), "a warm pool", pause=0)
+        use(self.kv.lock("warm"))
 
     def lock(self, **options: Any) -> shardkv.Lock:
         return self.kv.lock(self.name, **{"ttl": DAY} | options)
@@ -90,16 +84,12 @@ class Client:
 
         return self.kv._on_loop(call)
 
-    def sweep(self) -> None:
-        self.on_loop(self.kv._free_locks()._adopt_all)
-
     def tasks(self, name: str) -> int:
         tasks = self.on_loop(lambda: [task for task in self.kv._running._tasks if not task.done()])
         return sum(getattr(task.get_coro(), "__name__", "") == name for task in tasks)
 
     def wait_until_released(self) -> None:
         wait_for(lambda: not self.claims() and not self.tasks("_renew"), "a release", pause=0.001)
-        assert not self.kv._free_locks().unadopted
 
 
 def use(lock: shardkv.Lock) -> int:
@@ -114,17 +104,7 @@ def requests(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Requests]:
 
 
 @pytest.fixture
-def sweeps() -> bool:
-    """Whether the timer sweeps. Otherwise, only the test does."""
-    return False
-
-
-@pytest.fixture
-def client(requests: Requests, sweeps: bool, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    monkeypatch.setattr(operation, "LOAN_SECONDS_MAX", 0)
-    monkeypatch.setattr(blocking_pool, "MISSES_PER_DIAL", 1)
-    if not sweeps:
-        monkeypatch.setattr(free_locks.FreeLocks, "_sweep", lambda _: asyncio.sleep(DAY))
+def client(requests: Requests) -> Iterator[Client]:
     requests.reset()
     made = Client(requests)
     with made.kv:
@@ -134,27 +114,24 @@ def client(requests: Requests, sweeps: bool, monkeypatch: pytest.MonkeyPatch) ->
 # The ordinary case
 
 
-@pytest.mark.timing  # A slow reply makes the event loop take over.
-def test_a_free_lock_takes_three_requests_and_no_hand_off(
-    client: Client, requests: Requests
-) -> None:
-    reused, tokens = client.lock(), []
+def test_a_free_lock_takes_three_requests(client: Client, requests: Requests) -> None:
+    reused = client.lock()
 
-    assert not hand_offs(lambda: tokens.extend(map(use, [reused, reused, client.lock(wait=1)])))
+    tokens = list(map(use, [reused, reused, client.lock(wait=1)]))
 
     assert tokens == sorted(set(tokens))
     assert sorted(requests.seen) == sorted([(KV_3, NORMAL), (QUEUE, NORMAL), (KV, CONTROL)] * 3)
     assert not client.claims()
 
 
-@pytest.mark.timing
 def test_the_query_does_not_cost_another_round_trip(client: Client, requests: Requests) -> None:
     async def wait_for_query(serve: Serve) -> bytes:
         await until(lambda: (QUEUE, NORMAL) in requests.seen)
         return await serve()
 
     requests.faults[KV_3].append(wait_for_query)
-    assert not hand_offs(partial(use, client.lock()))
+    use(client.lock())
+    assert requests.seen.count((KV_3, NORMAL)) == 1
 
 
 def test_a_held_lock_has_its_value_and_rejects_its_own_thread(client: Client) -> None:
@@ -180,37 +157,17 @@ def test_waiters_keep_their_claims_and_their_order(client: Client) -> None:
             waiters = []
             for _ in range(3):
                 waiters.append(threads.submit(use, client.lock()))
-                wait_for(lambda: client.tasks("_renew") == len(waiters), "a renewed claim")
+                wait_for(lambda: client.tasks("_renew") == 1 + len(waiters), "a renewed claim")
             versions = sorted(client.kv.get_row(key).version for key in client.claims())
             assert not any(waiter.done() for waiter in waiters)
         assert [waiter.result() for waiter in waiters] == versions[1:]
 
 
-def test_a_contended_lock_uses_the_event_loop_until_it_is_found_free(client: Client) -> None:
-    with client.lock(), ThreadPoolExecutor(1) as thread, pytest.raises(LockTimeout):
-        thread.submit(use, client.lock(wait=0.01)).result()
-
-    assert hand_offs(partial(use, client.lock())) == 2
-    wait_for(lambda: not hand_offs(partial(use, client.lock())), "a lock without a hand-off")
-
-
-def test_locks_use_the_event_loop_for_a_while_after_a_crowd_of_threads(client: Client) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(calling_thread, "THREADS_MAX", 0)
-        patch.setattr(free_locks, "CROWDED_LOCKS", 3)
-        use(client.lock())
-
-    assert hand_offs(partial(use, client.lock())) == 2
-    client.warm()
-
-
-@pytest.mark.parametrize("sweeps", [True])
-def test_the_shortest_ttl_is_renewed_and_an_idle_client_has_no_timer(client: Client) -> None:
+def test_the_shortest_ttl_is_renewed(client: Client) -> None:
     for _ in range(2):
         with client.lock(ttl=5) as held:
             client.skip(3.8)
             wait_for(lambda: held.sure, "a renewal")
-        wait_for(lambda: not client.tasks("_sweep"), "the last sweep")
         client.wait_until_released()
 
 
@@ -228,16 +185,15 @@ def test_a_claim_that_was_overwritten_is_lost_and_spared(client: Client, notice:
                 held.put("unfenced", "1")
         elif notice == "renewal":
             client.skip(locks.RENEW_SECONDS_MAX)
-            client.sweep()
         assert notice == "exit" or held.lost.wait(10)
     assert (client.kv.get(key), client.kv.get("unfenced")) == (b"taken", None)
 
 
-def test_a_holder_that_was_suspended_before_the_sweep_has_lost(client: Client) -> None:
+def test_a_holder_that_was_suspended_has_lost(client: Client) -> None:
     with pytest.raises(LockLost), client.lock(ttl=5) as held:
         client.skip(4.6)
-        assert not held.sure
-    assert held.lost.is_set() and not client.claims()
+        assert not held.sure and held.lost.wait(10)
+    assert not client.claims()
 
 
 # Lost and late messages
@@ -305,7 +261,7 @@ def test_a_put_with_an_unknown_outcome_is_withdrawn(
 def test_a_delete_continues_after_the_block_has_stopped_waiting(
     client: Client, requests: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(free_locks, "RELEASE_SECONDS", 0.1)
+    monkeypatch.setattr(locks, "RELEASE_SECONDS", 0.1)
     requests.faults[KV].extend([lose_request] * 1000)
     use(client.lock())
     requests.faults.clear()
@@ -363,7 +319,7 @@ def run_with_action(
 
 
 def check_interrupts(client: Client, path: str, error: type[BaseException], files: str) -> None:
-    lock, raised = client.lock(wait=0 if path == "event loop" else None), []
+    lock, raised = client.lock(wait=0 if path == "no wait" else None), []
     unprotected: list[int] = []
 
     def interrupt() -> None:
@@ -380,58 +336,29 @@ def check_interrupts(client: Client, path: str, error: type[BaseException], file
     def work() -> None:
         try:
             with lock as held:
-                if path == "adopted":
-                    client.sweep()
-                elif path == "early release":
+                if path == "early release":
                     held.release()
         except error as caught:
             assert caught is raised.pop()
 
     for step in count():
-        with pytest.MonkeyPatch.context() as patch:
-            if path == "resumed":
-                patch.setattr(free_locks, "SWEEP_SECONDS", DAY)
-            if not run_with_action(work, step, interrupt, files):
-                break
+        if not run_with_action(work, step, interrupt, files):
+            break
         assert not raised, f"the interrupt at step {step} was swallowed"
         client.wait_until_released()
-        client.kv._free_locks()._contended.clear()
-        client.warm()
     assert step > 30
 
 
 @pytest.mark.patches
-@pytest.mark.parametrize("path", ["free", "early release", "adopted", "resumed", "event loop"])
+@pytest.mark.parametrize("path", ["free", "early release", "no wait"])
 def test_an_interrupt_at_any_line_of_the_lock_leaves_no_claim(client: Client, path: str) -> None:
     check_interrupts(client, path, TimeoutError, "/recipes/")
 
 
 @pytest.mark.release
 @pytest.mark.patches
-@pytest.mark.parametrize(
-    ("path", "files"),
-    [("free", "/calling_thread.py"), ("free", "/grpc/client/"), ("resumed", "/loop_thread.py")],
-)
-def test_an_interrupt_at_any_line_of_a_request_leaves_no_claim(
-    client: Client, path: str, files: str
-) -> None:
-    check_interrupts(client, path, KeyboardInterrupt, files)
-
-
-def test_a_sweep_at_any_line_leaves_one_owner(client: Client, requests: Requests) -> None:
-    lock = client.lock()
-
-    def work() -> None:
-        with lock:
-            assert client.tasks("_renew") + len(client.kv._free_locks().unadopted) == 1
-
-    for step in count():
-        requests.seen.clear()
-        if not run_with_action(work, step, client.sweep):
-            break
-        assert requests.seen.count((KV, CONTROL)) == 1, step
-        client.wait_until_released()
-    assert step > 30
+def test_an_interrupt_at_any_line_of_a_hand_off_leaves_no_claim(client: Client) -> None:
+    check_interrupts(client, "free", KeyboardInterrupt, "/loop_thread.py")
 
 
 def test_a_second_thread_at_any_line_is_refused_or_gets_its_own_claim(client: Client) -> None:
@@ -449,7 +376,6 @@ def test_a_second_thread_at_any_line_is_refused_or_gets_its_own_claim(client: Cl
         for step in count():
             if not run_with_action(work, step, enter_too):
                 break
-            client.kv._free_locks()._contended.clear()
             client.wait_until_released()
     assert outcomes - {LockTimeout} == {type(None), InvalidArgument}
 
@@ -461,7 +387,7 @@ def test_a_second_release_at_any_line_deletes_nothing(client: Client, requests: 
             if not run_with_action(held.release, step, held.release):
                 break
         assert requests.seen.count((KV, CONTROL)) == 1, step
-    assert step > 5
+    assert step > 2
 
 
 # Greenlets, forks, finalizers and closing
@@ -521,11 +447,8 @@ def test_a_finalizer_on_the_event_loop_releases_the_lock(client: Client) -> None
         client.on_loop(partial(use, client.lock()))
 
 
-@pytest.mark.parametrize("is_adopted", [False, True])
-def test_closing_the_store_ends_the_tasks_of_a_held_lock(client: Client, is_adopted: bool) -> None:
+def test_closing_the_store_ends_the_tasks_of_a_held_lock(client: Client) -> None:
     with pytest.raises(Closed), client.lock():
-        if is_adopted:
-            client.sweep()
         client.kv.close()
     assert all(task.done() for task in client.kv._running._tasks)
     with pytest.raises(Closed):
