@@ -101,7 +101,7 @@ class CompactRequest(NamedTuple):
     after: bytes | None
     bounds: Bounds
     others: tuple[PageOptions, ...] = ()
-    """The other groups of a combined request. Only clients of 0.8.0 send one to a node."""
+    """The other groups of the listing. Only a 0.8.0 client sends them, in a combined request."""
 
     def expand(self) -> RangeFrame:
         """Return the equivalent `list.range` request to the first group."""
