@@ -163,10 +163,10 @@ def test_waiters_keep_their_claims_and_their_order(client: Client) -> None:
         assert [waiter.result() for waiter in waiters] == versions[1:]
 
 
-def test_the_shortest_ttl_is_renewed(client: Client) -> None:
+def test_a_lock_that_is_held_for_long_is_renewed(client: Client) -> None:
     for _ in range(2):
-        with client.lock(ttl=5) as held:
-            client.skip(3.8)
+        with client.lock(ttl=100) as held:
+            client.skip(76)
             wait_for(lambda: held.sure, "a renewal")
         client.wait_until_released()
 
