@@ -281,7 +281,7 @@ def unlimited_concurrent_deletes(patch: pytest.MonkeyPatch) -> None:
 
 
 def propagate_claim_errors(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(locks, "UNKNOWN_OUTCOMES", ())
+    patch.setattr(locks, "_UNKNOWN_OUTCOMES", ())
 
 
 def assume_still_inside_block(patch: pytest.MonkeyPatch) -> None:
