@@ -4,6 +4,7 @@ The nodes and a gateway or client of a release store the data. For a gateway, a 
 receives the same commands and serves as the model.
 """
 
+import re
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -160,10 +161,12 @@ def test_ranges_and_indexes_wait_for_the_last_node_and_then_cover_a_0_8_0_client
         wait_for(rounds, "the old client's first write")
         for name in cluster.nodes:
             if name == "n3":
-                with pytest.raises(shardkv.Unavailable, match="n3 runs an older"):
+                # If the old node is a leader, the client knows only its address.
+                old_node = f"(n3|{re.escape(cluster.nodes[name].client)}) runs an older"
+                with pytest.raises(shardkv.Unavailable, match=old_node):
                     kv.transact(record_tokens, timeout=2)
                 assert "seen" not in kv
-                with pytest.raises(shardkv.Unavailable, match="n3 runs an older"):
+                with pytest.raises(shardkv.Unavailable, match=old_node):
                     users.create_index("team", timeout=1)
             cluster.kill(name)
             cluster.restart(name)
