@@ -44,8 +44,14 @@ def test_unread_calls_run_after_a_release_but_not_after_a_reset(host, reset):
             shelf.hold.set()
             await running
 
-            unread = put(b"unread")
-            await until(lambda: sockets.unread_bytes(peer) > 1000)
+            # A read that gRPC had scheduled before the suspension may still take a call.
+            for key in (b"first", b"second", b"third"):
+                unread = put(key)
+                await until(lambda call=unread: call.done() or sockets.unread_bytes(peer) > 1000)
+                await asyncio.wait([unread], timeout=0.05)
+                if not unread.done():
+                    break
+            assert not unread.done()
             sockets.release(peer, reset=reset)
             await asyncio.wait([unread])
 
@@ -53,7 +59,7 @@ def test_unread_calls_run_after_a_release_but_not_after_a_reset(host, reset):
             if reset:  # gRPC fails the call before it takes the connection out of use.
                 await until(lambda: channel.get_state() != grpc.ChannelConnectivity.READY)
             await put(b"later")
-            assert (b"unread" in shelf.rows) != reset
+            assert (key in shelf.rows) != reset
         await transport.close()
 
     run(scenario())
