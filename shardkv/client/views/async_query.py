@@ -43,6 +43,9 @@ class Query(BaseQuery[V]):
     def __aiter__(self) -> AsyncIterator[tuple[str, V]]:
         return self.items()
 
+    def __iter__(self) -> NoReturn:
+        raise TypeError("iterate over an asyncio query with `async for`")
+
     def __bool__(self) -> NoReturn:
         raise TypeError("an asyncio query has no truth value; use `await query.first()`")
 

@@ -7,7 +7,7 @@ the client's cached catalog, and reads the catalog again if that fails.
 from typing import Generic, NoReturn, Self, TypeVar
 
 from shardkv.client.indexes.catalogs import Catalog, IndexClient
-from shardkv.client.indexes.plans import Conditions, Plan, plan
+from shardkv.client.indexes.plans import OPERATORS, Conditions, Plan, plan
 from shardkv.client.listing import ListPage
 from shardkv.client.txn import optimistic
 from shardkv.client.views.records import ViewPage
@@ -38,6 +38,10 @@ class BaseQuery(Generic[V]):
             "dict(query.items())"
         )
 
+    def __contains__(self, key: object) -> NoReturn:
+        # Python would compare the key with each pair of a key and its record, and never find it.
+        raise TypeError("a query does not support `in`; use `key in query.keys()`")
+
     def order_by(self, field: str) -> Self:
         """Return the same query in the order of a field, or in reverse with `"-field"`.
 
@@ -62,8 +66,18 @@ class BaseQuery(Generic[V]):
             return plan(self._schema.prefix, catalog.indexes, self._conditions)
         except NoIndex:
             for field in self._conditions.fields:  # Do not advise a call that would fail.
-                self._schema.check_indexable(field)
+                self._check_indexable(field)
             raise
+
+    def _check_indexable(self, field: str) -> None:
+        try:
+            self._schema.check_indexable(field)
+        except InvalidArgument as error:
+            if "." not in field:
+                raise
+            # An unknown comparison, as in `year__ge`, looks like a nested field.
+            known = ", ".join(f"__{operator}" for operator in OPERATORS)
+            raise InvalidArgument(f"{error} (the comparisons are {known})") from None
 
     def _check_pageable(self) -> None:
         if self._rw_set is not None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import operator
+from dataclasses import dataclass
 from itertools import islice
 from random import Random
 
@@ -190,5 +191,37 @@ def test_the_asyncio_client_returns_the_same(seed):
             await compare(view)
             assert await view.indexes() == [(("x", "in.y"), False, "ready")]
             assert await view.drop_index("x", "in.y")
+
+    asyncio.run(main())
+
+
+def test_in_is_refused_because_a_key_would_never_equal_a_pair(store):
+    view = store.view("loan/")
+    view.create_index("member")
+    view["dune"] = {"member": "ada"}
+    query = view.where(member="ada")
+
+    with pytest.raises(TypeError, match=r"key in query\.keys\(\)"):
+        assert "dune" in query
+
+    keys = query.keys()
+    assert "dune" in keys
+    assert view.drop_index("member")
+
+
+def test_an_unknown_comparison_is_answered_with_the_known_ones(store):
+    @dataclass
+    class Book:
+        year: int
+
+    with pytest.raises(shardkv.InvalidArgument, match="__gt, __gte, __lt, __lte, __startswith"):
+        store.view("book/", Book).where(year__ge=1960).first()
+
+
+def test_a_plain_loop_over_an_asyncio_query_is_answered_with_async_for():
+    async def main():
+        async with aio.open(":memory:", shards=4) as kv:
+            with pytest.raises(TypeError, match="async for"):
+                list(kv.view("loan/").where(member="ada"))
 
     asyncio.run(main())
