@@ -14,6 +14,8 @@ from typing import Final
 from labrpc.system.descriptors import close_now
 
 # Python lacks these names if it was built with old headers.
+_MFD_CLOEXEC: Final = 0x01
+_MFD_ALLOW_SEALING: Final = 0x02
 _F_ADD_SEALS: Final = 1033
 _SEAL_SEAL: Final = 0x01
 _SEAL_SHRINK: Final = 0x02
@@ -30,10 +32,8 @@ def create_sealed(name: str, size: int) -> tuple[int, mmap.mmap]:
     Raises:
         OSError: The system cannot provide such memory.
     """
-    if sys.platform != "linux" or not hasattr(os, "memfd_create"):
-        raise OSError(errno.ENOSYS, "this system or build of Python has no memfd_create")
     with ExitStack() as on_failure:
-        descriptor = os.memfd_create(name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = _memfd_create(name, _MFD_CLOEXEC | _MFD_ALLOW_SEALING)
         on_failure.callback(close_now, descriptor)
         os.ftruncate(descriptor, size)
         memory = on_failure.enter_context(mmap.mmap(descriptor, size))
@@ -41,6 +41,25 @@ def create_sealed(name: str, size: int) -> tuple[int, mmap.mmap]:
         fcntl.fcntl(descriptor, _F_ADD_SEALS, seals)
         on_failure.pop_all()
     return descriptor, memory
+
+
+def _memfd_create(name: str, flags: int) -> int:
+    """Make the call through the C library if Python lacks it, as conda's builds do."""
+    if sys.platform != "linux":
+        raise OSError(errno.ENOSYS, "this system has no memfd_create")
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, flags)
+    try:
+        import ctypes
+
+        create = ctypes.CDLL(None, use_errno=True).memfd_create
+    except (ImportError, AttributeError) as error:
+        raise OSError(errno.ENOSYS, f"cannot call memfd_create: {error}") from error
+    descriptor: int = create(name.encode(), flags)
+    if descriptor < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return descriptor
 
 
 def send_descriptor(connection: socket.socket, message: bytes, descriptor: int) -> None:

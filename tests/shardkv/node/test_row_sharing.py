@@ -1,6 +1,7 @@
 """Tests for the handover of the row table, with a node and its clients in one process."""
 
 import asyncio
+import errno
 import mmap
 import os
 import time
@@ -70,10 +71,14 @@ def test_repeated_gets_do_not_reach_the_node(tmp_path: Path, monkeypatch) -> Non
     run_steadily(main())
 
 
+def refuse(*_: object) -> int:
+    raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+
 @pytest.mark.parametrize("obstacle", ["no memfd", "another label"])
 def test_gets_go_to_the_node_without_a_usable_table(obstacle, tmp_path: Path, monkeypatch) -> None:
     if obstacle == "no memfd":
-        monkeypatch.delattr(os, "memfd_create")
+        monkeypatch.setattr(os, "memfd_create", refuse, raising=False)
     else:
         monkeypatch.setattr(row_server, "table_label", lambda *_: b"another release")
 
@@ -84,8 +89,12 @@ def test_gets_go_to_the_node_without_a_usable_table(obstacle, tmp_path: Path, mo
     run_steadily(main())
 
 
-def test_a_client_cannot_change_the_memory() -> None:
+@pytest.mark.parametrize("is_like_conda", [False, True])
+def test_a_client_cannot_change_the_memory(is_like_conda, monkeypatch) -> None:
+    if is_like_conda:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
     descriptor, memory = create_sealed("test", 4096)
+    assert not os.get_inheritable(descriptor)
     with memory, os.fdopen(descriptor, "r+b", buffering=0) as file:
         for change in (
             lambda: file.write(b"x"),
