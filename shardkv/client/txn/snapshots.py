@@ -116,13 +116,13 @@ async def snapshot(
 
 
 async def snapshot_range(
-    clerk: TransactionStore,
-    prefix: bytes | str,
-    start: bytes | str | None,
-    end: bytes | str | None,
-    timeout: float | None,
+    clerk: TransactionStore, prefix: Any, start: Any, end: Any, timeout: Any
 ) -> dict[bytes, Row]:
-    """Implement `Clerk.snapshot` for a range, as a transaction that only lists it."""
+    """Implement `Clerk.snapshot` for a range, as a transaction that only lists it.
+
+    The arguments are not validated yet, and narrower types would make the compiled build raise
+    `TypeError` instead of `InvalidArgument`.
+    """
     try:
         listed = await transact(
             clerk, lambda t: t.list(prefix, start=start, end=end), timeout, reserves_at_once=True

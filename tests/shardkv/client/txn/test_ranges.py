@@ -261,6 +261,7 @@ def test_invalid_arguments_are_refused(kv: shardkv.Store) -> None:
         with pytest.raises(InvalidArgument):
             kv.transact(lambda t, given=arguments: t.list(**given))
     snapshots: list[dict[str, Any]] = [{}, {"keys": ["a"], "prefix": "a"}, {"prefix": ["a"]}]
+    snapshots += [{"start": 1}, {"end": 1}, {"prefix": "a", "timeout": "1"}]
     for arguments in snapshots:
         with pytest.raises(InvalidArgument):
             kv.snapshot(**arguments)
