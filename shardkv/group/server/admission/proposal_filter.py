@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raft.host.replica import Replica
+from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.group.server.range_fairness import RangeFairness, Writer
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -65,15 +65,15 @@ class ProposalFilter:
     and lets older requests on a range go first (`reservations.py`). Each replica has one instance.
 
     Args:
-        replica: Provides the rows that the state machine has applied.
+        rows: Returns the rows that the state machine has applied.
     """
 
-    def __init__(self, machine: StoreMachine, routing: Routing, replica: Replica) -> None:
+    def __init__(self, machine: StoreMachine, routing: Routing, rows: Callable[[], Reader]) -> None:
         self._machine = machine
         self._routing = routing
-        self._replica = replica
+        self._rows = rows
         self._loop = asyncio.get_running_loop()
-        self.fairness = RangeFairness(machine, lambda: replica.store.reader, self._loop.time)
+        self.fairness = RangeFairness(machine, rows, self._loop.time)
         self._reservations = self.fairness.reservations
         self._paused_until = 0.0  # loop time in seconds
         self.on_prepare: Callable[[TransactionId], None] | None = None
@@ -122,11 +122,9 @@ class ProposalFilter:
                 return LOCKED  # only new parts are deferred; existing ones can still finish
         if isinstance(command, Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare):
             conflict = self._check_conflicts(command)
-            if conflict is not None and machine.is_fresh(self._replica.store.reader, command):
+            if conflict is not None and machine.is_fresh(self._rows(), command):
                 return conflict
-        if isinstance(command, DeleteRange) and machine.is_unsafe_at_level(
-            self._replica.store.reader, command
-        ):
+        if isinstance(command, DeleteRange) and machine.is_unsafe_at_level(self._rows(), command):
             return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
         if has_disk_space:
             return None
@@ -163,7 +161,7 @@ class ProposalFilter:
                 if not self._machine.serves(part.shard):
                     return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
         if self.fairness.is_relevant(command):
-            if not self._machine.is_fresh(self._replica.store.reader, command):
+            if not self._machine.is_fresh(self._rows(), command):
                 return None  # A duplicate must not leave a reservation that nobody ends.
             if (deferral := self.fairness.check(command)) is not None:
                 return deferral

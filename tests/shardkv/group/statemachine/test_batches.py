@@ -395,8 +395,9 @@ def test_proposal_filter_rejects_a_key_sent_to_the_wrong_shard() -> None:
     group.apply(configures([A, A, A, A])[0])
 
     async def new_filter() -> ProposalFilter:
-        no_replica: Any = None  # Only a command that meets a lock or a reservation needs its rows.
-        return ProposalFilter(group.machine, lambda key: S3 if key == b"3" else S0, no_replica)
+        return ProposalFilter(
+            group.machine, lambda key: S3 if key == b"3" else S0, lambda: group.rows
+        )
 
     door = run(new_filter())
 
