@@ -16,6 +16,7 @@ import pytest
 import raft.core.raft
 from labrpc.grpc import options as grpc_options
 from labrpc.sim.loop import GC_THRESHOLDS
+from labrpc.system.support import register_at_fork
 from pytest_shardkv import NO_FAULTS
 from tests.support import case_costs, file_durations, strict, tiers
 from tests.support.platforms import adapt_test_process
@@ -95,6 +96,9 @@ def pytest_configure(config: pytest.Config) -> None:
     # With Python's default thresholds, the garbage collector would scan them again and again.
     gc.set_threshold(*GC_THRESHOLDS)
     atexit.register(gc.freeze)  # pytest has already collected garbage by then
+    # Earlier tests leave gRPC servers behind as garbage. Freeing one waits for gRPC's threads, so a
+    # forked child, which lacks them, would hang in its first full collection.
+    register_at_fork(after_in_child=gc.freeze)
     worker = getattr(config, "workerinput", {}).get("workerid", "")
     if worker and worker not in REAL_WORKERS:
         os.nice(NICE)

@@ -51,7 +51,18 @@ def run(scenario: Coroutine[Any, Any, None], loop_factory: LoopFactory | None = 
             gc.collect()
     finally:
         gc.unfreeze()
-    assert all(map(is_late_grpc_event, unseen)), unseen  # Those come from an earlier test.
+    assert all(map(is_left_by_an_earlier_test, unseen)), unseen
+
+
+def is_left_by_an_earlier_test(context: dict[str, Any]) -> bool:
+    """Return whether an error in a callback is one of grpcio's with a second event loop.
+
+    The blocking clients' loop outlives its test. grpcio wakes every loop that has used it, and all
+    but one of them then find nothing to read.
+    """
+    is_from_grpc = "PollerCompletionQueue._handle_events" in context["message"]
+    found_nothing = isinstance(context.get("exception"), BlockingIOError)
+    return (is_from_grpc and found_nothing) or is_late_grpc_event(context)
 
 
 async def until(condition: Callable[[], object]) -> None:
