@@ -25,6 +25,7 @@ from raft.disk.leveldb_options import MIB
 from raft.disk.second_links import DIRECTORY, IDLE_SECONDS, SecondLinks
 from raft.errors import DataUnusable
 from shardkv.datadir.disk_space import directory_bytes
+from tests.support.platforms import needs_linux
 from tests.support.processes import wait_for
 from tests.support.small_disk import small_disk
 from tests.support.versions import RELEASE_0_8, version_of
@@ -372,7 +373,7 @@ def test_linked_files_count_once(directory) -> None:
     assert directory_bytes(directory.path) == before
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux restores a table from memory")
+@needs_linux("/proc, through which tables are restored")
 @pytest.mark.parametrize("was_inspected", [False, True])
 def test_a_deleted_table_is_restored_although_it_has_a_link(
     tmp_path: Path, was_inspected: bool
