@@ -264,7 +264,7 @@ def answer_by_index(patch: pytest.MonkeyPatch) -> None:
     """Two safeguards back each other up here, so both are removed."""
     apply = ReplicatedStateMachine.apply
 
-    def broken(self: ReplicatedStateMachine, entries: Sequence[Entry], rows: Any) -> None:
+    def broken(self: ReplicatedStateMachine, entries: Sequence[Entry], rows: Any) -> int:
         for entry in entries:
             placed = self._proposed.get(entry.index)
             if placed is not None and entry.kind is EntryKind.COMMAND and placed.term != entry.term:
@@ -273,7 +273,7 @@ def answer_by_index(patch: pytest.MonkeyPatch) -> None:
                 self._proposed[entry.index] = placed._replace(
                     term=entry.term, commands=commands, waiters=waiters
                 )
-        apply(self, entries, rows)
+        return apply(self, entries, rows)
 
     patch.setattr(ReplicatedStateMachine, "apply", broken)
     patch.setattr(ReplicatedStateMachine, "on_leadership_change", lambda self, leads: None)

@@ -120,7 +120,7 @@ def commits_ignore_locks(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, home: HeldShard, command: Commit, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(TransactionTable, "has_conflict", lambda self, checks, writes: False)
+            inner.setattr(TransactionTable, "has_conflict", lambda *_: False)
             return commit(self, home, command, rows)
 
     patch.setattr(two_phase_commit, "commit", broken)
@@ -163,7 +163,12 @@ def prepare_without_dedup(patch: pytest.MonkeyPatch) -> None:
 
 
 def checks_lock_nothing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(TransactionTable, "is_locked", lambda self, key: key in self.write_locks)
+    add_part = TransactionTable.add_part
+
+    def broken(self: TransactionTable, rows: Rows, part: PreparedPart) -> None:
+        add_part(self, rows, part._replace(checked=()))
+
+    patch.setattr(TransactionTable, "add_part", broken)
 
 
 def plain_writes_ignore_locks(patch: pytest.MonkeyPatch) -> None:
@@ -171,7 +176,7 @@ def plain_writes_ignore_locks(patch: pytest.MonkeyPatch) -> None:
 
     def broken(self: StoreMachine, command: Mutation, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(TransactionTable, "is_locked", lambda self, key: False)
+            inner.setattr(TransactionTable, "has_conflict", lambda *_: False)
             return mutate(self, command, rows)
 
     patch.setattr(StoreMachine, "_mutate", broken)
