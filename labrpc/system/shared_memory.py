@@ -45,9 +45,7 @@ def create_sealed(name: str, size: int) -> tuple[int, mmap.mmap]:
 
 def _memfd_create(name: str, flags: int) -> int:
     """Make the call through the C library if Python lacks it, as conda's builds do."""
-    if sys.platform != "linux":
-        raise OSError(errno.ENOSYS, "this system has no memfd_create")
-    if hasattr(os, "memfd_create"):
+    if sys.platform == "linux" and hasattr(os, "memfd_create"):
         return os.memfd_create(name, flags)
     try:
         import ctypes

@@ -61,6 +61,8 @@ def audit(event, arguments):
         check_path(arguments[0])
     elif event == "subprocess.Popen" and os.path.basename(arguments[0]) in LINUX_PROGRAMS:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), arguments[0])
+    elif event == "ctypes.dlsym" and arguments[1] in LINUX_NAMES[os].split():
+        raise AttributeError(f"symbol not found: {arguments[1]}")
     elif event == "socket.bind":
         address = arguments[1]
         host = str(address[0] if isinstance(address, tuple) else address)
