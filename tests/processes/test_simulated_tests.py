@@ -10,6 +10,8 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from types import GeneratorType
+from typing import NoReturn
 from unittest.mock import patch
 
 import pytest
@@ -35,9 +37,11 @@ SPECIAL += ("__next__", "__anext__", "__enter__", "__aenter__", "__exit__", "__a
 CLOSING = ("close", "aclose", "__exit__", "__aexit__", "release", "discard")
 """An earlier thread may still close what it has opened."""
 REDIRECTED = ("shardkv.Store", "shardkv.View", "shardkv.Lock", "shardkv.Cache", "shardkv.Files")
+REDIRECTED += ("shardkv.Query",)
 HANDLES = {
     "Store": lambda kv, enter: kv,
     "View": lambda kv, enter: kv.view("", "text"),
+    "Query": lambda kv, enter: kv.view("record/").where(kind=1),
     "Files": lambda kv, enter: kv.files,
     "Lock": lambda kv, enter: kv.lock("lock"),
     "HeldLock": lambda kv, enter: enter(kv.lock(str(uuid.uuid4()), ttl=3600)),
@@ -101,6 +105,7 @@ def stored_calls(name, handle, directory):
         "b": b"7",
         "offset": 1,
         "task": None,
+        "field": "kind",
         "function": write_async if is_async else lambda t: t.put("key", "written"),
     }
     special = {
@@ -114,6 +119,8 @@ def stored_calls(name, handle, directory):
         if member == "within" or not inspect.isfunction(getattr(type(handle), member, None)):
             continue
         method, given = getattr(handle, member), values | special.get(member, {})
+        if inspect.signature(method).return_annotation is NoReturn:  # It only explains a mistake.
+            continue
         required = [
             one.name
             for one in inspect.signature(method).parameters.values()
@@ -127,7 +134,7 @@ def stored_calls(name, handle, directory):
 
 def consume(call):
     result = call()
-    return [*result] if inspect.isgenerator(result) else result
+    return [*result] if isinstance(result, GeneratorType | map) else result
 
 
 async def consume_async(call):
@@ -151,6 +158,8 @@ async def consume_async(call):
 def test_no_public_method_reaches_the_real_cluster(name, caller, real, real_loop, tmp_path):
     is_async, observer = ".aio." in name, real.connect()
     observer.put("key", REAL)
+    observer.view("record/").create_index("kind")
+    observer.view("record/")["one"] = {"kind": 1, "text": REAL}
     with observer.files.open("file", "wb") as file:
         file.write(b"x" * 2**21)
 

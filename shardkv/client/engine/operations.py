@@ -889,13 +889,13 @@ class Operations:
     async def _get_view(self, refresh: bool, stale: bool) -> View | None:
         """Return the view for routing a listing."""
         if asyncio.get_running_loop() is not self._loop:
-            raise self._wrong_loop_error()
+            self.check_open()  # This raises the error that fits.
         return await self._cluster_view.get_view(refresh, stale)
 
     async def routing(self, timeout: object) -> Routing:
         """Return the key-to-shard routing, fetching the configuration first if necessary."""
         if self._cluster_view.routing is None and asyncio.get_running_loop() is not self._loop:
-            raise self._wrong_loop_error()
+            self.check_open()  # This raises the error that fits.
         return await self._cluster_view.get_routing(self.resolve_timeout(timeout))
 
     def _members(self, gid: GroupId) -> tuple[tuple[Address, ...], int]:
