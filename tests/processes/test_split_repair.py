@@ -26,6 +26,9 @@ from tests.support.split_stores import (
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
 
+PARTLY_UPGRADED = "--level=7"
+"""Keeps the feature level, as a cluster does until its last node is upgraded."""
+
 
 @pytest.fixture(autouse=True)
 def delete_stores(tmp_path: Path) -> Iterator[None]:
@@ -159,7 +162,7 @@ def test_splits_from_a_downgrade_are_repaired_by_the_second_upgrade(
     release_0_8: Release, tmp_path: Path
 ) -> None:
     first = leave_splits(release_0_8, tmp_path / "store", seed=1)
-    assert CURRENT.count_revived_keys(first.path) == 0
+    assert CURRENT.count_revived_keys(first.path, PARTLY_UPGRADED) == 0
 
     second = leave_splits(release_0_8, first.path, seed=2)
     assert not set(second.split_keys) & set(first.split_keys)
@@ -172,7 +175,7 @@ def test_a_downgrade_right_after_the_repair_revives_no_key(
     release_0_8: Release, crashed_store: SplitStore, tmp_path: Path
 ) -> None:
     store = crashed_store.copy(tmp_path / "store")
-    assert CURRENT.count_revived_keys(store.path) == 0
+    assert CURRENT.count_revived_keys(store.path, PARTLY_UPGRADED) == 0
 
     release_0_8.compact_each_table(store.path)
     assert release_0_8.count_revived_keys(store.path) == 0

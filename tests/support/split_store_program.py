@@ -20,6 +20,7 @@ from types import FrameType
 from raft.disk.dead_space import Table, parse_tables
 from raft.disk.leveldb import DATA_OPTIONS, LevelDB
 from shardkv import aio
+from shardkv.protocol import command_codec
 
 KEY_BYTES = 2000
 """Long keys fill several tables with few rows."""
@@ -197,7 +198,9 @@ def main() -> None:
     parser.add_argument("--crash-in-compaction", action="store_true")
     parser.add_argument("--changes", type=int)
     parser.add_argument("--file-size", type=int)
+    parser.add_argument("--level", type=int, default=command_codec.NEWEST_FORMAT)
     options = parser.parse_args()
+    command_codec.NEWEST_FORMAT = options.level
     asyncio.run(commands[options.command](options))
 
 

@@ -58,8 +58,8 @@ class Release:
         """Open a store's data database, and run the compactions that revive split keys."""
         self.run("compact", store)
 
-    def count_revived_keys(self, store: Path) -> int:
-        return int(self.run("count-deleted", store).stdout)
+    def count_revived_keys(self, store: Path, *flags: str) -> int:
+        return int(self.run("count-deleted", store, *flags).stdout)
 
 
 CURRENT = Release(ROOT)
