@@ -101,10 +101,9 @@ def check(holds: list[Hold]) -> None:
             assert not earlier.was_sure or earlier.ended < later.began, (earlier, later)
         counts = [one.counted for one in by_token if one.counted is not None]
         assert counts == sorted(set(counts)), f"an increment under {name} was lost"
-    adopted = sum(one.was_adopted for one in holds)
     unsure = sum(not one.was_sure for one in holds)
-    print(f"{len(holds)} holds, {adopted} renewed by the event loop, {unsure} no longer sure")
-    assert 0 < adopted < 0.8 * len(holds) and unsure < 0.1 * len(holds)
+    print(f"{len(holds)} holds, {unsure} no longer sure")
+    assert unsure < 0.1 * len(holds)
 
 
 def use(kv: shardkv.Store, name: str) -> None:

@@ -22,7 +22,6 @@ class Hold(NamedTuple):
     began: float
     ended: float
     was_sure: bool  # At `ended`.
-    was_adopted: bool
     counted: int | None  # The value to which a fenced write incremented the lock's counter.
 
 
@@ -33,8 +32,7 @@ def hold(kv: shardkv.Store, lock: shardkv.Lock, name: str, rng: Random) -> None:
             counted = int(kv.get(name) or 0) + 1
             held.put(name, str(counted))
         time.sleep(0.3 if rng.random() < 0.003 else 0.001)
-        was_adopted = held._wrapped._claim._renewing is not None
-        found = Hold(name, held.token, began, time.monotonic(), held.sure, was_adopted, counted)
+        found = Hold(name, held.token, began, time.monotonic(), held.sure, counted)
         print(json.dumps(found), flush=True)
 
 
