@@ -31,6 +31,8 @@ SYNC_E: Final = 0.1
 SPIKE_TIMEOUT_E: Final = 0.2
 WINDOW_SECONDS: Final = 3.0
 RECOVERY_SECONDS: Final = 30.0
+BASELINE_WINDOWS: Final = 6
+"""The lowest window is the baseline. Even three in a row can be a quarter too high by chance."""
 BASELINE_MIN: Final = CLIENTS
 """The minimum responses per window for a meaningful baseline.
 
@@ -82,8 +84,8 @@ class Overload:
         for drive in drives:
             drive.sync_seconds = SYNC_E * self._election_max
         await self._measure_goodput(WINDOW_SECONDS)  # warm up: open sessions and find the leaders
-        # Use the lowest of three windows, because even two in a row can be 50% higher by chance.
-        baseline = min([await self._measure_goodput(WINDOW_SECONDS) for _ in range(3)])
+        windows = [await self._measure_goodput(WINDOW_SECONDS) for _ in range(BASELINE_WINDOWS)]
+        baseline = min(windows)
         if baseline < BASELINE_MIN:
             raise InvariantBroken(
                 "L10",
