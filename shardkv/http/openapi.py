@@ -52,8 +52,8 @@ STATUS_DESCRIPTIONS: Final[Mapping[int, str]] = {
     406: "The response cannot be represented in a media type that the client accepts.",
     408: "The request body arrived too slowly.",
     409: "The request conflicts with the current state: an earlier request with the same "
-    "`Idempotency-Key`, a value that is not a number, a record with the same values in a unique "
-    "index (`unique-violation`), or the configuration.",
+    "`Idempotency-Key`, a value that is not a number, a file where a value is expected, a record "
+    "with the same values in a unique index (`unique-violation`), or the configuration.",
     412: "The key has a different version, or a check failed. The request had no effect.",
     413: "The value is, or would become, too long. The request had no effect.",
     414: "The key or the URL is too long. The request had no effect.",
@@ -383,7 +383,7 @@ SNAPSHOT: Final[Spec] = {
     "requestBody": json_body("SnapshotRequest", {"keys": ["stock", "order/7"]}),
     "responses": {
         **json_response("SnapshotAnswer", "The keys and values at a single point in time."),
-        **problems(406, 408, 413, 415, 429, 503),
+        **problems(406, 408, 409, 413, 415, 429, 503),
     },
 }
 DELETE_RANGE: Final[Spec] = {
