@@ -15,17 +15,17 @@ from shardkv.node import compaction
 
 
 def fill_and_delete(path: Path) -> None:
-    """Leave a store with one live key, after small and large values were deleted or overwritten."""
+    """Leave a store with one live key, and with deleted rows in its tables.
+
+    The bytes are in long keys, because closing a store already frees the files of large values.
+    """
     rng = Random(1)
+    keys = [b"long/" + rng.randbytes(4000) for _ in range(2000)]
     with shardkv.open(path) as kv:
-        for number in range(8):
-            kv.put(f"large/{number}", rng.randbytes(500_000))
-        kv.put_many({f"small/{number}": rng.randbytes(20_000) for number in range(400)})
+        kv.put_many(dict.fromkeys(keys, b"value"))
         kv.put("kept", "value")
-        kv.compact()  # moves the values from the log into tables
-        kv.put_many({f"small/{number}": b"" for number in range(400)})
-        for number in range(8):
-            kv.delete(f"large/{number}")
+        kv.compact()  # moves the rows from the log into tables
+        kv.delete_many(keys)
     assert directory_bytes(path) > 11 * MIB
 
 
@@ -37,7 +37,7 @@ def test_compact_reports_the_bytes_that_it_freed(tmp_path: Path) -> None:
         assert kv.compact() == pytest.approx(before - directory_bytes(tmp_path), abs=MIB / 2)
         assert directory_bytes(tmp_path) < 2 * MIB
     with shardkv.open(tmp_path) as kv:
-        assert [kv.get(key) for key in ("kept", "small/1", "large/1")] == [b"value", b"", None]
+        assert (kv.get("kept"), kv.count()) == (b"value", 1)
 
 
 @pytest.mark.slow
