@@ -122,8 +122,8 @@ def _hex_digits(gap: int) -> int:
 
 def _in_utc(text: str) -> str:
     try:
-        time = datetime.fromisoformat(text)
-        return (time.astimezone(UTC) if time.tzinfo else time).isoformat(timespec="microseconds")
+        when = datetime.fromisoformat(text)
+        return (when.astimezone(UTC) if when.tzinfo else when).isoformat(timespec="microseconds")
     except (ValueError, OverflowError):  # There is no such day.
         return text
 

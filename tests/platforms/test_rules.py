@@ -19,7 +19,7 @@ PORTABLE = {
         makedirs minor mkdir nice open path pathsep pipe posix_spawnp pread pwrite read
         register_at_fork rename replace scandir sep set_blocking set_inheritable setpgid
         setpriority stat stat_result statvfs strerror truncate umask unlink urandom utime wait4
-        waitpid waitstatus_to_exitcode walk write putenv
+        waitpid waitstatus_to_exitcode walk write putenv F_OK fstatvfs rmdir
         POSIX_SPAWN_DUP2 __file__ fchdir fchown initgroups setgid setgroups setuid
     """,
     "socket": """
@@ -78,6 +78,7 @@ def violations(source: str) -> Iterator[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_system_calls_that_differ_are_in_one_package() -> None:
     found = {
         path: names

@@ -17,7 +17,8 @@ from tests.support.processes import ROOT
 RECORDED = """
 bad-request 400 INVALID_ARGUMENT Refused
     BadCommand BatchCount ConfigError EncodeError IncompleteCollection InvalidArgument KeyEmpty
-    MalformedFile TransactionCount TtlOutOfRange UnknownFormat VersionOutOfRange
+    MalformedFile NoIndex TransactionCount TtlOutOfRange UniqueCheckNeeded UnknownFormat
+    VersionOutOfRange
 
 batch-too-long 413 INVALID_ARGUMENT Refused
 | HTTP ...; use PUT /files/KEY for data of any size
@@ -120,7 +121,7 @@ unavailable 503 FAILED_PRECONDITION Refused
     InconsistentShard InsufficientSpace LinkBroken LockLost LockTimeout MembersRefused NoSuchPoint
     NodeCordoned OutcomeExpired RecoveryRefused RescueFailed SequenceStale SessionError
     ShardKVError StepRefused StoreInUse Superseded TooFewReplicas UnknownBackupFormat UnknownNode
-    Replan SessionExpired
+    Replan Rerun SessionExpired
 
 unavailable 503 UNAVAILABLE Refused
 | retry-after: 1
@@ -129,6 +130,9 @@ unavailable 503 UNAVAILABLE Refused
 unavailable 503 UNAVAILABLE Unreachable
 | retry-after: 1
     Closed ContentionTimeout Forked IncompatibleCluster Unavailable Unfinished _LevelTooLow
+
+unique-violation 409 ALREADY_EXISTS Refused
+    UniqueViolation
 
 value-too-long 413 INVALID_ARGUMENT Refused
 | HTTP ...; use PUT /files/KEY for data of any size
@@ -190,6 +194,7 @@ def answers(error: Any) -> str:
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_every_error_class_gets_its_recorded_answers() -> None:
     groups = [group.partition("\n    ") for group in RECORDED.strip().split("\n\n")]
     expected = {name: answer for answer, _, names in groups for name in names.split()}
