@@ -104,19 +104,19 @@ def test_partially_applied_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def blind(
-    machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, rows: Any
+    machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, *rest: Any
 ) -> Answer:
     """Apply the write regardless of the key's version."""
-    return WRITE(machine, held, op, key, value, None, rows)
+    return WRITE(machine, held, op, key, value, None, *rest)
 
 
 def stubborn(
-    machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, rows: Any
+    machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, *rest: Any
 ) -> Answer:
     """Reject every conditional write."""
     if named is not None:
         return Answer(Code.VERSION_MISMATCH, (named,))
-    return WRITE(machine, held, op, key, value, named, rows)
+    return WRITE(machine, held, op, key, value, named, *rest)
 
 
 WRITE = execution.write
@@ -150,10 +150,11 @@ def test_ignored_condition_on_deleted_key_breaks_c12(monkeypatch: pytest.MonkeyP
     """The injected bug accepts a deleted key's old version as its current one."""
 
     def lenient(
-        machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, rows: Any
+        machine: StoreMachine, held: Any, op: Any, key: bytes, value: bytes, named: Any, *rest: Any
     ) -> Answer:
+        rows = rest[0]
         gone = rows.get(held.data_prefix + key) is None
-        return WRITE(machine, held, op, key, value, None if gone else named, rows)
+        return WRITE(machine, held, op, key, value, None if gone else named, *rest)
 
     monkeypatch.setattr(execution, "write", lenient)
     busy = replace(

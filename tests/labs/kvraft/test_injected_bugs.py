@@ -80,8 +80,8 @@ def put_at_any_version(patch: Patch) -> None:
     write = execution.write
 
     def careless(self: StoreMachine, held: Any, *rest: Any) -> Any:
-        op, key, value, _, rows = rest
-        return write(self, held, op, key, value, None, rows)
+        op, key, value, _, *others = rest
+        return write(self, held, op, key, value, None, *others)
 
     patch.setattr(execution, "write", careless)
 
