@@ -43,7 +43,7 @@ SUMMARY: Final = """\
   reads, and gains with more cores.
 - **Against sqlite3,** an embedded store reads as cheaply, but a single write costs several times
   more.
-- **Against Redis,** the gateway needs at least ten times the CPU time.
+- **Against Redis,** the gateway needs 6 to 30 times the CPU time.
 
 [Sizing](sizing.md) covers large data sets, restarts and rebalancing, and
 [Optimizations](optimizations.md) explains the results.

@@ -38,7 +38,7 @@ These steps follow in order, on the same data and without clearing the page cach
 shows the seconds per gigabyte of values and, in parentheses, the light client's longest call in
 seconds. Any other missed target follows in bold. The times include fixed costs, which weigh more in
 small runs. A backup's default `--rate` and the default [move budget](operations.md#speed-up-a-move)
-are lower than those used here.
+are lower than those used here. Compare only columns from one machine.
 """
 STEP_TEXTS: Final = {
     "idle": f"Up to {experiment.IDLE_SECONDS:g} s without the loader. The cell shows disk usage",
