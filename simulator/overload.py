@@ -32,7 +32,7 @@ SPIKE_TIMEOUT_E: Final = 0.2
 WINDOW_SECONDS: Final = 3.0
 RECOVERY_SECONDS: Final = 30.0
 BASELINE_WINDOWS: Final = 6
-"""The lowest window is the baseline. Even three in a row can be a quarter too high by chance."""
+"""The baseline is the lowest of these windows. The lowest of three can be 25% above the mean."""
 BASELINE_MIN: Final = CLIENTS
 """The minimum responses per window for a meaningful baseline.
 

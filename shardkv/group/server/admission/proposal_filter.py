@@ -162,7 +162,7 @@ class ProposalFilter:
                     return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
         if self.fairness.is_relevant(command):
             if not self._machine.is_fresh(self._rows(), command):
-                return None  # A duplicate must not leave a reservation that nobody ends.
+                return None  # A duplicate must not reserve, because no client would release it.
             if (deferral := self.fairness.check(command)) is not None:
                 return deferral
         if isinstance(command, Mutation | Batch | Commit):
