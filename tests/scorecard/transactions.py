@@ -385,11 +385,11 @@ def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:
     read_in_one_frame = snapshots.read_in_one_frame
 
     async def broken(
-        network: Any, routing: Any, keys: Sequence[bytes], until: float
+        network: Any, groups: Any, keys: Sequence[bytes], until: float
     ) -> list[Row_] | IncompleteReason:
         found: list[Row_] = []
         for key in keys:
-            rows = await read_in_one_frame(network, routing, [key], until)
+            rows = await read_in_one_frame(network, groups, [key], until)
             if isinstance(rows, IncompleteReason):
                 return rows
             found += rows

@@ -22,7 +22,7 @@ every wait ends after `PREPARE_ATTEMPTS_MAX` attempts.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
@@ -30,6 +30,7 @@ from typing import Any, Final
 
 from labrpc.errors import RpcError, Unknown
 from labrpc.transport import Address
+from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.leaders import LeaderMoved
@@ -99,7 +100,10 @@ async def snapshot(
     loop = asyncio.get_running_loop()
     while True:
         deadline = loop.time() + retry_policy.remaining
-        result = await read_in_one_frame(network, routing, keys, deadline)
+        # During a migration, the configuration does not say which group serves a shard. The engine
+        # finds that out when it reads the keys below, so the next attempt asks the right group.
+        groups = set(operations.locate([*map(routing, keys)]).values())
+        result = await read_in_one_frame(network, groups, keys, deadline)
         if isinstance(result, list):
             return _reject_file_heads(keys, result)
         rows = await _read_all(clerk, keys, retry_policy)
@@ -168,18 +172,19 @@ class IncompleteReason(Enum):
 
 
 async def read_in_one_frame(
-    network: Network, routing: Routing, keys: Sequence[bytes], until: float
+    network: Network, groups: Collection[GroupId], keys: Sequence[bytes], until: float
 ) -> list[Row] | IncompleteReason:
     """Read the keys at a single point in time with one frame, or return why that failed.
 
     Args:
+        groups: The groups that are believed to serve the keys.
         until: The deadline in loop time.
     """
     loop = asyncio.get_running_loop()
     view = await network.view(False, False)
     if view is None:
         return IncompleteReason.TRANSIENT
-    (gid, *others) = {view.config.owner(routing(key)): None for key in keys}
+    gid, *others = groups
     if others:
         return IncompleteReason.NEEDS_SPLIT
     members = network.members(view, gid) if gid != NO_GROUP else ()

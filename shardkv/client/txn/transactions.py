@@ -2,12 +2,12 @@
 
 If one group serves all keys, the transaction is sent to it as a single command. Its ID comes from
 the client's session in the *home shard*, the highest of its shards. It is retried with the same ID
-and content until its outcome is certain, so it is applied at most once. During a migration, the
-group may briefly not serve all shards. It then responds with `SHARD_NOT_LOCAL` without applying
-anything, and the same command is retried.
+and content until its outcome is certain, so it is applied at most once.
 
 If the keys span several groups, a `Coordinator` (`coordinator.py`) takes over, but only once any
-single command that was sent can no longer commit.
+single command that was sent can no longer commit. It also takes over if the group responds with
+`SHARD_NOT_LOCAL`. A configuration can assign shards to one group long before all of them have
+arrived there, and the transaction must not wait for that migration.
 
 Transactions use their own RPC methods and frames, which an older node rejects as a whole. Plain
 operations are unaffected, because they have separate links and backoffs.
@@ -337,11 +337,8 @@ class Transactions(Operations):
             case _ if result == LOCKED and pending.can_rerun and not pending.maybe_applied:
                 self._fail(pending, Rerun())
             case Code.SHARD_NOT_LOCAL:
-                pending.blocked_reason = (
-                    f"group {gid} does not currently serve shard {result.shard}"
-                )
-                self._park(pending)
                 self._cluster_view.refresh()
+                self._replan(pending)
             case Code.FEATURE_LEVEL_TOO_LOW:
                 pending.blocked_reason = f"group {gid} does not accept transactions yet"
                 self._park(pending)

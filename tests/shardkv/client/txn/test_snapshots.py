@@ -12,7 +12,7 @@ from labrpc.errors import Unreachable
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, ShardId, View
+from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, View
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.leaders import Leaders
 from shardkv.client.txn.optimistic import Transaction
@@ -61,7 +61,7 @@ def read(group: Group, *owners: GroupId, seconds: float = 1.0) -> list[Row] | In
             Leaders(lambda _: MEMBERS, lambda: None),
         )
         until = asyncio.get_running_loop().time() + seconds
-        return await read_in_one_frame(network, lambda key: ShardId(int(key)), KEYS, until)
+        return await read_in_one_frame(network, set(owners), KEYS, until)
 
     return run(main(), seed=1)
 
