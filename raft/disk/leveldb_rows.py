@@ -107,8 +107,9 @@ def index_rows(db: "DB", path: Path) -> Iterator[tuple[bytes, bytes]]:
 def find_references(db: "DB", number: int, keys: Sequence[bytes]) -> dict[bytes, bytes]:
     """Return the rows of `keys` that refer to a file.
 
-    An iterator is slow among tombstones, and `DB.get` triggers compactions (see `leveldb.py`). The
-    iterator is therefore used from the second key on, and only until a key is missing.
+    An iterator is slow among tombstones, and `DB.get` triggers compactions (see
+    `leveldb_point_reads.py`). The iterator is therefore used from the second key on, and only until
+    a key is missing.
     """
     prefix = references_prefix(number)
     found: dict[bytes, bytes] = {}

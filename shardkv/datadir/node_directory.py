@@ -661,7 +661,7 @@ async def open_databases(
         )
         if data_disk.has_large_values:
             await log_store.raise_format_marker(MARKER_LARGE)
-        data_disk.on_large_value = log_store.mark_large_values
+        data_disk.buffered.on_large_value = log_store.mark_large_values
         _allow_batch_files_once_marked(log_store, log_disk, data_disk)
         gids = [record.gid for record in log_store.replicas()]
         with location_check.as_data_unusable(directory):

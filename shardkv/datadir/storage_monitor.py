@@ -99,8 +99,8 @@ class StorageMonitor:
         self._wal_check_from = -inf
         self._follow_up: asyncio.TimerHandle | None = None
         self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
-        self._log_disk.before_sync = self._quick_check
-        self._log_disk.after_sync = self._confirm_sync
+        self._log_disk.synced.before_sync = self._quick_check
+        self._log_disk.synced.after_sync = self._confirm_sync
         for database in inspector.databases:
             database.disk.can_create_files = database.can_create_files
 
@@ -137,7 +137,7 @@ class StorageMonitor:
         self._is_closed = True
         if self._follow_up is not None:
             self._follow_up.cancel()
-        self._log_disk.before_sync = self._log_disk.after_sync = None
+        self._log_disk.synced.before_sync = self._log_disk.synced.after_sync = None
         self._worker.stop()
         self._inspector.close()
 
@@ -172,7 +172,7 @@ class StorageMonitor:
 
     def _check_last_sync(self) -> None:
         self._follow_up = None
-        if not self._log_disk.pending_syncs:
+        if not self._log_disk.synced.pending:
             self._check_wal()
             self._inspect_if_suspicious()
 
@@ -192,7 +192,7 @@ class StorageMonitor:
         self._timer = self._loop.call_later(POLL_SECONDS, self._poll)
         if self._checks:
             return
-        if not self._log_disk.pending_syncs:
+        if not self._log_disk.synced.pending:
             self._quick_check()
         if self._is_durable and self._suspicions != self._suspicions_checked:
             self._start_check(thorough=False)

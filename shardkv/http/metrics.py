@@ -644,8 +644,8 @@ def _database_metrics(databases: NodeDatabases | None) -> Iterator[Family]:
         labels=("source",),
     )
     if databases is not None:
-        waiting.add_metric(("log",), databases.log_disk.pending_syncs)
-        syncs["log"] = databases.log_disk.syncs
+        waiting.add_metric(("log",), databases.log_disk.synced.pending)
+        syncs["log"] = databases.log_disk.synced.latency
         reads.add_metric(("leveldb",), databases.data_disk.table_reads)
         reads.add_metric(("memory",), databases.data_disk.buffer_reads)
     yield waiting

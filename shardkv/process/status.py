@@ -141,7 +141,7 @@ class StatusReporter:
 
     def load(self) -> NodeLoad:
         """Return the node's request and disk sync statistics."""
-        components = self.components
+        components, databases = self.components, self.components.databases
         http = components.http.metrics if components.http is not None else None
         service = components.replicas.assembly.service if components.replicas is not None else None
         return node_load(
@@ -149,7 +149,7 @@ class StatusReporter:
             service.metrics if service is not None else None,
             service.operations if service is not None else 0,
             (http.total, http.errors) if http is not None else (0, 0),
-            components.databases.log_disk.syncs if components.databases is not None else None,
+            databases.log_disk.synced.latency if databases is not None else None,
         )
 
     async def storage(self) -> NodeStorage:

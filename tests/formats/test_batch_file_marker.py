@@ -33,7 +33,7 @@ def test_no_batch_file_is_written_before_the_marker_is_durable(tmp_path: Path) -
         assert not flags_of(log.get(IDENTITY_KEY))
 
         synced = asyncio.get_running_loop().create_future()
-        log.after_sync = lambda: synced
+        log.synced.after_sync = lambda: synced
         for _ in range(2):
             data.write(batch)
             await settle(data)

@@ -264,13 +264,13 @@ _ROWS = (
     (
         "N45", "a rewrite in the log database is not synced",
         RECLAIM + "reopened_log_syncs_its_rewrites_and_neither_merges_nor_flushes",
-        Edit("raft.disk.leveldb", "self._write_synced(rows, retired)",
-             "self._write_unsynced(rows, retired)"),
+        Edit("raft.disk.leveldb", "self.synced.write_batch(rows, retired)",
+             "self.buffered.write_batch(rows, retired)"),
     ),
     (
         "N46", "the iterator for point reads still refers to a deleted batch file",
         RECLAIM + "reopened_log_syncs_its_rewrites_and_neither_merges_nor_flushes",
-        Edit("raft.disk.leveldb", "self._close_reader()  # It has no view", "pass  #"),
+        Edit("raft.disk.leveldb_point_reads", "self.release_iterator()  # It has no", "pass  #"),
     ),
     (
         "N47", "a snapshot does not keep the value files that it refers to",

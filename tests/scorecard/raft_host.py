@@ -10,6 +10,8 @@ import raft.disk.leveldb_opening as leveldb_opening
 import raft.disk.log_store
 from raft.core.leader import Leader
 from raft.core.raft import Raft
+from raft.disk.leveldb_failure import FailureGuard
+from raft.disk.leveldb_writers import BufferedWriter
 from raft.disk.log_store import LogStore
 from raft.disk.write_buffer import WriteBuffer
 from raft.host.replica import Replica
@@ -87,7 +89,7 @@ def a_transfer_outlives_its_term(patch: Patch) -> None:
 
 
 def retry_a_failed_write(patch: Patch) -> None:
-    patch.setattr(leveldb.LevelDB, "_fail", lambda self, error: None)
+    patch.setattr(FailureGuard, "fail", lambda self, error: None)
 
 
 def leveldb_with(patch: Patch, **overrides: Any) -> None:
@@ -140,14 +142,14 @@ def forget_tombstones(patch: Patch) -> None:
 
 
 def write_batch_row_by_row(patch: Patch) -> None:
-    write = leveldb.LevelDB._write_unsynced
+    write = BufferedWriter.write_batch
 
-    def broken(self: leveldb.LevelDB, rows: Any, retired: Any = ()) -> None:
+    def broken(self: BufferedWriter, rows: Any, retired: Any = ()) -> None:
         for row in rows:
             write(self, [row])
         write(self, [], retired)
 
-    patch.setattr(leveldb.LevelDB, "_write_unsynced", broken)
+    patch.setattr(BufferedWriter, "write_batch", broken)
 
 
 def scan_ignores_write_buffer(patch: Patch) -> None:

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
-from raft.disk import leveldb, leveldb_opening
+from raft.disk import leveldb, leveldb_opening, leveldb_point_reads, leveldb_writers
 from raft.disk.large_values import batch_index, rewriter
 from raft.disk.large_values.store import LargeValues
 from raft.disk.leveldb_space import FLUSH_SPARE_BYTES, CompactionDeferred
@@ -27,7 +27,7 @@ from tests.support.batch_files import (
 
 
 def test_database_flushes_once_enough_was_written_to_files(tmp_path, monkeypatch):
-    monkeypatch.setattr(leveldb, "UNFLUSHED_BYTES_MAX", 400)
+    monkeypatch.setattr(leveldb_writers, "UNFLUSHED_BYTES_MAX", 400)
 
     async def main():
         async with database(tmp_path) as disk:
@@ -43,7 +43,7 @@ def test_database_flushes_once_enough_was_written_to_files(tmp_path, monkeypatch
 
 
 def test_database_flushes_once_enough_files_are_retired(tmp_path, monkeypatch):
-    monkeypatch.setattr(leveldb, "DEAD_BYTES_MAX", 400)
+    monkeypatch.setattr(leveldb_writers, "DEAD_BYTES_MAX", 400)
 
     async def main():
         async with database(tmp_path, rows([0, 1]), rows([2, 3])) as disk:
@@ -57,9 +57,9 @@ def test_database_flushes_once_enough_files_are_retired(tmp_path, monkeypatch):
 
 def test_reopened_log_syncs_its_rewrites_and_neither_merges_nor_flushes(tmp_path, monkeypatch):
     monkeypatch.setattr(batch_index, "SMALL_FILES_MAX", 1)
-    monkeypatch.setattr(leveldb, "DEAD_BYTES_MAX", 0)
-    monkeypatch.setattr(leveldb, "QUIET_SECONDS", inf)  # Point reads then share an iterator.
-    monkeypatch.setattr(leveldb, "READER_SECONDS", 3600)
+    monkeypatch.setattr(leveldb_writers, "DEAD_BYTES_MAX", 0)
+    monkeypatch.setattr(leveldb_point_reads, "QUIET_SECONDS", inf)  # Gets then share an iterator.
+    monkeypatch.setattr(leveldb_point_reads, "ITERATOR_SECONDS", 3600)
 
     async def main():
         disk = open_disk(tmp_path / "log")
@@ -159,7 +159,7 @@ def test_closing_database_starts_no_rewrite(tmp_path):
     async def main():
         async with database(tmp_path, rows([0, 1])) as disk:
             disk.write(list(deletes([0, 1]).items()))
-            disk._submit_buffer()
+            disk.buffered.submit()
         assert disk.space.dead_file_bytes == 200
 
     asyncio.run(main())
@@ -233,11 +233,11 @@ def test_low_space_starts_a_flush_only_if_that_can_free_a_file(tmp_path, state):
                 disk.abort(OSError("injected"))
 
             with (
-                patch.object(disk, "_flush", object() if state == "flushing" else None),
+                patch.object(disk.buffered, "_flush", object() if state == "flushing" else None),
                 patch.object(disk.space, "is_exhausted", side_effect=[False, state == "full"]),
                 patch.object(disk._reclaimer, "is_closing", state == "closing"),
                 patch.object(disk._worker, "submit", lambda job, done: done(job())),
-                patch.object(disk, "_begin_flush") as begin_flush,
+                patch.object(disk.buffered, "_begin_flush") as begin_flush,
                 patch.object(disk._reclaimer, "reclaim") as compact_tables,
             ):
                 disk.reclaim()
@@ -252,8 +252,8 @@ def test_timer_that_fires_just_before_closing_starts_no_flush(tmp_path):
         async with database(tmp_path, rows([0, 1])) as disk:
             await store(disk, deletes([0, 1]))
 
-        disk._flush_obsolete_files(1)
-        assert disk._flush is None
+        disk.buffered.flush_obsolete_files(at_once=True)
+        assert disk.buffered._flush is None
 
     asyncio.run(main())
 
@@ -296,7 +296,7 @@ def test_snapshot_keeps_a_file_that_is_written_while_it_is_taken(tmp_path):
             take_snapshot = disk._db.raw_iterator
 
             def write_and_take_snapshot(**options):
-                disk._write_unsynced(rows([0, 1]).items())
+                disk.buffered.write_batch(rows([0, 1]).items())
                 return take_snapshot(**options)
 
             racing = Mock(wraps=disk._db, raw_iterator=write_and_take_snapshot)

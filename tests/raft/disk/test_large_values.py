@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raft.disk import leveldb
+from raft.disk import leveldb_writers
 from raft.disk.large_values.links import HEAD_BYTES, RecentValueFiles, describe_file
 from raft.disk.large_values.references import (
     DIRECTORY,
@@ -202,9 +202,9 @@ def test_value_file_is_durable_before_leveldb_references_it(
             for path, trust in ((tmp_path / "log", True), (tmp_path / "data", False))
         )
         watched = []
-        for disk in (log, data):
+        for disk, writer in (log, log.synced), (data, data.buffered):
             watched.append(Watched(disk._db, disk.path, synced))
-            disk._db = watched[-1]
+            writer._parts = writer._parts._replace(db=watched[-1])
         rng = Random(1)
         for number in range(12):
             value = rng.randbytes(LARGE_BYTES + number)
@@ -282,7 +282,7 @@ def test_overwritten_value_file_is_kept_until_flush(tmp_path: Path) -> None:
         disk.write([(b"k", b"old" * 100)])
         await disk.flush()
         disk.write([(b"k", b"new")])
-        disk._submit_buffer()
+        disk.buffered.submit()
         await disk.close()  # without a flush, as in a crash
         disk = LevelDB.open(tmp_path / "db", SHORT, trust_log=False)
         assert disk.get(b"k") == b"old" * 100
@@ -307,7 +307,7 @@ def test_idle_store_removes_files_of_deleted_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without a flush the files of deleted rows would stay until the next start."""
-    monkeypatch.setattr(leveldb, "DEAD_SECONDS", 0.01)
+    monkeypatch.setattr(leveldb_writers, "DEAD_SECONDS", 0.01)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", SHORT)

@@ -17,16 +17,22 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft.disk import delete_runs, leveldb, leveldb_files, leveldb_reclaim
+from raft.disk import (
+    delete_runs,
+    leveldb_files,
+    leveldb_point_reads,
+    leveldb_reclaim,
+    leveldb_writers,
+)
 from raft.disk.delete_runs import RUN_ROWS_MIN
 from raft.disk.leveldb import (
     DATA_OPTIONS,
     LOG_OPTIONS,
-    QUIET_SECONDS,
     LevelDB,
     LevelDBOptions,
 )
 from raft.disk.leveldb_files import LOCK_FILE, SET_ASIDE
+from raft.disk.leveldb_point_reads import QUIET_SECONDS
 from raft.disk.process import BACKGROUND_NICE
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
@@ -152,7 +158,7 @@ def test_reclamation_starts_after_deletes_reach_leveldb(
     async def main() -> None:
         disk = LevelDB.create(tmp_path)
         reclaimer = disk._reclaimer
-        write_unsynced, tidy = disk._write_unsynced, reclaimer.start_compaction
+        write_unsynced, tidy = disk.buffered.write_batch, reclaimer.start_compaction
 
         def recording_write(rows: Iterable[Write]) -> None:
             write_unsynced(rows)
@@ -162,7 +168,7 @@ def test_reclamation_starts_after_deletes_reach_leveldb(
             order.append("compacts")
             tidy(lo, hi)
 
-        disk._write_unsynced, reclaimer.start_compaction = recording_write, tidying  # type: ignore[method-assign]
+        disk.buffered.write_batch, reclaimer.start_compaction = recording_write, tidying  # type: ignore[method-assign]
         disk.write([(key_of(1, n), None) for n in range(500)])
         end_runs(disk)
         await idle(disk._worker)
@@ -463,8 +469,8 @@ def test_reads_are_consistent_across_buffers_and_leveldb(
 ) -> None:
     """Reads are the same whether a row is buffered, being handed to LevelDB, or in LevelDB. That
     also holds for snapshots and for iterators that were opened before the row moved."""
-    monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 300)
-    monkeypatch.setattr(leveldb, "RANGE_ROWS", 8)
+    monkeypatch.setattr(leveldb_writers, "BUFFER_BYTES_MAX", 300)
+    monkeypatch.setattr(leveldb_writers, "RANGE_ROWS", 8)
     rng = Random(seed)
 
     def look(reader: Reader, rows: dict[bytes, bytes]) -> None:
@@ -529,7 +535,7 @@ def test_crash_recovers_a_prefix_of_write_batches(
 ) -> None:
     """Each batch sets two rows, which must agree after a crash and be at least as new as the last
     flush. The padding between them fills a table every 30 batches."""
-    monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 400)
+    monkeypatch.setattr(leveldb_writers, "BUFFER_BYTES_MAX", 400)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", LevelDBOptions(write_buffer_bytes=64 * 1024))
@@ -565,13 +571,13 @@ def test_repeated_writes_to_a_row_are_coalesced(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         written: list[dict[bytes, bytes | None]] = []
-        write_unsynced = disk._write_unsynced
+        write_unsynced = disk.buffered.write_batch
 
         def recording_write(rows: Iterable[Write]) -> None:
             written.append(dict(rows))
             write_unsynced(written[-1].items())
 
-        disk._write_unsynced = recording_write  # type: ignore[method-assign]
+        disk.buffered.write_batch = recording_write  # type: ignore[method-assign]
         for number in range(1000):
             disk.write([(b"same", b"%d" % number), (b"other", None)])
         assert written == []
@@ -587,8 +593,8 @@ def test_backpressure_when_writer_outruns_leveldb(
 ) -> None:
     """Writes never block, because the writer's event loop must also handle elections. The buffer is
     bounded as long as the writer respects the backpressure."""
-    monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 1000)
-    monkeypatch.setattr(leveldb, "QUEUED_BYTES_MAX", 4000)
+    monkeypatch.setattr(leveldb_writers, "BUFFER_BYTES_MAX", 1000)
+    monkeypatch.setattr(leveldb_writers, "QUEUED_BYTES_MAX", 4000)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -621,8 +627,8 @@ def assert_true(value: bool) -> None:
 def test_no_backpressure_when_leveldb_keeps_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leveldb, "BUFFER_BYTES_MAX", 1000)
-    monkeypatch.setattr(leveldb, "QUEUED_BYTES_MAX", 4000)
+    monkeypatch.setattr(leveldb_writers, "BUFFER_BYTES_MAX", 1000)
+    monkeypatch.setattr(leveldb_writers, "QUEUED_BYTES_MAX", 4000)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -642,7 +648,7 @@ def test_point_reads_trigger_no_compaction_during_writes(
     """LevelDB's `get` triggers seek compaction of a table after some hundred lookups that continue
     into a second table. With millions of keys, that would dominate a node's disk writes."""
     # On a busy machine any miss may be slow, which selects `get` on purpose (see the next test).
-    monkeypatch.setattr(leveldb, "SLOW_MISS_SECONDS", float("inf"))
+    monkeypatch.setattr(leveldb_point_reads, "SLOW_MISS_SECONDS", float("inf"))
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -652,14 +658,15 @@ def test_point_reads_trigger_no_compaction_during_writes(
         tables = [name for name in files(tmp_path / "db") if name.endswith(".ldb")]
         assert len(tables) == 2
 
-        disk._busy_at += 1000  # stay in the busy state, however slow the machine is
+        disk._reader._busy_at += 1000  # stay in the busy state, however slow the machine is
         for number in [*range(2000)] * 10:
             assert disk.get(b"%05d" % number) == (None if number % 2 else b"new")
         await asyncio.sleep(0.1)
         assert [name for name in files(tmp_path / "db") if name.endswith(".ldb")] == tables
 
-        disk._busy_at -= 1000 + QUIET_SECONDS  # after a quiet period, compaction is worthwhile
-        disk._window_start -= QUIET_SECONDS
+        # After a quiet period, compaction is worthwhile.
+        disk._reader._busy_at -= 1000 + QUIET_SECONDS
+        disk._reader._window_start -= QUIET_SECONDS
         disk.write([(b"%05d" % number, b"") for number in range(3000, 3100)])
         until = time.monotonic() + 60  # LevelDB's thread has the lowest CPU priority
         while [name for name in files(tmp_path / "db") if name.endswith(".ldb")] == tables:
@@ -688,13 +695,15 @@ def test_missing_key_lookups_do_not_rescan_tombstones(
         begun = time.thread_time()
         assert disk.get(keys[0]) is None
         first = time.thread_time() - begun
-        assert disk._reader_from > time.perf_counter() + 1, "the slow lookup was not detected"
+        assert disk._reader._iterator_from > time.perf_counter() + 1, (
+            "the slow lookup was not detected"
+        )
         for key in keys[1:1001]:
             assert disk.get(key) is None
         assert time.thread_time() - begun < 50 * first, "every lookup scanned the tombstones"
-        disk._reader_from = 0.0
+        disk._reader._iterator_from = 0.0
         assert disk.get(b"a") is None
-        assert disk._reader_from == 0.0, "no tombstones follow this key"
+        assert disk._reader._iterator_from == 0.0, "no tombstones follow this key"
         await disk.close()
 
     asyncio.run(main())
@@ -703,7 +712,7 @@ def test_missing_key_lookups_do_not_rescan_tombstones(
 def test_backpressure_counts_batches_handed_over_by_range_reads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leveldb, "QUEUED_BYTES_MAX", 4000)
+    monkeypatch.setattr(leveldb_writers, "QUEUED_BYTES_MAX", 4000)
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -711,7 +720,7 @@ def test_backpressure_counts_batches_handed_over_by_range_reads(
         disk._worker.submit(lambda: assert_true(goes_on.wait(60)), lambda error: None)
         for number in range(100):
             disk.write([(b"%d" % number, bytes(100))])
-            disk._submit_buffer()
+            disk.buffered.submit()
         assert disk.backpressure is not None
         goes_on.set()
         await disk.close()
@@ -820,30 +829,25 @@ def test_compaction_thread_runs_at_low_priority_before_the_first_flush(tmp_path:
 # Batching syncs and flushes
 
 
-class Counted(LevelDB):
-    """Counts the rows of each batch that is written."""
-
-    batches: list[int]
-
-    def _write_synced(self, rows: Iterable[Write]) -> None:
-        batch = list(rows)
-        self.batches.append(len(batch))
-        super()._write_synced(batch)
-
-
 @pytest.mark.patches
 def test_syncs_are_batched_per_loop_iteration(tmp_path: Path) -> None:
     async def main() -> None:
-        disk = Counted.create(tmp_path / "db", LOG_OPTIONS)
-        assert isinstance(disk, Counted)
-        disk.batches = []
+        disk = LevelDB.create(tmp_path / "db", LOG_OPTIONS)
+        write_batch, sizes = disk.synced.write_batch, []
+
+        def counted(rows: Iterable[Write]) -> None:
+            batch = list(rows)
+            sizes.append(len(batch))
+            write_batch(batch)
+
+        disk.synced.write_batch = counted
 
         futures = [disk.sync([(b"%d" % number, b"")]) for number in range(5)]
         await asyncio.sleep(0)
         futures += [disk.sync([(b"%d" % number, b"")]) for number in range(5, 8)]
         await asyncio.gather(*futures)
 
-        assert disk.batches == [5, 3]
+        assert sizes == [5, 3]
         await disk.close()
 
     asyncio.run(main())
@@ -853,7 +857,7 @@ def test_syncs_are_batched_per_loop_iteration(tmp_path: Path) -> None:
 def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """LevelDB does not report a failure to open its next WAL. The flush must fail, or Raft logs
     would be compacted past rows that are in no table."""
-    newest_log, spare = leveldb.newest_wal, 0
+    newest_log, spare = leveldb_writers.newest_wal, 0
 
     def looking(path: Path) -> Path | None:  # needs a descriptor; LevelDB must get none
         nonlocal spare
@@ -869,7 +873,7 @@ def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.Mo
         disk.write([(b"a", b"1")])
         await disk.flush()
         disk.write([(b"b", b"2")])
-        monkeypatch.setattr(leveldb, "newest_wal", looking)
+        monkeypatch.setattr(leveldb_writers, "newest_wal", looking)
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         held = [os.open(os.devnull, os.O_RDONLY)]
         resource.setrlimit(resource.RLIMIT_NOFILE, (held[0] + 9, hard))
@@ -895,14 +899,14 @@ def test_pending_flushes_are_coalesced(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
         compactions = 0
-        compact = disk._flush_memtable
+        compact = disk.buffered._flush_memtable
 
         def counted() -> None:
             nonlocal compactions
             compactions += 1
             compact()
 
-        disk._flush_memtable = counted  # type: ignore[method-assign]
+        disk.buffered._flush_memtable = counted  # type: ignore[method-assign]
         disk.write([(b"k", b"v")])
         await asyncio.gather(*(disk.flush() for _ in range(10)))
         assert compactions == 2, "a flush that has already started may not cover later ones"
@@ -990,13 +994,13 @@ def test_failed_sync_fails_all_later_operations(tmp_path: Path) -> None:
     async def main() -> None:
         report = Report()
         disk = LevelDB.create(tmp_path / "db", on_failure=report)
-        put = disk._write_synced
+        put = disk.synced.write_batch
 
         def fail(batches: Sequence[Sequence[Write]]) -> None:
-            disk._write_synced = put  # type: ignore[method-assign]
+            disk.synced.write_batch = put  # type: ignore[method-assign]
             raise OSError(28, "no space left on device")
 
-        disk._write_synced = fail  # type: ignore[method-assign]
+        disk.synced.write_batch = fail  # type: ignore[method-assign]
         first = disk.sync([(b"a", b"")])
         await asyncio.sleep(0)
         second = disk.sync([(b"b", b"")])
@@ -1030,7 +1034,7 @@ def test_failed_batch_stays_readable_and_handle_closes(
         def fail(batch: Batch) -> None:
             raise OSError(28, "no space left on device")
 
-        disk._write_unsynced = fail  # type: ignore[method-assign]
+        disk.buffered.write_batch = fail  # type: ignore[method-assign]
         disk.write([(b"k", b"v")])
         with pytest.raises(StorageFailed, match="no space left"):
             await disk.flush()

@@ -328,7 +328,7 @@ def test_data_store_closes_after_log_failure(made: Path) -> None:
             made, node_directory.identity(made), on_failure=failures.append
         )
         with pytest.raises(StorageFailed):
-            databases.log_disk._fail(OSError("the disk is gone"))
+            databases.log_disk._failure.fail(OSError("the disk is gone"))
         databases.data_disk.write([(b"k", bytes(LARGE_BYTES))])
         async with asyncio.timeout(10):
             databases.data_disk.snapshot().close()  # this flushes the row to LevelDB

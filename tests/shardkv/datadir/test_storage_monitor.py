@@ -265,7 +265,7 @@ def test_write_whose_check_was_skipped_is_saved(
 
     async def scenario() -> None:
         async with running(directory) as node, asyncio.timeout(30):
-            node.databases.log_disk.before_sync = None
+            node.databases.log_disk.synced.before_sync = None
             damage(node, "log/*.log", delete)
             await node.log()
             while not node.databases.warnings:  # noqa: ASYNC110 - there is no event for it

@@ -24,7 +24,7 @@ import pytest
 import raft.errors
 import shardkv
 from labrpc.inproc import InprocTransport
-from raft.disk.leveldb import LevelDB
+from raft.disk.leveldb_writers import SyncedWriter
 from shardkv import aio
 from shardkv.client import loop_thread
 from shardkv.client.clerk import Clerk
@@ -81,7 +81,7 @@ def outcome_of(call: Callable[[], object]) -> object:
 @contextmanager
 def stalled_fsync() -> Iterator[threading.Event]:
     """Stall synced writes until the block ends. Yield an event that is set when one has begun."""
-    begun, may_finish, write = threading.Event(), threading.Event(), LevelDB._write_synced
+    begun, may_finish, write = threading.Event(), threading.Event(), SyncedWriter.write_batch
 
     def stalled(*arguments: Any) -> None:
         begun.set()
@@ -89,7 +89,7 @@ def stalled_fsync() -> Iterator[threading.Event]:
         write(*arguments)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LevelDB, "_write_synced", stalled)
+        patch.setattr(SyncedWriter, "write_batch", stalled)
         try:
             yield begun
         finally:
@@ -408,7 +408,7 @@ def test_no_get_is_served_after_a_write_has_failed(
 
     with shardkv.open(tmp_path, shards=1) as kv:
         kv.put("k", "old")
-        monkeypatch.setattr(LevelDB, "_write_synced", fail)
+        monkeypatch.setattr(SyncedWriter, "write_batch", fail)
         with pytest.raises(shardkv.OutcomeUnknown):
             kv.put("k", "new")
         with pytest.raises(shardkv.Closed):
