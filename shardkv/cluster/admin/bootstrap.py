@@ -80,7 +80,12 @@ BootstrapStep: TypeAlias = BootstrapGroup | AddMembers | RemoveLearners | Wait |
 
 def next_step(spec: GroupSpec, seen: Statuses) -> BootstrapStep:
     """Return the next bootstrap step for one group."""
-    answered = {node: status for node, status in seen.items() if status is not None}
+    # A node that is starting or stopping neither reports its replicas nor accepts a new one.
+    answered = {
+        node: status
+        for node, status in seen.items()
+        if status is not None and status.state == "running"
+    }
     silent = [node for node in spec.nodes if node not in answered]
     if not any(status.replica(spec.gid) for status in answered.values()):
         if len(answered) < len(seen) or silent:

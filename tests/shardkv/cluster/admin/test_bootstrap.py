@@ -54,6 +54,7 @@ def node(name: str, *replicas: ReplicaStatus) -> NodeStatus:
 SPEC = GroupSpec(1, ("n1", "n2", "n3"))
 INITIAL = replica(1, role="leader", voters=(member(1, "n1"),))
 BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
+STARTING = node("n3")._replace(state="starting")
 
 
 @pytest.mark.parametrize(
@@ -79,6 +80,22 @@ BLANK = {"n1": node("n1"), "n2": node("n2"), "n3": node("n3")}
             BLANK | {"n1": node("n1", INITIAL), "n3": None},
             AddMembers(1, "n1", ("n2",)),
             id="a silent node is left for later",
+        ),
+        pytest.param(
+            BLANK | {"n3": STARTING},
+            Wait("n3 must respond before group 1 can be created"),
+            id="a starting node might hold the group already",
+        ),
+        pytest.param(
+            BLANK | {"n1": node("n1", INITIAL), "n3": STARTING},
+            AddMembers(1, "n1", ("n2",)),
+            id="a starting node is added later",
+        ),
+        pytest.param(
+            BLANK
+            | {"n1": node("n1", INITIAL._replace(learners=(member(3, "n3"),))), "n3": STARTING},
+            Wait("n3 is catching up in group 1"),
+            id="a learner on a starting node is not removed",
         ),
         pytest.param(
             BLANK | {"n1": node("n1", INITIAL), "n2": node("n2", replica(2))},
