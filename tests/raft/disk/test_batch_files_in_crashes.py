@@ -142,7 +142,8 @@ def random_batch(rng: Random) -> list[tuple[bytes, bytes | None]]:
 
 async def run_until_restart(recorder: Recorder, rng: Random, steps: int) -> None:
     disk = open_disk(recorder.path, is_log=recorder.is_log)
-    disk._db = RecordedDatabase(disk._db, recorder)
+    for writer in disk.synced, disk.buffered:
+        writer._parts = writer._parts._replace(db=RecordedDatabase(disk._db, recorder))
     states, readers = recorder.states, []
     assert dict(disk.range(*ALL)) in states[recorder.durable :]
     states.append(dict(disk.range(*ALL)))
