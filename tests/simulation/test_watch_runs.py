@@ -90,7 +90,7 @@ def test_injected_watch_bugs_break_k6(
     """
     bug(monkeypatch)
 
-    for seed in (26, *range(1, 9)) if bug is lists_before_it_asks else range(1, 9):
+    for seed in (12, *range(1, 9)) if bug is lists_before_it_asks else range(1, 9):
         try:
             play_watched(seed, config(seed))
         except InvariantBroken as broken:
