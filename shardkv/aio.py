@@ -189,7 +189,8 @@ def open(  # The name deliberately mirrors the builtin.
         StoreInUse: The store is already open, and that call or this one lacks `shared=True`.
         DataUnusable: The directory does not contain a store, or damage was found. Nothing was
             changed. Most data of a large store is verified only after it has opened.
-        InvalidArgument: `shards` is out of range or differs from that of the existing store.
+        InvalidArgument: `shards` is out of range or differs from that of the existing store, or
+            this process needs `shared=True` because its parent opened a store before the fork.
     """
     if IS_CLIENT_ONLY:
         raise InvalidArgument(needs_wsl("an embedded store"))

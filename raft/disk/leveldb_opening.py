@@ -33,6 +33,7 @@ from raft.disk.leveldb_rows import (
 from raft.disk.process import (
     error_text,
     open_files_hint,
+    record_leveldb_use,
     release_lock,
 )
 from raft.disk.records import REJOIN_ADVICE
@@ -104,6 +105,7 @@ def locking(path: Path) -> Iterator[list[int]]:
 
 
 def open_database(path: Path, options: LevelDBOptions, create: bool) -> "DB":
+    record_leveldb_use()
     return binding().open_database(
         os.fspath(path),
         create_if_missing=create,

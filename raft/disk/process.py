@@ -6,6 +6,9 @@ limit is reported differently, because the data is intact (`open_files_hint`).
 A directory lock must not outlive the process that took it. An flock belongs to the open file, which
 a forked child shares, so a child that outlived its parent would lock out the next process. Every
 forked child therefore closes the lock files immediately.
+
+LevelDB starts one background thread per process, and never another. A forked child inherits the
+belief that this thread runs, so it would wait forever for its first flush (`is_leveldb_inherited`).
 """
 
 import contextlib
@@ -132,6 +135,18 @@ def _close_locks() -> None:
 
 
 os.register_at_fork(after_in_child=_close_locks)
+
+_leveldb_pids: Final[set[int]] = set()
+
+
+def record_leveldb_use() -> None:
+    """Record that this process opens a database, which may start LevelDB's background thread."""
+    _leveldb_pids.add(os.getpid())
+
+
+def is_leveldb_inherited() -> bool:
+    """Return whether this process was forked from one that had opened a database."""
+    return bool(_leveldb_pids - {os.getpid()})
 
 
 BACKGROUND_NICE: Final = 10

@@ -31,6 +31,7 @@ from raft.disk import splits
 from raft.disk.leveldb import LevelDB
 from raft.disk.log_store import LogStore
 from raft.disk.memory import MemoryDisk, MemorySlot
+from raft.disk.process import is_leveldb_inherited
 from raft.disk.records import REJOIN_ADVICE, NodeIdentity
 from raft.errors import BindingMissing, DataInUse, StorageFailed
 from raft.host.frames import FrameCodec
@@ -147,7 +148,8 @@ async def open_node(
         StoreInUse: The store is already open, in this process or another one.
         DataUnusable: The directory contains something else, or damage was found. Nothing was
             changed. Most rows of a large store are verified only after it has opened.
-        InvalidArgument: The number of shards is out of range or does not match the store.
+        InvalidArgument: The number of shards is out of range or does not match the store, or this
+            process was forked from one that had opened a store on disk.
         ImportError: The store is on disk, and no LevelDB binding is installed.
     """
     check_shard_range(shards)
@@ -210,16 +212,27 @@ async def _open_on_disk(
             with location_check.as_data_unusable(directory):
                 permissions.check(directory)
             if not node_directory.exists(directory):
+                _check_not_forked(directory)
                 loop = asyncio.get_running_loop()
                 await loop.run_in_executor(None, _create_directory, directory, shards)
             promotion.check_not_in_cluster(directory)
             stack.callback(node_directory.NodeLock(directory, takes_over=not is_shared).release)
+            _check_not_forked(directory)  # If the parent still has the store, that is the error.
             node = await stack.enter_async_context(
                 _open_locked(directory, shards, timeout, is_shared)
             )
         except DataInUse as error:  # The directory and each database have their own locks.
             raise _in_use_error(directory, error) from error
         yield node
+
+
+def _check_not_forked(directory: Path) -> None:
+    if is_leveldb_inherited():
+        raise InvalidArgument(
+            f"cannot open {directory}: this process was forked after its parent had opened an "
+            "embedded store, and LevelDB would hang in it. Pass shared=True, or start the process "
+            'with multiprocessing\'s "spawn" method'
+        )
 
 
 def _in_use_error(directory: Path, error: DataInUse) -> StoreInUse:

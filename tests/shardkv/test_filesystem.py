@@ -395,6 +395,7 @@ def test_fork_while_another_thread_holds_lock_does_not_hang(
     fs: ShardKVFileSystem,
 ) -> None:
     """Data loaders fork their workers in this way."""
+    assert not fs.exists("x")
     begins, forked = threading.Event(), threading.Event()
 
     def begin() -> None:
@@ -410,7 +411,7 @@ def test_fork_while_another_thread_holds_lock_does_not_hang(
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(10)
         try:
-            fs.exists("x")  # refused, if the parent has the embedded store open
+            fs.exists("x")  # This is refused, because the parent has opened the embedded store.
         finally:
             os._exit(0)
     forked.set()

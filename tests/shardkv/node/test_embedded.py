@@ -268,6 +268,65 @@ def test_forked_child_neither_uses_nor_locks_the_store(tmp_path: Path) -> None:
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
 
 
+OPENED_AFTER_FORK = """
+import asyncio, os, shardkv, shardkv.aio, signal, sys
+
+async def open_with_asyncio(path):
+    async with shardkv.aio.open(path):
+        pass
+
+def attempt(name, opening):
+    try:
+        opening()
+        print(name, "opened", flush=True)
+    except shardkv.ShardKVError as error:
+        print(name, type(error).__name__, "shared=True" in str(error), flush=True)
+
+def in_child(*attempts):
+    if os.fork() == 0:
+        signal.alarm(60)
+        for each in attempts:
+            attempt(*each)
+        os._exit(0)
+    assert os.wait()[1] == 0
+
+os.chdir(sys.argv[1])
+shardkv.open(":memory:").close()
+in_child(("first", lambda: shardkv.open("first").close()))
+with shardkv.open("store"):
+    in_child(("held", lambda: shardkv.open("store")), ("beside", lambda: shardkv.open("first")))
+in_child(
+    ("closed", lambda: shardkv.open("store")),
+    ("new", lambda: shardkv.open("new")),
+    ("asyncio", lambda: asyncio.run(open_with_asyncio("store"))),
+    ("memory", lambda: shardkv.open(":memory:").close()),
+    ("shared", lambda: shardkv.open("store", shared=True).close()),
+)
+attempt("parent", lambda: shardkv.open("store").close())
+"""
+
+
+@pytest.mark.slow
+def test_a_child_forked_after_an_open_is_refused_instead_of_hanging(tmp_path: Path) -> None:
+    """LevelDB's background thread does not exist in the child, so no flush would ever end."""
+    program = [sys.executable, "-W", "ignore", "-c", OPENED_AFTER_FORK, str(tmp_path)]
+
+    ran = subprocess.run(program, capture_output=True, text=True, timeout=100, check=False)
+
+    assert ran.stdout.splitlines() == [
+        "first opened",
+        "held StoreInUse True",
+        "beside InvalidArgument True",
+        "closed InvalidArgument True",
+        "new InvalidArgument True",
+        "asyncio InvalidArgument True",
+        "memory opened",
+        "shared opened",
+        "parent opened",
+    ], ran.stderr
+    assert not (tmp_path / "new").exists()
+
+
 ORPHANED = """
 import os, shardkv, sys
 kv = shardkv.open(sys.argv[1])
