@@ -37,6 +37,12 @@ SHARED_KINDS: Final = (
         for name in (shared_files.CLIENTS, shared_files.INFO, shared_files.LOG, shared_files.ALARM)
     ),
 )
+ONLY_WHILE_OPEN: Final = (
+    *("log/large/*", "log/large/*.batch", "data/set-aside/*"),
+    *inventory.SECOND_LINKS,
+    *(SOCKET, f"{SOCKET}.1"),
+)
+"""The kinds of files that a closed store does not have."""
 STRANGER: Final = 54322
 
 
@@ -158,6 +164,8 @@ class Case:
 def all_cases() -> Iterator[Case]:
     for is_shared, state in product((False, True), State):
         kinds = (DIRECTORY, CONTENTS, *STORE_KINDS, *(SHARED_KINDS if is_shared else ()))
+        if state == State.CLOSED:
+            kinds = tuple(kind for kind in kinds if kind not in ONLY_WHILE_OPEN)
         for kind, operation in product(kinds, OPERATIONS):
             # A program that starts after the link was switched is meant to open the other store.
             if (operation, kind, state) != (switch_link, DIRECTORY, State.CLOSED):
