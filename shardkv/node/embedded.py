@@ -217,7 +217,8 @@ async def _open_on_disk(
                 await loop.run_in_executor(None, _create_directory, directory, shards)
             promotion.check_not_in_cluster(directory)
             stack.callback(node_directory.NodeLock(directory, takes_over=not is_shared).release)
-            _check_not_forked(directory)  # If the parent still has the store, that is the error.
+            # This follows the lock, so that a store that the parent holds raises `StoreInUse`.
+            _check_not_forked(directory)
             node = await stack.enter_async_context(
                 _open_locked(directory, shards, timeout, is_shared)
             )

@@ -1,8 +1,8 @@
-"""Tests that no call waits for a migration, even if only some of its shards have arrived.
+"""Tests that calls do not wait for a migration, even if only some of their shards have arrived.
 
 A configuration assigns all shards to their new group at once, but they arrive one after another,
-which can take minutes. Each case stops a migration in such a state, and makes every call that
-involves several keys.
+which can take minutes. Each case stops a migration in such a state, and then makes the calls in
+`CALLS`, each of which involves several keys.
 """
 
 import asyncio

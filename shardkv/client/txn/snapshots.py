@@ -177,7 +177,8 @@ async def read_in_one_frame(
     """Read the keys at a single point in time with one frame, or return why that failed.
 
     Args:
-        groups: The groups that are believed to serve the keys.
+        groups: The groups that are believed to serve the keys. A wrong guess is safe, because a
+            group returns no row of a shard that it does not serve.
         until: The deadline in loop time.
     """
     loop = asyncio.get_running_loop()

@@ -337,6 +337,8 @@ class Transactions(Operations):
             case _ if result == LOCKED and pending.can_rerun and not pending.maybe_applied:
                 self._fail(pending, Rerun())
             case Code.SHARD_NOT_LOCAL:
+                # This attempt changed nothing. If an earlier one is unanswered, `_replan` first
+                # has the home shard report its commit or rule it out.
                 self._cluster_view.refresh()
                 self._replan(pending)
             case Code.FEATURE_LEVEL_TOO_LOW:
