@@ -28,6 +28,7 @@ from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, Mutation, Op,
 from shardkv.protocol.kv import KV, Status, decode_reply, encode_frame
 from shardkv.routing import SlotRouting
 from shardkv.types import Answer, Code, SessionId
+from shardkv.util.text import quoted
 from tests.support.load import Load
 from tests.support.platforms import needs_linux
 from tests.support.processes import (
@@ -335,7 +336,7 @@ def test_full_disk_leaves_no_partial_backup(cluster: Cluster, tmp_path: Path) ->
     )  # fmt: skip
 
     assert done.returncode == 1, done
-    assert "File too large" in done.stderr
+    assert f"the disk holding {quoted(tmp_path)} is full or failing: File too large" in done.stderr
     assert "Traceback" not in done.stderr
     assert list(tmp_path.iterdir()) == []
 

@@ -125,7 +125,8 @@ class BackupWriter:
         """Start or restart a group's file."""
         old = self._files.pop(gid, None)
         if old is not None:
-            old.close()
+            with self._naming_the_disk():
+                old.close()
             (self._staging / file_name(gid)).unlink()  # `settle_cut` may still be reading it.
         self._files[gid] = (self._staging / file_name(gid)).open("wb")
         self._syncs[gid] = PeriodicSync()
@@ -140,14 +141,28 @@ class BackupWriter:
     def end(self, gid: GroupId) -> None:
         """Flush and fsync a group's file."""
         file = self._files[gid]
-        file.flush()
-        sync_file(file.fileno())
+        with self._naming_the_disk():
+            file.flush()
+            sync_file(file.fileno())
 
     def _write(self, gid: GroupId, data: bytes) -> None:
-        self._files[gid].write(data)
-        self._syncs[gid].record_write(self._files[gid].fileno(), len(data))
+        with self._naming_the_disk():
+            self._files[gid].write(data)
+            self._syncs[gid].record_write(self._files[gid].fileno(), len(data))
         self._hashes[gid].update(data)
         self._sizes[gid] += len(data)
+
+    @contextlib.contextmanager
+    def _naming_the_disk(self) -> Iterator[None]:
+        """Add the location to the error of a write or an fsync, which carries no path."""
+        try:
+            yield
+        except OSError as error:
+            if error.filename is not None:
+                raise
+            place = quoted(self._staging.parent)
+            message = f"the disk holding {place} is full or failing: {error.strerror or error}"
+            raise OSError(error.errno, message) from error
 
     def finish(
         self,
@@ -164,8 +179,9 @@ class BackupWriter:
             BackupDamaged: The cut is not settled.
         """
         check_cut(cut.contents)
-        for file in self._files.values():
-            file.close()
+        with self._naming_the_disk():
+            for file in self._files.values():
+                file.close()
         groups = tuple(self.group_file(gid, group) for gid, group in sorted(cut.groups.items()))
         manifest = Manifest(
             version=__version__,
@@ -184,15 +200,17 @@ class BackupWriter:
         for path in self._staging.iterdir():
             if _ROWS_FILE.fullmatch(path.name) and all(path.name != one.name for one in groups):
                 path.unlink()
-        with (self._staging / manifests.NAME).open("wb") as file:
-            file.write(manifests.encode(manifest))
-            file.flush()
-            sync_file(file.fileno())
-        sync_directory(self._staging)
+        with self._naming_the_disk():
+            with (self._staging / manifests.NAME).open("wb") as file:
+                file.write(manifests.encode(manifest))
+                file.flush()
+                sync_file(file.fileno())
+            sync_directory(self._staging)
         check_target(self._directory)
         self._staging.rename(self._directory)  # This fails if the target is not empty.
         self._is_committed = True
-        sync_directory(self._directory.parent)
+        with self._naming_the_disk():
+            sync_directory(self._directory.parent)
         # Unlock only now. Another process would treat an unlocked DIR.partial as stale and empty
         # it.
         (self._directory / LOCK).unlink()
