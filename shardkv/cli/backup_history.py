@@ -341,6 +341,7 @@ async def _scratch_database(parent: Path | None = None) -> AsyncIterator[Disk]:
             disk = LevelDB.create(Path(directory), on_failure=lambda _: None)
             try:
                 yield disk
+                await disk.flush_now()  # Unlike `close`, this reports a failed buffered write.
             finally:
                 await disk.close()
         except (StorageFailed, DataUnusable) as error:  # Their advice is meant for a node.
