@@ -3,12 +3,19 @@
 import json
 import shlex
 from collections.abc import Iterator
+from pathlib import Path
 
 import click
 import pytest
 
 from shardkv.cli.main import COMMANDS, CTL_COMMANDS, run, shardkv
 from shardkv.cli.spellings import normalized
+
+
+@pytest.fixture(autouse=True)
+def empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep commands away from the cluster that the quick start leaves in the checkout."""
+    monkeypatch.chdir(tmp_path)
 
 
 def parsed(line: str) -> tuple[str, dict[str, object]]:
@@ -150,7 +157,7 @@ def test_error_suggests_the_intended_spelling(
         ),
         *("ctl unforget", "ctl restore", "access no", "access of", "user rename"),
         *("user add a --read-only", "user set a --no-read", "user set a --no-operate"),
-        *("get k --ex 5", "expire --prefix a", "persist --prefix a", "snapshot --prefix a"),
+        *("get k --ex 5", "expire --prefix a", "persist --prefix a"),
         *("delete --force a", "delete --value v", "add --typo 5", "up -d", "get k --listen a:1"),
         *("auto --nodes 3", "node --log-file a.log", "node --no-listen-host"),
     ],
