@@ -86,6 +86,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     kv.KV_4: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     kv.KV_6: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     kv.KV_8: Rpc(AccessRule.KEYS, Startup.DEFERRED),
+    kv.KV_9: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     reads.READ: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     lists.LIST: Rpc(AccessRule.KEYS, Startup.DEFERRED),
     compact_lists.LIST_COMPACT: Rpc(AccessRule.KEYS, Startup.DEFERRED),

@@ -6,8 +6,8 @@ applies it. Keys and rows in a command are bytes, and are preserved exactly.
 
 This module implements format 1. Format 2 is in `transaction_codec.py`, formats 3 and 4 are in
 `two_phase_codec.py` and `ttl_codec.py`, format 5 is in `hinted_codec.py`, formats 6 and 7 are in
-`range_delete_codec.py` and `two_phase_codec.py`, and format 8 is in `range_codec.py`. A group
-accepts a format only after all nodes support it. A command of a newer format or kind raises
+`range_delete_codec.py` and `two_phase_codec.py`, and formats 8 and 9 are in `range_codec.py`. A
+group accepts a format only after all nodes support it. A command of a newer format or kind raises
 `StopReplica`, because a replica that guessed its meaning or skipped it would diverge from the
 others.
 
@@ -97,7 +97,7 @@ from shardkv.protocol.fields import (
 from shardkv.types import Answer, Code, KeyVersion, SessionId
 
 FORMAT: Final = 1
-NEWEST_FORMAT: Final = range_codec.FORMAT
+NEWEST_FORMAT: Final = transaction_codec.IDEMPOTENT_FORMAT
 """The newest command format that this version can read, and so its highest feature level."""
 _ROW_KEY_BYTES_MAX: Final = KEY_BYTES_MAX + 16  # a row key within a shard: a kind and a key
 _ROW_BYTES_MAX: Final = VALUE_BYTES_MAX + 64  # a value and its header (`statemachine/rows.py`)
@@ -397,23 +397,16 @@ _DECODERS: Final[dict[int, Callable[[list[Any]], Command]]] = {
     **{head[1]: read for _, head, read in _PLAIN if head[0] == FORMAT},
 }
 _NEWEST_KIND: Final = max(_DECODERS)
+_LEVELS: Final = range(FORMAT + 1, NEWEST_FORMAT + 1)
 _NEWER_DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
-    (two_phase_codec.FORMAT, _CHUNK): _decode_chunk,
-    (transaction_codec.FINE_TTL_FORMAT, _CHUNK): _decode_chunk,
-    (hinted_codec.FORMAT, _CHUNK): _decode_chunk,
-    (hinted_codec.FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
-    (range_delete_codec.FORMAT, _CHUNK): _decode_chunk,
-    (range_delete_codec.FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
-    **range_codec.DECODERS,
-    (range_codec.FORMAT, _CHUNK): _decode_chunk,
-    (range_codec.FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
-    (range_delete_codec.DEFERRING_FORMAT, _CHUNK): _decode_chunk,
-    (range_delete_codec.DEFERRING_FORMAT, transaction_codec.RAISE): transaction_codec.decode_raise,
+    **{(level, _CHUNK): _decode_chunk for level in _LEVELS if level >= two_phase_codec.FORMAT},
+    **{(level, transaction_codec.RAISE): transaction_codec.decode_raise for level in _LEVELS},
     **{head: read for _, head, read in _PLAIN if head[0] != FORMAT},
     **transaction_codec.DECODERS,
     **two_phase_codec.DECODERS,
     **ttl_codec.DECODERS,
     **range_delete_codec.DECODERS,
+    **range_codec.DECODERS,
 }
 """Decoders by format and kind."""
 

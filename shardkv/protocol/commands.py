@@ -399,7 +399,8 @@ class Commit(NamedTuple):
     result. `parts` contains the checks and writes that this log entry itself applies, one part per
     shard with the home shard first. All of those shards belong to one group. `participants` lists,
     in ascending order, the participant shards that have already received a `Prepare`.
-    `idempotency_key` is allowed only for a single-shard transaction.
+    Without a ticket, `idempotency_key` is allowed only for a single-shard transaction. With one, it
+    identifies only the leading writes of the home shard (`idempotent_requests.py`).
 
     The `Commit` of a large transaction has no parts, and `participants` includes the home shard.
     """
@@ -418,6 +419,8 @@ class Commit(NamedTuple):
 
     This requires a ticket too (`shardkv/client/indexes/unique.py`).
     """
+    is_batch: bool = False
+    """With a ticket and an idempotency key, whether the request is a batch, even of one write."""
 
     @property
     def id(self) -> TransactionId:

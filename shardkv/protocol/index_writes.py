@@ -33,7 +33,7 @@ from shardkv.protocol.indexes import (
 def are_allowed(command: ClientRequest, nshards: int) -> bool:
     """Return False if a command other than a `Mutation` would damage an index.
 
-    Only transactions of format 8 may write its rows, because every replica understands those.
+    Only transactions with a ticket may write its rows, because every replica understands those.
     """
     match command:
         case Commit():

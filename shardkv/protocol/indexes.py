@@ -36,16 +36,14 @@ from shardkv.limits import (
     INDEX_PREFIX_BYTES_MAX,
     INDEXES_MAX,
 )
-from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.index_prefixes import GUARD as GUARD
+from shardkv.protocol.index_prefixes import INDEX_ROWS as INDEX_ROWS
 from shardkv.protocol.index_terms import END, NULL, Document, encode_text, term_at
 from shardkv.protocol.internal_keys import RESERVED
 from shardkv.routing import SlotRouting, hash_tag
 
-INDEX_ROWS: Final = HIDDEN + b"x"
-"""The prefix of all of these rows."""
 CATALOG: Final = INDEX_ROWS + b"c"
 ENTRY: Final = INDEX_ROWS + b"e"
-GUARD: Final = INDEX_ROWS + b"g"
 PROGRESS: Final = INDEX_ROWS + b"p"
 REVERSE: Final = INDEX_ROWS + b"r"
 

@@ -67,7 +67,7 @@ from shardkv.protocol.commands import (
     RenewTtls,
 )
 from shardkv.protocol.fields import GID_MAX, T, array, decode_key, integer, octets, text
-from shardkv.protocol.transaction_codec import LARGE_FORMAT, TICKET_FORMAT
+from shardkv.protocol.transaction_codec import IDEMPOTENT_FORMAT, LARGE_FORMAT, TICKET_FORMAT
 from shardkv.protocol.ttl_codec import FORMAT as TTL_FORMAT
 from shardkv.protocol.ttl_codec import oldest_format, shards_needing_clock
 from shardkv.types import Answer, Code, KeyVersion, Row
@@ -96,7 +96,9 @@ KV_8: Final = "kv.8"
 Once a group has deferred a transaction, every node reads format 8. The transaction may then carry a
 ticket with the method that it started with.
 """
-LEVELS: Final = {KV_2: 2, KV_3: 3, KV_4: 4, KV_6: 6, KV_8: 8}
+KV_9: Final = "kv.9"
+"""Like `KV_8`, but also for a `Commit` that has both a ticket and an idempotency key."""
+LEVELS: Final = {KV_2: 2, KV_3: 3, KV_4: 4, KV_6: 6, KV_8: 8, KV_9: 9}
 """The feature level that a group needs for the commands of each RPC method."""
 
 FORMAT: Final = 1
@@ -397,6 +399,8 @@ def _decode_txn_operation(row: object, method: str) -> Operation:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_3}")
         if needed == TICKET_FORMAT:
             return _new(Proposal, (row, command))
+        if needed == IDEMPOTENT_FORMAT and method != KV_9:
+            raise BadFrame(f"this Commit must be sent with method {KV_9}")
         if needed >= LARGE_FORMAT and LEVELS[method] < LARGE_FORMAT:
             raise BadFrame(f"this {type(command).__name__} must be sent with method {KV_6}")
         if needed > TTL_FORMAT and method == KV_3:
@@ -431,7 +435,7 @@ def _encode_result(result: Result) -> tuple[object, ...]:
     return (result,)
 
 
-_TTL_METHODS: Final = (KV_3, KV_4, KV_6, KV_8)
+_TTL_METHODS: Final = (KV_3, KV_4, KV_6, KV_8, KV_9)
 _CLIENT_COMMANDS: Final = (Mutation, Batch, OpenSession, HintedWrite, DeleteRange)
 _TRANSACTION_COMMANDS: Final = (*get_args(commands.Transaction), RenewTtls)
 _STATUSES: Final = tuple(Status)

@@ -1,4 +1,4 @@
-"""Encoding of command format 8: transactions that have a ticket, reservations and index steps.
+"""Encoding of formats 8 and 9: transactions that have a ticket, reservations and index steps.
 
     [8, 13]                                                              RaiseFeatureLevel to 8
     [8, 30, shard, session, seq, floor, [home, session, seq, floor], checks, writes,
@@ -8,12 +8,16 @@
     [8, 39, shard, ticket, lease in ms, whether it is exclusive,
             [[prefix, start, end or nil], ...]]                          Reserve
     [8, 40, shard, prefix, index ID, keys]                               IndexStep
+    [9, 13]                                                              RaiseFeatureLevel to 9
+    [9, 31, home, session, seq, floor, [part, ...], [other shard, ...], idempotency key,
+            ticket, verified, whether it is a batch]                     Commit
     verified   [the head of a unique index, ...]
     check      as in format 2, or [4, prefix, [start, end or nil, number of keys, digest]]
 
-A `Prepare` or `Commit` has this format exactly if it has a ticket, and only then may it check a
-range or write the rows of an index. The other fields are those of format 3 (`two_phase_codec.py`),
-with any TTL of format 4 and the pieces of formats 6 and 7.
+A `Prepare` or `Commit` has one of these formats exactly if it has a ticket, and only then may it
+check a range or write the rows of an index. The other fields are those of format 3
+(`two_phase_codec.py`), with any TTL of format 4 and the pieces of formats 6 and 7. Format 9 adds an
+idempotency key, and `idempotent_requests.py` restricts its checks and writes.
 """
 
 from collections.abc import Callable, Sequence
@@ -22,6 +26,7 @@ from typing import Any, Final
 from shardkv.errors import BadCommand, TransactionCount
 from shardkv.limits import (
     FENCED_KEY_BYTES_MAX,
+    IDEMPOTENT_BYTES_MAX,
     INDEX_PREFIX_BYTES_MAX,
     INDEX_STEP_KEYS_MAX,
     KEY_BYTES_MAX,
@@ -52,6 +57,7 @@ from shardkv.protocol.fields import (
     blob,
     codec,
     command_fields,
+    decode_idempotency_key,
     flag,
     integer,
     list_of,
@@ -60,8 +66,10 @@ from shardkv.protocol.fields import (
     shard_id,
     uint,
 )
+from shardkv.protocol.idempotent_requests import check_request
 from shardkv.protocol.transaction_codec import (
     COMMIT,
+    IDEMPOTENT_FORMAT,
     TICKET_FORMAT,
     check_part_order,
     decode_check,
@@ -137,25 +145,30 @@ def _are_empty_ranges(checks: Sequence[Check]) -> bool:
 
 
 def _decode_commit(fields: list[Any]) -> Commit:
-    home, session, seq, floor, rows, participants, idempotency_key, ticket, verified = (
-        command_fields(fields, "Commit", 9)
+    is_idempotent = fields[0] == IDEMPOTENT_FORMAT
+    home, session, seq, floor, rows, participants, idempotency_key, ticket, verified, *more = (
+        command_fields(fields, "Commit", 10 if is_idempotent else 9)
     )
-    if idempotency_key is not None:
-        raise BadCommand("a transaction with a ticket must not have an idempotency key")
-    parts = _decode_parts(rows)
+    if idempotency_key is not None and not is_idempotent:
+        raise BadCommand("a transaction of format 8 must not have an idempotency key")
+    parts = _decode_parts(rows, IDEMPOTENT_BYTES_MAX if is_idempotent else TRANSACTION_BYTES_MAX)
     shards = [part.shard for part in parts]
     check_part_order(shard_id(home), shards)
-    return Commit(
+    command = Commit(
         shards[0],
         session_id(session),
         integer("seq", seq, 1),
         integer("floor", floor, 0, seq),
         parts,
         decode_participants(participants, shards),
-        None,
+        decode_idempotency_key(idempotency_key) if is_idempotent else None,
         integer("ticket", ticket, 1),
         _decode_verified(verified),
+        is_idempotent and _batch_flag(more[0]),
     )
+    if is_idempotent:
+        check_request(command)
+    return command
 
 
 def _decode_prepare(fields: list[Any]) -> Prepare:
@@ -188,6 +201,7 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
 _decode_verified: Final = list_of(
     "verified indexes", blob("index", KEY_BYTES_MAX), 0, VERIFIED_INDEXES_MAX
 )
+_batch_flag: Final = flag("batch flag")
 _piece_flag: Final = flag("piece flag")
 _reserved_range: Final = array(
     ReservedRange, blob("prefix", KEY_BYTES_MAX), blob("start", _BOUND_BYTES_MAX), _decode_end
@@ -205,4 +219,5 @@ PLAIN: Final[tuple[Codec, ...]] = (
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
     (FORMAT, PREPARE): _decode_prepare,
     (FORMAT, COMMIT): _decode_commit,
+    (IDEMPOTENT_FORMAT, COMMIT): _decode_commit,
 }

@@ -63,6 +63,8 @@ LARGE_FORMAT: Final = 6
 """The format of the `Prepare` and `Commit` of a large transaction (`two_phase_codec.py`)."""
 TICKET_FORMAT: Final = 8
 """The format of a `Prepare` or `Commit` that has a ticket (`range_codec.py`)."""
+IDEMPOTENT_FORMAT: Final = 9
+"""The format of a `Commit` that has both a ticket and an idempotency key (`range_codec.py`)."""
 RAISE: Final = 13
 COMMIT: Final = 31
 _ADD: Final = 5
@@ -86,9 +88,9 @@ def commit_format(command: Commit) -> int:
     The command is always encoded in this format, so a group can use it to decide whether every node
     can read the command.
     """
-    home, _, _, _, parts, participants, digest, ticket, _ = command
+    home, _, _, _, parts, participants, digest, ticket, _, _ = command
     if ticket:
-        return TICKET_FORMAT
+        return TICKET_FORMAT if digest is None else IDEMPOTENT_FORMAT
     if not parts:
         return LARGE_FORMAT
     oldest = TWO_PHASE_FORMAT if participants or digest is not None else FORMAT
@@ -105,7 +107,7 @@ def commit_format(command: Commit) -> int:
 
 def commit_fields(command: Commit) -> tuple[Any, ...]:
     """Return the fields to pack for a `Commit`."""
-    shard, session, seq, floor, parts, participants, digest, ticket, verified = command
+    shard, session, seq, floor, parts, participants, digest, ticket, verified, is_batch = command
     rows = [(part.shard, part.checks, part.writes and write_rows(part.writes)) for part in parts]
     fields = (
         commit_format(command),
@@ -118,7 +120,9 @@ def commit_fields(command: Commit) -> tuple[Any, ...]:
         participants,
         digest,
     )
-    return (*fields, ticket, verified) if ticket else fields
+    if not ticket:
+        return fields
+    return (*fields, ticket, verified) if digest is None else (*fields, ticket, verified, is_batch)
 
 
 def write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]:
@@ -137,12 +141,12 @@ def _decode_commit(fields: list[Any]) -> Commit:
     if plain is not None and has_valid_sequence(session, seq, floor) and plain[0].shard == home:
         home = plain[0].shard  # a true int, whereas 9.0 and True only compare equal to one
         if fields[0] == FORMAT and participants == [] and digest is None:
-            return _new(Commit, (home, session, seq, floor, plain, (), None, 0, ()))
+            return _new(Commit, (home, session, seq, floor, plain, (), None, 0, (), False))
         if fields[0] == TWO_PHASE_FORMAT and participants and digest is None:
             others = decode_participants(participants, [part.shard for part in plain])
-            return _new(Commit, (home, session, seq, floor, plain, others, None, 0, ()))
+            return _new(Commit, (home, session, seq, floor, plain, others, None, 0, (), False))
         if fields[0] == TWO_PHASE_FORMAT and participants == [] and digest is None:
-            command = _new(Commit, (home, session, seq, floor, plain, (), None, 0, ()))
+            command = _new(Commit, (home, session, seq, floor, plain, (), None, 0, (), False))
             if commit_format(command) == TWO_PHASE_FORMAT:
                 return command
     if type(rows) is not list:
@@ -353,10 +357,7 @@ FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     Commit: commit_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
-    (FORMAT, RAISE): decode_raise,
     (FORMAT, COMMIT): _decode_commit,
-    (TWO_PHASE_FORMAT, RAISE): decode_raise,
     (TWO_PHASE_FORMAT, COMMIT): _decode_commit,
-    (FINE_TTL_FORMAT, RAISE): decode_raise,
     (FINE_TTL_FORMAT, COMMIT): _decode_commit,
 }

@@ -253,7 +253,7 @@ class TransactionPending(Pending):
         assert session is not None, "a write must have a sequence number"
         parts = tuple([share.part for share in self.parts])
         numbers = session.number, self.seq, session.floor
-        details = parts, (), self.idempotency_key, self.ticket, self.verified
+        details = parts, (), self.idempotency_key, self.ticket, self.verified, False
         return encode(_new(Commit, (self.shard, *numbers, *details)))
 
     @property

@@ -34,6 +34,7 @@ from shardkv.protocol.kv import (
     KV_4,
     KV_6,
     KV_8,
+    KV_9,
     LEVEL_TOO_LOW,
     LEVELS,
     BadFrame,
@@ -56,6 +57,7 @@ _FEATURE_NAMES: Final = {
     KV_4: "writes that keep a key's TTL and sub-second TTLs",
     KV_6: "large transactions",
     KV_8: "ranges in transactions and indexes",
+    KV_9: "idempotency keys combined with unique indexes, locks or large values with a TTL",
 }
 INVALID_ARGUMENT: Final = "INVALID_ARGUMENT"
 _THIS_NODE: Final = Caller(OWN_PROCESS)

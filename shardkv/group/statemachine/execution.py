@@ -119,22 +119,28 @@ def run_idempotent(
     digest: bytes,
     rows: Rows,
     execute: Callable[[], Answer],
+    to_record: Callable[[Answer], Answer | None] | None = None,
 ) -> Answer:
     """Call `execute` unless the idempotency key already has a result (`idempotency.py`).
 
     Args:
         digest: The digest that identifies the request.
+        to_record: For a `Commit` of format 9, returns what to record of a result, if anything. Such
+            a command can verify unique values, so it ignores a recorded demand for that.
     """
     table = IdempotencyTable(rows, held.prefix, machine.idempotency_keys_max, held.expiry_cursor)
     recorded = table.lookup(idempotency_key, digest)
     if type(recorded) is bytes:
-        return decode_answer(recorded)
-    if recorded is not None:
+        answer = decode_answer(recorded)
+        if to_record is None or not answer.needs_unique_check:
+            return answer
+    elif recorded is not None:
         return Answer(Code.IDEMPOTENCY_KEY_REUSED)
-    if not table.ensure_capacity():
+    elif not table.ensure_capacity():
         return Answer(Code.TOO_MANY_IDEMPOTENCY_KEYS, (machine.idempotency_keys_max,))
     answer = execute()
-    table.record(idempotency_key, digest, answer.encode())
+    if (result := answer if to_record is None else to_record(answer)) is not None:
+        table.record(idempotency_key, digest, result.encode())
     return answer
 
 

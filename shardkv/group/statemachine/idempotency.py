@@ -26,7 +26,8 @@ Invariant (C3): a request with an idempotency key is applied at most once. The l
 the new record are one command in one log, and that command does none of them if the shard is not
 served. Two requests with the same key are applied in log order, so the second finds the result of
 the first, even if that result was a final rejection. A shard whose table is full rejects a new key
-before doing anything, instead of evicting a record early.
+before doing anything, instead of evicting a record early. `two_phase_commit.py` extends this
+argument to a request that is retried as a transaction with guards or checks.
 """
 
 from collections.abc import Iterator

@@ -90,12 +90,14 @@ from shardkv.protocol.commands import (
     Commit,
     Finish,
     ForgetOutcomes,
+    Mutation,
     Op,
     Participant,
     Prepare,
     PreparedId,
     ResolveOutcome,
 )
+from shardkv.protocol.idempotent_requests import plain_command, request_writes
 from shardkv.protocol.range_checks import checked_spans
 from shardkv.protocol.transaction_codec import commit_format
 from shardkv.protocol.ttl_codec import oldest_format
@@ -105,6 +107,7 @@ _LOCK_CONFLICT: Final = Answer(Code.LOCK_CONFLICT)
 _OK: Final = Code.OK  # looking up an enum member takes 60 ns
 _PUT: Final = Op.PUT
 _RANGE: Final = CheckKind.RANGE
+_WRITE_REJECTIONS: Final = (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
 
 
 # The home shard (coordinator)
@@ -138,8 +141,10 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
         answer = _LOCK_CONFLICT
     elif participants and not home.txns.can_record_commit:
         answer = _LOCK_CONFLICT
-    elif command.ticket:
+    elif command.ticket and command.idempotency_key is None:
         answer = _transact_with_indexes(machine, command, rows)
+    elif command.ticket:
+        answer = _transact_request(machine, home, command, rows)
     elif command.idempotency_key is None:
         answer = transactions.transact(machine, command.parts, rows)
     else:
@@ -162,7 +167,7 @@ def _has_lock_conflict(machine: OwnedShards, parts: Sequence[Participant], rows:
 
 
 def _transact_with_indexes(machine: OwnedShards, command: Commit, rows: Rows) -> Answer:
-    """Apply the parts of a transaction of format 8, which may write the rows of indexes."""
+    """Apply the parts of a transaction with a ticket, which may write the rows of indexes."""
     writing = [(machine.shards[shard], writes) for shard, _, writes in command.parts if writes]
     for held, writes in writing:
         if (rejection := index_builds.check_index_writes(machine, held, writes, rows)) is not None:
@@ -173,6 +178,51 @@ def _transact_with_indexes(machine: OwnedShards, command: Commit, rows: Rows) ->
         for held, writes in writing:
             index_builds.after_writes(machine, held, writes, machine.track_changes(held, rows))
     return answer
+
+
+def _transact_request(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -> Answer:
+    """Apply a `Commit` of format 9, unless its request has a result (`idempotent_requests.py`).
+
+    The request is applied at most once, whichever forms its retries take (C3):
+
+    - Every form has the digest of the plain command and records its result in that command's shape,
+      so each finds and understands the record of any other.
+    - Only this entry applies the request's writes, and it records OK if it does. Participants hold
+      only checks and guards. They also commit after a replayed OK, which is harmless, because an
+      extra fingerprint in a guard only causes a lookup.
+    - The only record that is ever overwritten is a demand to verify unique values, after which
+      nothing was written. A failed check or a missing index says nothing final about the request,
+      so it is not recorded, and a retry with other checks may still apply it.
+
+    The session records every result, even that of a full table. The client can therefore abort its
+    participants without a delayed duplicate committing later.
+    """
+    assert command.idempotency_key is not None
+    plain = plain_command(command)
+    count = len(request_writes(command.parts))
+
+    def to_record(answer: Answer) -> Answer | None:
+        if answer.code is _OK:
+            return Answer(_OK, answer.details[:count])
+        if answer.code not in _WRITE_REJECTIONS or answer.details[-1] >= count:
+            return None
+        return Answer(answer.code, answer.details[:-1]) if isinstance(plain, Mutation) else answer
+
+    code, details = execution.run_idempotent(
+        machine,
+        home,
+        command.idempotency_key,
+        plain.content_digest if isinstance(plain, Commit) else plain.digest,
+        machine.track_changes(home, rows),
+        lambda: _transact_with_indexes(machine, command, rows),
+        to_record,
+    )
+    # A replayed result lacks the versions of the guards, or the position of a single write.
+    if code is _OK:
+        details += (0,) * (sum([len(part.writes) for part in command.parts]) - len(details))
+    elif code in _WRITE_REJECTIONS and len(details) == 1:
+        details += (0,)
+    return Answer(code, details)
 
 
 def _predates_recovery(held: HeldShard, session: SessionId, rows: Rows) -> bool:
