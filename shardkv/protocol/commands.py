@@ -400,7 +400,7 @@ class Commit(NamedTuple):
     shard with the home shard first. All of those shards belong to one group. `participants` lists,
     in ascending order, the participant shards that have already received a `Prepare`.
     Without a ticket, `idempotency_key` is allowed only for a single-shard transaction. With one, it
-    identifies only the leading writes of the home shard (`idempotent_requests.py`).
+    identifies only the leading writes of the home shard (`range_codec.py`).
 
     The `Commit` of a large transaction has no parts, and `participants` includes the home shard.
     """

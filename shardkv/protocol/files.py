@@ -23,6 +23,9 @@ HIDDEN: Final = b"\xff\xffshardkv\xff"
 """The prefix of internal keys, which are excluded from lists and watches."""
 HIDDEN_END: Final = HIDDEN[:-1] + b"\xff" * 64
 """A key that sorts after all hidden keys."""
+INDEX_ROWS: Final = HIDDEN + b"x"
+GUARD: Final = INDEX_ROWS + b"g"
+"""The prefixes of all rows of indexes and of guards. The codecs cannot import `indexes.py`."""
 HEAD: Final = b"\xffshardkv file\xff\x01"
 """The prefix that marks a value as the head of a file. No UTF-8 text starts with it."""
 CHUNK_BYTES: Final = 512 * KIB

@@ -36,8 +36,8 @@ from shardkv.limits import (
     INDEX_PREFIX_BYTES_MAX,
     INDEXES_MAX,
 )
-from shardkv.protocol.index_prefixes import GUARD as GUARD
-from shardkv.protocol.index_prefixes import INDEX_ROWS as INDEX_ROWS
+from shardkv.protocol.files import GUARD as GUARD
+from shardkv.protocol.files import INDEX_ROWS as INDEX_ROWS
 from shardkv.protocol.index_terms import END, NULL, Document, encode_text, term_at
 from shardkv.protocol.internal_keys import RESERVED
 from shardkv.routing import SlotRouting, hash_tag

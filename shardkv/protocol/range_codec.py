@@ -16,8 +16,11 @@
 
 A `Prepare` or `Commit` has one of these formats exactly if it has a ticket, and only then may it
 check a range or write the rows of an index. The other fields are those of format 3
-(`two_phase_codec.py`), with any TTL of format 4 and the pieces of formats 6 and 7. Format 9 adds an
-idempotency key, and `idempotent_requests.py` restricts its checks and writes.
+(`two_phase_codec.py`), with any TTL of format 4 and the pieces of formats 6 and 7.
+
+Format 9 adds an idempotency key, which identifies the *request*: the leading writes of the home
+shard, which the application asked for. The checks and the writes of guards only serve the request,
+and may differ between its retries. It can also be sent as a *plain command*, which has neither.
 """
 
 from collections.abc import Callable, Sequence
@@ -38,11 +41,14 @@ from shardkv.limits import (
     VERIFIED_INDEXES_MAX,
 )
 from shardkv.protocol.commands import (
+    Batch,
+    BatchWrite,
     Check,
     CheckKind,
     Command,
     Commit,
     IndexStep,
+    Mutation,
     Participant,
     Prepare,
     RangeState,
@@ -66,7 +72,7 @@ from shardkv.protocol.fields import (
     shard_id,
     uint,
 )
-from shardkv.protocol.idempotent_requests import check_request
+from shardkv.protocol.files import GUARD, INDEX_ROWS
 from shardkv.protocol.transaction_codec import (
     COMMIT,
     IDEMPOTENT_FORMAT,
@@ -167,8 +173,42 @@ def _decode_commit(fields: list[Any]) -> Commit:
         is_idempotent and _batch_flag(more[0]),
     )
     if is_idempotent:
-        check_request(command)
+        _check_request(command)
     return command
+
+
+def request_writes(parts: Sequence[Participant]) -> tuple[BatchWrite, ...]:
+    """Return the writes of the request."""
+    writes: list[BatchWrite] = []
+    for write in parts[0].writes:
+        if not isinstance(write, BatchWrite) or write.key.startswith(INDEX_ROWS):
+            break
+        writes.append(write)
+    return tuple(writes)
+
+
+def _check_request(command: Commit) -> None:
+    """Raise `BadCommand` unless the command consists of a request, checks of keys and guards."""
+    count = len(request_writes(command.parts))
+    if count == 0 or (count > 1 and not command.is_batch):
+        raise BadCommand("an idempotent request must be one put, append or delete, or a batch")
+    others = [write for part in command.parts for write in part.writes][count:]
+    if not all(isinstance(write, BatchWrite) and write.key.startswith(GUARD) for write in others):
+        raise BadCommand("only writes of guards may follow an idempotent request")
+    if any(check.kind is CheckKind.RANGE for part in command.parts for check in part.checks):
+        raise BadCommand("a transaction with an idempotency key must not check a range")
+
+
+def plain_command(command: Commit) -> Mutation | Batch | Commit:
+    """Return the plain command of the request, without its idempotency key."""
+    shard, session, seq, floor = command.shard, command.session, command.seq, command.floor
+    writes = request_writes(command.parts)
+    if any(write.ttl_ms is not None for write in writes):
+        return Commit(shard, session, seq, floor, (Participant(shard, (), writes),))
+    if command.is_batch:
+        return Batch(shard, session, seq, floor, writes)
+    op, key, value, if_version, _ = writes[0]
+    return Mutation(op, shard, session, seq, floor, key, value, if_version)
 
 
 def _decode_prepare(fields: list[Any]) -> Prepare:

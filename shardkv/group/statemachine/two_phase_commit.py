@@ -97,8 +97,8 @@ from shardkv.protocol.commands import (
     PreparedId,
     ResolveOutcome,
 )
-from shardkv.protocol.idempotent_requests import plain_command, request_writes
 from shardkv.protocol.range_checks import checked_spans
+from shardkv.protocol.range_codec import plain_command, request_writes
 from shardkv.protocol.transaction_codec import commit_format
 from shardkv.protocol.ttl_codec import oldest_format
 from shardkv.types import DONE, LOCKED, Answer, Code, SessionId
@@ -181,7 +181,7 @@ def _transact_with_indexes(machine: OwnedShards, command: Commit, rows: Rows) ->
 
 
 def _transact_request(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -> Answer:
-    """Apply a `Commit` of format 9, unless its request has a result (`idempotent_requests.py`).
+    """Apply a `Commit` of format 9, unless its request has a result (`range_codec.py`).
 
     The request is applied at most once, whichever forms its retries take (C3):
 
