@@ -91,7 +91,7 @@ from shardkv.protocol.commands import (
     Transaction,
     WithShardTimes,
 )
-from shardkv.protocol.indexes import ENTRY, INDEX_ROWS, REVERSE
+from shardkv.protocol.indexes import ENTRY, GUARD, INDEX_ROWS, REVERSE
 from shardkv.routing import SlotRouting
 from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, KeyVersion
 from simulator.history import Kind, Operation
@@ -113,6 +113,8 @@ _SESSION_ERRORS: Final = (
     Code.SEQUENCE_STALE, Code.SESSION_EXPIRED, Code.SEQUENCE_OVER_WINDOW, Code.SEQUENCE_REUSED
 )  # fmt: skip
 _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
+_BEFORE_THE_RECORD: Final = (Code.LOCK_CONFLICT, Code.IDEMPOTENCY_KEY_REUSED)
+"""The rejections that a `Commit` may get although its idempotency key has a result."""
 _DERIVED_ROWS: Final = (ENTRY, REVERSE)
 """The rows of indexes that are deleted with their record. The map does not have them."""
 
@@ -904,10 +906,19 @@ class StoreInvariants:
         changed: bool,
     ) -> bool:
         """Return whether a write's idempotency key was already used, and if so check C3 and C5."""
-        if write.idempotency_key is None or not _is_final(answer):
+        if write.idempotency_key is None:
             return False
         name = (write.shard, write.idempotency_key)
         known = self._by_token.get(name)
+        if isinstance(write, Commit) and write.ticket:
+            if known is not None and known[0].needs_unique_check:
+                known = None  # This command can verify the values.
+            result = _request_result(write, answer)
+            if result is None and (known is None or answer.code in _BEFORE_THE_RECORD):
+                return False
+            answer = result or answer
+        elif not _is_final(answer):
+            return False
         if known is None:
             self._by_token[name] = (answer, gid, index)
             self._token_ages[name] = self._ages[write.shard]
@@ -1289,6 +1300,20 @@ class WatchedMachine(StoreMachine):
 def _is_final(answer: Answer) -> bool:
     """Return whether a session records this result of a write."""
     return answer.code in _FINAL or answer.needs_unique_check
+
+
+def _request_result(command: Commit, answer: Answer) -> Answer | None:
+    """Return what the plain command would return in place of a `Commit` of format 9.
+
+    Return None if the result is not about the request's own writes.
+    """
+    own = [write for write in command.parts[0].writes if not write.key.startswith(GUARD)]
+    if answer.code is Code.OK:
+        return Answer(Code.OK, answer.details[: len(own)])
+    if answer.code not in _FINAL or answer.details[-1] >= len(own):
+        return None
+    has_position = command.is_batch or own[0].ttl_ms is not None
+    return answer if has_position else Answer(answer.code, answer.details[:-1])
 
 
 def _decode_state(row_key: bytes, row: bytes | None) -> tuple[bytes | None, int]:

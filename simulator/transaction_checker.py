@@ -54,6 +54,8 @@ FINAL: Final = (
     Code.OK, Code.LOCK_CONFLICT, Code.ABORTED, Code.RANGE_TOO_LARGE, Code.NO_INDEX,
     Code.TOO_MANY_INDEXES, *commit_checker.REJECTIONS,
 )  # fmt: skip
+KEY_REJECTIONS: Final = (Code.IDEMPOTENCY_KEY_REUSED, Code.TOO_MANY_IDEMPOTENCY_KEYS)
+"""The rejections of an idempotency key, which decide a transaction of format 9."""
 ABORTED: Final = Answer(Code.ABORTED)
 
 Request = tuple[int, int, int]
@@ -201,7 +203,8 @@ class TransactionChecker:
             if answer != first:
                 self._observer.fail("X3", f"{what}, but originally returned {first}")
             return
-        if answer.code not in FINAL and not answer.needs_unique_check:
+        is_final = answer.code in FINAL or (command.ticket and answer.code in KEY_REJECTIONS)
+        if not is_final and not answer.needs_unique_check:
             return
         self._canonical.record_answer(request, answer, gid, index)
         if isinstance(command, Prepare):
@@ -215,6 +218,9 @@ class TransactionChecker:
             gid, index, command, answer, changed=before != after
         ):
             self._check_commit(gid, index, command, answer, before, after, what)
+        elif command.participants:  # A replay writes nothing itself, but decides for them.
+            made = self.map.on_commit(command.id, command.participants, (), answer)
+            self._canonical.record_writes(gid, index, made)
 
     def _check_commit(
         self,
