@@ -11,6 +11,7 @@ in separate files. The groups in `store-5` have applied commands of format 4, an
 are at feature level 5. `store-7` is at level 6 and has applied range deletes.
 `store-8` is at level 7, and its range deletes have format 7. `store-9` has batch files in both
 databases. `store-10` is at level 8, has applied range checks, and has indexes in every state.
+`store-11` is at level 9.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 10
+NUMBER = 11
 """The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
 INDEXED = ("ready", "building", "dropped")

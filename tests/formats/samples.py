@@ -221,6 +221,26 @@ FORMAT_8: dict[str, store.Command] = {
     "IndexStep": store.IndexStep(ShardId(3), b"seat/", b"0123456789abcdef", 256),
 }  # fmt: skip
 """These are named instead of numbered, so a new one may go anywhere."""
+GUARD_WRITE = store.BatchWrite(
+    store.Op.PUT, b"\xff\xffshardkv\xffxg736561742f/0123456789abcdef00ff", b"mark"
+)
+FORMAT_9: dict[str, store.Command] = {
+    "Raise": store.RaiseFeatureLevel(9),
+    "Commit of a write": store.Commit(
+        ShardId(3), SessionId(8), 5, 4, (store.Participant(ShardId(3), (), BOOKING),),
+        idempotency_key=store.IdempotencyKey(b"t" * 16), ticket=TICKET,
+    ),
+    "Commit of a batch with guards": store.Commit(
+        ShardId(3), SessionId(8), 5, 4,
+        (
+            store.Participant(ShardId(3), (), (*BOOKING, *BOOKING, GUARD_WRITE)),
+            store.Participant(
+                ShardId(2), (store.Check(store.CheckKind.VERSION, b"claim", 7),), (GUARD_WRITE,)
+            ),
+        ),
+        (ShardId(1),), store.IdempotencyKey(b"t" * 16), TICKET, VERIFIED, is_batch=True,
+    ),
+}  # fmt: skip
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 HINTED_REPLY = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")
 BALANCE = admin.BalanceReport(1, 1, (admin.Peak("load", "n2", 1520),), ("shards are migrating",))
@@ -523,8 +543,9 @@ def samples() -> dict[str, Sample]:
     for number, command in enumerate(logged, 1):
         name = f"log: store's command {number} {golden_name(command)}"
         found[name] = (encode(command), decode, command)
-    for name, command in FORMAT_8.items():
-        found[f"log: format 8, {name}"] = (encode(command), decode, command)
+    for number, named in ((8, FORMAT_8), (9, FORMAT_9)):
+        for name, command in named.items():
+            found[f"log: format {number}, {name}"] = (encode(command), decode, command)
     for name, part in (("part", WITH_RANGES), ("piece", WITH_RANGES._replace(is_piece=True))):
         found[f"disk: prepared {name} that locks ranges"] = (
             transaction_table.encode_part(part),

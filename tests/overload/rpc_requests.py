@@ -32,7 +32,7 @@ from shardkv.protocol.hinted_handoff import (
     HintedRequest,
     encode_hinted_request,
 )
-from shardkv.protocol.kv import KV, KV_2, KV_3, KV_4, KV_6, KV_8, Get, encode_frame
+from shardkv.protocol.kv import KV, KV_2, KV_3, KV_4, KV_6, KV_8, KV_9, Get, encode_frame
 from shardkv.protocol.lists import LIST, LIST_ROWS_MAX, ListFrame, ShardCursor, encode_list
 from shardkv.protocol.locks import QUEUE, QueueRequest, encode_queue
 from shardkv.protocol.reads import READ, KeyRead, ReadFrame, encode_read
@@ -102,6 +102,7 @@ def reserve(scene, number):
 
 REQUESTS = {
     KV_8: reserve,
+    KV_9: reserve,
     KV: gets,
     READ: reads,
     LIST: lambda scene, number: encode_list(page(scene, b"large/")),

@@ -92,6 +92,7 @@ kv.3                 KEYS     DEFERRED
 kv.4                 KEYS     DEFERRED
 kv.6                 KEYS     DEFERRED
 kv.8                 KEYS     DEFERRED
+kv.9                 KEYS     DEFERRED
 list                 KEYS     DEFERRED
 list.compact         KEYS     DEFERRED
 list.export          KEYS     DEFERRED

@@ -1,4 +1,4 @@
-"""Tests for decoding and validating the commands of format 8."""
+"""Tests for decoding and validating the commands of formats 8 and 9."""
 
 from collections.abc import Iterator
 from contextlib import suppress
@@ -8,12 +8,14 @@ import msgpack
 import pytest
 
 from raft.errors import StopReplica
-from shardkv.errors import BadCommand, InvalidArgument, TransactionCount
+from shardkv.errors import BadCommand, InvalidArgument, TransactionCount, TransactionTooLong
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.group.statemachine.transaction_table import decode_part
-from shardkv.limits import KEY_BYTES_MAX, RANGE_KEYS_MAX, RESERVED_RANGES_MAX
+from shardkv.limits import IDEMPOTENT_BYTES_MAX, KEY_BYTES_MAX, RANGE_KEYS_MAX, RESERVED_RANGES_MAX
 from shardkv.protocol.command_codec import decode, encode
-from tests.formats.samples import FORMAT_8, WITH_RANGES
+from shardkv.protocol.indexes import CATALOG, GUARD
+from shardkv.protocol.kv import KV_8, KV_9, BadFrame, decode_frame, encode_frame
+from tests.formats.samples import FORMAT_8, FORMAT_9, WITH_RANGES
 
 STATE = [b"a", b"z", 2, b"d" * 16]
 RANGE = [4, b"seat/", STATE]
@@ -24,6 +26,8 @@ COMMIT: list[Any] = [8, 31, 9, 1, 4, 2, PARTS, [12], None, 77, [b"index"]]
 PREPARE: list[Any] = [8, 30, 3, 1, 4, 2, [9, 7, 5, 1], [RANGE], [WRITE], False, 77, []]
 STEP: list[Any] = [8, 40, 3, b"seat/", b"0" * 16, 256]
 RESERVE: list[Any] = [8, 39, 3, 77, 250, True, [[b"seat/", b"", None]]]
+GUARD_WRITE = [1, GUARD + b"1", b"v", None, None]
+HALF = [1, b"k", bytes(IDEMPOTENT_BYTES_MAX // 2 - 1), None, None]
 TOO_LONG = b"k" * (KEY_BYTES_MAX + 2)
 HOSTILE = [None, 0, 1, -1, 4, 2**63, 2**64 - 1, True, False, 0.0, 4.0, "k", b"", TOO_LONG, [], {}]
 
@@ -36,7 +40,24 @@ def with_state(at: int, value: Any) -> list[Any]:
     return changed(PREPARE, 7, [changed(RANGE, 2, changed(STATE, at, value))])
 
 
+def request(*writes: Any, others: Any = (), checks: Any = (), is_batch: bool = True) -> list[Any]:
+    """Return a `Commit` of format 9 with these writes in its home shard."""
+    parts = [[9, [*checks], [*writes]], *others]
+    return [9, 31, 9, 1, 4, 2, parts, [12], [b"t" * 16], 77, [b"index"], is_batch]
+
+
 MALFORMED = {
+    "format 9 without a key": (changed(request(WRITE), 8, None), BadCommand),
+    "format 9 without a ticket": (changed(request(WRITE), 9, 0), BadCommand),
+    "a Prepare of format 9": (changed(PREPARE, 0, 9), StopReplica),
+    "no request": (request(GUARD_WRITE), BadCommand),
+    "two writes that are no batch": (request(WRITE, WRITE, is_batch=False), BadCommand),
+    "a write after a guard": (request(WRITE, GUARD_WRITE, WRITE), BadCommand),
+    "a request with an addition": (request(WRITE, [5, b"k", 1, None, None]), BadCommand),
+    "a request with a catalog": (request(WRITE, changed(WRITE, 1, CATALOG)), BadCommand),
+    "a request in two shards": (request(WRITE, others=[[3, [], [WRITE]]]), BadCommand),
+    "a request with a range": (request(WRITE, checks=[RANGE]), BadCommand),
+    "a request that is too long": (request(HALF, HALF, WRITE), TransactionTooLong),
     "a range in format 3": (changed(PREPARE[:-3], 0, 3), StopReplica),
     "an unknown check": (changed(PREPARE, 7, [changed(RANGE, 0, 99)]), StopReplica),
     "an unknown command": (changed(RESERVE, 1, 99), StopReplica),
@@ -86,10 +107,18 @@ def variants(value: Any) -> Iterator[Any]:
             yield from (changed(value, at, each) for each in variants(element))
 
 
-SAMPLES = {name: msgpack.unpackb(encode(command)) for name, command in FORMAT_8.items()}
+def test_the_longest_request_fits_in_a_frame_of_its_own_method() -> None:
+    frame = encode_frame(1, 0, [msgpack.packb(request(HALF, HALF))])
+
+    assert len(decode_frame(frame, KV_9).operations) == 1
+    with pytest.raises(BadFrame, match=KV_9):
+        decode_frame(frame, KV_8)
 
 
-@pytest.mark.parametrize("fields", [COMMIT, PREPARE, RESERVE, STEP, *SAMPLES.values()])
+SAMPLES = [msgpack.unpackb(encode(each)) for each in (*FORMAT_8.values(), *FORMAT_9.values())]
+
+
+@pytest.mark.parametrize("fields", [COMMIT, PREPARE, RESERVE, STEP, *SAMPLES])
 def test_a_hostile_field_is_rejected_or_decodes_to_what_was_sent(fields: list[Any]) -> None:
     decode(msgpack.packb(fields))
     for variant in variants(fields):

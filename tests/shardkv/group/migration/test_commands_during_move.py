@@ -240,6 +240,7 @@ NEW_CATALOG = put(CATALOG_KEY, encode_catalog([INDEX]))
 READY_CATALOG = put(CATALOG_KEY, encode_catalog([INDEX.in_state(IndexState.READY)]))
 RECORD = put(b"i/1", b'{"x": 3}')
 GUARDED = (RECORD, put(with_kind(GUARD, INDEX.head) + b"0000"))
+REQUEST_KEY = c.IdempotencyKey(b"r" * 16)
 STEP = c.IndexStep(S0, INDEX.prefix, INDEX.id, 100)
 RECORDS = batch(
     put(b"i/1", b'{"x": 1}'), put(b"i/large", b'{"x": 2}'.ljust(3000)), session=SETUP, seq=4
@@ -352,6 +353,17 @@ CASES = {
     ),
     "Commit: dropped index": Case(ticketed(commit(delete(CATALOG_KEY))), READY),
     "Commit: verified record": Case(verified(commit(*GUARDED)), READY),
+    "Commit: idempotent request": Case(
+        verified(commit(*GUARDED, idempotency_key=REQUEST_KEY, participants=(S1,))), READY
+    ),
+    "Commit: idempotent batch": Case(
+        verified(commit(put(b"a"), *GUARDED, idempotency_key=REQUEST_KEY))._replace(is_batch=True),
+        READY,
+    ),
+    "Commit: replayed idempotent request": Case(
+        verified(commit(*GUARDED, idempotency_key=REQUEST_KEY, participants=(S1,))),
+        (*READY, verified(commit(*GUARDED, idempotency_key=REQUEST_KEY, session=SETUP, seq=7))),
+    ),
     "Prepare: verified record": Case(verified(prepare(*GUARDED)), READY),
     "Finish: verified record": Case(FINISH, (*READY, verified(prepare(*GUARDED)))),
     "Finish: new index": Case(FINISH, (RECORDS, ticketed(prepare(NEW_CATALOG)))),

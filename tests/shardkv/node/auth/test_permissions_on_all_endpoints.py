@@ -126,6 +126,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         kv.KV_4: kv.encode_frame(gid, 0, [commit]),
         kv.KV_6: kv.encode_frame(gid, 0, [commit]),
         kv.KV_8: kv.encode_frame(gid, 0, [commit]),
+        kv.KV_9: kv.encode_frame(gid, 0, [commit]),
         hinted_handoff.HINT: hinted_handoff.encode_hinted_request(
             hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, key, b"1", 1000)
         ),
