@@ -21,7 +21,7 @@ from tests.formats.make_history import HERE, digests_of
 from tests.support.following import EPOCH, History
 from tests.support.versions import extract
 
-RELEASES = ["0.6.0+early", "0.6.0", "0.7.0"]
+RELEASES = ["0.6.0+early", "0.6.0", "0.7.0", "0.9.0"]
 """The versions that recorded a history. A `+` suffix marks a commit before the release."""
 
 

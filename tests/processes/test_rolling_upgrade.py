@@ -42,7 +42,8 @@ def large_transaction(value: str) -> list[Command]:
 
 
 @pytest.mark.parametrize(
-    "release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", pytest.param("0.8.0", marks=pytest.mark.gate)]
+    "release",
+    ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", pytest.param("0.9.0", marks=pytest.mark.gate)],
 )
 def test_data_stays_whole_and_writable_during_and_after_an_upgrade(
     release: str, tmp_path: Path

@@ -49,6 +49,8 @@ RELEASE_0_7 = "c55e926eae7398af4bf11e4ab0abd1543209b105"
 """0.7.0, the first release whose backups record their ancestry."""
 RELEASE_0_8 = "c1c4538137adcb211f592481883cefcf19b6aa3a"
 """0.8.0, the first release with batch files, and the last whose views are LevelDB snapshots."""
+RELEASE_0_9 = "cbca21b0facebfcdd96e8406e589a13e9deff9dc"
+"""0.9.0, the first release with ranges in transactions and with indexes."""
 RELEASES = {
     "0.1.0": FIRST,
     "0.2.0": BEFORE_USERS,
@@ -59,6 +61,7 @@ RELEASES = {
     "0.6.0": RELEASE_0_6,
     "0.7.0": RELEASE_0_7,
     "0.8.0": RELEASE_0_8,
+    "0.9.0": RELEASE_0_9,
 }
 """The commit of each released version. A `+` suffix tells commits of one version apart."""
 
