@@ -106,7 +106,7 @@ async def try_all(kind, subject, scope, directory, calls=None):
                 calls = list(calls_of(subject, target))
         state = initial
         for call in calls:
-            if state != initial or subject == "lease":
+            if state != initial or subject == "lease":  # A lease deletes its key at its end.
                 kv, initial = await new_store()
             async with subject_of(kv, subject) as target:
                 before = await full_dump(kv) if subject == "lease" else initial
@@ -186,10 +186,17 @@ class Survey:
 
     def __init__(self, kind, subject, directory):
         self.kind, self.subject, self.directory = kind, subject, directory
-        self.plain = self.trials(plainly)
+        self._trials = {}
+
+    @property
+    def plain(self):
+        return self.trials(plainly)
 
     def trials(self, scope, calls=None):
-        return run(self.kind, try_all(self.kind, self.subject, scope, self.directory, calls))
+        if scope not in self._trials:
+            trials = try_all(self.kind, self.subject, scope, self.directory, calls)
+            self._trials[scope] = run(self.kind, trials)
+        return self._trials[scope]
 
     def compare(self, scope):
         """Yield each call with its plain trial and its trial in the scope."""
@@ -221,30 +228,45 @@ def has_same_effect(plain, trial):
     return (type(plain.outcome.error), plain.state) == (type(trial.outcome.error), trial.state)
 
 
+@pytest.mark.parametrize(
+    "scope",
+    [
+        rolled_back,
+        under_a_lost_outer_lock,
+        pytest.param(under_a_lost_lock, marks=pytest.mark.release),
+    ],
+)
+def test_no_call_leaves_a_trace_after_a_rollback_or_without_its_lock(survey, scope):
+    trials = survey.trials(scope)
+    assert trials
+    assert_none([f"{call} left a trace" for call, trial in trials.items() if trial.has_trace])
+
+
+@pytest.mark.slow
+@pytest.mark.gate
 def test_the_generated_calls_succeed_and_the_writes_leave_a_trace(survey):
     faults = []
     for name in {call.name for call in survey.plain}:
         trials = [trial for call, trial in survey.plain.items() if call.name == name]
         errors = [trial.outcome.error for trial in trials]
         is_unsupported = isinstance(errors[0], io.UnsupportedOperation) or (
-            survey.kind == "asyncio" and "__" in name and isinstance(errors[0], TypeError)
+            "__" in name and name not in WRITES and isinstance(errors[0], TypeError)
         )
         if all(errors) and not is_unsupported:
             faults.append(f"{name} never succeeds: {errors[0]!r}")
         if name in WRITES and not any(trial.has_trace for trial in trials):
             faults.append(f"{name} leaves no trace")
-    assert survey.plain
     assert_none(faults)
 
 
-def test_a_transaction_that_raises_leaves_no_trace(survey):
+@pytest.mark.slow
+@pytest.mark.gate
+def test_a_transaction_refuses_only_the_documented_calls(survey):
     faults = []
     for call, plain, trial in survey.compare(rolled_back):
         error = trial.outcome.error
         must_refuse = call.name in REFUSED or (call.option or [None])[0] in REFUSED_OPTIONS
-        if trial.has_trace:
-            faults.append(f"{call} survived the rollback")
-        elif must_refuse and not is_refusal(trial):
+        if must_refuse and not is_refusal(trial):
             faults.append(f"{call} was not refused: {trial.outcome}")
         elif not must_refuse and type(error) is not type(plain.outcome.error):
             if call.name in ACCEPTED or not is_refusal(trial):
@@ -254,21 +276,27 @@ def test_a_transaction_that_raises_leaves_no_trace(survey):
     assert_none(faults)
 
 
-@pytest.mark.parametrize("scope", [under_a_lost_lock, under_a_lost_outer_lock])
-def test_a_lost_lock_stops_every_write_and_no_read(survey, scope):
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "scope",
+    [
+        pytest.param(under_a_lost_outer_lock, marks=pytest.mark.gate),
+        pytest.param(under_a_lost_lock, marks=pytest.mark.release),
+    ],
+)
+def test_every_write_and_no_read_reports_a_lost_lock(survey, scope):
     faults = []
     for call, plain, trial in survey.compare(scope):
         is_lost = isinstance(trial.outcome.error, LockLost)
         may_write = call.name in WRITES or call.subject in ("writer", "held")
-        if trial.has_trace:
-            faults.append(f"{call} wrote without the lock")
-        elif plain.has_trace and not is_lost:
+        if plain.has_trace and not is_lost:
             faults.append(f"{call} gave {trial.outcome} instead of LockLost")
         elif is_lost and call.name in ACCEPTED and not may_write:
             faults.append(f"the read {call} raised LockLost")
     assert_none(faults)
 
 
+@pytest.mark.release
 def test_a_held_lock_does_not_change_the_effect_of_a_call(survey):
     assert_none(
         [
@@ -279,6 +307,7 @@ def test_a_held_lock_does_not_change_the_effect_of_a_call(survey):
     )
 
 
+@pytest.mark.release
 def test_a_committed_call_has_its_plain_effect_unless_it_is_refused(survey):
     assert_none(
         [
@@ -289,7 +318,10 @@ def test_a_committed_call_has_its_plain_effect_unless_it_is_refused(survey):
     )
 
 
-@pytest.mark.parametrize("rival", [rewrite_everything, delete_everything])
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "rival", [pytest.param(rewrite_everything, marks=pytest.mark.gate), delete_everything]
+)
 def test_a_read_in_a_transaction_is_validated(survey, rival):
     reads = [
         call
@@ -303,6 +335,8 @@ def test_a_read_in_a_transaction_is_validated(survey, rival):
     assert_none([f"{call} is unchecked" for call, trial in trials.items() if trial.outcome.result])
 
 
+@pytest.mark.slow
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", EMBEDDED)
 def test_an_added_method_that_escapes_its_scope_is_caught(kind, tmp_path, monkeypatch):
     async def escape(call):

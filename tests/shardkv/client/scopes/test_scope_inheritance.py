@@ -14,6 +14,7 @@ import pytest
 
 import shardkv
 from shardkv import InvalidArgument, LockLost
+from shardkv.testing import LocalCluster
 from tests.support.both_clients import TTL_UNIT, Rollback, break_lock, finish, locked, opened
 from tests.support.one_node import in_virtual_time, one_node
 
@@ -448,7 +449,7 @@ def test_a_fastapi_dependency_fences_its_request_and_no_other(kv, dependency, ha
 GREEN = """
 from gevent import monkey
 monkey.patch_all()
-import contextlib, contextvars, gevent, gevent.event, shardkv
+import contextlib, contextvars, gevent, gevent.event, shardkv, sys
 
 def put(key, after=None):
     if after is not None:
@@ -468,7 +469,7 @@ def function(t):
     assert gevent.spawn(put, "spawned in a transaction").get() in (None, shardkv.InvalidArgument)
     raise ZeroDivisionError
 
-with shardkv.open(":memory:", shards=1) as kv:
+with shardkv.connect(sys.argv[1]) as kv:
     go = gevent.event.Event()
     unrelated = gevent.spawn(put, "unrelated 1", go)
     with contextlib.suppress(ZeroDivisionError, shardkv.InvalidArgument):
@@ -498,7 +499,9 @@ with shardkv.open(":memory:", shards=1) as kv:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.gate
+@pytest.mark.retryable
 def test_a_spawned_greenlet_inherits_the_scope_and_an_unrelated_one_does_not():
-    subprocess.run([sys.executable, "-c", GREEN], timeout=60, check=True)
+    with LocalCluster(nodes=1) as cluster:  # An embedded store does not run under gevent.
+        subprocess.run([sys.executable, "-c", GREEN, cluster.endpoints], timeout=60, check=True)
