@@ -233,8 +233,8 @@ async def arguments_for(kv, call, directory):
         known["keys"] = {key: (await done(kv.get_row("d/expiring"))).version}
     if call.member == "merge":
         known["copies"] = await done(kv.copies(key))
-    if call.member == "export_file":
-        known["prefix"] = "v/"  # An export warns about siblings and files.
+    if call.member in ("export_file", "view"):
+        known["prefix"] = "v/"  # These cannot handle the file and the sibling.
     if call.member == "snapshot":
         del known["prefix"]
     return known

@@ -2,6 +2,7 @@
 
 import io
 from contextlib import AsyncExitStack
+from functools import cache
 from typing import NamedTuple
 
 import pytest
@@ -204,16 +205,27 @@ class Survey:
             yield call, self.plain[call], trial
 
 
-@pytest.fixture(
-    scope="module",
-    params=[
-        pytest.param((kind, subject), id=f"{kind}-{subject}")
-        for kind in EMBEDDED
-        for subject in SUBJECTS
-    ],
-)
-def survey(request, tmp_path_factory):
-    return Survey(*request.param, tmp_path_factory.mktemp("calls"))
+@pytest.fixture(scope="module")
+def survey_of(tmp_path_factory):
+    return cache(lambda kind, subject: Survey(kind, subject, tmp_path_factory.mktemp("calls")))
+
+
+@pytest.fixture
+def survey(request, survey_of):
+    return survey_of(*request.param)
+
+
+def each_subject(quick=(), gate=()):
+    """Run a test on every subject of both clients. Most cases are left to the release check."""
+
+    def case(kind, subject):
+        marks = [] if subject in quick else [pytest.mark.release]
+        if subject in gate and subject not in quick:
+            marks.append(pytest.mark.gate)
+        return pytest.param((kind, subject), id=f"{kind}-{subject}", marks=marks)
+
+    cases = [case(kind, subject) for kind in EMBEDDED for subject in SUBJECTS]
+    return pytest.mark.parametrize("survey", cases, indirect=True)
 
 
 def assert_none(faults):
@@ -228,22 +240,15 @@ def has_same_effect(plain, trial):
     return (type(plain.outcome.error), plain.state) == (type(trial.outcome.error), trial.state)
 
 
-@pytest.mark.parametrize(
-    "scope",
-    [
-        rolled_back,
-        under_a_lost_outer_lock,
-        pytest.param(under_a_lost_lock, marks=pytest.mark.release),
-    ],
-)
+@each_subject(quick=["store", "writer"], gate=SUBJECTS)
+@pytest.mark.parametrize("scope", [rolled_back, under_a_lost_outer_lock])
 def test_no_call_leaves_a_trace_after_a_rollback_or_without_its_lock(survey, scope):
     trials = survey.trials(scope)
     assert trials
     assert_none([f"{call} left a trace" for call, trial in trials.items() if trial.has_trace])
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@each_subject(gate=["store", "files", "cache"])
 def test_the_generated_calls_succeed_and_the_writes_leave_a_trace(survey):
     faults = []
     for name in {call.name for call in survey.plain}:
@@ -259,8 +264,7 @@ def test_the_generated_calls_succeed_and_the_writes_leave_a_trace(survey):
     assert_none(faults)
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@each_subject(gate=["store", "files", "cache"])
 def test_a_transaction_refuses_only_the_documented_calls(survey):
     faults = []
     for call, plain, trial in survey.compare(rolled_back):
@@ -276,27 +280,31 @@ def test_a_transaction_refuses_only_the_documented_calls(survey):
     assert_none(faults)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "scope",
-    [
-        pytest.param(under_a_lost_outer_lock, marks=pytest.mark.gate),
-        pytest.param(under_a_lost_lock, marks=pytest.mark.release),
-    ],
-)
-def test_every_write_and_no_read_reports_a_lost_lock(survey, scope):
+@each_subject(gate=["store", "files", "cache"])
+def test_every_write_and_no_read_reports_a_lost_outer_lock(survey):
+    check_lost_lock(survey, under_a_lost_outer_lock)
+
+
+@each_subject()
+def test_every_write_and_no_read_reports_a_lost_lock(survey):
+    check_lost_lock(survey, under_a_lost_lock)
+
+
+def check_lost_lock(survey, scope):
     faults = []
     for call, plain, trial in survey.compare(scope):
         is_lost = isinstance(trial.outcome.error, LockLost)
         may_write = call.name in WRITES or call.subject in ("writer", "held")
-        if plain.has_trace and not is_lost:
+        if trial.has_trace:
+            faults.append(f"{call} wrote without the lock")
+        elif plain.has_trace and not is_lost:
             faults.append(f"{call} gave {trial.outcome} instead of LockLost")
         elif is_lost and call.name in ACCEPTED and not may_write:
             faults.append(f"the read {call} raised LockLost")
     assert_none(faults)
 
 
-@pytest.mark.release
+@each_subject()
 def test_a_held_lock_does_not_change_the_effect_of_a_call(survey):
     assert_none(
         [
@@ -307,7 +315,7 @@ def test_a_held_lock_does_not_change_the_effect_of_a_call(survey):
     )
 
 
-@pytest.mark.release
+@each_subject()
 def test_a_committed_call_has_its_plain_effect_unless_it_is_refused(survey):
     assert_none(
         [
@@ -318,11 +326,17 @@ def test_a_committed_call_has_its_plain_effect_unless_it_is_refused(survey):
     )
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(
-    "rival", [pytest.param(rewrite_everything, marks=pytest.mark.gate), delete_everything]
-)
-def test_a_read_in_a_transaction_is_validated(survey, rival):
+@each_subject(gate=["store", "files", "cache"])
+def test_a_read_in_a_transaction_is_validated(survey):
+    check_reads(survey, rewrite_everything)
+
+
+@each_subject()
+def test_a_read_in_a_transaction_is_validated_against_deletes(survey):
+    check_reads(survey, delete_everything)
+
+
+def check_reads(survey, rival):
     reads = [
         call
         for call, plain in survey.plain.items()

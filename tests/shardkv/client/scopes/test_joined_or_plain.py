@@ -84,15 +84,15 @@ simple_steps = st.one_of(
     step("scan", listing_options(NAMES)),
     step("query", colors, st.none() | st.integers(1, 2)),
 )
-steps = st.recursive(
-    simple_steps,
-    lambda inner: (
-        step("transact", st.lists(inner, max_size=3), st.booleans())
-        | step("modify", names, st.lists(inner, max_size=2), st.booleans())
-    ),
-    max_leaves=4,
-)
-sequences = st.lists(steps, min_size=4, max_size=14)
+
+
+def or_nested(inner):
+    body = st.lists(inner, min_size=1, max_size=3)
+    nested = step("transact", body, st.booleans()) | step("modify", names, body, st.booleans())
+    return st.integers(0, 5).flatmap(lambda number: nested if number == 5 else simple_steps)
+
+
+sequences = st.lists(or_nested(or_nested(simple_steps)), min_size=6, max_size=20)
 
 
 class Interpreter:
