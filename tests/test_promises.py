@@ -41,7 +41,7 @@ def test_each_guarantee_names_tests_that_exist() -> None:
         assert tests, f"this guarantee names no test: {row}"
         for file, name in tests:
             source = (ROOT / file).read_text()
-            assert f"\ndef {name}(" in source, f"no such test: {file}::{name}"
+            assert re.search(rf"\n(async )?def {name}\(", source), f"no such test: {file}::{name}"
 
 
 def numbers(text: str) -> list[str]:

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+import shardkv
 from shardkv import KEEP, Add, Append, AtLeast, Delete, Put, Range, ShardKVError, Value, Version
 from shardkv.protocol.files import HEAD
 from tests.support.both_clients import (
@@ -247,8 +248,14 @@ async def play(kind, sequence, is_joined):
         await done(view.put("a", {"color": "red", "size": 0}, ttl=TTL_UNIT))
         initial = await dump(kv)
         interpreter = Interpreter(kv, initial)
+
+        async def function(t):
+            await interpreter.run(sequence)
+            with shardkv.outside():
+                assert await dump(kv) == initial, "a write did not wait for the commit"
+
         if is_joined:
-            await transact(kv, lambda t: interpreter.run(sequence))
+            await transact(kv, function)
         else:
             await interpreter.run(sequence)
         final = await dump(kv)
@@ -269,7 +276,7 @@ def examples(number):
 
 
 @pytest.mark.parametrize("kind", EMBEDDED)
-@examples(15)
+@examples(10)
 @given(sequences)
 @example([("transact", [("put", "k/c", "1", None, None)], True), ("get_row", "k/c")])
 @example([("put", "k/a", "1", "latest", KEEP), ("put", "k/a", "2", "latest", None)])

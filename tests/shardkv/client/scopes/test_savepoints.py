@@ -94,7 +94,10 @@ async def test_changing_a_ttl_in_a_scope_rewrites_the_key(kv, scope, ttl):
 @in_virtual_time
 async def test_the_timeout_of_a_joined_call_is_ignored():
     async def function(t):
-        await kv.put("b", await kv.get("a", timeout=1e-9), timeout=1e-9)
+        (server,) = node.cluster.nodes.values()
+        server.pause()
+        asyncio.get_running_loop().call_later(2, server.resume)
+        await kv.put("b", await kv.get("a", timeout=0.1), timeout=0.1)
 
     async with one_node(1, 2, 3) as node:
         kv = node.kv
