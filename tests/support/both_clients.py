@@ -84,14 +84,14 @@ async def transact(kv, function):
 
 
 @asynccontextmanager
-async def opened(kind):
-    """Yield the client of a new, empty store."""
+async def opened(kind, shards=SHARDS):
+    """Yield the client of a new, empty store. `shards` applies to an embedded one."""
     if kind == CLUSTER:
         async with one_node(1, 2, 3) as node:
             yield node.kv
     else:
         module = shardkv if kind == "blocking" else aio
-        async with entered(module.open(":memory:", shards=SHARDS)) as kv:
+        async with entered(module.open(":memory:", shards=shards)) as kv:
             yield kv
 
 

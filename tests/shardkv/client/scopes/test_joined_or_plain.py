@@ -239,7 +239,8 @@ class Interpreter:
 
 async def play(kind, sequence, is_joined):
     """Return the results of the calls, the final state, and the keys with a new version."""
-    async with opened(kind) as kv:
+    # If operations in several shards fail, the shards' order would decide which one is reported.
+    async with opened(kind, shards=1) as kv:
         await done(kv.put_many({"k/a": "5", "k/{t}1": "text"}))
         await done(kv.put("k/b", "1", ttl=TTL_UNIT))
         await write_file(kv, "k/file", b"contents")
