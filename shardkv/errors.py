@@ -291,8 +291,8 @@ class TransactionCount(InvalidArgument):
 class TransactionTooLong(InvalidArgument):
     """The keys and values of the transaction are too large.
 
-    The limit is 16 MiB in total and 960 KiB for one key. A fenced transaction may have 1,028 KiB
-    for one key. Below feature level 6, the limit is 960 KiB in total.
+    The limit is 16 MiB in total and 1,028 KiB for one key. Below feature level 6, it is 960 KiB in
+    total.
 
     Attributes:
         length: The total size in bytes.
@@ -379,7 +379,7 @@ class UniqueViolation(ShardKVError):
 
 
 class UniqueCheckNeeded(InvalidArgument):
-    """A shard's rejection of a new unique value. Only a write that cannot be verified raises it.
+    """A shard's rejection of a new unique value. The client then verifies the value.
 
     Attributes:
         prefix_bytes: The length of the indexed prefix.
@@ -390,8 +390,8 @@ class UniqueCheckNeeded(InvalidArgument):
 
     def __init__(self, prefix_bytes: int) -> None:
         super().__init__(
-            "this write would give a record a new value in a unique index, which an append, a "
-            "write with an idempotency key and a Redis command cannot do; use a plain put"
+            "this write would give a record a new value in a unique index, which the client must "
+            "verify first"
         )
         self.prefix_bytes = prefix_bytes
 

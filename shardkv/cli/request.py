@@ -14,7 +14,7 @@ import shlex
 import sys
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -209,11 +209,9 @@ class Request:
             async with aio.connected(
                 addresses, self.timeout, self.tls(), again=self.retries_connect, login=self.login()
             ) as clerk:
-                if writes and (text := env.environment().get(LOCK)):
-                    from shardkv.cli.fenced_by_env import fenced_clerk
-
-                    clerk = cast("Clerk", fenced_clerk(clerk, text))
-                yield clerk
+                text = env.environment().get(LOCK) if writes else None
+                with _lock_scope(clerk, text) if text else nullcontext():
+                    yield clerk
         except Unavailable as error:
             if not error.silent:
                 raise
@@ -246,6 +244,14 @@ class Request:
 
 LOCK: Final = "SHARDKV_LOCK"
 """The variable that `shardkv lock` sets; see `fenced_by_env.py`."""
+
+
+def _lock_scope(clerk: "Clerk", text: str) -> AbstractContextManager[object]:
+    from shardkv.cli.fenced_by_env import parse_lock_variable  # These are slow to import.
+    from shardkv.client.internals import internals_of
+    from shardkv.client.scope import LockScope
+
+    return LockScope(internals_of(clerk), parse_lock_variable(text), is_explicit=True)
 
 
 class PathType(click.Path):

@@ -386,7 +386,7 @@ async def _send_batches(
     Otherwise send one batch per shard, sequentially, in the order in which the shards first appear.
     A shard's operations are never split. If they exceed a batch, send one transaction instead.
     """
-    from shardkv.client.clerk import batch_writes  # Slow to import.
+    from shardkv.client.write_plan import check_batch_operations  # Slow to import.
 
     shards: Sequence[int] = await store.shards_of([one.key for one in operations])
     by_shard: dict[int, list[BatchOperation]] = {}
@@ -402,7 +402,7 @@ async def _send_batches(
         return _split_by_shard(operations, shards, error)
     try:
         for shard_operations in by_shard.values():  # Validate all before the first is written.
-            batch_writes(shard_operations)
+            check_batch_operations(shard_operations)
     except InvalidArgument:
         try:
             return _split_by_shard(operations, shards, (await store.txn((), operations)).versions)

@@ -8,6 +8,8 @@ chunk only saves work, so it must not change the outcome of any key:
 - **Each put is applied at most once.** A chunk is retried under its sequence number, like any
   write. It is split only after a definite error, which the engine raises only when no attempt can
   be applied any more. `OutcomeUnknown` is final for all keys of the chunk.
+- **Under a lock, every chunk is fenced.** It is then an ordinary transaction. Inside a
+  transaction, each put joins it, and there are no chunks.
 - **No key waits for an upgrade.** Chunks are used only if every node supports all of their TTLs.
 
 Chunks that give records new unique values are rejected, and their puts are then verified together
@@ -18,7 +20,7 @@ waves of the same call verify their puts to that prefix without asking first.
 import asyncio
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, groupby, repeat
 from typing import Any, Final, TypeAlias
 
@@ -33,7 +35,10 @@ from shardkv.client.engine.priority import PRIORITY
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX
 from shardkv.client.internals import ClientInternals
+from shardkv.client.scope import fences_of
+from shardkv.client.txn.optimistic import current_transaction
 from shardkv.client.txn.transaction import ChunkPending
+from shardkv.client.write_plan import Shape, WriteRequest
 from shardkv.errors import (
     DiskFull,
     OutcomeUnknown,
@@ -46,6 +51,7 @@ from shardkv.limits import KEY_BYTES_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.commands import KEEP_TTL_MS, BatchWrite, Op, Participant
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT
+from shardkv.transactions import TxnResult
 from shardkv.types import KEEP, KeyVersion, Row
 from shardkv.util.lazy_import import fork_safe
 
@@ -116,13 +122,14 @@ class Wave:
         self._client = client
         self._put = put
         self._session = session
+        self._fences = fences_of(client)
         self._loop = asyncio.get_running_loop()
         self._writes: dict[int, BatchWrite] = {}  # The rows that may join a chunk.
         self._others: dict[int, PutRow] = {}
         self._sizes: list[int] = []
         self._shards: dict[int, ShardId] = {}
         self._unverified: list[int] = []
-        total = 0
+        total, is_joined = 0, current_transaction(client, is_read=False) is not None
         for at, (key, value, ttl) in enumerate(rows):
             try:
                 name = key if type(key) is bytes else to_bytes(key, "key")
@@ -135,6 +142,7 @@ class Wave:
                 0 < len(name) <= KEY_BYTES_MAX
                 and size <= CHUNK_BYTES_MAX
                 and not data.startswith(HEAD)
+                and not is_joined
             ):
                 self._writes[at] = _new(BatchWrite, (_PUT, name, data, None, ttl_ms))
             else:
@@ -186,7 +194,7 @@ class Wave:
             end = 0
             while (begin := end) < len(positions):
                 fitting = bisect_right(offsets, offsets[begin] + CHUNK_BYTES_MAX) - 1
-                end = min(fitting, begin + TRANSACTION_OPERATIONS_MAX)
+                end = min(fitting, begin + TRANSACTION_OPERATIONS_MAX - len(self._fences))
                 yield positions[begin:end]
 
     def _by_shard(self, chunk: list[int]) -> dict[ShardId, list[int]]:
@@ -194,35 +202,47 @@ class Wave:
 
     async def _send(self, chunk: list[int], deadline: float) -> None:
         left = max(deadline - self._loop.time(), TICK_SECONDS)  # A split may come at the deadline.
-        write_at = self._writes.__getitem__
         if len(chunk) == 1:
-            _, key, value, _, ms = write_at(chunk[0])
+            _, key, value, _, ms = self._writes[chunk[0]]
             ttl = KEEP if ms == KEEP_TTL_MS else ms and ms / 1000
             await self._send_one(chunk[0], (key, value, ttl), left)
             return
         parts = self._by_shard(chunk)
+        try:
+            versions = await self._commit(chunk, parts, left)
+        except (OutcomeUnknown, SessionError, Unavailable, DiskFull) as error:
+            self._record(chunk, repeat(error))
+        except UniqueCheckNeeded as error:
+            error.key = self._writes[chunk[error.operation or 0]].key  # The chunk will be divided.
+            self.rejection = error
+            self._unverified += chunk
+        except ShardKVError:
+            if PRIORITY.get() == BULK:  # It may have been held back beyond the deadline.
+                deadline = self._loop.time() + left
+            pieces = parts.values() if len(parts) > 1 else [[at] for at in chunk]
+            await asyncio.gather(*[self._send(piece, deadline) for piece in pieces])
+        else:
+            self._record(chunk, versions)
+
+    async def _commit(
+        self, chunk: list[int], parts: dict[ShardId, list[int]], seconds: float
+    ) -> Sequence[int]:
+        if self._fences:
+            return (await self._client.send_write(self._request(chunk), seconds)).versions
+        write_at = self._writes.__getitem__
         pending = ChunkPending(
             self._loop.create_future(),
             [Participant(shard, (), tuple(map(write_at, part))) for shard, part in parts.items()],
             sum(map(self._sizes.__getitem__, chunk)),
         )
         pending.read_session = self._session
-        try:
-            done = await self._client.engine_for(pending.writes).run(pending, left)
-        except (OutcomeUnknown, SessionError, Unavailable, DiskFull) as error:
-            self._record(chunk, repeat(error))
-        except UniqueCheckNeeded as error:
-            error.key = pending.writes[error.operation or 0].key  # The chunk will be divided.
-            self.rejection = error
-            self._unverified += chunk
-        except ShardKVError:
-            if pending.priority == BULK:  # It may have been held back beyond the deadline.
-                deadline = self._loop.time() + left
-            pieces = parts.values() if len(parts) > 1 else [[at] for at in chunk]
-            await asyncio.gather(*[self._send(piece, deadline) for piece in pieces])
-        else:
-            self._client.hints.record_writes(pending.writes, done.versions)
-            self._record(chunk, done.versions)
+        done: TxnResult = await self._client.engine_for(pending.writes).run(pending, seconds)
+        self._client.hints.record_writes(pending.writes, done.versions)
+        return done.versions
+
+    def _request(self, chunk: list[int]) -> WriteRequest:
+        writes = tuple(map(self._writes.__getitem__, chunk))
+        return WriteRequest(Shape.TRANSACTION, writes, session=self._session, fences=self._fences)
 
     async def _send_all_verified(self, deadline: float, timeout: float | None) -> None:
         engine, rest = self._client.engine, sorted(self._unverified)
@@ -245,9 +265,8 @@ class Wave:
 
         assert self.rejection is not None, "only a rejection makes a put unverified"
         left = max(deadline - self._loop.time(), TICK_SECONDS)
-        writes = [self._writes[at] for at in chunk]
         try:
-            writer = UniqueWriter(self._client, writes, left, self._session)
+            writer = UniqueWriter(self._client, self._request(chunk), left)
             outcomes = await writer.put_each(self.rejection)
         except (OutcomeUnknown, SessionError, Unavailable, DiskFull) as error:
             self._record(chunk, repeat(error))
@@ -257,9 +276,6 @@ class Wave:
         if outcomes is None:
             return False
         self._record(chunk, outcomes)
-        for write, outcome in zip(writes, outcomes, strict=True):
-            if isinstance(outcome, int):
-                self._client.hints.record_write(write.key, KeyVersion(outcome), False)
         return True
 
     async def _send_one(self, at: int, row: PutRow, timeout: float | None) -> None:

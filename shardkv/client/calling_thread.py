@@ -12,8 +12,7 @@ success or a failed condition, the engine continues from its outcome (`Operation
 as if it had sent the frame itself. Retries, redirects, leader changes, shard moves and their errors
 therefore exist only in the engine. While a reply is late, the event loop looks for a new leader
 (`engine/leaders.py`), and the attempt ends if it finds one. While the leader is saturated, a get
-may try a follower first (`follower_reads.py`). A transaction within one group is sent like any
-other write (`blocking_transactions.py`).
+may try a follower first (`follower_reads.py`). A call inside a transaction joins it here.
 
 Invariants:
 
@@ -43,16 +42,9 @@ from labrpc.errors import RpcError, Unknown, Unreachable
 from labrpc.transport import Address
 from raft.host.background import start_background_task
 from raft.types import GroupId
-from shardkv.client.blocking import LoopCaller
-from shardkv.client.blocking_transactions import BlockingTransactions
-from shardkv.client.clerk import Clerk, reject_file_head
-from shardkv.client.engine.arguments import (
-    build_write,
-    build_write_with_ttl,
-    check_session,
-    encode_key,
-    idempotency_key_from_alias,
-)
+from shardkv.client.blocking import LoopCaller, current_transaction
+from shardkv.client.clerk import Clerk
+from shardkv.client.engine.arguments import check_session, encode_key
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.leaders import LATE_SECONDS_MIN
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
@@ -60,17 +52,29 @@ from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.follower_reads import REPLY_SECONDS, FollowerReads
 from shardkv.client.loop_thread import Inbox
+from shardkv.client.scope import current_scopes, fences_of
+from shardkv.client.scope_inheritance import caller_scopes
+from shardkv.client.txn.joined import refuse_in_transaction
+from shardkv.client.txn.optimistic import read_any_row, reject_file_head
 from shardkv.client.txn.transaction import (
     TransactionPending,
-    Write,
-    to_wire_write,
     translate_rejection,
 )
-from shardkv.consistency import ALL, Consistency, allows_hinted_write, reading
+from shardkv.client.write_plan import (
+    Route,
+    WritePlan,
+    WriteRequest,
+    Written,
+    add_request,
+    plan_write,
+    single_request,
+    to_pending,
+)
+from shardkv.client.writer import retry_unique, seconds_left
+from shardkv.consistency import Consistency, reading
 from shardkv.errors import OF_A_TRANSACTION, ShardKVError, UniqueCheckNeeded, error_of
-from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op
+from shardkv.protocol.commands import IdempotencyKey, Op
 from shardkv.protocol.kv import BadFrame, Reply
-from shardkv.transactions import Add, TxnResult
 from shardkv.types import Answer, Code, Keep, KeyVersion, Row
 from shardkv.util.lazy_import import fork_safe
 
@@ -90,6 +94,7 @@ leader less than one frame per call.
 _LINEARIZABLE: Final = Consistency.LINEARIZABLE  # Enum lookups are slow.
 _PUT: Final = Op.PUT
 _DELETE: Final = Op.DELETE
+_HINTED: Final = Route.HINTED
 _OK: Final = Code.OK
 _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH, *OF_A_TRANSACTION)
 _NOT_SENT: Final = object()
@@ -124,6 +129,7 @@ class CallingThread:
         self._clerk = clerk
         self._pool = pool
         self._on_loop = on_loop
+        self._client = clerk._internals
         self._cluster = clerk.session().cluster
         self._engine = clerk._internals.engine
         self._hints = clerk._internals.hints
@@ -141,7 +147,7 @@ class CallingThread:
         self._unsent: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.cancel()
         self._lists: BlockingLists | None = None
-        self.transactions = BlockingTransactions(clerk, self._run, on_loop, self._unsent)
+        self._transaction_engines: dict[str, Operations] = {}  # By RPC method.
 
     @property
     def lists(self) -> "BlockingLists":
@@ -150,6 +156,7 @@ class CallingThread:
         return self._lists
 
     def list_page(self, *arguments: Any, **options: Any) -> "ListPage":
+        refuse_in_transaction(self._client, "list_page", is_read=True, thread=get_ident())
         return self.lists.list_page(*arguments, **options)
 
     def get(
@@ -163,7 +170,7 @@ class CallingThread:
         timeout: float | None = None,
     ) -> object:
         is_plain = consistency is _LINEARIZABLE and max_age is None and session is None
-        if is_plain and not self._hints.tracks_reads:
+        if is_plain and not self._hints.tracks_reads and not current_scopes():
             row = reject_file_head(key, self._read(encode_key(key), timeout))
         else:
             row = self.get_row(
@@ -180,13 +187,14 @@ class CallingThread:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> Row:
-        clerk = self._clerk
-        if (
-            reading(consistency, max_age).consistency is not _LINEARIZABLE
-            or self._hints.tracks_reads
-        ):
+        how = reading(consistency, max_age)
+        transaction = current_transaction(self._client, is_read=True) if current_scopes() else None
+        if transaction is not None:
+            transaction.notes.attempt.add_session(check_session(session, self._cluster))
+            return reject_file_head(key, transaction._row(encode_key(key)))
+        if how.consistency is not _LINEARIZABLE or self._hints.tracks_reads:
             return self._on_loop(
-                clerk.get_row,
+                self._clerk.get_row,
                 key,
                 consistency=consistency,
                 max_age=max_age,
@@ -203,6 +211,12 @@ class CallingThread:
         """Do a linearizable read without a session."""
         row: Row = self._run(self._engine, Pending(self._unsent, key), timeout)
         return row
+
+    def read_any_row(self, key: bytes, seconds: float) -> Row:
+        """Read a key for a transaction. See `optimistic.read_any_row`."""
+        if self._hints.tracks_reads:
+            return self._on_loop(read_any_row, self._clerk, key, seconds)
+        return self._read(key, seconds)
 
     def read_row(self, key: bytes) -> Row:
         pending = Pending(self._unsent, key)
@@ -223,17 +237,9 @@ class CallingThread:
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
-        if once is not None:
-            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
-        if consistency is not None and (
-            consistency == ALL
-            or allows_hinted_write(consistency, ttl, if_version, session, idempotency_key)
-        ):
-            return self._on_loop(
-                self._clerk.put, key, value, ttl=ttl, if_version=if_version, session=session,
-                idempotency_key=idempotency_key, consistency=consistency, timeout=timeout,
-            )  # fmt: skip
-        return self._write(_PUT, key, value, ttl, if_version, session, idempotency_key, timeout)
+        options = session, idempotency_key, once, consistency, self._cluster
+        request = single_request(_PUT, key, value, ttl, if_version, *options)
+        return KeyVersion(self._write(request, timeout).versions[0])
 
     def append(
         self,
@@ -246,9 +252,9 @@ class CallingThread:
         once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
-        if once is not None:
-            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
-        return self._write(Op.APPEND, key, value, ttl, None, session, idempotency_key, timeout)
+        options = session, idempotency_key, once, None, self._cluster
+        request = single_request(Op.APPEND, key, value, ttl, None, *options)
+        return KeyVersion(self._write(request, timeout).versions[0])
 
     def delete(
         self,
@@ -261,18 +267,8 @@ class CallingThread:
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> None:
-        if once is not None:
-            idempotency_key = idempotency_key_from_alias(once, idempotency_key)
-        if consistency is not None and (
-            consistency == ALL
-            or allows_hinted_write(consistency, if_version, session, idempotency_key)
-        ):
-            self._on_loop(
-                self._clerk.delete, key, if_version=if_version, session=session,
-                idempotency_key=idempotency_key, consistency=consistency, timeout=timeout,
-            )  # fmt: skip
-        else:
-            self._write(Op.DELETE, key, b"", None, if_version, session, idempotency_key, timeout)
+        options = session, idempotency_key, once, consistency, self._cluster
+        self._write(single_request(_DELETE, key, b"", None, if_version, *options), timeout)
 
     def add(
         self,
@@ -283,61 +279,47 @@ class CallingThread:
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> int | None:
+        request = add_request(key, number, ttl, session, self._cluster)
+        return self._write(request, timeout).numbers[0]
+
+    def _write(self, request: WriteRequest, timeout: float | None) -> Written:
+        """Plan and execute the write of one key, as `writer.write` does."""
+        client = self._client
         try:
-            one = to_wire_write(0, Add(key, number, ttl=ttl))
-            return self._transact(one, session, None, timeout).numbers[0]
+            if caller_scopes():
+                request = request._replace(fences=fences_of(client))
+                if (transaction := current_transaction(client, is_read=False)) is not None:
+                    return transaction._write(plan_write(request, is_joined=True).request)
+            plan = plan_write(request)
+            if request.fences or plan.waits_for_replicas or plan.route is _HINTED:
+                return self._on_loop(client.write, request, timeout)
+            started = monotonic()
+            try:
+                return self._send(plan, timeout)
+            except UniqueCheckNeeded as rejection:
+                seconds = seconds_left(client, timeout, monotonic() - started)
+                return self._on_loop(retry_unique, client, plan, rejection, seconds)
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
             raise
 
-    def _write(
-        self,
-        op: Op,
-        key: bytes | str,
-        value: bytes | str,
-        ttl: float | timedelta | Keep | None,
-        if_version: int | None,
-        session: ReadSession | None,
-        idempotency_key: IdempotencyKey | str | bytes | None,
-        timeout: float | None,
-    ) -> KeyVersion:
-        started = monotonic()
-        try:
-            if ttl is None:
-                pending = build_write(
-                    self._unsent,
-                    op,
-                    key,
-                    value,
-                    if_version,
-                    idempotency_key,
-                    session,
-                    self._cluster,
-                )
-                name, version = pending.key, self._run(self._engine, pending, timeout)
-            else:
-                one, token = build_write_with_ttl(op, key, value, ttl, if_version, idempotency_key)
-                name, version = one.key, self._transact(one, session, token, timeout).versions[0]
-        except ShardKVError as error:
-            error.operation = None  # A single write needs no index.
-            if not isinstance(error, UniqueCheckNeeded) or idempotency_key is not None:
-                raise
-            if ttl is None:
-                one = BatchWrite(op, encode_key(key), pending.value, pending.if_version)
-            internals = self._clerk._internals
-            left = internals.seconds_left(timeout, monotonic() - started)
-            name, version = one.key, self._on_loop(internals.put_unique, error, one, session, left)
-        self._hints.record_write(name, version, op is _DELETE)
-        return KeyVersion(version)
+    def _send(self, plan: WritePlan, timeout: float | None) -> Written:
+        """Send a plan of one shard. It needs two-phase commit only if it is large."""
+        pending = to_pending(plan, self._unsent, self._client.new_ticket)
+        if not isinstance(pending, TransactionPending):
+            written = Written((self._run(self._engine, pending, timeout),))
+        elif pending.is_large:
+            return self._on_loop(self._client.send_write, plan.request, timeout)
+        else:
+            written = Written(*self._run(self._engine_for(pending.method), pending, timeout))
+        is_delete = pending.op is _DELETE
+        self._hints.record_write(pending.key, KeyVersion(written.versions[0]), is_delete)
+        return written
 
-    def _transact(
-        self, one: Write, session: object, token: IdempotencyKey | None, timeout: float | None
-    ) -> TxnResult:
-        """Run a transaction of one write. It has one shard, so it never needs two-phase commit."""
-        pending = TransactionPending(self._unsent, (), (one,))
-        pending.idempotency_key, pending.read_session = token, check_session(session, self._cluster)
-        done: TxnResult = self._run(self.transactions.engine_for(pending), pending, timeout)
-        return done
+    def _engine_for(self, method: str) -> Operations:
+        if method not in self._transaction_engines:
+            self._transaction_engines[method] = self._on_loop(self._new_engine, method)
+        return self._transaction_engines[method]
 
     # Running an operation
 
@@ -467,6 +449,9 @@ class CallingThread:
             self._loop.call_soon_threadsafe(function, *arguments)
 
     # On the event loop
+
+    async def _new_engine(self, method: str) -> Operations:
+        return self._client.transaction_engine(method)
 
     async def _new_lists(self) -> "BlockingLists":
         with fork_safe():  # Imported on first use.

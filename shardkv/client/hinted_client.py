@@ -5,17 +5,12 @@ Calls go one way: `Clerk` calls `HintedClient`, which sends each request to a si
 state.
 """
 
-import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import TYPE_CHECKING, Final, cast
 
 from labrpc.transport import Address
-from shardkv.client.engine.arguments import (
-    build_write,
-    encode_key,
-)
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.txn.transaction import (
@@ -56,15 +51,12 @@ class HintedClient:
     def __init__(
         self,
         engine: Operations,
-        cluster: bytes,
         nodes: Callable[[], Sequence[Address]] | None,
         rng: Random,
     ) -> None:
         self._engine = engine
-        self._cluster = cluster
         self._nodes = nodes
         self._rng = rng
-        self._loop = asyncio.get_running_loop()
         self._sender: HintSender | None = None
         self.acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)
         self.hint_nodes: HintNodes | None = None
@@ -105,22 +97,15 @@ class HintedClient:
             self._engine.discover_nodes()
         return await self._sender(act, key, value, seconds)
 
-    async def write(
-        self, key: bytes | str, value: bytes | str | None, timeout: float | None
-    ) -> HintedWriteResult:
-        """Put a key, or delete it if `value` is None.
-
-        The result names the node that stores the write if it was hinted.
-        """
-        op, hinted_op = (Op.DELETE, HintedOp.DELETE) if value is None else (Op.PUT, HintedOp.PUT)
-        future = self._loop.create_future()
-        content = b"" if value is None else value
-        pending = build_write(future, op, key, content, None, None, None, self._cluster)
-        name, data = encode_key(key), None if value is None else pending.value
+    async def write(self, pending: Pending, timeout: float | None) -> HintedWriteResult:
+        """Send a put or a delete. The result names the node that stores it if it was hinted."""
+        name, is_delete = pending.key, pending.op is Op.DELETE
+        assert name is not None, "a write has a key"
+        hinted_op, data = (HintedOp.DELETE, None) if is_delete else (HintedOp.PUT, pending.value)
         reply = await self.request(hinted_op, name, data, timeout)
         if reply is None:
             version = await self._write_to_group(name, data, pending, timeout)
-            return HintedWriteResult(KeyVersion(0) if value is None else version)
+            return HintedWriteResult(KeyVersion(0) if is_delete else version)
         return HintedWriteResult(
             reply.version, reply.node if reply.status is HintedStatus.HINTED else ""
         )
@@ -159,11 +144,7 @@ class HintedClient:
         if version:
             self.acknowledged.append((key, version, is_delete))
 
-    def record_writes(
-        self, writes: Sequence[Write], versions: Sequence[int]
-    ) -> Sequence[KeyVersion]:
-        """Record acknowledged writes for `OwnWrites`, and return their versions."""
-        results = cast("list[KeyVersion]", [*versions])
-        pairs = zip(writes, results, strict=True)
+    def record_writes(self, writes: Sequence[Write], versions: Sequence[int]) -> None:
+        """Record acknowledged writes for `OwnWrites`."""
+        pairs = zip(writes, cast("Sequence[KeyVersion]", versions), strict=True)
         self.acknowledged.extend([(write.key, new, False) for write, new in pairs if new])
-        return results

@@ -2,52 +2,63 @@
 
 Each `Clerk` has one `ClientInternals`, as `_internals`. The underscore hides it from applications.
 The gateways, the command line and the node get it from `internals_of`. A proxy that restricts a
-client, such as `AuthorizedClerk` or `FencedClerk`, provides its own `_internals` and never exposes
-the client's.
+client, such as `AuthorizedClerk`, provides its own `_internals` and never exposes the client's.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import suppress
-from datetime import timedelta
-from itertools import starmap
+from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from labrpc.transport import Address
 from shardctrler.types import ShardConfig, ShardId
+from shardkv.client import writer
 from shardkv.client.engine.arguments import (
-    build_write,
-    build_write_with_ttl,
-    check_session,
+    PROVISIONAL_MIN,
+    collection_items,
     encode_key,
-    idempotency_digest,
     positive_seconds,
 )
 from shardkv.client.engine.group_calls import gather_all
-from shardkv.client.engine.operation import TICK_SECONDS, Pending
+from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.hinted_client import HintedClient
 from shardkv.client.listing import ReadArguments
+from shardkv.client.scope import fences_of
 from shardkv.client.selection import select
 from shardkv.client.txn.key_queues import KeyQueues
-from shardkv.client.txn.optimistic import RetryPolicy
-from shardkv.client.txn.ranges import shards_of
+from shardkv.client.txn.optimistic import RetryPolicy, current_transaction
+from shardkv.client.txn.ranges import shards_of, to_range
 from shardkv.client.txn.transaction import (
-    AnchoredPending,
-    Condition,
+    TransactionPending,
     Write,
-    build_transaction,
-    to_operations,
-    to_wire_check,
-    to_wire_write,
+    check_limits,
     transaction_method,
 )
 from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
+from shardkv.client.write_plan import (
+    SINGLE,
+    WriteRequest,
+    Written,
+    plan_write,
+    single_write,
+    to_pending,
+)
 from shardkv.consistency import (
+    ONE,
     STALE_SECONDS_MAX,
     Consistency,
     reading,
@@ -57,21 +68,15 @@ from shardkv.errors import (
     PermissionDenied,
     ShardKVError,
     Unavailable,
-    UniqueCheckNeeded,
 )
-from shardkv.limits import RENEW_KEYS_MAX, VERIFIED_INDEXES_MAX
+from shardkv.limits import RENEW_KEYS_MAX
 from shardkv.protocol.commands import (
     WHOLE_SECOND_MS,
-    BatchWrite,
     Check,
     CheckKind,
-    IdempotencyKey,
     IndexStep,
     Op,
-    Participant,
     Reserve,
-    check_transaction,
-    needs_fine_grained_ttl,
 )
 from shardkv.protocol.hinted_handoff import (
     HintedWriteResult,
@@ -79,16 +84,14 @@ from shardkv.protocol.hinted_handoff import (
 from shardkv.protocol.kv import KV_3, KV_4, KV_6, KV_8, TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.types import Answer, Keep, KeyVersion, Row
-from shardkv.util.lazy_import import fork_safe
+from shardkv.transactions import Range
+from shardkv.types import Answer, KeyVersion, Row
 
 if TYPE_CHECKING:
     from shardkv.client.indexes.catalogs import Catalog
     from shardkv.client.key_range import KeyRange
     from shardkv.client.range_delete import RangeDeleteEngine
-    from shardkv.client.row_delete import DeleteRows
-    from shardkv.client.stores import KeyStore
+    from shardkv.client.replica_waits import ReplicaWaits
     from shardkv.client.txn.ttl_client import TtlClient
     from shardkv.client.user_keys import UserLists
     from shardkv.client.watches import Watches
@@ -134,21 +137,20 @@ class ClientInternals:
         nodes: Callable[[], Sequence[Address]] | None,
         clock: Callable[[], float] | None,
     ) -> None:
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         self._default_timeout = timeout
         self.cluster = cluster
         self._routing = routing
         self.engine = engine
         """The engine for plain reads and writes."""
-        self.clock = clock or self._loop.time
+        self.clock = clock or self.loop.time
         self.rng = rng
         self.key_queues = KeyQueues()
         """Queues in which this client's transaction functions wait for contended keys."""
         self.catalogs: dict[bytes, Catalog] = {}
         """The catalog of each indexed prefix, as it was last read (`indexes/catalogs.py`)."""
-        self.verifies_unique_values = True
-        """If False, every write of a new unique value raises `UniqueCheckNeeded`."""
-        self.hints = HintedClient(engine, cluster, nodes, rng)
+        self.provisional_versions: Iterator[int] = count(PROVISIONAL_MIN)
+        self.hints = HintedClient(engine, nodes, rng)
         self.cached_row: Callable[[bytes], Row | None] | None = None
         """Returns a key's current row if a shared store has it in shared memory. Thread-safe."""
         self.close_callback: Callable[[], Awaitable[object]] | None = None
@@ -157,6 +159,7 @@ class ClientInternals:
         self._txn: dict[str, Transactions] = {}  # By RPC method.
         self._ttl: dict[str, TtlClient] = {}  # By RPC method.
         self._range_deletes: RangeDeleteEngine | None = None
+        self._replica_waits: ReplicaWaits | None = None
         self._user_lists: UserLists | None = None
         self._watches: Watches | None = None
 
@@ -217,7 +220,7 @@ class ClientInternals:
     def retry_policy(self, timeout: object) -> RetryPolicy:
         """Return the retry policy for an operation with this timeout. Thread-safe."""
         seconds = positive_seconds(self.engine.resolve_timeout(timeout))
-        return RetryPolicy(self._loop.time, self._loop.time() + seconds, self.rng)
+        return RetryPolicy(self.loop.time, self.loop.time() + seconds, self.rng)
 
     # Reads and writes
 
@@ -227,14 +230,20 @@ class ClientInternals:
         This is the read on which the store's own decisions rest, so it never relies on a read
         lease, and thus on clocks: a leader confirms every read in a session with a quorum.
         """
-        pending = Pending(self._loop.create_future(), encode_key(key))
+        pending = Pending(self.loop.create_future(), encode_key(key))
         pending.read_session = ReadSession(self.cluster)
         row: Row = await self.engine.run(pending, timeout)
         return row
 
+    async def read_in_scope(self, key: bytes, timeout: float | None = None) -> Row:
+        """Read a key as `read_row` does, for a public call, which joins a transaction."""
+        if (transaction := current_transaction(self, is_read=True)) is not None:
+            return await transaction._row(key)
+        return await self.read_row(key, timeout)
+
     async def read_stale_row(self, key: bytes, timeout: float | None = None) -> Row:
         """Read a key as `read_row` does, but from any replica. Use it for write-once keys."""
-        pending = ReadPending(self._loop.create_future(), encode_key(key), _ANY_AGE, None)
+        pending = ReadPending(self.loop.create_future(), encode_key(key), _ANY_AGE, None)
         row: Row = await self.engine.run(pending, timeout)
         return row
 
@@ -252,17 +261,57 @@ class ClientInternals:
         return self.ttl_client().submit_get_ttl(encode_key(key))
 
     def start_put(self, key: bytes, value: bytes) -> "asyncio.Future[KeyVersion]":
-        """Start a `put` and return its future, as `start_get` does."""
-        future = self._loop.create_future()
-        pending = build_write(future, _PUT, key, value, None, None, None, self.cluster)
+        """Start a `put` and return its future, as `start_get` does.
+
+        After `UniqueCheckNeeded`, the caller must repeat the write with an ordinary call.
+        """
+        plan = plan_write(WriteRequest(SINGLE, (single_write(_PUT, key, value, None, None),)))
+        pending = to_pending(plan, self.loop.create_future(), self.new_ticket)
         pending.expects_more = True
         return self.engine.submit(pending, None)
+
+    def write(self, request: WriteRequest, timeout: float | None) -> Awaitable[Written]:
+        """Plan and execute a write in the caller's scopes."""
+        return writer.write(self, request, timeout)
+
+    def send_write(self, request: WriteRequest, timeout: float | None) -> Awaitable[Written]:
+        """Send a write as it is, ignoring scopes. A new unique value raises `UniqueCheckNeeded`."""
+        return writer.send(self, plan_write(request, self.engine.shared.view.routing), timeout)
 
     async def write_with_handoff(
         self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None
     ) -> HintedWriteResult:
-        """Put or delete a key with `consistency="one"`. See `HintedClient.write`."""
-        return await self.hints.write(key, value, timeout)
+        """Put or delete a key with `consistency="one"`, and report which node stores a hint."""
+        op, content = (Op.DELETE, b"") if value is None else (_PUT, value)
+        request = WriteRequest(
+            SINGLE, (single_write(op, key, content, None, None),), consistency=ONE
+        )
+        written = await self.write(request, timeout)
+        version = 0 if value is None else written.versions[0]
+        return HintedWriteResult(KeyVersion(version), written.hinted_by)
+
+    async def wait_for_replicas(
+        self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
+    ) -> int:
+        """See `Clerk.wait_for_replicas`."""
+        from shardkv.client.replica_waits import ReplicaWaits  # Imported on first use.
+
+        self.engine.check_open()
+        seconds = positive_seconds(self.engine.resolve_timeout(timeout))
+        deadline = self.loop.time() + seconds
+        given = (keys,) if isinstance(keys, Range) else collection_items(keys)
+        if not given:
+            raise InvalidArgument("wait_for_replicas needs at least one key")
+        names = [encode_key(each) for each in given if not isinstance(each, Range)]
+        names += [fence.claim for fence in fences_of(self)]  # Its shard records a fenced commit.
+        shards = [*map(await self.engine.routing(seconds), names)]
+        for each in given:
+            if isinstance(each, Range):  # Any of its shards may have recorded the commit.
+                prefix = to_range(each.prefix, each.start, each.end).key
+                shards += await self.range_shards(prefix, seconds)
+        if self._replica_waits is None:
+            self._replica_waits = ReplicaWaits(self.engine)
+        return await self._replica_waits.wait(shards, deadline - self.loop.time())
 
     # Listings, range deletes and watches
 
@@ -309,14 +358,6 @@ class ClientInternals:
         options = self.lists.options(selection, _KEYS_ONLY._replace(timeout=timeout))
         return await self.lists.count(selection, options, keys.deletes)
 
-    async def delete_listed(
-        self, store: "KeyStore", keys: "KeyRange", delete: "DeleteRows", timeout: float | None
-    ) -> None:
-        """Delete what a range delete would, but pass the users' keys to `delete` in batches."""
-        from shardkv.client.row_delete import RowDeleter  # Imported on first use.
-
-        await RowDeleter(store, self.lists, keys, delete, timeout).delete_all()
-
     def range_delete_engine(self) -> "RangeDeleteEngine":
         """Return the engine that sends the steps of range deletes."""
         from shardkv.client.range_delete import RangeDeleteEngine  # Imported on first use.
@@ -338,46 +379,6 @@ class ClientInternals:
         return self._watches
 
     # Transactions
-
-    async def transact(
-        self,
-        checks: tuple[Condition, ...],
-        writes: tuple[Write, ...],
-        session: ReadSession | None,
-        timeout: float | None,
-    ) -> TxnResult:
-        """Run a transaction whose checks and writes are already in their wire form."""
-        pending = build_transaction(self._loop.create_future(), checks, writes)
-        client = self.transaction_engine(pending.method)
-        pending.read_session = check_session(session, self.cluster)
-        started = self._loop.time()
-        try:
-            return await client.transact(pending, timeout)
-        except UniqueCheckNeeded as error:
-            left = self.seconds_left(timeout, self._loop.time() - started)
-            return await self.write_unique(error, checks, writes, session, left)
-
-    async def txn_with_home(
-        self,
-        home: bytes,
-        checks: Sequence[TxnCheck],
-        writes: Sequence[TxnWrite],
-        timeout: float | None,
-    ) -> TxnResult:
-        """Run a transaction as `txn` does, with the shard of its key `home` as the coordinator."""
-        conditions = tuple(starmap(to_wire_check, enumerate(to_operations(checks, "checks"))))
-        changes = tuple(starmap(to_wire_write, enumerate(to_operations(writes, "writes"))))
-        pending = AnchoredPending(self._loop.create_future(), conditions, changes, home)
-        if pending.is_large or pending.ranges:
-            engine = self._transaction_client(pending.method)
-        else:
-            engine = self.ttl_client(needs_fine_grained_ttl(changes)).engine
-        started = self._loop.time()
-        try:
-            return await engine.transact(pending, timeout)
-        except UniqueCheckNeeded as error:
-            left = self.seconds_left(timeout, self._loop.time() - started)
-            return await self.write_unique(error, conditions, changes, None, left, home)
 
     def new_ticket(self) -> int:
         """Return the ticket of a transaction that starts now. Thread-safe."""
@@ -415,8 +416,12 @@ class ClientInternals:
         Raises:
             CheckFailed: An expectation was wrong. Other errors are as for `txn`.
         """
-        checks = [Check(CheckKind.VERSION, key, None if exists[key] else 0) for key in exists]
-        pending = build_transaction(self._loop.create_future(), checks, ())
+        checks = tuple(
+            [Check(CheckKind.VERSION, key, None if exists[key] else 0) for key in exists]
+        )
+        pending = TransactionPending(
+            self.loop.create_future(), checks, (), check_limits(checks, ())
+        )
         await self._transaction_client(KV_6).transact_large(pending, timeout, read)
 
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus":
@@ -440,87 +445,13 @@ class ClientInternals:
         return self._transaction_client(method)
 
     def _transaction_client(self, method: str) -> Transactions:
-        """Return the engine for small (`KV_2`), large (`KV_6`) or range (`KV_8`) transactions."""
+        """Return the engine for transactions whose method is not that of a TTL engine."""
         self.engine.check_open()
         if method not in self._txn:
             self._txn[method] = self.engine.sibling_engine(Transactions, method, TransactionLink)
         return self._txn[method]
 
     # Indexes
-
-    def transact_with_indexes(
-        self,
-        checks: Sequence[Condition],
-        writes: Sequence[Write],
-        timeout: float | None,
-        *,
-        session: ReadSession | None = None,
-        verified: tuple[bytes, ...] = (),
-        home: bytes | None = None,
-    ) -> Awaitable[TxnResult]:
-        """Run a transaction in format 8, which may write the rows of indexes.
-
-        Args:
-            verified: See `Commit.verified`.
-            home: See `txn_with_home`.
-        """
-        if len(verified) > VERIFIED_INDEXES_MAX:
-            raise InvalidArgument(
-                f"a transaction can give records new values in at most {VERIFIED_INDEXES_MAX} "
-                "unique indexes"
-            )
-        future = self._loop.create_future()
-        pending = (
-            build_transaction(future, checks, writes)
-            if home is None
-            else AnchoredPending(future, tuple(checks), tuple(writes), home)
-        )
-        pending.read_session, pending.verified = check_session(session, self.cluster), verified
-        if not pending.ranges:  # Those get their ticket when they are divided among the shards.
-            pending.ticket = self.new_ticket()
-        return self._transaction_client(KV_8).transact(pending, timeout)
-
-    async def write_unique(
-        self,
-        rejection: UniqueCheckNeeded,
-        checks: Sequence[Condition],
-        writes: Sequence[Write],
-        session: ReadSession | None,
-        seconds: float,
-        home: bytes | None = None,
-    ) -> TxnResult:
-        """Verify the new unique values for which a transaction was rejected, and run it again."""
-        if not self.verifies_unique_values:
-            raise rejection
-        with fork_safe():  # Imported on first use.
-            from shardkv.client.indexes.unique import UniqueWriter
-
-        try:
-            return await UniqueWriter(self, writes, seconds, session, home).transact(
-                rejection, checks
-            )
-        except ShardKVError as error:
-            error.__suppress_context__ = True  # The rejection would only confuse a traceback.
-            raise
-
-    async def put_unique(
-        self,
-        rejection: UniqueCheckNeeded,
-        write: BatchWrite,
-        session: ReadSession | None,
-        seconds: float,
-    ) -> KeyVersion:
-        """Like `write_unique`, for a single write."""
-        try:
-            done = await self.write_unique(rejection, (), (write,), session, seconds)
-        except ShardKVError as error:
-            error.operation = None  # A single write needs no index.
-            raise
-        return KeyVersion(done.versions[0])
-
-    def seconds_left(self, timeout: float | None, elapsed: float) -> float:
-        """Return what remains of a timeout, but enough for one more attempt. Thread-safe."""
-        return max(TICK_SECONDS, self.engine.resolve_timeout(timeout) - elapsed)
 
     async def run_index_step(self, command: IndexStep, timeout: float | None) -> Answer:
         """See `Transactions.run_index_step`."""
@@ -581,55 +512,6 @@ class ClientInternals:
             "timed out changing the TTL because the key kept being overwritten; it has the "
             "TTL of the latest write. Retry with a longer timeout"
         )
-
-    async def put_with_ttl_format(
-        self, key: bytes, value: bytes, if_version: KeyVersion | None, timeout: float | None
-    ) -> KeyVersion:
-        """Put a key using the TTL command format, which nodes of older versions do not accept."""
-        write = BatchWrite(Op.PUT, key, value, if_version)
-        (version,) = await self.write_with_ttls((write,), None, None, timeout)
-        return version
-
-    async def write_one_with_ttl(
-        self,
-        op: Op,
-        key: bytes | str,
-        value: bytes | str,
-        ttl: float | timedelta | Keep,
-        if_version: int | None,
-        session: ReadSession | None,
-        idempotency_key: IdempotencyKey | str | bytes | None,
-        timeout: float | None,
-    ) -> KeyVersion:
-        """Write a single key with a TTL."""
-        write, token = build_write_with_ttl(op, key, value, ttl, if_version, idempotency_key)
-        try:
-            (version,) = await self.write_with_ttls((write,), session, token, timeout)
-        except ShardKVError as error:
-            error.operation = None  # A single write needs no index.
-            raise
-        return version
-
-    async def write_with_ttls(
-        self,
-        writes: tuple[BatchWrite, ...],
-        session: ReadSession | None,
-        idempotency_key: IdempotencyKey | str | bytes | None,
-        timeout: float | None,
-    ) -> Sequence[KeyVersion]:
-        """Atomically apply writes, some of which set a TTL."""
-        check_transaction([Participant(ShardId(0), (), writes)])
-        client = self.ttl_client(needs_fine_grained_ttl(writes))
-        session = check_session(session, self.cluster)
-        started = self._loop.time()
-        try:
-            done = await client.write(writes, idempotency_digest(idempotency_key), session, timeout)
-        except UniqueCheckNeeded as error:
-            if idempotency_key is not None:
-                raise
-            left = self.seconds_left(timeout, self._loop.time() - started)
-            done = await self.write_unique(error, (), writes, session, left)
-        return self.hints.record_writes(writes, done.versions)
 
     async def call_per_shard(
         self,

@@ -32,6 +32,7 @@ from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.client import simulation_hooks
 from shardkv.client.blocking import Cleanup
 from shardkv.client.engine.operation import consume_exception
+from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
 from shardkv.util.lazy_import import fork_safe
@@ -453,6 +454,7 @@ class RunningStore(Generic[Client]):
                 raise Closed() if self.is_closed else InvalidArgument(OWN_THREAD_MESSAGE)
             self.schedule(work)
             return cast(T, None)
+        caller_scopes()  # The loop runs the work in a copy of this context.
         return self._wait_for(self._submit_if_open(partial(work, *arguments, **kwargs)))
 
     def run_within(self, seconds: float, work: Callable[[], Awaitable[T]]) -> T:

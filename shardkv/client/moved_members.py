@@ -21,7 +21,6 @@ MOVED: Final = {
     "get_ttl": "get_ttl",
     "list_for_export": "list_for_export",
     "near_row_of": "read_stale_row",
-    "put_with_ttl_format": "put_with_ttl_format",
     "queue_status": "queue_status",
     "read_locked": "read_locked",
     "remember": "hints.record_write",
@@ -36,7 +35,6 @@ MOVED: Final = {
     "start_get_ttl": "start_get_ttl",
     "start_put": "start_put",
     "turns": "key_queues",
-    "txn_at": "txn_with_home",
     "watches_reads": "hints.tracks_reads",
     "write_or_keep": "write_with_handoff",
 }

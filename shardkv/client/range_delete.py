@@ -7,7 +7,8 @@ ends even if other clients keep writing behind it.
 
 A step stops at a row that needs other shards, such as the head of a large Redis collection, and the
 client handles that row (`row_delete.py`). Below feature level 7 the servers would delete segments
-like any other key, so the client then lists the whole range and handles every row.
+like any other key, so the client then lists the whole range and handles every row. It does the
+same under a lock, because a step cannot be fenced.
 
 **Pacing.** A step blocks each replica's event loop for a millisecond or two, so other clients are
 affected by how closely steps follow each other. Full steps are limited to `CONCURRENT_STEPS` and to
@@ -17,6 +18,7 @@ step in each shard is small and many run at once, so that deleting a few keys is
 
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from labrpc.calls import BULK
@@ -31,6 +33,7 @@ from shardkv.client.engine.range_step import StepPending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.key_range import KeyRange
 from shardkv.client.row_delete import RowDeleter
+from shardkv.client.scope import fences_of
 from shardkv.client.selection import select
 from shardkv.client.stores import KeyStore
 from shardkv.client.user_keys import UserLists
@@ -175,6 +178,7 @@ class RangeDelete:
         self._progress = check_progress(progress)
         self._store = store
         self._session = session
+        self._is_fenced = bool(fences_of(store._internals))
         self._timeout = timeout
         self._rows = RowDeleter(store, lists, keys, self._delete_rows, timeout)
         self._loop = asyncio.get_running_loop()
@@ -199,7 +203,7 @@ class RangeDelete:
             config = self._engine.config
             assert config is not None, "the routing is set with the first configuration"
             shards = map(ShardId, range(len(config.shards))) if pinned is None else iter([pinned])
-            if await self._servers_select(pinned or ShardId(0)):
+            if not self._is_fenced and await self._servers_select(pinned or ShardId(0)):
                 workers = [self._delete_shards(shards) for _ in range(CONCURRENT_SHARDS)]
                 await asyncio.gather(*workers)
             else:
@@ -267,6 +271,12 @@ class RangeDelete:
         return result
 
     async def _delete_rows(self, rows: Sequence[ListEntry]) -> None:
+        if self._is_fenced:  # Each fenced write is a transaction, so the rows share one.
+            with suppress(VersionMismatch):
+                deletes = [Delete(row.key, row.version) for row in rows]
+                await self._store.txn((), deletes, session=self._session, timeout=self._timeout)
+                self._count(len(rows))
+                return
         before = self._deleted
 
         async def delete(row: ListEntry) -> None:

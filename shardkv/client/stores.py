@@ -24,7 +24,6 @@ from shardkv.client.indexes.catalogs import IndexClient
 from shardkv.client.listing import ListPage
 from shardkv.client.txn.optimistic import Transaction, TransactionInternals, TransactionStore
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from shardkv.types import Keep, KeyVersion, Row, RowWithTtl
 
 if TYPE_CHECKING:
@@ -85,6 +84,8 @@ class KeyInternals(TransactionInternals, ClassifierInternals, Protocol):
 
     rng: Random
 
+    async def read_in_scope(self, key: bytes, timeout: Timeout) -> Row: ...
+
 
 class KeyStore(TransactionStore, RowClassifier, Protocol):
     """Reads, writes, listings and watches."""
@@ -94,7 +95,7 @@ class KeyStore(TransactionStore, RowClassifier, Protocol):
 
     async def put(
         self, key: Data, value: Data, *,
-        ttl: Ttl = ..., if_version: int = ..., timeout: Timeout = ...,
+        ttl: Ttl = ..., if_version: int | None = ..., timeout: Timeout = ...,
     ) -> KeyVersion: ...  # fmt: skip
     async def delete(
         self, key: Data, *,
@@ -126,12 +127,6 @@ class RecipeInternals(KeyInternals, Protocol):
     async def renew_ttls(self, keys: Versions, timeout: Timeout) -> Keys: ...
     async def set_ttls(self, keys: Versions, ms: int | None, *, timeout: Timeout) -> Keys: ...
     async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus": ...
-    async def put_with_ttl_format(
-        self, key: bytes, value: bytes, if_version: KeyVersion | None, timeout: Timeout
-    ) -> KeyVersion: ...
-    async def txn_with_home(
-        self, home: bytes, checks: Sequence[TxnCheck], writes: Sequence[TxnWrite], timeout: Timeout
-    ) -> TxnResult: ...
 
 
 class RecipeStore(KeyStore, Protocol):
@@ -141,6 +136,8 @@ class RecipeStore(KeyStore, Protocol):
     def _internals(self) -> RecipeInternals: ...
 
     async def shards_of(self, keys: Keys, *, timeout: Timeout) -> Sequence[ShardId]: ...
+    async def append(self, key: Data, value: Data, *, ttl: Ttl, timeout: Timeout) -> KeyVersion: ...
+    async def add(self, key: Data, number: int, *, ttl: Ttl, timeout: Timeout) -> int: ...
 
 
 class ViewInternals(KeyInternals, IndexClient, Protocol):

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from shardkv.client.clerk import reject_file_head
+from shardkv.client.txn.optimistic import reject_file_head
 from shardkv.client.watches import Watch, split_changes
 from shardkv.coordination import Change
 from shardkv.errors import Closed, ShardKVError

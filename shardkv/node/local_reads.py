@@ -21,10 +21,11 @@ from typing import Any, Final
 from raft.errors import UnreadableValue
 from raft.types import GroupId
 from shardctrler.types import View
-from shardkv.client.clerk import Clerk, reject_file_head
+from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.txn.optimistic import reject_file_head
 from shardkv.consistency import Consistency
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import StoreService

@@ -134,8 +134,6 @@ class Account:
         clock: Callable[[], float],
     ) -> None:
         self.kv, self.fetch_identity = session
-        # A fast-path SET cannot verify one, and a reply must not depend on the path that it takes.
-        internals_of(self.kv).verifies_unique_values = False
         self.identity = identity
         self.batcher = CommandBatcher(executor)
         self.waiters = Waiters(self.kv, self.batcher)

@@ -6,7 +6,6 @@ from random import Random
 from typing import Protocol
 
 from shardkv.client.clerk import for_each_key as for_each_key
-from shardkv.client.clerk import reject_file_head as reject_file_head
 from shardkv.client.engine.arguments import to_bytes as to_bytes
 from shardkv.client.engine.operations import Operations
 from shardkv.client.import_export import RowToExport as RowToExport
@@ -16,6 +15,7 @@ from shardkv.client.stores import ExportInternals as ExportInternals
 from shardkv.client.stores import ExportSource as ExportSource
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy as RetryPolicy
+from shardkv.client.txn.optimistic import reject_file_head as reject_file_head
 from shardkv.client.txn.optimistic import wait_for_turn as wait_for_turn
 from shardkv.client.watches import Watch
 from shardkv.protocol.kv import TtlResult, TtlRow
@@ -29,7 +29,6 @@ class StoreInternals(Protocol):
 
     rng: Random
     key_queues: KeyQueues
-    verifies_unique_values: bool
 
     @property
     def engine(self) -> Operations: ...

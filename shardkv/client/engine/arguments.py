@@ -3,13 +3,11 @@
 Parameters typed as `object` come straight from the caller and are checked at run time.
 """
 
-import asyncio
 import math
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, TypeVar
 
-from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession, bind_session
 from shardkv.errors import InvalidArgument, ShardKVError, TtlOutOfRange, Unavailable, format_seconds
 from shardkv.limits import (
@@ -18,67 +16,24 @@ from shardkv.limits import (
     KEY_BYTES_MIN,
     TTL_SECONDS_MAX,
     TTL_SECONDS_MIN,
-    VALUE_BYTES_MAX,
 )
 from shardkv.protocol.commands import (
     IDEMPOTENCY_KEY_BYTES_MAX,
     KEEP_TTL_MS,
-    BatchWrite,
     IdempotencyKey,
-    Op,
     check_if_version,
     check_key,
-    check_value,
 )
-from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.types import KEEP, KeyVersion
 
 Key = TypeVar("Key", bound=bytes | str)
 T = TypeVar("T")
 
+PROVISIONAL_MIN: Final = -(10**18)
+"""The first provisional version of a client's buffered writes. No stored version is negative."""
 _STRINGS: Final = (str, bytes, bytearray, memoryview)
 _FLOAT_BITS_MAX: Final = 1023
 """Integers of up to this many bits can be converted to a float."""
-
-
-def build_write(
-    future: "asyncio.Future[Any]",
-    op: Op,
-    key: object,
-    value: object,
-    if_version: object,
-    idempotency_key: object,
-    session: object,
-    cluster: bytes,
-) -> Pending:
-    """Build a pending write for either client. Raise `InvalidArgument` for an invalid argument."""
-    read_session = None if session is None else check_session(session, cluster)
-    expected = None if if_version is None else check_version(if_version)
-    key_bytes = to_bytes(key, "key")
-    value_bytes = value if type(value) is bytes else to_bytes(value, "value")
-    if not KEY_BYTES_MIN <= len(key_bytes) <= KEY_BYTES_MAX or len(value_bytes) > VALUE_BYTES_MAX:
-        check_key(key_bytes)
-        check_value(value_bytes)
-    if value_bytes.startswith(HEAD):
-        raise file_head_error()
-    digest = None if idempotency_key is None else idempotency_digest(idempotency_key)
-    scoped = None if digest is None else digest.for_key(key_bytes)
-    pending = Pending(future, key_bytes, op, value_bytes, expected, scoped)
-    pending.read_session = read_session
-    return pending
-
-
-def build_write_with_ttl(
-    op: Op, key: object, value: object, ttl: object, if_version: object, idempotency_key: object
-) -> tuple[BatchWrite, IdempotencyKey | None]:
-    """Return a write with a TTL and its idempotency key, or raise `InvalidArgument`."""
-    name, content = to_bytes(key, "key"), to_bytes(value, "value")
-    # A file's chunks may contain any bytes.
-    if content.startswith(HEAD) and not name.startswith(HIDDEN):
-        raise file_head_error()
-    batch_write = BatchWrite(op, name, content, check_version(if_version), to_ttl_ms(ttl))
-    digest = idempotency_digest(idempotency_key)
-    return batch_write, None if digest is None else digest.for_key(name)
 
 
 def file_head_error() -> ShardKVError:
@@ -239,11 +194,12 @@ def to_bytes(value: object, what: str) -> bytes:
 
 
 def check_version(value: object) -> KeyVersion | None:
-    """Validate an `if_version` argument."""
+    """Validate an `if_version` argument. The plan of a write rejects a provisional version."""
     if value is None:
         return None
     if type(value) is int:
-        check_if_version(value)
+        if not PROVISIONAL_MIN <= value < PROVISIONAL_MIN // 2:
+            check_if_version(value)
         return KeyVersion(value)
     raise InvalidArgument(
         f"if_version must be an integer from 0 to {INTEGER_MAX}, not {type(value).__name__}"

@@ -26,7 +26,13 @@ from shardkv.client.engine.arguments import check_progress
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.priority import prioritized
 from shardkv.client.indexes import duplicates
-from shardkv.client.indexes.catalogs import IndexClient, catalog_keys, list_rows
+from shardkv.client.indexes.catalogs import (
+    IndexClient,
+    catalog_keys,
+    list_rows,
+    transact_with_indexes,
+)
+from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.client.views.records import IndexInfo
 from shardkv.errors import CheckFailed, InvalidArgument, NoIndex
 from shardkv.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
@@ -91,6 +97,7 @@ class PrefixIndexes:
         self._examined = 0
 
     async def describe(self) -> list[IndexInfo]:
+        refuse_in_transaction(self._client, "indexes", is_read=True)
         found = await self.read()
         return [IndexInfo(index.fields, index.is_unique, index.state.value) for index in found]
 
@@ -103,6 +110,7 @@ class PrefixIndexes:
         ]
 
     async def create(self, fields: Sequence[object], unique: object) -> None:
+        refuse_in_transaction(self._client, "create_index")
         names, is_unique = check_fields(fields), _check_flag(unique)
         while True:
             copies = await self._read_copies()
@@ -124,6 +132,7 @@ class PrefixIndexes:
                 await self._verify(copies, index)
 
     async def drop(self, fields: Sequence[object], unique: object) -> bool:
+        refuse_in_transaction(self._client, "drop_index")
         names, is_unique = check_fields(fields), _check_flag(unique)
         while True:
             copies = await self._read_copies()
@@ -176,7 +185,7 @@ class PrefixIndexes:
         checks = [Check(CheckKind.VERSION, key, number) for key, number in copies.versions.items()]
         writes = [BatchWrite(op, key, value) for key in copies.versions]
         try:
-            await self._client.transact_with_indexes(checks, writes, self._timeout)
+            await transact_with_indexes(self._client, checks, writes, self._timeout)
         except CheckFailed:
             return False
         finally:

@@ -10,18 +10,17 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from shardctrler.types import ShardId
 from shardkv.client.engine.operations import Operations
-from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import ReadArguments
 from shardkv.client.selection import select
 from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.client.txn.transaction import Condition, Write
+from shardkv.client.write_plan import Shape, WriteRequest, Written
 from shardkv.consistency import Consistency
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.commands import IndexStep
 from shardkv.protocol.indexes import CATALOG, Index, decode_catalog, row_head, shard_tags
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import SlotRouting
-from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Row
 
 if TYPE_CHECKING:
@@ -53,11 +52,16 @@ class IndexClient(Protocol):
     async def read_row(self, key: bytes, timeout: float | None = ...) -> Row: ...
     async def range_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]: ...
     async def run_index_step(self, command: IndexStep, timeout: float | None) -> Answer: ...
-    def transact_with_indexes(
-        self, checks: Sequence[Condition], writes: Sequence[Write], timeout: float | None, *,
-        session: ReadSession | None = ..., verified: tuple[bytes, ...] = ...,
-        home: bytes | None = ...,
-    ) -> Awaitable[TxnResult]: ...  # fmt: skip
+    def write(self, request: WriteRequest, timeout: float | None) -> Awaitable[Written]: ...
+    def send_write(self, request: WriteRequest, timeout: float | None) -> Awaitable[Written]: ...
+
+
+def transact_with_indexes(
+    client: IndexClient, checks: Sequence[Condition], writes: Sequence[Write], timeout: float | None
+) -> Awaitable[Written]:
+    """Run a transaction that may write the rows of indexes."""
+    request = WriteRequest(Shape.TRANSACTION, tuple(writes), tuple(checks), verified=())
+    return client.write(request, timeout)
 
 
 async def catalog_keys(

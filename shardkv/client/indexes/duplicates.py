@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final
 
-from shardkv.client.indexes.catalogs import IndexClient, list_rows
+from shardkv.client.indexes.catalogs import IndexClient, list_rows, transact_with_indexes
 from shardkv.client.indexes.guards import (
     FINGERPRINT_BYTES,
     guard_of,
@@ -59,7 +59,7 @@ async def _confirm(
     while len(holders := await holders_of(client, index, terms, policy.remaining, limit=2)) == 2:
         checks = [Check(CheckKind.VERSION, key, version) for key, version in holders.items()]
         try:
-            await client.transact_with_indexes(checks, (), policy.remaining)
+            await transact_with_indexes(client, checks, (), policy.remaining)
         except CheckFailed:
             await asyncio.sleep(policy.next_backoff())
         else:
@@ -81,7 +81,7 @@ async def _fill_guards(
     while True:
         guards = await read_guards(client, fingerprints, policy.remaining)
         try:
-            await client.transact_with_indexes(*guard_updates(guards, added), policy.remaining)
+            await transact_with_indexes(client, *guard_updates(guards, added), policy.remaining)
         except CheckFailed:
             await asyncio.sleep(policy.next_backoff())
         else:

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from shardkv.client.indexes.catalogs import Catalog
 from shardkv.client.indexes.plans import Plan
 from shardkv.client.selection import select
-from shardkv.client.txn.optimistic import ReadWriteSet
 from shardkv.client.txn.ranges import RangeListing, RangeRead
+from shardkv.client.txn.read_write_set import Attempt
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import join_record, split_record
 from shardkv.protocol.internal_keys import form_of
@@ -43,12 +43,12 @@ class EntryListing(RangeListing):
         super().add(row)
 
 
-def record_query(rw_set: ReadWriteSet, catalog: Catalog, entries: list[ListEntry]) -> None:
+def record_query(attempt: Attempt, catalog: Catalog, entries: list[ListEntry]) -> None:
     """Record what else a finished listing of entries has read."""
-    earlier = rw_set.rows.get(catalog.key)
+    earlier = attempt.rows.get(catalog.key)
     if earlier is None or catalog.row.version < earlier.version:
-        rw_set.rows[catalog.key] = catalog.row  # I7
+        attempt.rows[catalog.key] = catalog.row  # I7
     for _, version, joined in entries:
         if version:
             key, value = split_record(joined or b"")
-            rw_set.add_listed(key, Row(value, version))  # I4
+            attempt.add_listed(key, Row(value, version))  # I4

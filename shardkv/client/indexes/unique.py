@@ -17,12 +17,14 @@ value has a *guard*, one of 65,536 rows chosen by its hash, which orders the wri
   saves a seek in every shard. Nothing has to be released when a record goes.
 - **U7.** The shard records its rejection in the session, so a delayed duplicate of the rejected
   write is never applied.
+- **U8.** The value that an append leaves is computed from a read of its key, whose version the
+  transaction checks like that of a guard.
 """
 
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import groupby
 from typing import Final, NamedTuple, TypeVar
@@ -32,13 +34,13 @@ from shardkv.client.engine.many_rows import get_rows
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.indexes.catalogs import Catalog, IndexClient, list_rows, read_catalog
 from shardkv.client.indexes.guards import guard_of, guard_updates, may_contain, read_guards
-from shardkv.client.txn.transaction import Condition, Write
+from shardkv.client.txn.transaction import Write
+from shardkv.client.write_plan import Shape, WriteRequest, Written
 from shardkv.errors import CheckFailed, NoIndex, UniqueCheckNeeded, UniqueViolation, VersionMismatch
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import Index, IndexState, has_null, split_record
 from shardkv.protocol.internal_keys import form_of
-from shardkv.transactions import TxnResult
 from shardkv.types import Row
 
 T = TypeVar("T")
@@ -76,7 +78,7 @@ class _Verification(NamedTuple):
     Attributes:
         indexes: The heads of the indexes in which they were looked up.
         violations: The error of each key whose value is taken.
-        checks: With `writes`, the updates of the guards for all other keys (U2).
+        checks: With `writes`, the updates of the guards for all other keys (U2, U8).
     """
 
     indexes: tuple[bytes, ...]
@@ -86,40 +88,32 @@ class _Verification(NamedTuple):
 
 
 class UniqueWriter:
-    """Sends writes again, as a verified transaction, after a shard has rejected them (U1).
+    """Sends a request again, as a verified transaction, after a shard has rejected it (U1).
 
     Args:
         seconds: The time for all attempts.
-        home: The key whose shard must coordinate the transaction, if any.
     """
 
-    def __init__(
-        self,
-        client: IndexClient,
-        writes: Sequence[Write],
-        seconds: float,
-        session: ReadSession | None = None,
-        home: bytes | None = None,
-    ) -> None:
+    def __init__(self, client: IndexClient, request: WriteRequest, seconds: float) -> None:
         self._client = client
-        self._writes = writes
-        self._session = session
-        self._home = home
+        self._request = request
+        self._writes = request.writes
         self._policy = client.retry_policy(seconds)
         self._catalogs: dict[bytes, Catalog] = {}
         self._examples: dict[bytes, bytes] = {}  # A rejected key of each prefix.
 
-    async def transact(
-        self, rejection: UniqueCheckNeeded, checks: Sequence[Condition]
-    ) -> TxnResult:
+    async def transact(self, rejection: UniqueCheckNeeded) -> Written:
         """Apply all writes or none. Raise `UniqueViolation`, or the errors of `txn`."""
 
-        async def attempt() -> TxnResult | None:
+        async def attempt() -> Written | None:
             found = await self._verify(is_atomic=True)
             for violation in found.violations.values():
-                await self._check_conditions(checks)
+                if self._request.idempotency_key is not None:
+                    with suppress(UniqueCheckNeeded):  # A concurrent retry may have been applied.
+                        return await self._client.send_write(self._request, self._seconds)
+                await self._check_conditions()
                 raise violation
-            return await self._commit(checks, self._writes, found)
+            return await self._commit(self._writes, found)
 
         await self._add_catalog(rejection)
         while True:
@@ -137,7 +131,7 @@ class UniqueWriter:
         async def attempt() -> list[int | UniqueViolation] | None:
             found = await self._verify(is_atomic=False)
             free = [write for write in self._writes if write.key not in found.violations]
-            done = await self._commit((), free, found) if free else TxnResult((), ())
+            done = await self._commit(free, found) if free else Written(())
             if done is None:
                 return None
             versions = iter(done.versions)
@@ -165,8 +159,6 @@ class UniqueWriter:
         """Get the catalog that a rejection refers to, and return whether its prefix is new."""
         key = rejection.key or self._writes[rejection.operation or 0].key
         prefix = key[: rejection.prefix_bytes]
-        if any(_is_append(write) and write.key.startswith(prefix) for write in self._writes):
-            raise rejection  # The record's new value is unknown.
         if (authorize := _authorize.get()) is not None:
             authorize(prefix)
         is_new = prefix not in self._catalogs
@@ -201,7 +193,8 @@ class UniqueWriter:
             for index in catalog.indexes
             if index.is_unique and index.state is not IndexState.BUILDING
         ]
-        claims = _claims_of(self._writes, indexes)
+        appended = await self._read_appended(tuple([index.prefix for index in indexes]))
+        claims = _claims_of(_final_values(self._writes, appended), indexes)
         guards = await read_guards(self._client, [each.guard for each in claims], self._seconds)
         holders = await self._look_up(_doubtful(claims, guards))  # U3
         positions = {write.key: at for at, write in enumerate(self._writes)}
@@ -221,7 +214,16 @@ class UniqueWriter:
                 taken.update({(claim.unique, claim.terms): key for claim in own})
         added = [(each.guard, each.fingerprint) for each in claims if each.key not in violations]
         heads = tuple([index.head for index in indexes])
-        return _Verification(heads, violations, *guard_updates(guards, added))
+        checks, writes = guard_updates(guards, added)
+        checks += [Check(CheckKind.VERSION, key, row.version) for key, row in appended.items()]
+        return _Verification(heads, violations, checks, writes)
+
+    async def _read_appended(self, prefixes: tuple[bytes, ...]) -> dict[bytes, Row]:
+        """Return the rows of the records that are appended to (U8)."""
+        keys = [each.key for each in self._writes if _is_append(each)]
+        records = [key for key in dict.fromkeys(keys) if key.startswith(prefixes)]
+        rows = await get_rows(self._client.engine, records, self._seconds, accepts_files=True)
+        return dict(zip(records, rows, strict=True))
 
     async def _look_up(
         self, claims: Sequence[_Claim]
@@ -250,19 +252,14 @@ class UniqueWriter:
             found.update(zip(wave, await gather_all(lookups), strict=True))
         return found
 
-    async def _commit(
-        self, checks: Sequence[Condition], writes: Sequence[Write], found: _Verification
-    ) -> TxnResult | None:
+    async def _commit(self, writes: Sequence[Write], found: _Verification) -> Written | None:
         """Send the verified transaction, and return None if a guard has changed meanwhile."""
+        checks = self._request.checks
+        request = self._request._replace(
+            checks=(*checks, *found.checks), writes=(*writes, *found.writes), verified=found.indexes
+        )
         try:
-            done = await self._client.transact_with_indexes(
-                [*checks, *found.checks],
-                [*writes, *found.writes],
-                self._seconds,
-                session=self._session,
-                verified=found.indexes,
-                home=self._home,
-            )
+            done = await self._client.send_write(request, self._seconds)
         except UniqueCheckNeeded as rejection:
             rejection.key = writes[rejection.operation or 0].key
             raise
@@ -270,10 +267,11 @@ class UniqueWriter:
             if error.check < len(checks):
                 raise
             return None
-        return TxnResult(done.versions[: len(writes)], done.numbers[: len(writes)])
+        return Written(done.versions[: len(writes)], done.numbers[: len(writes)])
 
-    async def _check_conditions(self, checks: Sequence[Condition]) -> None:
+    async def _check_conditions(self) -> None:
         """Raise the error of a failed check or `if_version`, which outranks a taken value."""
+        checks, fences = self._request.checks, self._request.fences
         first_writes: dict[bytes, int] = {}
         for at, write in enumerate(self._writes):
             first_writes.setdefault(write.key, at)
@@ -284,10 +282,10 @@ class UniqueWriter:
         }
         if not checks and not versions:
             return
+        conditions = (*checks, *versions.values())
+        request = WriteRequest(Shape.TRANSACTION, (), conditions, fences=fences, verified=())
         try:
-            await self._client.transact_with_indexes(
-                [*checks, *versions.values()], (), self._seconds, home=self._home
-            )
+            await self._client.send_write(request, self._seconds)
         except CheckFailed as failed:
             if failed.check < len(checks):
                 raise
@@ -300,14 +298,21 @@ class UniqueWriter:
         return self._policy.remaining
 
 
-def _claims_of(writes: Sequence[Write], indexes: Sequence[Index]) -> list[_Claim]:
-    """Return the unique values that the records have after these writes, record by record."""
+def _final_values(writes: Sequence[Write], appended: Mapping[bytes, Row]) -> dict[bytes, bytes]:
+    """Return the value of each key after these writes. That of a number or a delete is empty."""
+    values = {key: row.value or b"" for key, row in appended.items()}
+    for write in writes:
+        before = values.get(write.key, b"") if _is_append(write) else b""
+        values[write.key] = b"" if isinstance(write, Addition) else before + write.value
+    return values
+
+
+def _claims_of(values: Mapping[bytes, bytes], indexes: Sequence[Index]) -> list[_Claim]:
+    """Return the unique values that these records have, record by record."""
     claims: list[_Claim] = []
     prefixes = tuple([index.prefix for index in indexes])
-    for key, write in {write.key: write for write in writes}.items():
-        if isinstance(write, Addition) or not key.startswith(prefixes) or form_of(key):
-            continue
-        if (document := parse(write.value)) is None:
+    for key, value in values.items():
+        if not key.startswith(prefixes) or form_of(key) or (document := parse(value)) is None:
             continue
         for index in indexes:
             if key.startswith(index.prefix) and not has_null(terms := index.terms(document)):

@@ -9,11 +9,13 @@ import io
 import sys
 import warnings
 import weakref
+from threading import get_ident
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
 from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking, blocking_iterator
 from shardkv.client.recipes import files
+from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.errors import ShardKVError
 from shardkv.protocol.files import CHUNK_BYTES
 
@@ -203,12 +205,17 @@ class FileWriter(io.BufferedIOBase):
         """
         if self.closed:
             raise ValueError("write to a closed file")
+        self._refuse_in_transaction()
         part = memoryview(data).cast("B")
         self._buffer += part
         self._size += len(part)
         if len(self._buffer) >= BUFFER_BYTES:
             self._send_buffer()
         return len(part)
+
+    def _refuse_in_transaction(self) -> None:
+        """Raise before anything is buffered or dropped, so that the file stays usable."""
+        refuse_in_transaction(self._file._store._internals, files.WRITING, thread=get_ident())
 
     def _send_buffer(self) -> None:
         try:
@@ -257,6 +264,7 @@ class FileWriter(io.BufferedIOBase):
         if self.is_left_by_error():
             self.discard()
             return
+        self._refuse_in_transaction()
         try:
             if self._buffer:
                 self._send_buffer()

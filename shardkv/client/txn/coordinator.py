@@ -49,7 +49,7 @@ from shardkv.errors import (
     error_of,
 )
 from shardkv.limits import KIB
-from shardkv.protocol.commands import Check, CheckKind, Participant, TransactionId
+from shardkv.protocol.commands import Check, CheckKind, IdempotencyKey, Participant, TransactionId
 from shardkv.transactions import TxnResult
 from shardkv.types import DEFERRED, Answer, Code
 from shardkv.util.backoff import exponential_delay
@@ -81,6 +81,8 @@ _DECIDED: Final = frozenset(
         Code.RANGE_TOO_LARGE,
         Code.TOO_MANY_INDEXES,
         Code.NO_INDEX,
+        Code.IDEMPOTENCY_KEY_REUSED,
+        Code.TOO_MANY_IDEMPOTENCY_KEYS,
         Code.SESSION_EXPIRED,
     }
 )
@@ -168,6 +170,8 @@ class Decide(NamedTuple):
     parts: tuple[Participant, ...]
     others: tuple[ShardId, ...]
     seconds: float
+    idempotency_key: IdempotencyKey | None = None
+    is_batch: bool = False
 
 
 class QueryOutcome(NamedTuple):
@@ -262,7 +266,7 @@ class Coordinator:
         ticket: The ticket of a transaction that checks ranges (`group/server/reservations.py`).
         new_ticket: Returns one for any other transaction, once a leader has deferred it.
         can_rerun: Whether a function has listed the ranges, so that a conflict raises `Rerun`.
-        verified: See `Commit.verified`.
+        verified, idempotency_key, is_batch: See `Commit`.
     """
 
     def __init__(
@@ -278,7 +282,10 @@ class Coordinator:
         new_ticket: Callable[[], int] = int,
         can_rerun: bool = False,
         verified: tuple[bytes, ...] = (),
+        idempotency_key: IdempotencyKey | None = None,
+        is_batch: bool = False,
     ) -> None:
+        self._idempotency = idempotency_key, is_batch
         self._verified = verified
         self._can_rerun = can_rerun
         self._ticket = ticket
@@ -493,7 +500,7 @@ class Coordinator:
         """Send the `Commit`, and finish the transaction according to the home shard's response."""
         parts = tuple([share.part for share in local])
         others = tuple(sorted({share.part.shard for share in remote}))
-        commit = Decide(allocated, parts, others, self._remaining)
+        commit = Decide(allocated, parts, others, self._remaining, *self._idempotency)
         reply = yield from self._await_home(commit)
         committed = isinstance(reply, Answer) and reply.code is Code.OK
         if not (isinstance(reply, Answer) and _is_decided(reply)):  # W1, W3

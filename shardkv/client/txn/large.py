@@ -34,6 +34,7 @@ from shardkv.client.txn.snapshots import WaitingCoordinator
 from shardkv.client.txn.transaction import ShardPart, Write, WriteResults
 from shardkv.errors import ShardKVError, TransactionCount, TransactionTooLong, Unavailable
 from shardkv.limits import (
+    FENCED_KEY_BYTES_MAX,
     LARGE_TRANSACTION_BYTES_MAX,
     MIB,
     TRANSACTION_BYTES_MAX,
@@ -70,14 +71,10 @@ def _part_weight(part: Participant) -> tuple[int, int]:
     return len(part.checks) + len(part.writes), length
 
 
-def split_into_pieces(
-    share: ShardPart, key_bytes_max: int = TRANSACTION_BYTES_MAX
-) -> list[ShardPart]:
+def split_into_pieces(share: ShardPart) -> list[ShardPart]:
     """Cut one shard's checks and writes into pieces that each fit in a command (W6).
 
-    Args:
-        key_bytes_max: The limit for one key. A key above `TRANSACTION_BYTES_MAX` gets a piece of
-            its own, which needs feature level 7.
+    A key above `TRANSACTION_BYTES_MAX` gets a piece of its own, which needs feature level 7.
 
     Raises:
         TransactionCount, TransactionTooLong: The operations on one key do not fit in a command.
@@ -94,8 +91,8 @@ def split_into_pieces(
     for count, length in weights.values():
         if count > TRANSACTION_OPERATIONS_MAX:
             raise TransactionCount(count, scope=_ONE_KEY)
-        if length > key_bytes_max:
-            raise TransactionTooLong(length, limit=key_bytes_max, scope=_ONE_KEY)
+        if length > FENCED_KEY_BYTES_MAX:
+            raise TransactionTooLong(length, limit=FENCED_KEY_BYTES_MAX, scope=_ONE_KEY)
     keys = list(weights)
     runs = _partition(weights.values(), PIECE_OPERATIONS, TRANSACTION_BYTES_MAX)
     piece_of = {key: at for at, (start, end) in enumerate(runs) for key in keys[start:end]}

@@ -24,10 +24,10 @@ from shardkv.client.engine.arguments import (
     to_bytes,
     to_ttl_ms,
 )
-from shardkv.client.engine.operation import NO_SHARD, Pending
+from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.ranges import RangeRead, check_key_count, check_shard_count, to_range_read
-from shardkv.errors import ONE_SHARD_RULE, InvalidArgument, NotOneShard, ShardKVError
+from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.limits import (
     INTEGER_MAX,
     LARGE_TRANSACTION_BYTES_MAX,
@@ -45,7 +45,6 @@ from shardkv.protocol.commands import (
     Commit,
     Finish,
     ForgetOutcomes,
-    IdempotencyKey,
     IndexStep,
     Op,
     Participant,
@@ -58,7 +57,7 @@ from shardkv.protocol.commands import (
     operand_bytes,
 )
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, KV_8, OPERATION_OVERHEAD_BYTES
+from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, KV_8, KV_9, OPERATION_OVERHEAD_BYTES
 from shardkv.routing import Routing
 from shardkv.transactions import Add, AtLeast, Range, TxnResult, Value, Version
 from shardkv.types import LOCKED, Answer, Append, Code, Delete, Put
@@ -167,12 +166,18 @@ Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Rese
 
 
 class TransactionPending(Pending):
-    """A transaction that one group may be able to commit alone. `shard` is its home shard."""
+    """A transaction that one group may be able to commit alone. `shard` is its home shard.
+
+    Args:
+        length: The total size of the keys and values, which must be valid (`check_limits`).
+    """
 
     __slots__ = (
+        "anchor",
         "blocked_reason",
         "checks",
         "colocated_in",
+        "is_batch",
         "is_committed",
         "is_large",
         "parts",
@@ -187,18 +192,13 @@ class TransactionPending(Pending):
         future: "asyncio.Future[Any]",
         checks: tuple[Condition, ...],
         writes: tuple[Write, ...],
-        length: int | None = None,
+        length: int,
     ) -> None:
-        """Create a pending transaction.
-
-        Args:
-            length: The total size of the keys and values, if it has already been validated.
-        """
         self.ranges = [each for each in checks if isinstance(each, RangeRead)] if checks else []
-        self.ticket = 0  # Set by `plan_ranges`.
+        self.ticket = 0  # See `Commit.ticket`. `plan_ranges` sets that of a range check.
         self.verified: tuple[bytes, ...] = ()  # See `Commit.verified`.
-        if length is None:
-            length = check_transaction([Participant(NO_SHARD, _once_each(checks), writes)])
+        self.is_batch = False  # See `Commit.is_batch`.
+        self.anchor: bytes | None = None  # One of its keys, whose shard must be the home shard.
         super().__init__(future, (writes[0] if writes else checks[0]).key, _PUT)
         self.checks = checks
         self.writes = writes
@@ -231,6 +231,9 @@ class TransactionPending(Pending):
     def locate_shard(self, routing: Routing) -> ShardId:
         if not self.ranges:
             self.parts = split_by_shard(self.checks, self.writes, routing)
+        if self.anchor is not None:
+            home = routing(self.anchor)
+            self.parts = tuple(sorted(self.parts, key=lambda share: share.part.shard != home))
         return self.parts[0].part.shard
 
     def home_first_parts(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
@@ -240,6 +243,8 @@ class TransactionPending(Pending):
         the same home group, they all prepare in one group and commit in the other. Concurrent
         transactions then stay in step and share frames, log entries and fsyncs.
         """
+        if self.anchor is not None:
+            return self.parts
         home = max(self.parts, key=lambda share: (owner(share.part.shard), share.part.shard))
         return (home, *[share for share in self.parts if share is not home])
 
@@ -253,7 +258,7 @@ class TransactionPending(Pending):
         assert session is not None, "a write must have a sequence number"
         parts = tuple([share.part for share in self.parts])
         numbers = session.number, self.seq, session.floor
-        details = parts, (), self.idempotency_key, self.ticket, self.verified, False
+        details = parts, (), self.idempotency_key, self.ticket, self.verified, self.is_batch
         return encode(_new(Commit, (self.shard, *numbers, *details)))
 
     @property
@@ -264,9 +269,12 @@ class TransactionPending(Pending):
     @property
     def method(self) -> str:
         """The oldest RPC method that can carry the transaction."""
-        if self.ranges:
-            return KV_8
-        return KV_6 if self.is_large else transaction_method(self.writes)
+        if self.ranges or self.ticket:
+            return KV_8 if self.idempotency_key is None else KV_9
+        if self.is_large:
+            return KV_6
+        method = transaction_method(self.writes)
+        return KV_3 if method == KV_2 and self.anchor is not None else method
 
 
 def _once_each(checks: Sequence[Condition]) -> tuple[Check, ...]:
@@ -290,30 +298,6 @@ def transaction_method(writes: Sequence[Write]) -> str:
                 return KV_4
             method = KV_3
     return method
-
-
-class TtlPending(TransactionPending):
-    """Atomic writes, some of which set a TTL. With an idempotency key, they must share a shard."""
-
-    __slots__ = ()
-
-    def __init__(
-        self,
-        future: "asyncio.Future[Any]",
-        writes: tuple[BatchWrite, ...],
-        idempotency_key: IdempotencyKey | None,
-    ) -> None:
-        super().__init__(future, (), writes)
-        self.idempotency_key = idempotency_key
-
-    def locate_shard(self, routing: Routing) -> ShardId:
-        home = super().locate_shard(routing)
-        if self.idempotency_key is not None and len(self.parts) > 1:
-            first = routing(self.writes[0].key)
-            for at, write in enumerate(self.writes):
-                if (other := routing(write.key)) != first:
-                    raise NotOneShard(at, other, first, ONE_SHARD_RULE)
-        return home
 
 
 class ChunkPending(TransactionPending):
@@ -479,37 +463,6 @@ def shards_of(pending: Pending) -> Sequence[ShardId]:
     return (pending.shard,)
 
 
-class AnchoredPending(TransactionPending):
-    """A transaction whose home shard is that of the key `anchor`.
-
-    Keys that are only checked in the home shard are never locked. A contended key, such as a lock's
-    claim, can therefore be read, renewed and deleted even if the other groups fail. The exception
-    is a large transaction, which locks all of its keys until it commits or is aborted.
-    """
-
-    __slots__ = ("anchor",)
-
-    def __init__(
-        self,
-        future: "asyncio.Future[Any]",
-        checks: tuple[Condition, ...],
-        writes: tuple[Write, ...],
-        anchor: bytes,
-    ) -> None:
-        super().__init__(future, checks, writes, _check_large(checks, writes))
-        self.anchor = anchor
-
-    def locate_shard(self, routing: Routing) -> ShardId:
-        super().locate_shard(routing)
-        home = routing(self.anchor)
-        self.parts = tuple(sorted(self.parts, key=lambda share: share.part.shard != home))
-        assert self.parts[0].part.shard == home, "the anchor must be one of the transaction's keys"
-        return home
-
-    def home_first_parts(self, owner: Callable[[ShardId], GroupId]) -> Sequence[ShardPart]:
-        return self.parts
-
-
 # Argument validation
 
 _SINGLE: Final = (Version, Value, AtLeast, Range, Put, Append, Delete, Add)
@@ -544,8 +497,6 @@ def to_wire_check(at: int, check: object) -> Condition:
             return Check(CheckKind.AT_LEAST, to_bytes(key, "key"), check_integer(number))
         case Range():
             return to_range_read(at, fields)
-        case RangeRead():  # A transaction function has listed it.
-            return check
         case _:
             raise InvalidArgument(
                 f"check {at} must be a Version, a Value, an AtLeast or a Range, not "
@@ -614,14 +565,7 @@ def check_integer(number: object) -> int:
     )
 
 
-def build_transaction(
-    future: "asyncio.Future[Any]", checks: Sequence[Condition], writes: Sequence[Write]
-) -> TransactionPending:
-    """Build a pending transaction. Raise `InvalidArgument` if it exceeds a limit."""
-    return TransactionPending(future, tuple(checks), tuple(writes), _check_large(checks, writes))
-
-
-def _check_large(checks: Sequence[Condition], writes: Sequence[Write]) -> int:
+def check_limits(checks: Sequence[Condition], writes: Sequence[Write]) -> int:
     """Validate a transaction that may take several commands, and return its size in bytes."""
     parts = [Participant(ShardId(0), _once_each(checks) if checks else (), tuple(writes))]
     return check_transaction(parts, LARGE_TRANSACTION_OPERATIONS_MAX, LARGE_TRANSACTION_BYTES_MAX)

@@ -648,7 +648,12 @@ class _Run:
             (home, session, seq), floor, ticket, verified = step.allocated
             command = Commit(home, session, seq, floor, step.parts, step.others)
             if step.parts:  # Without them, it neither waits nor writes.
-                command = command._replace(ticket=ticket, verified=verified)
+                command = command._replace(
+                    idempotency_key=step.idempotency_key,
+                    is_batch=step.is_batch,
+                    ticket=ticket,
+                    verified=verified,
+                )
             commit = self._commit = CommitPending(loop.create_future(), command)
             commit.read_session, commit.on_timeout = self._read_session, self._on_commit_done
             engine.start(commit, step.seconds, self._on_commit_done)

@@ -31,7 +31,6 @@ from shardkv.client.txn.coordinator import LINGER_SECONDS, Coordinator
 from shardkv.client.txn.reservations import Rerun
 from shardkv.client.txn.snapshots import HOME_LOCK_SECONDS, LockedSnapshot, Read
 from shardkv.client.txn.transaction import (
-    AnchoredPending,
     ChunkPending,
     ControlPending,
     TransactionPending,
@@ -41,13 +40,11 @@ from shardkv.client.txn.transaction_link import ControlLink, TransactionLink
 from shardkv.client.txn.transaction_runner import ControlOperations, TransactionRunner
 from shardkv.errors import (
     CheckFailed,
-    NotOneShard,
     OutcomeUnknown,
     ShardKVError,
     Unavailable,
     error_of,
 )
-from shardkv.limits import FENCED_KEY_BYTES_MAX, TRANSACTION_BYTES_MAX
 from shardkv.protocol.commands import IndexStep, Reserve, ResolveOutcome
 from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import TxnResult
@@ -77,23 +74,23 @@ class Transactions(Operations):
             with self._tracer.span(pending, self._contexts):
                 return await self.transact(pending, timeout)
         started = self._loop.time()
-        if pending.ranges and not pending.ticket:
+        if pending.ranges:
             routing = await self.routing(timeout)
             assert self.config is not None, "the routing is set with the first configuration"
             pending.plan_ranges(routing, len(self.config.shards), self.shared.new_ticket)
         if pending.is_large:
             return await self.transact_large(pending, timeout, None)
         seconds = self.resolve_timeout(timeout)
-        if not self.is_known_cross_group(pending) or not seconds > 0:
+        if not self._is_known_cross_group(pending) or not seconds > 0:
             try:
                 done: TxnResult = await self.run(pending, timeout)
             except Replan:
                 pass
             else:
                 return done
-        return await self.coordinate(pending, started + seconds)
+        return await self._coordinate(pending, started + seconds)
 
-    def coordinate(self, pending: TransactionPending, deadline: float) -> Awaitable[TxnResult]:
+    def _coordinate(self, pending: TransactionPending, deadline: float) -> Awaitable[TxnResult]:
         """Run two-phase commit for a transaction that was never sent or has raised `Replan`.
 
         Args:
@@ -108,6 +105,8 @@ class Transactions(Operations):
             deadline=deadline,
             rng=self._rng,
             size=pending.size,
+            idempotency_key=pending.idempotency_key,
+            is_batch=pending.is_batch,
             **self._format_8_options(pending),
         )
         return self._get_runner().transact(coordinator, pending.read_session, pending.size)
@@ -135,10 +134,7 @@ class Transactions(Operations):
         pending.shard = pending.locate_shard(await self.routing(seconds))
         if self._closed:
             raise Unavailable(self.shared.describe_close("nothing was done"))
-        limit = (
-            FENCED_KEY_BYTES_MAX if isinstance(pending, AnchoredPending) else TRANSACTION_BYTES_MAX
-        )
-        pieces = [piece for share in pending.parts for piece in split_into_pieces(share, limit)]
+        pieces = [piece for share in pending.parts for piece in split_into_pieces(share)]
         more: dict[str, Any] = {"clock": self._loop.time, "deadline": deadline, "rng": self._rng}
         coordinator = (
             LargeCoordinator(pieces, pending.writes, **more, **self._format_8_options(pending))
@@ -262,11 +258,7 @@ class Transactions(Operations):
     def _route(self, pending: Pending) -> None:
         if isinstance(pending, TransactionPending) and self._cluster_view.routing is not None:
             if pending.shard == NO_SHARD:
-                try:
-                    pending.shard = pending.locate_shard(self._cluster_view.routing)
-                except NotOneShard as error:  # Nothing was sent.
-                    self._loop.call_soon(self._fail, pending, error)
-                    return
+                pending.shard = pending.locate_shard(self._cluster_view.routing)
             if self._is_cross_group(pending):
                 self._replan(pending)
                 return
@@ -286,8 +278,8 @@ class Transactions(Operations):
             if type(pending) is ChunkPending and len(pending.parts) > 1:
                 self._replan(pending)  # The keys of its other shards need not wait.
 
-    def is_known_cross_group(self, pending: TransactionPending) -> bool:
-        """Return whether the keys are known to span groups. Thread-safe."""
+    def _is_known_cross_group(self, pending: TransactionPending) -> bool:
+        """Return whether the keys are known to span groups."""
         if self._closed or self._cluster_view.routing is None or self.config is None:
             return False
         pending.shard = pending.locate_shard(self._cluster_view.routing)

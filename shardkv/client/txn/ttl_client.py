@@ -1,7 +1,7 @@
-"""TTL operations: writes with a TTL, renewals and TTL queries.
+"""TTL operations: renewals, changes and queries.
 
-A write that sets a TTL is always sent as a transaction. These operations use a newer RPC method,
-which older nodes do not support, and separate links. A plain write therefore never waits
+A write that sets a TTL is a transaction on the same engine. These operations use a newer RPC
+method, which older nodes do not support, and separate links. A plain write therefore never waits
 for a node that needs upgrading, or for a leader that has not established the time yet.
 """
 
@@ -15,12 +15,10 @@ from labrpc.transport import Address
 from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.operation import Pending
-from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.txn.transaction import TtlPending
 from shardkv.client.txn.transaction_link import TransactionLink
 from shardkv.client.txn.transactions import Transactions
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import BatchWrite, IdempotencyKey, Op, RenewTtls
+from shardkv.protocol.commands import Op, RenewTtls
 from shardkv.protocol.kv import (
     LEVEL_TOO_LOW,
     BadFrame,
@@ -36,7 +34,6 @@ from shardkv.protocol.locks import (
     decode_queue_status,
     encode_queue,
 )
-from shardkv.transactions import TxnResult
 from shardkv.types import Answer, KeyVersion
 
 QUEUE_SECONDS: Final = 5.0
@@ -181,18 +178,6 @@ class TtlClient:
 
     async def close(self) -> None:
         await self.engine.close()
-
-    async def write(
-        self,
-        writes: tuple[BatchWrite, ...],
-        idempotency_key: IdempotencyKey | None,
-        session: ReadSession | None,
-        timeout: object,
-    ) -> TxnResult:
-        """Atomically apply writes, some of which set a TTL."""
-        pending = TtlPending(self._loop.create_future(), writes, idempotency_key)
-        pending.read_session = session
-        return await self.engine.transact(pending, timeout)
 
     async def get_ttl(self, key: bytes, timeout: object) -> TtlResult:
         """Return the key's version, or 0 if it does not exist, and its remaining TTL in ms."""

@@ -28,7 +28,6 @@ that does not support transactions yet. A retry waits until that group does.
 """
 
 from collections.abc import Sequence
-from re import compile as pattern
 from typing import Final, TypeAlias, cast
 
 from raft.disk.overlay import Overlay
@@ -56,13 +55,13 @@ from shardkv.protocol.commands import (
     Participant,
     RangeState,
 )
+from shardkv.protocol.integers import parse_integer
 from shardkv.protocol.range_checks import Span, checked_spans
 from shardkv.types import ABSENT, Answer, Code
 
 _VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
 _OK: Final = Code.OK
 _PUT: Final = Op.PUT
-_NUMBER: Final = pattern(rb"-?[0-9]{1,19}")
 Puts: TypeAlias = tuple[BatchWrite, ...]
 """Writes for which `are_puts` is true."""
 
@@ -220,19 +219,6 @@ def _add(machine: OwnedShards, held: HeldShard, addition: Addition, rows: Rows) 
     total = found + number
     code, versions = execution.write(machine, held, _PUT, key, b"%d" % total, version, rows)
     return Answer(code, (*versions, abs(total), int(total < 0)))
-
-
-def parse_integer(value: bytes | None) -> int | None:
-    """Parse a value as a decimal integer with an optional minus sign.
-
-    Return 0 for an absent value, and None if the value is not such an integer or exceeds 63 bits.
-    """
-    if value is None:
-        return 0
-    if _NUMBER.fullmatch(value) is None:
-        return None
-    number = int(value)
-    return number if -INTEGER_MAX <= number <= INTEGER_MAX else None
 
 
 def failed_check(machine: OwnedShards, parts: Sequence[Participant], rows: Reader) -> Answer | None:

@@ -105,7 +105,6 @@ class AuthorizedClerk:
     get_row = _requires_permission(READ)(Clerk.get_row)
     get_with_ttl = _requires_permission(READ)(Clerk.get_with_ttl)
     get_living = get_with_ttl
-    append = _requires_permission(WRITE)(Clerk.append)
     delete = _requires_permission(WRITE)(Clerk.delete)
     expire = _requires_permission(WRITE)(Clerk.expire)
     persist = _requires_permission(WRITE)(Clerk.persist)
@@ -116,6 +115,11 @@ class AuthorizedClerk:
         self.require(WRITE, key)
         with authorized_by(self._authorize_indexes):
             return await self.clerk.put(key, value, **options)
+
+    async def append(self, key: bytes | str, value: bytes | str, **options: Any) -> KeyVersion:
+        self.require(WRITE, key)
+        with authorized_by(self._authorize_indexes):
+            return await self.clerk.append(key, value, **options)
 
     async def merge(self, key: bytes | str, *arguments: Any, **options: Any) -> KeyVersion:
         self.require(HINTED_WRITE, key)  # It accepts only siblings of this key.
@@ -284,11 +288,12 @@ class AuthorizedInternals:
         self._store.require(READ, key)
         return self._unrestricted.get_ttl(key, timeout=timeout)
 
-    def write_with_handoff(
+    async def write_with_handoff(
         self, key: bytes | str, value: bytes | str | None, *, timeout: float | None = None
-    ) -> Awaitable[HintedWriteResult]:
+    ) -> HintedWriteResult:
         self._store.require(HINTED_WRITE, key)
-        return self._unrestricted.write_with_handoff(key, value, timeout=timeout)
+        with authorized_by(self._store._authorize_indexes):
+            return await self._unrestricted.write_with_handoff(key, value, timeout=timeout)
 
     async def count_deletable(self, keys: KeyRange, timeout: float | None) -> int:
         self._store.require(LIST, keys.prefix)

@@ -4,6 +4,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
+from shardkv.client.blocking import current_transaction
 from shardkv.client.bulk import get_cached_values
 from shardkv.client.calling_thread import CallingThread
 from shardkv.client.engine.arguments import collection_items, positive_seconds
@@ -32,7 +33,8 @@ class SharedCalls(CallingThread):
     def get_many(self, keys: Iterable[Any], **options: Any) -> dict[Any, bytes | None]:
         wanted = collection_items(keys)
         ask_node: Callable[..., Awaitable[dict[Any, bytes | None]]] = self._clerk.get_many
-        if options.keys() - {"timeout"} or self._hints.tracks_reads:
+        is_joined = current_transaction(self._client, is_read=True) is not None
+        if options.keys() - {"timeout"} or self._hints.tracks_reads or is_joined:
             return self._on_loop(ask_node, wanted, **options)
         values, missing = get_cached_values(self._cached_row, wanted)
         if missing:

@@ -1,0 +1,208 @@
+"""Carries scopes (`scope.py`) to the code that a context variable does not reach by itself.
+
+**Work that a block starts belongs to it.** Python copies the context for a task, but not for a
+thread, a pool's job or a greenlet, and offers no hook for the first two. The first transaction or
+lock of a blocking client therefore wraps `Thread.start` and `ThreadPoolExecutor.submit`, as tracing
+libraries do. Outside a scope, the wrappers only forward the call.
+
+**A lock belongs to the code for which it was entered.** A framework may enter a `with` block in a
+copy of its caller's context, and discard the copy while the lock is held. `attach_lock` finds that
+caller if it is an asyncio task that waits for a worker thread, or runs on the same thread.
+"""
+
+import asyncio
+import inspect
+import sys
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import Context
+from functools import partial, wraps
+from types import FrameType
+from typing import Any, Final
+
+from shardkv.client.scope import (
+    LockScope,
+    Outside,
+    Scope,
+    blocked_thread,
+    current_scopes,
+    fences_of,
+    set_scopes,
+)
+
+CHAIN_SECONDS: Final = 1.0
+"""How long a job of asyncio's pool waits for the loop to attach its future to the job's."""
+_POLL_SECONDS: Final = 0.001
+
+
+class _EnteredLocks(threading.local):
+    """The locks that this thread has entered, each with the task or greenlet that did so."""
+
+    def __init__(self) -> None:
+        self.runners: dict[LockScope, object] = {}
+
+
+_entered: Final = _EnteredLocks()
+
+
+def caller_scopes() -> tuple[Scope, ...]:
+    """Return the scopes of a blocking caller, and complete its context for the event loop."""
+    if _entered.runners:
+        _adopt_own_locks()
+    if scopes := current_scopes():
+        blocked_thread.set(threading.get_ident())
+    return scopes
+
+
+# Work that a block starts
+
+
+def pass_scopes_to_new_work() -> None:
+    """Install the hooks, unless they are in place. Another library may have replaced them."""
+    _wrap(threading.Thread, "start", _start_thread)
+    _wrap(ThreadPoolExecutor, "submit", _submit_job)
+    if (gevent := sys.modules.get("gevent")) is not None:
+        gevent.Greenlet.add_spawn_callback(_start_greenlet)  # It keeps each callback once.
+
+
+def _wrap(owner: type, name: str, hook: Callable[..., Any]) -> None:
+    method = getattr(owner, name)
+    if getattr(method, "_shardkv_hook", None) is method:  # `wraps` copies the attribute.
+        return
+
+    @wraps(method)
+    def wrapper(*arguments: Any, **options: Any) -> Any:
+        if scopes := caller_scopes():
+            return hook(scopes, method, *arguments, **options)
+        return method(*arguments, **options)
+
+    vars(wrapper)["_shardkv_hook"] = wrapper
+    setattr(owner, name, wrapper)
+
+
+def _start_thread(
+    scopes: tuple[Scope, ...], start: Callable[..., None], thread: threading.Thread
+) -> None:
+    def run_once(run: Callable[[], None] = thread.run) -> None:
+        vars(thread).pop("run", None)  # The reference cycle would keep the thread's arguments.
+        _run_in(scopes, run)
+
+    vars(thread)["run"] = run_once
+    start(thread)
+
+
+def _submit_job(
+    scopes: tuple[Scope, ...],
+    submit: Callable[..., Any],
+    pool: ThreadPoolExecutor,
+    job: Callable[..., Any],
+    /,
+    *arguments: Any,
+    **options: Any,
+) -> Any:
+    with Outside():  # A worker that starts for this job will also run unrelated ones.
+        return submit(pool, partial(_run_in, scopes, job), *arguments, **options)
+
+
+def _start_greenlet(greenlet: Any) -> None:
+    if scopes := caller_scopes():
+        greenlet.gr_context = (greenlet.gr_context or Context()).copy()
+        greenlet.gr_context.run(set_scopes, scopes)
+
+
+def _run_in(
+    scopes: tuple[Scope, ...], work: Callable[..., Any], /, *arguments: Any, **options: Any
+) -> Any:
+    before = current_scopes()
+    try:
+        set_scopes(scopes)
+        return work(*arguments, **options)
+    finally:
+        set_scopes(before)
+
+
+# A lock that is entered in a copied context
+
+
+def attach_lock(scope: LockScope) -> Callable[[], None]:
+    """Enter a lock's scope, also for the caller of a copied context.
+
+    Returns:
+        A function that ends the block. Any thread may call it.
+    """
+    pass_scopes_to_new_work()
+    scope.enter()
+    runners = _entered.runners
+    if (awaited := _awaited_future()) is None:
+        runners[scope] = _runner()
+    else:  # This callback precedes the one that resumes the task.
+        awaited.get_loop().call_soon_threadsafe(_enter_for_waiters, awaited, scope)
+
+    def end_block() -> None:
+        runners.pop(scope, None)
+        scope.end_block()
+
+    return end_block
+
+
+def _adopt_own_locks() -> None:
+    scopes, runner = current_scopes(), _runner()
+    if scopes and isinstance(scopes[0], Outside):
+        return
+    for scope, entered_by in _entered.runners.copy().items():
+        if entered_by is runner and scope.applies and scope.fence not in fences_of(scope.client):
+            LockScope(scope.client, scope.fence).enter()
+
+
+def _runner() -> object:
+    """Return the task or greenlet that runs on this thread, or None for the thread itself."""
+    if (loop := asyncio._get_running_loop()) is not None:
+        return asyncio.current_task(loop) or object()  # Each callback stands alone.
+    greenlets = sys.modules.get("greenlet")
+    current = None if greenlets is None else greenlets.getcurrent()
+    return None if current is None or current.parent is None else current
+
+
+def _awaited_future() -> "asyncio.Future[Any] | None":
+    """Return the future on which a task waits for this thread's job, if there is one.
+
+    Neither AnyIO nor asyncio has an interface for this, so it is taken from the worker's frame.
+    """
+    is_async = asyncio._get_running_loop() is not None  # The caller is then a task itself.
+    frame: FrameType | None = None if is_async else sys._getframe()
+    while frame is not None:
+        found = None
+        if frame.f_globals.get("__name__") == "anyio._backends._asyncio":
+            found = frame.f_locals.get("future")
+        elif frame.f_code is _POOL_JOB:
+            found = _chained_future(frame.f_locals["self"].future)
+        if isinstance(found, asyncio.Future) and not found.get_loop().is_closed():
+            return found
+        frame = frame.f_back
+    return None
+
+
+def _chained_future(job: "Future[Any]") -> object:
+    """Return the asyncio future that `run_in_executor` made for a job, if it did."""
+    callbacks = vars(job)["_done_callbacks"]
+    if threading.current_thread().name.startswith("asyncio_"):
+        deadline = time.monotonic() + CHAIN_SECONDS
+        while not callbacks and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
+    chained = (
+        inspect.getclosurevars(callback).nonlocals.get("destination")
+        for callback in callbacks
+        if getattr(callback, "__module__", None) == "asyncio.futures"
+    )
+    return next(chained, None)
+
+
+def _enter_for_waiters(awaited: "asyncio.Future[Any]", scope: LockScope) -> None:
+    """Enter a lock in the context in which each of a future's callbacks resumes its task."""
+    for _, context in awaited._callbacks or ():
+        context.run(LockScope(scope.client, scope.fence).enter)
+
+
+_POOL_JOB: Final = sys.modules[ThreadPoolExecutor.__module__]._WorkItem.run.__code__

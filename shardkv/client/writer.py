@@ -1,0 +1,158 @@
+"""Executes the plans of `write_plan.py` on the client's event loop.
+
+**Fencing: a former holder of a lock cannot write.** A write inside a lock's scope is a transaction
+that checks the claim of every enclosing lock at its version. The next holder acquires a lock only
+after that claim is gone, and therefore after all writes that were made under it.
+
+No client can know beforehand that a write gives a record a new unique value. The shard rejects such
+a write, and `retry_unique` then verifies the value and sends the same request again.
+"""
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+from shardkv.client.engine.arguments import positive_seconds
+from shardkv.client.engine.operation import TICK_SECONDS
+from shardkv.client.hinted_client import HintedClient
+from shardkv.client.indexes.catalogs import IndexClient
+from shardkv.client.scope import current_scopes, fences_of
+from shardkv.client.txn.optimistic import current_transaction
+from shardkv.client.txn.ranges import RangeRead
+from shardkv.client.txn.transaction import TransactionPending
+from shardkv.client.txn.transactions import Transactions
+from shardkv.client.write_plan import (
+    MUTATION,
+    SINGLE,
+    Route,
+    Shape,
+    WritePlan,
+    WriteRequest,
+    Written,
+    plan_write,
+    to_pending,
+)
+from shardkv.errors import CheckFailed, LockLost, ShardKVError, UniqueCheckNeeded
+from shardkv.protocol.commands import Op
+from shardkv.transactions import Range
+from shardkv.util.lazy_import import fork_safe
+
+_BATCH: Final = Shape.BATCH  # An enum lookup takes 60 ns.
+_DELETE: Final = Op.DELETE
+_new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
+
+
+class WriteClient(IndexClient, Protocol):
+    """The members of `ClientInternals` that a write needs."""
+
+    hints: HintedClient
+    loop: asyncio.AbstractEventLoop
+
+    def new_ticket(self) -> int: ...
+    def transaction_engine(self, method: str) -> Transactions: ...
+    async def wait_for_replicas(
+        self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
+    ) -> int: ...
+
+
+async def write(client: WriteClient, request: WriteRequest, timeout: float | None) -> Written:
+    """Plan and execute a write in the caller's scopes. Raise the errors of `Store.txn`."""
+    routing = None
+    try:
+        if current_scopes():
+            fences = *fences_of(client, has_writes=bool(request.writes)), *request.fences
+            request = request._replace(fences=tuple(dict.fromkeys(fences)))
+            if (transaction := current_transaction(client, is_read=False)) is not None:
+                return await transaction._write(plan_write(request, is_joined=True).request)
+        if request.shape is _BATCH:
+            seconds = positive_seconds(client.engine.resolve_timeout(timeout))
+            started = client.loop.time()
+            routing = await client.engine.routing(seconds)
+            timeout = seconds_left(client, seconds, client.loop.time() - started)
+        plan = plan_write(request, routing)
+        if plan.waits_for_replicas:
+            return await _write_to_all(client, plan, timeout)
+        return await _execute(client, plan, timeout)
+    except ShardKVError as error:
+        if request.shape is SINGLE:
+            error.operation = None  # A single write needs no index.
+        raise
+
+
+def seconds_left(client: WriteClient, timeout: float | None, elapsed: float) -> float:
+    """Return what remains of a timeout, but enough for one more attempt. Thread-safe."""
+    return max(TICK_SECONDS, client.engine.resolve_timeout(timeout) - elapsed)
+
+
+async def _execute(client: WriteClient, plan: WritePlan, timeout: float | None) -> Written:
+    started = client.loop.time()
+    try:
+        return await send(client, plan, timeout)
+    except UniqueCheckNeeded as rejection:
+        seconds = seconds_left(client, timeout, client.loop.time() - started)
+        return await retry_unique(client, plan, rejection, seconds)
+
+
+async def send(client: WriteClient, plan: WritePlan, timeout: float | None) -> Written:
+    """Send a plan until it is decided. A new unique value raises `UniqueCheckNeeded`."""
+    route, request, _, _ = plan
+    pending = to_pending(plan, client.loop.create_future(), client.new_ticket)
+    if route is MUTATION:
+        version = await client.engine.run(pending, timeout)
+        client.hints.record_write(pending.key, version, pending.op is _DELETE)
+        written: Written = _new(Written, ((version,), (), ""))
+        return written
+    if route is Route.HINTED:
+        version, node = await client.hints.write(pending, timeout)
+        return Written((version,), (), node)
+    if isinstance(pending, TransactionPending):
+        written = await _transact(client, request, pending, timeout)
+    else:
+        written = Written(tuple(await client.engine.run(pending, timeout)))
+    client.hints.record_writes(request.writes, written.versions)
+    return written
+
+
+async def _transact(
+    client: WriteClient, request: WriteRequest, pending: TransactionPending, timeout: float | None
+) -> Written:
+    fences = request.fences
+    for fence in fences:
+        fence.check()
+    try:
+        return Written(*await client.transaction_engine(pending.method).transact(pending, timeout))
+    except CheckFailed as error:
+        if not fences:
+            raise
+        if error.check < len(fences):
+            fences[error.check].lose()
+            raise LockLost from None
+        at = error.check - len(fences)
+        raise CheckFailed(at, error.version, is_range=error.is_range) from None
+
+
+async def retry_unique(
+    client: WriteClient, plan: WritePlan, rejection: UniqueCheckNeeded, seconds: float
+) -> Written:
+    """Verify the new unique values for which a plan was rejected, and send its request again."""
+    with fork_safe():  # Imported on first use.
+        from shardkv.client.indexes.unique import UniqueWriter
+
+    try:
+        return await UniqueWriter(client, plan.request, seconds).transact(rejection)
+    except ShardKVError as error:
+        error.__suppress_context__ = True  # The rejection would only confuse a traceback.
+        raise
+
+
+async def _write_to_all(client: WriteClient, plan: WritePlan, timeout: float | None) -> Written:
+    """Execute a plan, and wait for the replicas of every shard that it involves."""
+    from shardkv.client.replica_waits import write_to_all  # Imported on first use.
+
+    request, seconds = plan.request, client.engine.resolve_timeout(timeout)
+    keys: list[bytes | Range] = [write.key for write in request.writes]
+    keys += [fence.claim for fence in request.fences]
+    keys += [
+        Range(each.key) if isinstance(each, RangeRead) else each.key for each in request.checks
+    ]
+    return await write_to_all(client, keys, _execute(client, plan, seconds), seconds)
