@@ -191,18 +191,25 @@ def _chained_future(job: "Future[Any]") -> object:
         deadline = time.monotonic() + CHAIN_SECONDS
         while not callbacks and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
-    chained = (
-        inspect.getclosurevars(callback).nonlocals.get("destination")
-        for callback in callbacks
-        if getattr(callback, "__module__", None) == "asyncio.futures"
-    )
-    return next(chained, None)
+    return next((future for each in callbacks for future in _futures_in(each)), None)
 
 
 def _enter_for_waiters(awaited: "asyncio.Future[Any]", scope: LockScope) -> None:
-    """Enter a lock in the context in which each of a future's callbacks resumes its task."""
-    for _, context in awaited._callbacks or ():
-        context.run(LockScope(scope.client, scope.fence).enter)
+    """Enter a lock in the context of each task that a future will resume."""
+    for callback, context in awaited._callbacks or ():
+        if isinstance(getattr(callback, "__self__", None), asyncio.Task):
+            context.run(LockScope(scope.client, scope.fence).enter)
+        for future in _futures_in(callback):  # For example, that of `asyncio.wait`.
+            if future is not awaited:
+                _enter_for_waiters(future, scope)
+
+
+def _futures_in(callback: object) -> "list[asyncio.Future[Any]]":
+    """Return the futures to which one of asyncio's own callbacks passes a result."""
+    if not inspect.isfunction(callback) or not callback.__module__.startswith("asyncio."):
+        return []
+    variables = inspect.getclosurevars(callback).nonlocals.values()
+    return [each for each in variables if isinstance(each, asyncio.Future)]
 
 
 _POOL_JOB: Final = sys.modules[ThreadPoolExecutor.__module__]._WorkItem.run.__code__
