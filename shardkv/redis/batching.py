@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.errors import InvalidArgument, PermissionDenied
+from shardkv.errors import InvalidArgument, PermissionDenied, UniqueViolation
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import stream_keys
 from shardkv.redis.commands.table import Call
@@ -188,8 +188,8 @@ class CommandBatcher:
                     )
                 finally:
                     is_running = False
-        except (ErrorReply, InvalidArgument, PermissionDenied) as error:  # Nothing was applied.
-            if len(batch) <= 1:
+        except (ErrorReply, InvalidArgument, PermissionDenied, UniqueViolation) as error:
+            if len(batch) <= 1:  # Nothing was applied.
                 for each in batch:
                     each.finish(error)
                 return

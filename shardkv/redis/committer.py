@@ -13,6 +13,7 @@ from shardkv.errors import (
     InvalidArgument,
     PermissionDenied,
     ShardKVError,
+    UniqueViolation,
     VersionMismatch,
 )
 from shardkv.protocol.redis_segments import is_immutable, is_segment_key, parse_segment_key
@@ -94,7 +95,7 @@ class Committer:
             name = _key_bytes(checks[conflict.check].key)
         except VersionMismatch as conflict:
             name = _key_bytes(stamped[conflict.operation or 0].key)
-        except (PermissionDenied, InvalidArgument, DiskFull):
+        except (PermissionDenied, InvalidArgument, DiskFull, UniqueViolation):
             for home in staged_homes(writes):
                 self._start_background_task(segment_gc.sweep(kv, home))
             raise

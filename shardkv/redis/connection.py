@@ -32,6 +32,7 @@ from shardkv.errors import (
     PermissionDenied,
     ShardKVError,
     Unavailable,
+    UniqueCheckNeeded,
     VersionMismatch,
 )
 from shardkv.file_errors import IsAFile
@@ -112,7 +113,13 @@ PLAIN: Final = {(b"GET", 2): "get", (b"get", 2): "get", (b"SET", 3): "set", (b"s
 ENDS_MULTI: Final = frozenset({"exec", "discard", "reset", "quit"})
 FROM_BROWSERS: Final = frozenset({"post", "host:"})
 """A web page can make a browser send these words, followed by commands (cross-protocol attack)."""
-SLOW_PATH_ERRORS: Final = (fast_path.NeedsSlowPath, VersionMismatch, NotANumber, IsAFile)
+SLOW_PATH_ERRORS: Final = (
+    fast_path.NeedsSlowPath,
+    VersionMismatch,
+    NotANumber,
+    IsAFile,
+    UniqueCheckNeeded,
+)
 """Errors after which a fast-path command is retried on the slow path."""
 
 

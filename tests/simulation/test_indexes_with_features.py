@@ -11,7 +11,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.disk.memory import MemoryDisk
 from raft.host.background import cancel_and_wait
-from shardkv import DiskFull, InvalidArgument, NoIndex, Put, Unavailable, UniqueViolation
+from shardkv import DiskFull, NoIndex, Unavailable, UniqueViolation
 from shardkv.client.indexes import builds
 from shardkv.client.indexes.reports import measure_indexes
 from shardkv.cluster.backup.history import replay
@@ -194,28 +194,6 @@ async def test_a_full_disk_refuses_a_build_and_allows_a_drop(groups, error):
 
 
 @in_virtual_time
-async def test_an_append_or_an_idempotent_write_cannot_take_a_new_unique_value():
-    async with quiet_cluster("final", nodes=1, groups=2) as scene:
-        kv, new = scene.kv, document(100)
-        users = await indexed(kv)
-        for write in (
-            lambda: kv.append("user/new", new),
-            lambda: kv.append("user/new", new, ttl=60),
-            lambda: kv.put("user/new", new, idempotency_key="a"),
-            lambda: kv.put("user/new", new, idempotency_key="b", ttl=60),
-            lambda: kv.batch([Put("user/new", new)], idempotency_key="c"),
-        ):
-            for _ in range(2):
-                with pytest.raises(InvalidArgument, match="new value in a unique index"):
-                    await write()
-            assert await kv.get("user/new") is None
-
-        await kv.put("user/u1", document(1, more=True), idempotency_key="d")
-        await kv.append("user/u1", " ")
-        assert await users.where(email=1).first() == ("u1", {"email": 1, "more": True})
-
-
-@in_virtual_time
 async def test_a_lease_holds_a_unique_value_until_it_ends():
     async with quiet_cluster("lease", nodes=1, groups=2) as scene:
         users = await indexed(scene.kv)
@@ -232,26 +210,35 @@ async def test_a_lease_holds_a_unique_value_until_it_ends():
         assert not (await run_verifier(scene.cluster, G1)).damaged_indexes
 
 
-def test_redis_refuses_a_new_unique_value_on_every_path_and_runs_its_neighbors():
+def test_redis_verifies_a_new_unique_value_on_every_path_and_runs_its_neighbors():
+    def commands(value):
+        return (
+            ["SET", "user/new", value],
+            ["SET", "user/new", value, "EX", "60"],
+            ["SET", "user/new", value, "NX"],
+            ["MSET", "user/new", value, "plain", "1"],
+            ["APPEND", "user/new", value],
+            ["RENAME", "draft", "user/new"],
+        )
+
     async def scenario(world) -> None:
         users, client = await indexed(world.kv), world.client()
-        for value in (document(100), document(1)):
-            for command in (
-                ["SET", "user/new", value],
-                ["SET", "user/new", value, "EX", "60"],
-                ["SET", "user/new", value, "NX"],
-                ["MSET", "user/new", value, "plain", "lost"],
-                ["APPEND", "user/new", value],
-                ["RENAME", "user/u2", "user/new"],
-            ):
-                client.send("SETNX before 1", command, "GETDEL before")
-                first, reply, last = [await client.next() for _ in range(3)]
-                assert (first, last) == (1, "1"), command
-                for error in (reply, await client.ask(command)):
-                    assert isinstance(error, Error), command
-                    assert error.startswith("ERR") and "unique index" in error, command
-            assert "unique index" in await client.ask("MULTI", ["SET", "user/new", value], "EXEC")
+        await world.kv.put("draft", document(1))
+        for command in commands(document(1)):
+            client.send("SETNX before 1", command, "GETDEL before")
+            first, reply, last = [await client.next() for _ in range(3)]
+            assert (first, last) == (1, "1"), command
+            for error in (reply, await client.ask(command)):
+                assert isinstance(error, Error), command
+                assert error.startswith("ERR") and "unique index forbids" in error, command
+        assert "unique index" in await client.ask("MULTI", commands(document(1))[0], "EXEC")
         assert await client.ask("EXISTS user/new plain") == 0
+
+        await world.kv.put("draft", document(100))
+        for command in commands(document(100)):
+            assert not isinstance(await client.ask(command), Error), command
+            assert await users.where(email=100).first() == ("new", {"email": 100}), command
+            assert await client.ask("DEL user/new") == 1
 
         assert await client.ask(["SET", "user/u1", document(1, more=True)]) == "OK"
         assert await client.ask("EXPIRE user/u1 60") == await client.ask("DEL user/u2") == 1
@@ -278,5 +265,20 @@ def test_a_hinted_write_of_a_new_unique_value_becomes_a_sibling():
         taken = await sides.there.copies("cart/taken")
         with pytest.raises(UniqueViolation):
             await sides.there.merge("cart/taken", document(1), taken)
+
+    hinted.run_scenario(scenario)
+
+
+def test_a_write_to_a_hinted_prefix_verifies_a_new_unique_value_while_there_is_a_quorum():
+    async def scenario(sides: hinted.Sides) -> None:
+        carts = await indexed(sides.there, "cart/")
+
+        version = await sides.here.put("cart/new", document(100), consistency="one")
+        with pytest.raises(UniqueViolation):
+            await sides.here.put("cart/taken", document(100), consistency="one")
+
+        assert (await sides.there.get_row("cart/new")).version == version
+        assert [key async for key in carts.where(email=100).keys()] == ["new"]
+        assert await sides.values(b"cart/taken") == (None, [])
 
     hinted.run_scenario(scenario)

@@ -351,10 +351,13 @@ class HintedWriteQueue:
         """Write a contended key unconditionally, after its group has reported several conflicts.
 
         This request can overwrite any value whenever it arrives, so it is never reported as hinted.
+        Only a new unique value still conflicts. Its client must verify it and write to the group.
         """
         attempt = await self._attempt(key, hint, None, deadline)
         if attempt.future.done():
-            return self._finish_attempt(key, hint, attempt)
+            with suppress(Conflict):
+                return self._finish_attempt(key, hint, attempt)
+            return HintedReply(HintedStatus.NOT_HERE)
         self._deliveries.withdraw(attempt)
         if attempt.maybe_applied:
             raise OutcomeUnknown(

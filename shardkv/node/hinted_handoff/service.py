@@ -112,4 +112,5 @@ class HintedHandoffService:
             return None
         if op is HintedOp.GET:
             return await hint_queue.read(key, seconds, stamp)
-        return await hint_queue.write(key, value, seconds, own_base, stamp)
+        reply = await hint_queue.write(key, value, seconds, own_base, stamp)
+        return None if reply.status is HintedStatus.NOT_HERE else reply

@@ -95,6 +95,16 @@ def over_http(route, build, **headers):
     return write
 
 
+def with_idempotency_key(route):
+    """Write as the web UI does, which quotes the key."""
+
+    def write(matrix, one, value):
+        headers = {"idempotency-key": f'"{value.encode().hex()}"'}
+        return over_http(route, as_value, **headers)(matrix, one, value)
+
+    return write
+
+
 def over_grpc(name, build):
     async def write(matrix, one, value):
         try:
@@ -158,6 +168,9 @@ WRITES = {
     "http put": over_http(f"PUT /kv/{NEW}", as_value),
     "http put with a TTL": over_http(f"PUT /kv/{NEW}", as_value, **{"shardkv-ttl": "900"}),
     "http put if absent": over_http(f"PUT /kv/{NEW}", as_value, **{"if-none-match": "*"}),
+    "http put at one": over_http(f"PUT /kv/{NEW}?consistency=one", as_value),
+    "http put with an idempotency key": with_idempotency_key(f"PUT /kv/{NEW}"),
+    "http append if absent": over_http(f"POST /append/{NEW}", as_value),
     "http batch of one": over_http("POST /batch", lambda v: {"operations": http_puts(v)[:1]}),
     "http batch": over_http("POST /batch", lambda v: {"operations": http_puts(v)}),
     "http txn": over_http("POST /txn", lambda v: {"then": http_puts(v, ttl=900)}),
@@ -169,6 +182,10 @@ WRITES = {
     "grpc put with a TTL": over_grpc(
         "Put", lambda v: {"key": NEW.encode(), "value": v, "ttl_seconds": 900}
     ),
+    "grpc put with an idempotency key": over_grpc(
+        "Put", lambda v: {"key": NEW.encode(), "value": v, "request_id": v.decode()}
+    ),
+    "grpc append if absent": over_grpc("Append", lambda v: {"key": NEW.encode(), "value": v}),
     "grpc batch": over_grpc("Batch", lambda v: {"operations": grpc_puts(v)}),
     "grpc fenced txn": over_grpc(
         "Transact",
@@ -176,6 +193,8 @@ WRITES = {
     ),
     "put": native(lambda kv, v: kv.put(NEW, v)),
     "put with a TTL": native(lambda kv, v: kv.put(NEW, v, ttl=900)),
+    "put with an idempotency key": native(lambda kv, v: kv.put(NEW, v, idempotency_key=v)),
+    "append if absent": native(lambda kv, v: kv.append(NEW, v)),
     "put_many": native(lambda kv, v: kv.put_many({NEW: v})),
     "batch": native(lambda kv, v: kv.batch(puts(v))),
     "txn": native(lambda kv, v: kv.txn([Version(ABSENT, 0)], puts(v))),
@@ -184,7 +203,7 @@ WRITES = {
 }
 
 
-@pytest.mark.smoke("http put", "grpc fenced txn", "put")
+@pytest.mark.smoke("http put", "http put with an idempotency key", "grpc fenced txn", "put")
 @pytest.mark.parametrize("name", WRITES)
 def test_only_a_user_with_the_whole_prefix_learns_whether_a_value_is_taken(name, tmp_path):
     write = WRITES[name]
@@ -325,14 +344,17 @@ def test_not_even_an_operator_can_change_the_rows_that_a_shard_maintains(tmp_pat
 
 
 @pytest.mark.parametrize("one", [WHOLE, PART], ids=lambda one: one.name)
-def test_redis_rejects_a_new_unique_value_without_revealing_whether_it_is_taken(one, tmp_path):
+def test_redis_reveals_whether_a_value_is_taken_only_to_a_user_with_the_whole_prefix(one, tmp_path):
     async def scenario(matrix):
-        redis, before = await matrix.gateways.client(one), await index_rows(matrix)
+        redis = await matrix.gateways.client(one)
         for command in ("SET {}", "SETEX {} 900", "SETNX {}", "APPEND {}", "MSET b/1x x {}"):
             words = command.format(NEW).split()
             taken, free = [await redis.ask([*words, each]) for each in (TAKEN, '{"email":"free"}')]
-            assert taken == free and "a Redis command cannot" in taken, command
-        assert await index_rows(matrix) == before
+            if one is WHOLE:
+                assert taken.startswith(f"ERR '{NEW}' would have the same email as '{HOLDER}'")
+            else:
+                assert taken == free and EXPLANATION in taken, command
+            assert await redis.ask(["DEL", NEW]) == (one is WHOLE), command
 
         assert await redis.ask(["SET", OWN, '{"email":"own","n":1}']) == "OK"
         query = matrix.ops.view("b/", "json").where(email="own")
