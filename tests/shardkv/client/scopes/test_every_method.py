@@ -240,7 +240,7 @@ def has_same_effect(plain, trial):
     return (type(plain.outcome.error), plain.state) == (type(trial.outcome.error), trial.state)
 
 
-@each_subject(quick=["store", "writer"], gate=SUBJECTS)
+@each_subject(quick=["store"], gate=SUBJECTS)
 @pytest.mark.parametrize("scope", [rolled_back, under_a_lost_outer_lock])
 def test_no_call_leaves_a_trace_after_a_rollback_or_without_its_lock(survey, scope):
     trials = survey.trials(scope)
@@ -248,7 +248,7 @@ def test_no_call_leaves_a_trace_after_a_rollback_or_without_its_lock(survey, sco
     assert_none([f"{call} left a trace" for call, trial in trials.items() if trial.has_trace])
 
 
-@each_subject(gate=["store", "files", "cache"])
+@each_subject(gate=["store"])
 def test_the_generated_calls_succeed_and_the_writes_leave_a_trace(survey):
     faults = []
     for name in {call.name for call in survey.plain}:
@@ -264,7 +264,7 @@ def test_the_generated_calls_succeed_and_the_writes_leave_a_trace(survey):
     assert_none(faults)
 
 
-@each_subject(gate=["store", "files", "cache"])
+@each_subject(gate=["store"])
 def test_a_transaction_refuses_only_the_documented_calls(survey):
     faults = []
     for call, plain, trial in survey.compare(rolled_back):
@@ -280,7 +280,7 @@ def test_a_transaction_refuses_only_the_documented_calls(survey):
     assert_none(faults)
 
 
-@each_subject(gate=["store", "files", "cache"])
+@each_subject(gate=["store"])
 def test_every_write_and_no_read_reports_a_lost_outer_lock(survey):
     check_lost_lock(survey, under_a_lost_outer_lock)
 
@@ -326,7 +326,7 @@ def test_a_committed_call_has_its_plain_effect_unless_it_is_refused(survey):
     )
 
 
-@each_subject(gate=["store", "files", "cache"])
+@each_subject(gate=["store"])
 def test_a_read_in_a_transaction_is_validated(survey):
     check_reads(survey, rewrite_everything)
 

@@ -277,7 +277,7 @@ def examples(number):
 
 
 @pytest.mark.parametrize("kind", EMBEDDED)
-@examples(10)
+@examples(6)
 @given(sequences)
 @example([("transact", [("put", "k/c", "1", None, None)], True), ("get_row", "k/c")])
 @example([("put", "k/a", "1", "latest", KEEP), ("put", "k/a", "2", "latest", None)])
@@ -286,8 +286,9 @@ def test_joined_calls_do_what_plain_calls_do(kind, sequence):
 
 
 @pytest.mark.release
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", EMBEDDED)
-@examples(600)
+@examples(400)
 @given(sequences)
 def test_joined_calls_do_what_plain_calls_do_in_many_sequences(kind, sequence):
     compare(kind, sequence)

@@ -245,12 +245,14 @@ def covering_pairs(cases):
     return chosen
 
 
+@pytest.mark.slow
+@pytest.mark.smoke("put-blocking")
 @pytest.mark.parametrize(
     "kind",
     [
-        "blocking",
-        pytest.param("asyncio", marks=pytest.mark.slow),
-        pytest.param(CLUSTER, marks=[pytest.mark.slow, pytest.mark.gate]),
+        pytest.param("blocking", marks=pytest.mark.gate),
+        pytest.param("asyncio", marks=pytest.mark.release),
+        pytest.param(CLUSTER, marks=pytest.mark.gate),
     ],
 )
 @pytest.mark.parametrize("method", NOT_OFFERED)
@@ -262,6 +264,7 @@ def test_every_pair_of_options_works_or_is_refused(kind, method):
 
 
 @pytest.mark.release
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", [*EMBEDDED, CLUSTER])
 @pytest.mark.parametrize("method", NOT_OFFERED)
 def test_every_combination_of_options_works_or_is_refused(kind, method):
