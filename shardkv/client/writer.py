@@ -8,14 +8,15 @@ No client can know beforehand that a write gives a record a new unique value. Th
 a write, and `retry_unique` then verifies the value and sends the same request again.
 """
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Iterable
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.hinted_client import HintedClient
-from shardkv.client.indexes.catalogs import IndexClient
 from shardkv.client.scope import current_scopes, fences_of
 from shardkv.client.txn.optimistic import current_transaction
 from shardkv.client.txn.ranges import RangeRead
@@ -37,22 +38,25 @@ from shardkv.protocol.commands import Op
 from shardkv.transactions import Range
 from shardkv.util.lazy_import import fork_safe
 
+if TYPE_CHECKING:
+    from shardkv.client.indexes.catalogs import IndexClient
+
+    class WriteClient(IndexClient, Protocol):
+        """The members of `ClientInternals` that a write needs."""
+
+        hints: HintedClient
+        loop: asyncio.AbstractEventLoop
+
+        def new_ticket(self) -> int: ...
+        def transaction_engine(self, method: str) -> Transactions: ...
+        async def wait_for_replicas(
+            self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
+        ) -> int: ...
+
+
 _BATCH: Final = Shape.BATCH  # An enum lookup takes 60 ns.
 _DELETE: Final = Op.DELETE
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
-
-
-class WriteClient(IndexClient, Protocol):
-    """The members of `ClientInternals` that a write needs."""
-
-    hints: HintedClient
-    loop: asyncio.AbstractEventLoop
-
-    def new_ticket(self) -> int: ...
-    def transaction_engine(self, method: str) -> Transactions: ...
-    async def wait_for_replicas(
-        self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
-    ) -> int: ...
 
 
 async def write(client: WriteClient, request: WriteRequest, timeout: float | None) -> Written:

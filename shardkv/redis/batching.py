@@ -18,12 +18,12 @@ from functools import partial
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.errors import InvalidArgument, PermissionDenied, UniqueViolation
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import stream_keys
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import store_key
+from shardkv.redis.errors import COMMAND_ERRORS
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.outages import Deadline, RunRetryPolicy, waits_for_store
 from shardkv.redis.scripts import SCRIPTS
@@ -188,8 +188,8 @@ class CommandBatcher:
                     )
                 finally:
                     is_running = False
-        except (ErrorReply, InvalidArgument, PermissionDenied, UniqueViolation) as error:
-            if len(batch) <= 1:  # Nothing was applied.
+        except COMMAND_ERRORS as error:
+            if len(batch) <= 1:
                 for each in batch:
                     each.finish(error)
                 return

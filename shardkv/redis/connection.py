@@ -24,7 +24,6 @@ from typing import Any, Final, TypeVar, cast
 from labrpc.calls import Caller
 from labrpc.grpc.direct.tls_port import has_certificate
 from shardkv.errors import (
-    InvalidArgument,
     InvalidCredentials,
     NotANumber,
     OutcomeUnknown,
@@ -54,7 +53,7 @@ from shardkv.redis.data.replies import (
 )
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.disconnects import GAVE_UP_SECONDS, TRANSITIONS, LingeringClose, Phase, Trigger
-from shardkv.redis.errors import NO_AUTH, error_reply_for, loading_reply
+from shardkv.redis.errors import COMMAND_ERRORS, NO_AUTH, error_reply_for, loading_reply
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import FLUSH_COMMANDS, KEYSPACE_COMMANDS, check_permissions
 from shardkv.redis.outages import Deadline, Disconnect, is_outage, retry_pause, waits_for_store
@@ -1135,7 +1134,7 @@ class Dispatcher:
             if deletes and len(first.args) > LARGE_TRANSACTION_OPERATIONS_MAX:
                 return [await self._delete_in_chunks(first, LARGE_TRANSACTION_OPERATIONS_MAX)]
             replies = await self._conn.account.batcher.run(calls)
-        except (ErrorReply, InvalidArgument, PermissionDenied) as error:  # Nothing was applied.
+        except COMMAND_ERRORS as error:
             if len(calls) > 1:
                 return []
             if deletes and not isinstance(error, PermissionDenied):

@@ -10,6 +10,7 @@ from typing import Final
 from shardkv.errors import (
     CheckFailed,
     DiskFull,
+    InvalidArgument,
     InvalidCredentials,
     OutcomeUnknown,
     Overloaded,
@@ -29,6 +30,8 @@ from shardkv.util.text import one_line
 
 # Wire format: Redis clients choose an exception by the first word of each error in this module.
 NO_AUTH: Final = "NOAUTH Authentication required."
+COMMAND_ERRORS: Final = (ErrorReply, InvalidArgument, PermissionDenied, UniqueViolation)
+"""One command causes these, and nothing is applied. The commands batched with it can run again."""
 
 
 def loading_reply(why: ShardKVError) -> ErrorReply:

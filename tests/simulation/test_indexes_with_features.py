@@ -278,7 +278,7 @@ def test_a_write_to_a_hinted_prefix_verifies_a_new_unique_value_while_there_is_a
             await sides.here.put("cart/taken", document(100), consistency="one")
 
         assert (await sides.there.get_row("cart/new")).version == version
-        assert [key async for key in carts.where(email=100).keys()] == ["new"]
+        assert await carts.where(email=100).first() == ("new", {"email": 100})
         assert await sides.values(b"cart/taken") == (None, [])
 
     hinted.run_scenario(scenario)
