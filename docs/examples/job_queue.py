@@ -46,11 +46,11 @@ def work(kv: shardkv.Store, do: Callable[[bytes], bytes]) -> None:
 def take(kv: shardkv.Store, job: str, do: Callable[[bytes], bytes]) -> None:
     """Process a job, unless another worker has locked or completed it."""
     try:
-        with kv.lock(job, wait=0, ttl=5) as held:
+        with kv.lock(job, wait=0, ttl=5):
             asked = kv.get(job)
             if asked is not None:
                 result = do(asked)
-                held.batch([Delete(job), Put(job.replace(TODO, DONE), result)])
+                kv.batch([Delete(job), Put(job.replace(TODO, DONE), result)])
     except (shardkv.LockTimeout, shardkv.LockLost):
         pass
 
