@@ -4,9 +4,13 @@
 and the claim's key. Scripts therefore need no extra option, and a step that runs after the lock was
 lost writes nothing. A key that contains a NUL byte is escaped, and `/escaped` is added before the
 colon.
+
+A nested `shardkv lock` replaces that variable, so each also appends its claim to SHARDKV_ALL_LOCKS.
+A write is fenced by those of them that belong to its cluster, unless SHARDKV_LOCK has been unset.
 """
 
 import os
+import re
 from typing import Final
 
 from shardkv.client.scope import Fence
@@ -15,11 +19,26 @@ from shardkv.limits import KEY_BYTES_MAX
 from shardkv.util.text import quoted, shown, unescaped
 
 ESCAPED: Final = "/escaped"
+ALL_LOCKS: Final = "SHARDKV_ALL_LOCKS"
+"""Holds a word for each enclosing lock: the cluster's ID in hex, the token and the claim in hex."""
 
 
 def lock_variable_value(claim: bytes, token: int) -> str:
     """Return the value of SHARDKV_LOCK for a claim."""
     return f"{token}{ESCAPED if 0 in claim else ''}:{for_environment(claim)}"
+
+
+def all_locks_value(inherited: str, cluster: bytes, lock: Fence) -> str:
+    """Return the value of SHARDKV_ALL_LOCKS inside one more lock."""
+    return f"{inherited} {cluster.hex()}:{lock.token}:{lock.claim.hex()}".lstrip()
+
+
+def enclosing_locks(innermost: str, all_locks: str, cluster: bytes) -> list[Fence]:
+    """Return the locks that the two variables name for a cluster, outermost first."""
+    last = parse_lock_variable(innermost)
+    words = re.findall(rf"\b{cluster.hex()}:([0-9]+):((?:[0-9a-f]{{2}})+)\b", all_locks)
+    locks = [Fence(bytes.fromhex(claim), int(token)) for token, claim in words]
+    return [*[lock for lock in locks if lock.claim != last.claim], last]
 
 
 def for_environment(key: bytes) -> str:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raft.host.background import cancel_and_wait, start_background_task
-from shardkv.cli.fenced_by_env import lock_variable_value
+from shardkv.cli.fenced_by_env import ALL_LOCKS, all_locks_value, lock_variable_value
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
 from shardkv.cli.request import (
     LOCK,
@@ -31,6 +31,7 @@ from shardkv.cli.run_command import (
 from shardkv.client.internals import internals_of
 from shardkv.errors import LockLost, LockTimeout, ShardKVError
 from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
+from shardkv.settings import env
 from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
@@ -192,13 +193,20 @@ async def _run_with_lock(
 
     If a signal interrupts the wait for the lock, the claim is withdrawn.
     """
+    from shardkv.client.internals import internals_of
+
+    inherited = env.environment().get(ALL_LOCKS, "") if env.environment().get(LOCK) else ""
     async with request.store() as store:
         lock = store.lock(name, wait=wait, ttl=ttl, value=os.fsencode(value))
         held = await lock.acquire()
         signals.queue_signals()  # The lock is held, so signals now go to the command.
         code = None
         try:
-            variables = {LOCK: lock_variable_value(held.claim, held.token), **request.child_env()}
+            variables = {
+                LOCK: lock_variable_value(held.claim, held.token),
+                ALL_LOCKS: all_locks_value(inherited, internals_of(store).cluster, held),
+                **request.child_env(),
+            }
             code = await run_while(
                 lambda: held.sure_until,
                 command,

@@ -13,8 +13,13 @@ import re
 import shlex
 import sys
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import (
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -209,8 +214,8 @@ class Request:
             async with aio.connected(
                 addresses, self.timeout, self.tls(), again=self.retries_connect, login=self.login()
             ) as clerk:
-                text = env.environment().get(LOCK) if writes else None
-                with _lock_scope(clerk, text) if text else nullcontext():
+                is_fenced = writes and env.environment().get(LOCK)
+                with _lock_scopes(clerk) if is_fenced else nullcontext():
                     yield clerk
         except Unavailable as error:
             if not error.silent:
@@ -246,12 +251,17 @@ LOCK: Final = "SHARDKV_LOCK"
 """The variable that `shardkv lock` sets; see `fenced_by_env.py`."""
 
 
-def _lock_scope(clerk: "Clerk", text: str) -> AbstractContextManager[object]:
-    from shardkv.cli.fenced_by_env import parse_lock_variable  # These are slow to import.
+@contextmanager
+def _lock_scopes(clerk: "Clerk") -> Iterator[None]:
+    from shardkv.cli.fenced_by_env import ALL_LOCKS, enclosing_locks  # These are slow to import.
     from shardkv.client.internals import internals_of
     from shardkv.client.scope import LockScope
 
-    return LockScope(internals_of(clerk), parse_lock_variable(text), is_explicit=True)
+    client, variables = internals_of(clerk), env.environment()
+    with ExitStack() as scopes:
+        for lock in enclosing_locks(variables[LOCK], variables.get(ALL_LOCKS, ""), client.cluster):
+            scopes.enter_context(LockScope(client, lock, is_explicit=True))
+        yield
 
 
 class PathType(click.Path):

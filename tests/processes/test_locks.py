@@ -6,6 +6,7 @@ import pty
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -247,6 +248,25 @@ def test_lock_lost_during_the_command_exits_1(cluster: Cluster) -> None:
         _, err = job.communicate(timeout=20)
     assert job.returncode == 1
     assert "no longer held" in err
+
+
+def test_a_write_under_nested_locks_is_fenced_by_both(cluster: Cluster) -> None:
+    inner = f"{SHARDKV} lock inner -- {SHARDKV} put nested"
+    take = f'env -u SHARDKV_LOCK {SHARDKV} delete "${{SHARDKV_LOCK#*:}}"'
+    script = f"trap '' TERM; {inner} early && {take} && {inner} late"
+    with locked(cluster, "outer", "--ttl", "600", "--", "sh", "-c", script) as job:
+        job.communicate(timeout=30)
+    assert job.returncode == 1
+    assert cluster.cli("get", "nested").out.strip() == b"early"
+
+
+def test_a_lock_in_another_store_does_not_fence(cluster: Cluster, tmp_path: Path) -> None:
+    shardkv.open(tmp_path / "other", shared=True).close()
+    script = f"{SHARDKV} lock --endpoints {tmp_path / 'other'} inner -- {SHARDKV} put elsewhere 1"
+    with locked(cluster, "outer", "--", "sh", "-c", script) as job:
+        _, err = job.communicate(timeout=30)
+    shardkv.wait_until_closed(tmp_path / "other")
+    assert job.returncode == 0, err
 
 
 def test_bulk_deletes_work_while_the_lock_is_held_and_spare_its_claim(cluster: Cluster) -> None:
