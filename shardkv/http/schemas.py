@@ -166,7 +166,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
                 "maxItems": TRANSACTION_OPERATIONS_MAX,
                 "items": schema("TxnOperation"),
                 "description": "Applied in order; each write sees the effects of earlier ones. The "
-                "checks and writes of one key are limited to 960 KiB.",
+                "checks and writes of one key are limited to 1,028 KiB.",
             },
         },
         "additionalProperties": False,

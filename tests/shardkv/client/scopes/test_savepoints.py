@@ -317,6 +317,15 @@ async def test_a_generator_function_is_refused(kv):
             await done(kv.transact(function))
 
 
+@pytest.mark.parametrize("lazily", [map, lambda call, keys: (call(key) for key in keys)])
+def test_a_returned_lazy_expression_runs_in_the_transaction(lazily):
+    with shardkv.open(":memory:") as kv:
+        sums = kv.transact(lambda t: lazily(kv.add, "aab"))
+
+        assert (kv.get("a"), kv.get("b")) == (b"2", b"1")
+        assert list(sums) == [1, 2, 1]
+
+
 # Leaving a scope
 
 
