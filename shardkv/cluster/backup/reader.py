@@ -94,7 +94,7 @@ class BackupReader:
                 raise BackupDamaged("the backup does not contain every shard exactly once")
             self._shards = dict(found)
             self._open_files = stack.pop_all()
-        # Reading a file that is never replaced needs only `read_row` and `read_stale_row`.
+        # Reading a file that is never replaced needs only `read_row` and its variants.
         self.files = Files(cast(RecipeStore, self), lambda: 0, Random(0))
 
     def __enter__(self) -> Self:
@@ -117,7 +117,7 @@ class BackupReader:
     async def read_row(self, key: bytes, timeout: float | None = None) -> Row:
         return self._shard(key).get(key)
 
-    read_stale_row = read_row
+    read_in_scope = read_stale_row = read_row
 
     async def get_ttl(self, key: bytes) -> TtlResult:
         version = self._shard(key).get(key).version
