@@ -40,6 +40,7 @@ from shardkv.client.engine.attempt_timeout import SLOW_LINK_BYTES
 from shardkv.client.txn.reservations import Rerun
 from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, translate_rejection
 from shardkv.errors import (
+    IncompatibleCluster,
     NotOneShard,
     OutcomeUnknown,
     PermissionDenied,
@@ -461,6 +462,8 @@ class Coordinator:
             return None  # The caller has already been given an error.
         if isinstance(reply, RequestShed) and self._remaining < PREPARE_SECONDS:
             return reply  # Another attempt would have even less time.
+        if isinstance(reply, IncompatibleCluster):
+            return reply
         if isinstance(reply, Unavailable | OutcomeUnknown):
             # The outcome of a single step says nothing about the transaction as a whole.
             self._failure = reply.cause or str(reply)
