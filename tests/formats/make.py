@@ -11,7 +11,7 @@ in separate files. The groups in `store-5` have applied commands of format 4, an
 are at feature level 5. `store-7` is at level 6 and has applied range deletes.
 `store-8` is at level 7, and its range deletes have format 7. `store-9` has batch files in both
 databases. `store-10` is at level 8, has applied range checks, and has indexes in every state.
-`store-11` is at level 9.
+`store-11` is at level 9, and has applied commits of format 9.
 """
 
 import asyncio
@@ -102,6 +102,12 @@ def interrupt(examined: int) -> None:
     raise Interrupted
 
 
+async def put_once(clerk: Clerk, name: str) -> int:
+    """Give a record a new unique value with an idempotency key, which takes format 9."""
+    record = '{"email": "once@example.org"}'
+    return await clerk.put(f"{name}/ready/once", record, idempotency_key=name)
+
+
 async def add_indexes(clerk: Clerk, name: str) -> None:
     """Leave a ready unique index, an unfinished build and an unfinished cleanup."""
     ready, building, dropped = (clerk.view(f"{name}/{kind}/", "json") for kind in INDEXED)
@@ -109,6 +115,7 @@ async def add_indexes(clerk: Clerk, name: str) -> None:
         await view.put_many(RECORDS)
     await ready.create_index("email", unique=True)
     await ready.put("new", {"email": "new@example.org"})
+    await put_once(clerk, name)
     await dropped.create_index("email", unique=True)
     with suppress(Interrupted):
         await dropped.drop_index("email", unique=True, progress=interrupt)

@@ -23,7 +23,7 @@ from shardkv.errors import UniqueViolation
 from shardkv.node.embedded import open_store
 from shardkv.protocol import commands as store
 from shardkv.protocol.indexes import ENTRY, GUARD, PROGRESS, REVERSE, row_head
-from tests.formats.make import INDEXED, RECORDS
+from tests.formats.make import INDEXED, RECORDS, put_once
 from tests.formats.samples import (
     CONTROLLER,
     FORMAT_8,
@@ -148,3 +148,18 @@ def test_golden_indexes_are_enforced_and_their_unfinished_work_continues(tmp_pat
             await check(clerk, "logged")
 
     asyncio.run(check_both())
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_golden_commits_of_format_9_are_not_applied_again(tmp_path: Path) -> None:
+    with tarfile.open(HERE / "store-11.tar.gz") as tar:
+        extract(tar, tmp_path)
+
+    async def check() -> None:
+        async with open_store(tmp_path / "store") as clerk:
+            for name in ("cut", "logged"):
+                row = await clerk.get_row(f"{name}/ready/once")
+                assert await put_once(clerk, name) == row.version
+
+    asyncio.run(check())
