@@ -62,7 +62,6 @@ BUILDER_CRASH_RATE: Final = 0.1
 _UNCERTAIN: Final = (errors.OutcomeUnknown, errors.Unavailable, errors.LockTimeout, errors.LockLost)
 _REJECTED: Final = (errors.CheckFailed, errors.VersionMismatch, errors.ValueTooLong)
 _QUERIES: Final = ("query", "query and write", "checked query")
-_UNVERIFIED: Final = ("append", "idempotent put")
 
 
 @dataclass(slots=True)
@@ -214,9 +213,6 @@ class IndexWorkload:
             self._check_violation(call, error)
         except errors.NoIndex:
             if call.kind not in _QUERIES:
-                raise
-        except errors.UniqueCheckNeeded:
-            if call.kind not in _UNVERIFIED:
                 raise
         except _REJECTED:
             pass
