@@ -15,8 +15,10 @@ from shardctrler.types import ShardId
 from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes import leases, lock_queue, locks, self_deadlock
 from shardkv.client.recipes.locks import Claim
+from shardkv.client.scope import fences_of, outside
 from shardkv.client.txn import ttl_client
 from shardkv.client.watch_state import Stage, WatchState
+from shardkv.client.write_plan import Shape, WriteRequest, Written
 from shardkv.group.server import key_expiry
 from shardkv.group.server.change_feed import ChangeFeed
 from shardkv.group.server.key_expiry import ShardClocks, SteadyClock
@@ -27,7 +29,6 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.transaction_table import PreparedWrite
 from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.protocol.commands import ExpireKeys
-from shardkv.transactions import TxnResult
 from shardkv.types import Answer
 from simulator import lock_runs, watch_runs
 from tests.scorecard.trials import Row, Trial, _quietly, tests
@@ -36,7 +37,6 @@ from tests.simulation import test_ttl as ttl_tests
 from tests.simulation import test_ttl_scenarios as scenarios
 from tests.simulation import test_watch_runs as watch_tests
 from tests.support import simulated_ttl
-from tests.support.clerks import plain_txn
 
 TTL_CHECKS = ("K1", "K2", "K3", "X2", "X4", "C11", "S3", "S4", "R6", "R13")
 
@@ -290,14 +290,15 @@ def assume_still_inside_block(patch: pytest.MonkeyPatch) -> None:
 
 def check_then_write(patch: pytest.MonkeyPatch) -> None:
     """A write under a lock takes two steps, and the second may arrive long after the check."""
+    write = ClientInternals.write
 
-    async def txn_with_home(
-        self: Any, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
-    ) -> TxnResult:
-        await plain_txn(self, checks[:1], (), timeout)
-        return await plain_txn(self, checks[1:], writes, timeout)
+    async def in_two_steps(self: Any, request: WriteRequest, timeout: float | None) -> Written:
+        if fences_of(self):
+            await write(self, WriteRequest(Shape.TRANSACTION, (), fences=fences_of(self)), timeout)
+        with outside():
+            return await write(self, request, timeout)
 
-    patch.setattr(ClientInternals, "txn_with_home", txn_with_home)
+    patch.setattr(ClientInternals, "write", in_two_steps)
 
 
 def rows() -> list[Row]:

@@ -145,8 +145,8 @@ _ROWS = (
         "W19", "of two reads of a key, one is returned and the other validated", SNAPSHOTS,
         Edit(
             "shardkv.client.txn.optimistic",
-            "rw_set.rows.setdefault(name, row)",
-            "rw_set.rows[name] = row",
+            "if notes.attempt.lookup(key) is None:",
+            "if True:",
         ),
     ),
     (

@@ -46,7 +46,7 @@ _SIMULATED = (
     ),
     (
         "IX7", "a query in a transaction does not check the catalog", ("X9",),
-        Edit(CLIENT + "entry_listing", "rw_set.rows[catalog.key] = catalog.row", "pass"),
+        Edit(CLIENT + "entry_listing", "attempt.rows[catalog.key] = catalog.row", "pass"),
     ),
     (
         "IX8", "a listing returns an entry with an earlier state of its record", ("X13",),
@@ -59,7 +59,7 @@ _SIMULATED = (
     ),
     (
         "UQ2", "a verified write does not check its guards", ("X11", "X12"),
-        Edit(UNIQUE, "[*checks, *found.checks],", "[*checks],"),
+        Edit(UNIQUE, "(*checks, *found.checks),", "checks,"),
     ),
     (
         "UQ3", "a client reads the guards only after its lookups", ("X11",),
@@ -130,6 +130,12 @@ _TESTED = (
         Edit(MACHINE + "execution", "held.sessions.record(rows, session, seq, floor, identity,",
              "answer.needs_unique_check or held.sessions.record("
              "rows, session, seq, floor, identity,"),
+    ),
+    (
+        "UQ8b", "a verified append does not check the version of its record",
+        "tests/shardkv/client/indexes/test_unique_values.py::"
+        "test_an_append_is_verified_again_if_its_record_has_changed",
+        Edit(UNIQUE, "for key, row in appended.items()]", "for key, row in ()]"),
     ),
 )  # fmt: skip
 

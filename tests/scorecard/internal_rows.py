@@ -8,7 +8,6 @@ from tests.scorecard.trials import Row, tests
 KEYS = "test_internal_keys.py::test_"
 BULK = KEYS + "every_interface_spares_rows_that_sort_into_a_range"
 RACE = KEYS + "a_collection_that_appears_during_the_cleanup_keeps_its_segments"
-FENCED = "cli/test_fenced_clerk.py::test_"
 
 _ROWS = (
     (
@@ -83,11 +82,6 @@ _ROWS = (
         "I16", "a cache keeps a row that its watch omits",
         KEYS + "a_cache_does_not_keep_a_key_that_its_watch_omits",
         "client.recipes.cache", "if form_of(name) is not None:", "if False:",
-    ),
-    (
-        "I17", "a fenced client forwards writes that have no fenced version",
-        FENCED + "only_listed_reads_reach_the_plain_clerk",
-        "client.recipes.fenced", "if name not in READS:", "if False:",
     ),
 )  # fmt: skip
 

@@ -69,7 +69,7 @@ _ROWS = (
     ),
     (
         "RC9", "a transaction that only lists a range is not validated",
-        Edit(FUNCTION, " and not self._written and not self.ranges", " and not self._written"),
+        Edit("shardkv.client.txn.read_write_set", "reads if self.ranges or ", "reads if "),
     ),
 )  # fmt: skip
 

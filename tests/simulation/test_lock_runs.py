@@ -1,6 +1,6 @@
 """Tests for lock invariants K4 and K5 under contention and faults, including mutation tests."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final
 
 import pytest
@@ -9,15 +9,15 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
 from shardkv.client.recipes.locks import Claim, Lock
+from shardkv.client.scope import outside
+from shardkv.client.write_plan import WriteRequest, Written
 from shardkv.errors import LockTimeout
 from shardkv.group.server import locks
 from shardkv.group.server.group import GroupServer
 from shardkv.protocol.locks import QueueRequest, QueueStatus
-from shardkv.transactions import TxnResult
 from shardkv.types import KeyVersion
 from simulator.lock_runs import play
 from simulator.observer import InvariantBroken
-from tests.support.clerks import plain_txn
 from tests.support.seeds import some
 
 
@@ -56,13 +56,13 @@ async def unknown(*_: object) -> QueueStatus:
 
 def names_no_claim(patch: pytest.MonkeyPatch) -> None:
     """Disable fencing, so that a client that has lost the lock can still write."""
+    write = ClientInternals.write
 
-    async def txn_with_home(
-        self: Any, _: bytes, checks: Sequence[Any], writes: Sequence[Any], timeout: float | None
-    ) -> TxnResult:
-        return await plain_txn(self, checks[1:], writes, timeout)
+    async def unfenced(self: Any, request: WriteRequest, timeout: float | None) -> Written:
+        with outside():
+            return await write(self, request, timeout)
 
-    patch.setattr(ClientInternals, "txn_with_home", txn_with_home)
+    patch.setattr(ClientInternals, "write", unfenced)
 
 
 def overtakes(patch: pytest.MonkeyPatch) -> None:

@@ -1,15 +1,11 @@
 """Provides a client connected to fake groups without Raft, in virtual time."""
 
-from collections.abc import Awaitable, Callable, Sequence
-from itertools import starmap
+from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any, TypeVar
 
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
-from shardkv.client.internals import ClientInternals
-from shardkv.client.txn.transaction import to_wire_check, to_wire_write
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
 from tests.support.fake_store import FakeStore
 
 T = TypeVar("T")
@@ -44,15 +40,3 @@ def with_clerk(
 async def on_the_loop(function: Callable[..., T], *arguments: Any) -> T:
     """Replace `asyncio.to_thread` in a simulation, which has no threads."""
     return function(*arguments)
-
-
-async def plain_txn(
-    internals: ClientInternals,
-    checks: Sequence[TxnCheck],
-    writes: Sequence[TxnWrite],
-    timeout: float | None,
-) -> TxnResult:
-    """Run a transaction as `Clerk.txn` does, from a patched method of `ClientInternals`."""
-    conditions = tuple(starmap(to_wire_check, enumerate(checks)))
-    changes = tuple(starmap(to_wire_write, enumerate(writes)))
-    return await internals.transact(conditions, changes, None, timeout)

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 import shardkv
-from shardkv import Append, CheckFailed, Delete, InvalidArgument, Put, UniqueViolation, Version
+from shardkv import CheckFailed, Delete, Put, UniqueViolation, Version
 from shardkv.client.indexes import guards, unique
 from shardkv.protocol.indexes import GUARD_BYTES_MAX
 from tests.support.one_node import in_virtual_time, one_node
@@ -48,6 +48,10 @@ WRITES = {
     "put to all replicas": lambda kv, key, value: kv.put(key, value, consistency="all"),
     "conditional put": lambda kv, key, value: kv.put(key, value, if_version=0),
     "large record": lambda kv, key, value: kv.put(key, value + " " * 5000),
+    "append": lambda kv, key, value: kv.append(key, value),
+    "append with a TTL": lambda kv, key, value: kv.append(key, value, ttl=60),
+    "idempotent put": lambda kv, key, value: kv.put(key, value, idempotency_key=value),
+    "idempotent batch": lambda kv, key, value: kv.batch([Put(key, value)], idempotency_key=value),
     "batch": lambda kv, key, value: kv.batch([Put(key, value)]),
     "batch of shards": lambda kv, key, value: kv.batch([*others(8), Put(key, value)]),
     "batch with a TTL": lambda kv, key, value: kv.batch([*others(8), Put(key, value, ttl=60)]),
@@ -80,22 +84,22 @@ def test_every_kind_of_write_gets_a_free_value_but_not_a_taken_one(kv, write):
         kv.put("user/bob", user("eve@x"))
 
 
-@pytest.mark.parametrize("options", [{}, {"ttl": 60}])
-def test_writes_that_cannot_be_verified_fail_only_for_a_new_value(kv, options):
-    for write in (
-        lambda: kv.append("user/eve", user("eve@x"), **options),
-        lambda: kv.txn([], [Append("user/eve", user("eve@x"), **options)]),
-        lambda: kv.put("user/eve", user("eve@x"), idempotency_key="a", **options),
-        lambda: kv.batch([Put("user/eve", user("eve@x"), **options)], idempotency_key="b"),
-    ):
-        with pytest.raises(InvalidArgument, match="new value in a unique index"):
-            write()
-    assert "user/eve" not in kv
+@in_virtual_time
+async def test_an_append_is_verified_again_if_its_record_has_changed(monkeypatch):
+    async def change_the_record(*arguments):
+        monkeypatch.undo()
+        await kv.put("user/eve", user("ada@x").removesuffix("}"))
+        return await guards.read_guards(*arguments)
 
-    kv.put("user/ada", user("ada@x", age=36), idempotency_key="c", **options)
-    kv.append("user/ada", " ", **options)
+    async with one_node(1) as node:
+        kv = node.kv
+        await kv.put("user/ada", user("ada@x"))
+        await kv.view("user/").create_index("email", unique=True)
+        await kv.put("user/eve", user("eve@x").removesuffix("}"))
+        monkeypatch.setattr(unique, "read_guards", change_the_record)
 
-    assert kv.get("user/ada") == user("ada@x", age=36).encode() + b" "
+        with pytest.raises(UniqueViolation):
+            await kv.append("user/eve", "}")
 
 
 def test_a_failed_condition_outranks_a_taken_value(kv):
