@@ -17,7 +17,6 @@ RELEASED_METHODS = {
     "get_ttl": "key timeout",
     "list_for_export": "prefix consistency max_age",
     "near_row_of": "key timeout",
-    "put_with_ttl_format": "key value if_version timeout",
     "queue_status": "prefix key seconds",
     "read_locked": "exists read timeout",
     "remember": "key version is_delete",
@@ -30,7 +29,6 @@ RELEASED_METHODS = {
     "start_get": "key",
     "start_get_ttl": "key",
     "start_put": "key value",
-    "txn_at": "home checks writes timeout",
     "write_or_keep": "key value timeout",
 }
 """The undocumented methods of 0.5.0, with their parameters."""

@@ -6,13 +6,13 @@ from itertools import count
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.cli.fenced_by_env import fenced_clerk
 from shardkv.client.engine.range_step import StepPending
 from shardkv.client.import_export import import_file
 from shardkv.client.interchange.omissions import OMISSIONS
 from shardkv.client.interchange.rows import ImportOptions
 from shardkv.client.interchange.writers import WRITERS
 from shardkv.client.range_delete import RangeDeleteEngine
+from shardkv.client.scope import Fence, LockScope
 from shardkv.errors import LockLost, Unavailable
 from shardkv.protocol import indexes
 from shardkv.protocol import internal_keys as table
@@ -190,9 +190,8 @@ async def test_more_lookalikes_than_fit_in_a_response_are_counted_and_listed():
 @in_virtual_time
 async def test_a_fenced_delete_removes_nothing_once_the_lock_is_lost():
     async with filled() as world:
-        fenced = fenced_clerk(world.kv, "7:{gone}/lock/0")
-        with pytest.raises(LockLost):
-            await key_range(Selected(b"")).delete_in(fenced, lambda total: None, None)
+        with pytest.raises(LockLost), LockScope(world.kv._internals, Fence(b"{gone}/lock/0", 7)):
+            await key_range(Selected(b"")).delete_in(world.kv, lambda total: None, None)
 
         assert await stored(world.kv) == ALL_KEYS
 

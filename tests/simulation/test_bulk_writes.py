@@ -150,7 +150,9 @@ def test_keys_share_commands_and_get_their_own_versions(groups: int) -> None:
             assert await world.other.get_row(key) == (values[key], versions[key])
         assert await world.other.get_many(values) == values
         assert world.times_applied() == len(values)
-        known_to_hinted_writes = {key: version for key, version, _ in world.writer._acknowledged}
+        known_to_hinted_writes = {
+            key: version for key, version, _ in world.writer._internals.hints.acknowledged
+        }
         assert known_to_hinted_writes == versions
 
     simulate(scenario, groups)

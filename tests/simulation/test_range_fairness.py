@@ -5,6 +5,7 @@ from itertools import count
 
 import pytest
 
+import shardkv
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
@@ -143,9 +144,11 @@ def test_other_keys_expire_while_a_range_is_reserved():
         async def function(t):
             runs.append(await t.list("busy/"))
             if len(runs) == 1:
-                await kv.put("busy/new", "")
+                with shardkv.outside():
+                    await kv.put("busy/new", "")
             await asyncio.sleep(1.2 if len(runs) == 1 else 1.9)
-            return await kv.get("busy/brief"), await kv.get("other")
+            with shardkv.outside():
+                return await kv.get("busy/brief"), await kv.get("other")
 
         assert await kv.transact(function) == (b"", None)
         await asyncio.sleep(0.5)
@@ -166,7 +169,8 @@ def test_a_commit_ends_its_reservations_in_a_group_that_has_lost_a_shard(shard):
         async def function(t):
             runs.append(await t.list("busy/"))
             if len(runs) == 1:
-                await kv.put("busy/new", "")
+                with shardkv.outside():
+                    await kv.put("busy/new", "")
             elif len(runs) == 2:
                 await admin.move(shard, other)
             await asyncio.sleep(3 if len(runs) == 1 else 2)  # The lease is six seconds.

@@ -6,6 +6,7 @@ from math import inf
 
 import pytest
 
+import shardkv
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.clerk import Clerk
@@ -101,7 +102,8 @@ def test_an_insert_reruns_a_function_if_its_listing_would_differ(
         async def function(t: Transaction) -> None:
             listings.append(await t.list("k/", **options))
             if len(listings) == 1:
-                await kv.put(inserted, "")
+                with shardkv.outside():
+                    await kv.put(inserted, "")
             if writes:
                 t["result"] = ""
 

@@ -89,7 +89,7 @@ REVIEWED_READS = {
     "http/keys.py": 3, "node/grpc_kv.py": 1, "node/local_reads.py": 2,
     "node/auth/authorized_store.py": 1, "cli/bench.py": 1, "cli/demo.py": 2,
     "client/views/async_view.py": 5, "client/views/blocking_view.py": 2,
-    "client/recipes/cache.py": 1, "client/bulk.py": 1, "node/shared/calls.py": 1,
+    "client/recipes/cache.py": 2, "client/bulk.py": 1, "node/shared/calls.py": 1,
     "client/engine/many_rows.py": 3,
     # An embedded store has one voter, so no get depends on a lease.
     "node/embedded_client.py": 2,
@@ -98,11 +98,11 @@ REVIEWED_READS = {
     "client/indexes/guards.py": 1,
     # Gets in a session or with others in their frame, and a probe that ignores the value.
     "client/internals.py": 1, "client/txn/snapshots.py": 1, "diagnosis/shard_availability.py": 1,
-    "client/indexes/unique.py": 1,
+    "client/indexes/unique.py": 2,  # The version of an appended record is checked too.
     # Not reads.
     "file_errors.py": 1, "redis/data/stream.py": 3, "protocol/kv.py": 1,
     "client/engine/read_session.py": 1, "client/engine/operations.py": 1,
-    "client/engine/arguments.py": 1, "client/txn/unchecked_reads.py": 2,
+    "client/engine/arguments.py": 1, "client/scope.py": 1, "client/write_plan.py": 1,
 }  # fmt: skip
 """The number of lines in each file that match `MAY_USE_LEASE`."""
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+import shardkv
 from shardkv import KEEP, Add, Append, Delete, Put
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn import large, transaction
@@ -218,7 +219,8 @@ async def test_every_write_variant_agrees_with_the_model(path: Path) -> None:
                 if path.is_large:
                     patch.setattr(transaction, "TRANSACTION_OPERATIONS_MAX", 1)
                     patch.setattr(large, "PIECE_OPERATIONS", 1)
-                await asyncio.gather(*[check_case(kv, send, *each) for each in cases.items()])
+                with shardkv.outside():  # Only the paths through `held` are fenced.
+                    await asyncio.gather(*[check_case(kv, send, *each) for each in cases.items()])
 
         is_two_phase = path.is_large or OTHER_GROUP in (path.witness, path.lock)
         assert bool(node.server(1).machine.parts_prepared) == is_two_phase

@@ -13,9 +13,9 @@ import pytest
 from labrpc.grpc import kv_pb2 as pb
 from labrpc.sim.chance import RngStreams
 from shardkv.cli.export_command import NAME, ExportWriter, write_rows
-from shardkv.cli.fenced_by_env import fenced_clerk, lock_variable_value
 from shardkv.client.import_export import export_file
 from shardkv.client.range_delete import selected_range
+from shardkv.client.scope import Fence, LockScope
 from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.ranges import COUNT_USER_KEYS, LIST_LEVEL
@@ -98,10 +98,8 @@ class DuringUpgrade(Python):
 class Fenced(Python):
     async def delete(self, keys):
         claim = b"{job}/lock/" + ID * 2
-        fenced = fenced_clerk(
-            self.kv, lock_variable_value(claim, (await self.kv.get_row(claim)).version)
-        )
-        return await key_range(keys).delete_in(fenced, lambda total: None, None)
+        with LockScope(self.kv._internals, Fence(claim, (await self.kv.get_row(claim)).version)):
+            return await super().delete(keys)
 
 
 class Http(Python):

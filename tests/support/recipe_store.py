@@ -95,11 +95,6 @@ class Keys:
         await self.answer(lost)
         return version
 
-    async def put_with_ttl_format(
-        self, key: bytes, value: bytes, if_version: int | None, timeout: float | None
-    ) -> KeyVersion:
-        return await self.put(key, value, if_version=if_version)
-
     async def delete(
         self, key: bytes, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
@@ -116,6 +111,8 @@ class Keys:
             now = self.now(key).version  # type: ignore[arg-type]
             if not now if version is None else now != version:
                 raise CheckFailed(number, now)
+        for put in writes:
+            self.expect(put.key, put.if_version)
         self.expect_one_a_group([key for key, _ in checks], writes)
         done = TxnResult(tuple(self.write(put.key, put.value) for put in writes), (None,))
         await self.answer(lost)
@@ -135,6 +132,8 @@ class Keys:
         row = self.now(key)
         await self.answer(False)
         return row
+
+    read_in_scope = read_row
 
     async def start_get(self, key: bytes) -> TtlRow:
         return TtlRow(*await self.read_row(key, None), None)

@@ -1,12 +1,11 @@
-"""Tests of the fenced client that commands use under `shardkv lock`."""
+"""Tests of the fenced writes that commands make under `shardkv lock`."""
 
 import pytest
 
 from labrpc.sim.chance import RngStreams
-from shardkv.cli.fenced_by_env import FencedClerk, fenced_clerk, lock_variable_value
 from shardkv.cli.files import files
 from shardkv.cli.main import COMMANDS
-from shardkv.client.recipes.fenced import READS, Fenced
+from shardkv.client.recipes.fenced import Fenced
 from shardkv.errors import BadCommand, LockLost, TransactionTooLong, Unavailable
 from shardkv.group.statemachine.transaction_table import PreparedPart, PreparedWrite, encode_part
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -28,44 +27,23 @@ def test_every_command_is_known_to_write_keys_or_not():
 
 
 @in_virtual_time
-async def test_only_listed_reads_reach_the_plain_clerk():
-    async with one_node(1) as node:
-        fenced = fenced_clerk(node.kv, "7:{job}/lock/0")
-        for store in (fenced, fenced._fenced.fenced):
-            assert [name for name in READS if not hasattr(store, name)] == []
-            assert [name for name in ("put_many", "start_put", "add") if hasattr(store, name)] == []
-        node.kv.new_write = node.kv.put
-
-        assert not hasattr(fenced, "new_write")
-        assert not READS & {
-            *vars(FencedClerk),
-            *WRITES,
-            "put_many",
-            "transact",
-            "renew",
-            "set_ttls",
-        }
-
-
-@in_virtual_time
 async def test_the_ttl_of_a_file_and_of_a_full_value_can_be_changed():
-    async with one_node(1) as node, node.kv.lock("job") as held:
+    async with one_node(1) as node, node.kv.lock("job"):
         kv = node.kv
-        fenced = fenced_clerk(kv, lock_variable_value(held.claim, held.token))
         await kv.put("full", FULL)
         async with kv.files.open("file", "wb") as file:
             await file.write(bytes(20_000))
 
         for key in (b"full", b"file"):
             value, _ = await kv._internals.read_row(key)
-            assert await fenced.expire(key, 600)
+            assert await kv.expire(key, 600)
             assert 590 < await kv.remaining(key) <= 600
-            assert await fenced.persist(key)
+            assert await kv.persist(key)
             assert (await kv.remaining(key), (await kv._internals.read_row(key)).value) == (
                 None,
                 value,
             )
-        assert not await fenced.expire(b"absent", 600)
+        assert not await kv.expire(b"absent", 600)
 
 
 @pytest.mark.smoke("{b}")

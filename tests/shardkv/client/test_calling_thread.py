@@ -159,7 +159,7 @@ def test_a_short_lived_client_opens_no_additional_connection() -> None:
 
 def test_acknowledged_writes_are_remembered_for_hinted_writes(world: World) -> None:
     version = world.kv.put("k", "v")
-    assert world.kv._wrapped._acknowledged[-1] == (b"k", version, False)
+    assert world.kv._wrapped._internals.hints.acknowledged[-1] == (b"k", version, False)
 
 
 def test_a_call_has_one_span_even_if_the_engine_finishes_it() -> None:

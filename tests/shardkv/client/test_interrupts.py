@@ -80,7 +80,8 @@ def test_transact_does_not_retry_a_function_that_a_signal_interrupted(kv: shardk
     def function(t: shardkv.Transaction) -> None:
         t.get("counter")
         if signals:
-            kv.add("counter")  # A conflict, after which any other exception leads to a retry.
+            with shardkv.outside():
+                kv.add("counter")  # A conflict, after which any other exception leads to a retry.
             signal.raise_signal(signals.pop())
 
     with pytest.raises(SoftTimeLimit):

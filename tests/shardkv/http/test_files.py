@@ -219,7 +219,7 @@ def test_concurrent_downloads_cannot_exceed_the_limit(tmp_path, monkeypatch):
     ("method", "path", "size", "write"),
     [
         ("DELETE", "/files/f", 0, "delete"),
-        ("PUT", "/files/f", 1, "put_with_ttl_format"),
+        ("PUT", "/files/f", 1, "txn"),
         ("PUT", "/files/f", 600_000, "txn"),
         ("DELETE", "/kv/f", 0, "delete"),
         ("PUT", "/kv/f", 1, "put"),

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from shardkv.group.server import change_feed
+from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.redis import pubsub
 from shardkv.redis.data.pubsub_messages import (
     MESSAGE_SECONDS,
@@ -134,8 +135,8 @@ async def test_limits_are_enforced_and_slow_subscribers_are_disconnected(world: 
     assert (await client.ask(["PSUBSCRIBE", "?" * 2000])).startswith("ERR pattern is limited")
     patterns = [f"p{at}*" for at in range(pubsub.PATTERNS_MAX + 1)]
     assert (await client.ask(["PSUBSCRIBE", *patterns])).startswith("ERR too many subscriptions")
-    assert (await client.ask(["PUBLISH", "a", "x" * 1_000_000])).startswith(
-        "ERR transaction too large"
+    assert (await client.ask(["PUBLISH", "a", "x" * VALUE_BYTES_MAX])).startswith(
+        "ERR value too long"
     )
     assert not world.account().channels._sources
 

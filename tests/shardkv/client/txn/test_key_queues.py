@@ -1,6 +1,7 @@
 """Tests that a client's callers that contend for keys neither wait needlessly nor starve."""
 
 import asyncio
+import itertools
 from collections import Counter
 from collections.abc import Sequence
 from random import Random
@@ -10,9 +11,9 @@ import pytest
 from labrpc.sim.loop import run
 from shardkv.client.txn.key_queues import OVERTAKEN_MAX, KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
+from shardkv.client.write_plan import WriteRequest, Written
 from shardkv.errors import CheckFailed, Unavailable
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
-from shardkv.types import KeyVersion, Put, Row
+from shardkv.types import KeyVersion, Row
 
 
 def test_only_callers_with_overlapping_keys_wait() -> None:
@@ -100,6 +101,7 @@ class _Clerk:
     def __init__(self, rng: Random) -> None:
         self._internals = self
         self.key_queues, self._rng = KeyQueues(), rng
+        self.provisional_versions = itertools.count(1)
 
     def retry_policy(self, timeout: float) -> RetryPolicy:
         loop = asyncio.get_running_loop()
@@ -122,16 +124,13 @@ class _Row(_Clerk):
         await self._work()
         return self.row
 
-    async def txn(
-        self, checks: tuple[TxnCheck, ...], writes: tuple[TxnWrite, ...], *, timeout: float
-    ) -> TxnResult:
+    async def write(self, request: WriteRequest, timeout: float) -> Written:
         await self._work()
-        (check,), (write,) = checks, writes
-        if check != Version(b"n", self.row.version):
+        (check,), (write,) = request.checks, request.writes
+        if (check.key, check.operand) != (b"n", self.row.version):
             raise CheckFailed(0, self.row.version)
-        assert isinstance(write, Put) and isinstance(write.value, bytes)
         self.row = Row(write.value, KeyVersion(self.row.version + 1))
-        return TxnResult((self.row.version,), (None,))
+        return Written((self.row.version,))
 
 
 @pytest.mark.slow
@@ -170,9 +169,7 @@ class _Changing(_Clerk):
     async def get_row(self, key: bytes, *, timeout: float) -> Row:
         return Row(b"1", KeyVersion(1))
 
-    async def txn(
-        self, checks: tuple[TxnCheck, ...], writes: tuple[TxnWrite, ...], *, timeout: float
-    ) -> TxnResult:
+    async def write(self, request: WriteRequest, timeout: float) -> Written:
         raise CheckFailed(0, KeyVersion(2))
 
 

@@ -127,7 +127,8 @@ def play(kv: shardkv.Store, transact: Callable[..., None], model: Model) -> None
             wanted.append(wanted[0])
         else:
             write, runs = model.race()
-            kv.txn([], [write])
+            with shardkv.outside():
+                kv.txn([], [write])
             wanted.append(runs)
 
     kv.txn([], model.setup())
@@ -162,7 +163,8 @@ async def play_async(kv: aio.Store, model: Model) -> None:
             wanted.append(wanted[0])
         else:
             write, runs = model.race()
-            await kv.txn([], [write])
+            with shardkv.outside():
+                await kv.txn([], [write])
             wanted.append(runs)
 
     await kv.txn([], model.setup())
@@ -189,7 +191,8 @@ def test_listings_that_disagree_are_both_checked(kv: shardkv.Store) -> None:
     def function(t: shardkv.Transaction) -> None:
         before = len(t.list("a/"))
         if not counts:
-            kv.put("a/1", "")
+            with shardkv.outside():
+                kv.put("a/1", "")
         counts.append((before, len(t.list("a/"))))
 
     kv.transact(function)
@@ -200,7 +203,8 @@ def test_an_error_from_an_outdated_listing_is_retried(kv: shardkv.Store) -> None
     def function(t: shardkv.Transaction) -> bytes:
         rows = t.list("a/")
         if not rows:
-            kv.put("a/1", "")
+            with shardkv.outside():
+                kv.put("a/1", "")
         return rows[0].key
 
     assert kv.transact(function) == b"a/1"
@@ -293,7 +297,8 @@ def test_an_interrupted_listing_writes_nothing_and_is_not_retried(
     def function(t: shardkv.Transaction) -> None:
         runs.append(None)
         t["b"] = str(len(t.list("a/")))
-        kv.put("a/1", "")  # The second run reserves the range.
+        with shardkv.outside():
+            kv.put("a/1", "")  # The second run reserves the range.
         monkeypatch.setattr(RangeListing, "add", interrupt)
 
     with pytest.raises(error):
@@ -307,7 +312,8 @@ def test_many_listings_make_a_large_transaction(memory: shardkv.Store) -> None:
     def function(t: shardkv.Transaction) -> int:
         total = sum(len(t.list(f"{at}/")) for at in range(20))  # 20 checks in each of 64 shards
         if not total:
-            memory.put("17/x", "")
+            with shardkv.outside():
+                memory.put("17/x", "")
         t["total"] = str(total)
         return total
 
@@ -338,7 +344,8 @@ def test_pages_share_one_check(memory: shardkv.Store) -> None:
         while rows := t.list("{tag}", start=start, limit=1):
             total, start = total + 1, rows[0].key + b"\0"
         counts.append(total)
-        memory.delete("{tag}300")
+        with shardkv.outside():
+            memory.delete("{tag}300")
 
     memory.transact(count)
     assert counts == [600, 599]

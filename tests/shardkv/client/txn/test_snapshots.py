@@ -16,6 +16,7 @@ from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, V
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.leaders import Leaders
 from shardkv.client.txn.optimistic import Transaction
+from shardkv.client.txn.read_write_set import Attempt, ReadWriteSet
 from shardkv.client.txn.snapshots import IncompleteReason, read_in_one_frame
 from shardkv.protocol.kv import FailureReason, Leader, Reply, Status, decode_frame, encode_reply
 from shardkv.types import LOCKED, Answer, Code, KeyVersion, Row
@@ -120,10 +121,11 @@ def test_a_key_that_is_read_twice_at_once_has_one_value() -> None:
                 await asyncio.sleep(pause)
                 return row(version)
 
-            transaction = Transaction(SimpleNamespace(get_row=slowly), SimpleNamespace(remaining=9))
+            store, attempt = SimpleNamespace(get_row=slowly, _internals=None), Attempt(iter(()))
+            transaction = Transaction(store, SimpleNamespace(remaining=9), ReadWriteSet(attempt))
             both = await asyncio.gather(transaction["a"], transaction["a"])
 
-            ((key, version),) = transaction.notes.checks
+            ((key, (_, version)),) = attempt.rows.items()
             assert both == [b"%d" % version] * 2 and key == b"a"  # type: ignore[str-bytes-safe]
 
         run(main(), seed=1)
