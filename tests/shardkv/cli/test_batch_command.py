@@ -166,7 +166,7 @@ LARGE = {
     "bytes in one shard": (SPREAD + puts(3, size=MIB // 3), None),
     "failed condition": ([*SPREAD, *puts(128), Put(b"{u}", b"", 7)], VersionMismatch),
     "too many writes to one key": (SPREAD + puts(1) * 513, InvalidArgument),
-    "value fills a batch": (SPREAD + puts(1, size=MIB), InvalidArgument),
+    "value fills a batch": (SPREAD + puts(1, size=MIB), None),
     "value too long": (SPREAD + puts(1, size=MIB + 1), InvalidArgument),
     "reserved value": ([*SPREAD, Put(b"{u}", HEAD)], InvalidArgument),
 }

@@ -9,7 +9,7 @@ import pytest
 import shardkv
 from shardkv.client.indexes import builds
 from shardkv.client.indexes.reports import measure_indexes
-from shardkv.client.internals import ClientInternals
+from shardkv.client.indexes.unique import UniqueWriter
 from shardkv.protocol.access import Identity
 from shardkv.protocol.index_advice import create_call, drop_command
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
@@ -211,17 +211,17 @@ def test_only_records_travel_and_an_import_verifies_them_in_batches(
     cli.run("delete --prefix user/")
     cli.wait(asyncio.sleep(10))  # Bulk writes wait until the controller has the feature level.
     cli.wait(cli.kv._internals.engine.network.view(True, False))
-    verified, write_unique = [], ClientInternals.write_unique
+    verified, commit = [], UniqueWriter._commit
 
-    def counted(self, rejection, checks, writes, *more):
+    def counted(self, writes, found):
         verified.append(len(writes))
-        return write_unique(self, rejection, checks, writes, *more)
+        return commit(self, writes, found)
 
-    monkeypatch.setattr(ClientInternals, "write_unique", counted)
+    monkeypatch.setattr(UniqueWriter, "_commit", counted)
 
     cli.run(f"import {tmp_path}/all/keys.jsonl")
 
-    assert len(verified) <= 2, "one transaction for each group"
+    assert 0 < len(verified) <= 2, "one transaction for each group"
     assert cli.wait(cli.users.where(email="3@example.org").first())[0] == "u3"
     with pytest.raises(shardkv.UniqueViolation):
         cli.wait(cli.users.put("other", USERS["u3"]))

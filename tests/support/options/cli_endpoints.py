@@ -61,7 +61,7 @@ def endpoints() -> Iterator[Endpoint]:
             if (name, operation) == ("snapshot", "list"):
                 options = {option: to for option, to in options.items() if to != "key"}
             yield Endpoint(f"cli {name}", operation, options, send, variant)
-            if name in ("put", "append", "delete", "expire", "persist"):  # See `fenced_by_env.py`.
+            if name in ("put", "append", "delete", "expire", "persist"):
                 kept = {
                     k: v
                     for k, v in options.items()
