@@ -89,12 +89,13 @@ def find_wrong_result(query: Query, states: Sequence[Records]) -> str:
 
 
 def find_false_violation(
-    error: UniqueViolation, written: Records, states: Sequence[Records]
+    error: UniqueViolation, written: Records, states: Sequence[Records], appended: bytes = b""
 ) -> str:
     """Describe why an error is not justified, or return "".
 
     Args:
         written: The writes of the call. If there are none, it tried to create an index.
+        appended: What the call appended to the error's key instead.
     """
 
     def value_of(records: Records, key: bytes) -> list[object]:
@@ -102,6 +103,8 @@ def find_false_violation(
 
     for state in states:
         records = {**state, **written}
+        if appended:
+            records[error.key] = (state.get(error.key) or b"") + appended
         value = value_of(records, error.key)
         is_shared = value == value_of(records, error.holder)
         if is_shared and None not in value and error.key != error.holder:

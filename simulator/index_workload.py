@@ -75,6 +75,7 @@ class _Call:
     first_state: int
     written: dict[bytes, bytes | None] = field(default_factory=dict)
     queries: list[Query] = field(default_factory=list)
+    appended: bytes = b""
     records_made: int = 0
 
     def keys(self, count: int) -> list[bytes]:
@@ -232,7 +233,7 @@ class IndexWorkload:
             alone = {error.key: written[error.key]}
             if not index_history.find_false_violation(error, alone, states):
                 return
-        if wrong := index_history.find_false_violation(error, written, states):
+        if wrong := index_history.find_false_violation(error, written, states, call.appended):
             raise InvariantBroken("X14", f"{call.kind} {call.name}: {wrong}")
 
     def _check_success(self, call: _Call) -> None:
@@ -264,7 +265,8 @@ class IndexWorkload:
                 await clerk.put(key, call.record(key), idempotency_key=call.name, timeout=seconds)
             case "append":  # White space keeps a document valid, and makes the write unique.
                 blanks = f"{rng.getrandbits(40):b}".replace("0", " ").replace("1", "\t")
-                await clerk.append(key, rng.choice(("", "}")) + blanks, timeout=seconds)
+                call.appended = (rng.choice(("", "}")) + blanks).encode()
+                await clerk.append(key, call.appended, timeout=seconds)
             case "delete":
                 await clerk.delete(key, timeout=seconds)
             case "delete prefix":

@@ -18,7 +18,7 @@ value has a *guard*, one of 65,536 rows chosen by its hash, which orders the wri
 - **U7.** The shard records its rejection in the session, so a delayed duplicate of the rejected
   write is never applied.
 - **U8.** The value that an append leaves is computed from a read of its key, whose version the
-  transaction checks like that of a guard.
+  transaction checks like that of a guard. A violation counts only if the key is still unchanged.
 """
 
 import asyncio
@@ -78,11 +78,13 @@ class _Verification(NamedTuple):
     Attributes:
         indexes: The heads of the indexes in which they were looked up.
         violations: The error of each key whose value is taken.
+        appended: The rows from which the values of appends were computed.
         checks: With `writes`, the updates of the guards for all other keys (U2, U8).
     """
 
     indexes: tuple[bytes, ...]
     violations: dict[bytes, UniqueViolation]
+    appended: dict[bytes, Row]
     checks: list[Check]
     writes: list[BatchWrite]
 
@@ -108,6 +110,8 @@ class UniqueWriter:
         async def attempt() -> Written | None:
             found = await self._verify(is_atomic=True)
             for violation in found.violations.values():
+                if await self._read_rows(list(found.appended)) != found.appended:
+                    return None  # U8
                 if self._request.idempotency_key is not None:
                     with suppress(UniqueCheckNeeded):  # A concurrent retry may have been applied.
                         return await self._client.send_write(self._request, self._seconds)
@@ -216,12 +220,15 @@ class UniqueWriter:
         heads = tuple([index.head for index in indexes])
         checks, writes = guard_updates(guards, added)
         checks += [Check(CheckKind.VERSION, key, row.version) for key, row in appended.items()]
-        return _Verification(heads, violations, checks, writes)
+        return _Verification(heads, violations, appended, checks, writes)
 
     async def _read_appended(self, prefixes: tuple[bytes, ...]) -> dict[bytes, Row]:
         """Return the rows of the records that are appended to (U8)."""
         keys = [each.key for each in self._writes if _is_append(each)]
         records = [key for key in dict.fromkeys(keys) if key.startswith(prefixes)]
+        return await self._read_rows(records)
+
+    async def _read_rows(self, records: list[bytes]) -> dict[bytes, Row]:
         rows = await get_rows(self._client.engine, records, self._seconds, accepts_files=True)
         return dict(zip(records, rows, strict=True))
 

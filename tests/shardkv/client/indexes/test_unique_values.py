@@ -4,6 +4,7 @@ import asyncio
 import json
 import pickle
 from collections import Counter
+from contextlib import nullcontext
 from random import Random
 
 import pytest
@@ -84,21 +85,22 @@ def test_every_kind_of_write_gets_a_free_value_but_not_a_taken_one(kv, write):
         kv.put("user/bob", user("eve@x"))
 
 
+@pytest.mark.parametrize(("before", "after"), [("eve@x", "ada@x"), ("ada@x", "eve@x")])
 @in_virtual_time
-async def test_an_append_is_verified_again_if_its_record_has_changed(monkeypatch):
+async def test_an_append_is_verified_again_if_its_record_has_changed(before, after, monkeypatch):
     async def change_the_record(*arguments):
         monkeypatch.undo()
-        await kv.put("user/eve", user("ada@x").removesuffix("}"))
+        await kv.put("user/eve", user(after).removesuffix("}"))
         return await guards.read_guards(*arguments)
 
     async with one_node(1) as node:
         kv = node.kv
         await kv.put("user/ada", user("ada@x"))
         await kv.view("user/").create_index("email", unique=True)
-        await kv.put("user/eve", user("eve@x").removesuffix("}"))
+        await kv.put("user/eve", user(before).removesuffix("}"))
         monkeypatch.setattr(unique, "read_guards", change_the_record)
 
-        with pytest.raises(UniqueViolation):
+        with pytest.raises(UniqueViolation) if after == "ada@x" else nullcontext():
             await kv.append("user/eve", "}")
 
 
