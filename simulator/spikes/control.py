@@ -11,6 +11,7 @@ from labrpc.errors import RpcError
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
 from shardkv.client.clerk import Clerk
+from shardkv.client.scope import outside
 from shardkv.protocol.admin import STATUS, Empty, encode
 from simulator.cluster import SimCluster
 from simulator.operator import REQUEST_SECONDS
@@ -58,7 +59,8 @@ class Holder:
         self._lease = clerk.lease(TTL)
 
     async def acquire(self) -> None:
-        self._held = await self._lock.acquire()
+        with outside():  # The lock must not fence the spike's writes.
+            self._held = await self._lock.acquire()
         await self._lease.__aenter__()
         await self._lease.put(self._key, "yes")
 

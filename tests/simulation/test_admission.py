@@ -8,6 +8,7 @@ from unittest.mock import patch
 import msgpack
 import pytest
 
+import shardkv
 from labrpc.admission.limit import COST_MAX
 from labrpc.admission.time_slice import Shed, TimeSlice
 from labrpc.calls import CALLER, Caller
@@ -131,7 +132,8 @@ def test_locks_and_leases_are_renewed_and_released_while_nothing_else_is_admitte
     monkeypatch.setattr(shared_state, "OPERATIONS_MAX", 600)
 
     async def scenario(scene, kv):
-        held = await kv.lock("name", ttl=5).acquire()
+        with shardkv.outside():
+            held = await kv.lock("name", ttl=5).acquire()
         async with kv.lease(ttl=5) as lease:
             await lease.put("leased", "")
             with scene.full_queues():

@@ -183,7 +183,7 @@ def test_a_transaction_above_a_limit_is_rejected_before_it_is_sent() -> None:
             await clerk.txn([], [Put(f"k{number}", value) for number in range(28)])
         with pytest.raises(TransactionCount, match="1 to 512 checks and writes for one key"):
             await clerk.txn([], [Add("k", 1)] * 513)
-        with pytest.raises(TransactionTooLong, match=f"{960 * KIB} bytes for one key"):
+        with pytest.raises(TransactionTooLong, match=f"{1028 * KIB} bytes for one key"):
             await clerk.txn([], [Put("k", value)] * 2)
         assert not [probe for probe in cluster.observer.probes if probe.startswith("prepare")]
         await clerk.txn([], [Put(f"{{tag}}{number}", value) for number in range(3)])

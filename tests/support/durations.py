@@ -40,7 +40,8 @@ def calls(kv, stack, duration):
     view = kv.view("v/", codec="bytes")
     indexed = kv.view("indexed/")
     indexed.create_index("queried")
-    held = stack.enter_context(kv.lock("held"))
+    with shardkv.outside():
+        held = stack.enter_context(kv.lock("held"))
     owners = {
         "Store": kv,
         "View": view,

@@ -24,7 +24,9 @@ def test_teams(shardkv_sim):
         users = kv.view("user/")
         def join(t):
             users.within(t).where(team="web").first()
-            if not users.where(team="core"):
+            with shardkv.unchecked_reads():
+                is_free = not users.where(team="core")
+            if is_free:
                 users.within(t)["ada"] = {"email": "ada@x", "team": "core"}
         kv.transact(join, timeout=200)
 
@@ -96,5 +98,4 @@ def test_a_failure_shows_queries_and_their_records_but_no_rows_of_indexes(tmp_pa
     assert "bool(kv.view('user/').where(team='core')) -> False" in output
     assert "aiter(kv.view('user/').where(team='core')) -> []" in output
     assert "kv.view('user/').where(team='core').keys() -> ['ada', 'bob']" in output
-    assert "Unchecked reads in transaction functions: test_teams.py:13\n" in output
     assert "\\x" not in output
