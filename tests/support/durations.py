@@ -40,8 +40,7 @@ def calls(kv, stack, duration):
     view = kv.view("v/", codec="bytes")
     indexed = kv.view("indexed/")
     indexed.create_index("queried")
-    with shardkv.outside():
-        held = stack.enter_context(kv.lock("held"))
+    held = stack.enter_context(kv.lock("held"))
     owners = {
         "Store": kv,
         "View": view,
@@ -101,7 +100,8 @@ def foreign_errors(kv, duration):
         assert len(made) > 90
         for name, call in made:
             try:
-                call()
+                with shardkv.outside():  # Only the calls of `HeldLock` are to be fenced.
+                    call()
             except shardkv.ShardKVError as error:
                 assert len(str(error)) < 300, name
             except FileNotFoundError:
