@@ -104,7 +104,7 @@ def test_with_mutual_tls_and_a_limited_user_whose_token_is_replaced(tmp_path: Pa
         protect(cluster, **env)
         token = add_user(cluster, "web", "--write", "web/", **env)
         with shardkv.connect(cluster.endpoints, tls=client, token=token) as kv:
-            compare(kv, PLAIN + WITH_TTL + TRANSACTIONS, OTHERS)
+            compare(kv, PLAIN + WITH_TTL, TRANSACTIONS + OTHERS)
 
             as_ops(cluster, "user", "remove", "web", **env)
             with pytest.raises(Unauthenticated):
@@ -119,4 +119,7 @@ def test_with_a_node_of_an_earlier_release(tmp_path: Path, release: str) -> None
     settings = {"PYTHONPATH": version_of(release, tmp_path / "old")[-1]}
     one_node = running(tmp_path / "c", nodes=1, replicas=1, shards=1, settings=settings)
     with one_node as cluster, shardkv.connect(cluster.endpoints) as kv:
-        compare(kv, PLAIN if release == FIRST else PLAIN + WITH_TTL[:3] + TRANSACTIONS, [])
+        if release == FIRST:
+            compare(kv, PLAIN, [])
+        else:
+            compare(kv, PLAIN + WITH_TTL[:3], TRANSACTIONS)
