@@ -247,7 +247,8 @@ def signals(worker: Worker) -> None:
             raise Interrupt if draw < 0.25 or frame.f_code.co_name == "_write_to_self" else Alarm
         if caller.calls % 16 == 8 and nested_in != caller.calls and draw < 0.5:
             is_handling, nested_in = True, caller.calls
-            nested.step()
+            with shardkv.outside():  # The call would join an interrupted transaction function.
+                nested.step()
             is_handling = False
 
     def unraisable(lost: Any) -> None:
