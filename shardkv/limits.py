@@ -34,8 +34,8 @@ TRANSACTION_BYTES_MAX: Final = 960 * KIB
 """Maximum total size of the keys and values in one command of a transaction."""
 IDEMPOTENT_BYTES_MAX: Final = BATCH_BYTES_MAX + 256 * KIB
 """The same for a `Commit` of format 9, which holds any batch along with its checks and guards."""
-FENCED_KEY_BYTES_MAX: Final = VALUE_BYTES_MAX + KEY_BYTES_MAX
-"""Maximum size of a fenced transaction's operations on one key, so that any `put` can be fenced."""
+TRANSACTION_KEY_BYTES_MAX: Final = VALUE_BYTES_MAX + KEY_BYTES_MAX
+"""Maximum size of a transaction's operations on one key, so that any `put` fits in one."""
 LARGE_TRANSACTION_OPERATIONS_MAX: Final = 32_768
 LARGE_TRANSACTION_BYTES_MAX: Final = 16 * MIB
 """Limits on a transaction that takes several commands (`shardkv/client/txn/large.py`).

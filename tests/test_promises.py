@@ -78,7 +78,7 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         "a transaction": f"1 to {limits.LARGE_TRANSACTION_OPERATIONS_MAX:,} checks and writes; "
         f"{limits.LARGE_TRANSACTION_BYTES_MAX // limits.MIB} MiB of keys and values. For one key, "
         f"{limits.TRANSACTION_OPERATIONS_MAX} and "
-        f"{limits.FENCED_KEY_BYTES_MAX // limits.KIB:,} KiB",
+        f"{limits.TRANSACTION_KEY_BYTES_MAX // limits.KIB:,} KiB",
         "ranges": f"{limits.RANGE_KEYS_MAX:,} keys; {limits.RANGE_BYTES_MAX // limits.MIB} MiB",
         "a snapshot of keys": f"{limits.TRANSACTION_OPERATIONS_MAX} keys of "
         f"{limits.TRANSACTION_BYTES_MAX // limits.KIB} KiB, or {limits.RANGE_KEYS_MAX:,} keys; "

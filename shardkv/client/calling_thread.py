@@ -57,6 +57,7 @@ from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.client.txn.optimistic import read_any_row, reject_file_head
 from shardkv.client.txn.transaction import (
+    Replan,
     TransactionPending,
     translate_rejection,
 )
@@ -72,7 +73,7 @@ from shardkv.client.write_plan import (
 )
 from shardkv.client.writer import retry_unique, seconds_left
 from shardkv.consistency import Consistency, reading
-from shardkv.errors import OF_A_TRANSACTION, ShardKVError, UniqueCheckNeeded, error_of
+from shardkv.errors import OF_A_TRANSACTION, CheckFailed, ShardKVError, UniqueCheckNeeded, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.types import Answer, Code, Keep, KeyVersion, Row
@@ -83,6 +84,7 @@ if TYPE_CHECKING:
     from labrpc.grpc.client.blocking_pool import BlockingPool
     from shardkv.client.blocking_lists import BlockingLists, FetchPages
     from shardkv.client.listing import ListPage
+    from shardkv.client.txn.transactions import Transactions
 
 THREADS_MAX: Final = 8
 """While more threads than this are in a call, all of them use the engine.
@@ -147,7 +149,7 @@ class CallingThread:
         self._unsent: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.cancel()
         self._lists: BlockingLists | None = None
-        self._transaction_engines: dict[str, Operations] = {}  # By RPC method.
+        self._transaction_engines: dict[str, Transactions] = {}  # By RPC method.
 
     @property
     def lists(self) -> "BlockingLists":
@@ -286,12 +288,14 @@ class CallingThread:
         """Plan and execute the write of one key, as `writer.write` does."""
         client = self._client
         try:
+            is_sure = True
             if caller_scopes():
                 request = request._replace(fences=fences_of(client))
                 if (transaction := current_transaction(client, is_read=False)) is not None:
                     return transaction._write(plan_write(request, is_joined=True).request)
+                is_sure = all(fence.sure for fence in request.fences)
             plan = plan_write(request)
-            if request.fences or plan.waits_for_replicas or plan.route is _HINTED:
+            if not is_sure or plan.waits_for_replicas or plan.route is _HINTED:
                 return self._on_loop(client.write, request, timeout)
             started = monotonic()
             try:
@@ -304,19 +308,24 @@ class CallingThread:
             raise
 
     def _send(self, plan: WritePlan, timeout: float | None) -> Written:
-        """Send a plan of one shard. It needs two-phase commit only if it is large."""
+        """Send a plan as one command, or else have the event loop send it."""
         pending = to_pending(plan, self._unsent, self._client.new_ticket)
         if not isinstance(pending, TransactionPending):
             written = Written((self._run(self._engine, pending, timeout),))
-        elif pending.is_large:
-            return self._on_loop(self._client.send_write, plan.request, timeout)
         else:
-            written = Written(*self._run(self._engine_for(pending.method), pending, timeout))
+            engine, started = self._engine_for(pending.method), monotonic()
+            if pending.is_large or engine.is_known_cross_group(pending):
+                return self._on_loop(self._client.send_write, plan.request, timeout)
+            try:
+                written = Written(*self._run(engine, pending, timeout))
+            except (Replan, CheckFailed):  # Nothing was applied. The check is that of a lost lock.
+                seconds = seconds_left(self._client, timeout, monotonic() - started)
+                return self._on_loop(self._client.send_write, plan.request, seconds)
         is_delete = pending.op is _DELETE
         self._hints.record_write(pending.key, KeyVersion(written.versions[0]), is_delete)
         return written
 
-    def _engine_for(self, method: str) -> Operations:
+    def _engine_for(self, method: str) -> "Transactions":
         if method not in self._transaction_engines:
             self._transaction_engines[method] = self._on_loop(self._new_engine, method)
         return self._transaction_engines[method]
@@ -450,7 +459,7 @@ class CallingThread:
 
     # On the event loop
 
-    async def _new_engine(self, method: str) -> Operations:
+    async def _new_engine(self, method: str) -> "Transactions":
         return self._client.transaction_engine(method)
 
     async def _new_lists(self) -> "BlockingLists":

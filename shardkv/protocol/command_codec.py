@@ -32,12 +32,12 @@ from shardkv.limits import (
     CHUNK_BYTES_MAX,
     DETAILS_MAX,
     EXPIRE_SESSIONS_MAX,
-    FENCED_KEY_BYTES_MAX,
     INTEGER_MAX,
     KEY_BYTES_MAX,
     KEY_BYTES_MIN,
     KIB,
     SLOTS,
+    TRANSACTION_KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
 from shardkv.protocol import (
@@ -101,7 +101,7 @@ NEWEST_FORMAT: Final = transaction_codec.IDEMPOTENT_FORMAT
 """The newest command format that this version can read, and so its highest feature level."""
 _ROW_KEY_BYTES_MAX: Final = KEY_BYTES_MAX + 16  # a row key within a shard: a kind and a key
 _ROW_BYTES_MAX: Final = VALUE_BYTES_MAX + 64  # a value and its header (`statemachine/rows.py`)
-_PIECE_ROW_BYTES_MAX: Final = FENCED_KEY_BYTES_MAX + 32 * KIB  # a prepared piece of format 7
+_PIECE_ROW_BYTES_MAX: Final = TRANSACTION_KEY_BYTES_MAX + 32 * KIB  # a prepared piece of format 7
 
 _idle_packers: Final[list[msgpack.Packer]] = []
 

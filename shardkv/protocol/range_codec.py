@@ -28,7 +28,6 @@ from typing import Any, Final
 
 from shardkv.errors import BadCommand, TransactionCount
 from shardkv.limits import (
-    FENCED_KEY_BYTES_MAX,
     IDEMPOTENT_BYTES_MAX,
     INDEX_PREFIX_BYTES_MAX,
     INDEX_STEP_KEYS_MAX,
@@ -37,6 +36,7 @@ from shardkv.limits import (
     RESERVED_RANGES_MAX,
     SLOTS,
     TRANSACTION_BYTES_MAX,
+    TRANSACTION_KEY_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
     VERIFIED_INDEXES_MAX,
 )
@@ -217,7 +217,7 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
     )
     home, home_session, home_seq, home_floor = expect_fields(txn, "transaction", 4)
     is_piece = _piece_flag(piece_flag)
-    length_max = FENCED_KEY_BYTES_MAX if is_piece else TRANSACTION_BYTES_MAX
+    length_max = TRANSACTION_KEY_BYTES_MAX if is_piece else TRANSACTION_BYTES_MAX
     (part,) = _decode_parts([[shard, checks, writes]], length_max)
     if home == shard and not is_piece:
         raise BadCommand(

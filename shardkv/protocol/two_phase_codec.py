@@ -17,7 +17,7 @@ Format 6 adds large transactions, whose pieces each obey the limits of any other
     [6, 30, ...]                               Prepare of one piece, with the fields of format 3
     [6, 31, home, session, seq, floor, [], [shard with pieces, ...], nil]                Commit
 
-Format 7 adds a piece of more than 960 KiB, which a fenced write of a full-size value needs:
+Format 7 adds a piece of more than 960 KiB, which a transaction with a full-size value needs:
 
     [7, 30, ...]                               Prepare of such a piece, with the same fields
 
@@ -30,11 +30,11 @@ from typing import Any, Final
 
 from shardkv.errors import BadCommand
 from shardkv.limits import (
-    FENCED_KEY_BYTES_MAX,
     OUTCOMES_MAX,
     SHARDS_MAX,
     SLOTS,
     TRANSACTION_BYTES_MAX,
+    TRANSACTION_KEY_BYTES_MAX,
 )
 from shardkv.protocol.commands import (
     Command,
@@ -83,7 +83,7 @@ def prepare_format(command: Prepare) -> int:
     if command.ticket:
         return TICKET_FORMAT
     if command.is_piece:
-        length = check_transaction((command.part,), length_max=FENCED_KEY_BYTES_MAX)
+        length = check_transaction((command.part,), length_max=TRANSACTION_KEY_BYTES_MAX)
         return OVERSIZE_FORMAT if length > TRANSACTION_BYTES_MAX else LARGE_FORMAT
     return FINE_TTL_FORMAT if needs_fine_grained_ttl(command.writes) else FORMAT
 
@@ -120,7 +120,7 @@ def _decode_prepare(fields: list[Any]) -> Prepare:
         numbers = shard, session, seq, floor, id_, home_floor
         return _new(Prepare, (*numbers, *plain[0][1:], is_piece, 0, ()))
     part = Participant(shard_id(shard), *checks_and_writes(checks, writes, FORMAT))
-    length_max = FENCED_KEY_BYTES_MAX if is_oversize else TRANSACTION_BYTES_MAX
+    length_max = TRANSACTION_KEY_BYTES_MAX if is_oversize else TRANSACTION_BYTES_MAX
     length = check_transaction((part,), length_max=length_max)
     if is_oversize and length <= TRANSACTION_BYTES_MAX:
         raise BadCommand(f"a Prepare of {length} bytes must not be encoded in format {fields[0]}")

@@ -71,6 +71,12 @@ async def lock(kv: Clerk) -> None:
         pass
 
 
+async def fenced_puts(on: Setting, key: str) -> None:
+    async with on.kv.lock(on.key):
+        for _ in range(TIMES):
+            await on.kv.put(key, VALUE)
+
+
 async def contended_locks(on: Setting) -> None:
     await asyncio.gather(*map(lock, on.clients))
 
@@ -163,6 +169,8 @@ CLUSTER: dict[str, Workload] = {
     "snapshot across groups": _repeated(lambda on: on.kv.snapshot([on.key, on.far])),
     "lock and release": _repeated(lambda on: lock(on.kv)),
     "lock and release by 5 clients": Workload(contended_locks, 10, clients=5),
+    f"{TIMES} puts under a lock of their group": Workload(lambda on: fenced_puts(on, on.near)),
+    f"{TIMES} puts under a lock of another group": Workload(lambda on: fenced_puts(on, on.far)),
     "lease with one key": _repeated(lease),
     f"watch {TIMES} puts": Workload(watched_puts),
     "list 10 keys": Workload(lambda on: listing(on.kv, "many/000", 10), 20, fill),

@@ -24,9 +24,9 @@ from shardkv.client.txn.coordinator import (
     ScheduleForget,
 )
 from shardkv.client.txn.snapshots import IncompleteReason
-from shardkv.client.txn.transaction import ShardPart, TransactionPending, WriteResults
+from shardkv.client.txn.transaction import Replan, ShardPart, TransactionPending, WriteResults
 from shardkv.client.txn.transaction_runner import ControlOperations
-from shardkv.client.txn.transactions import Replan, Transactions
+from shardkv.client.txn.transactions import Transactions
 from shardkv.group.server.abandoned_transactions import TransactionResolver
 from shardkv.group.statemachine import execution, transactions, two_phase_commit
 from shardkv.group.statemachine.change_log import ChangeTrackingRows

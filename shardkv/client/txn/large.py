@@ -34,10 +34,10 @@ from shardkv.client.txn.snapshots import WaitingCoordinator
 from shardkv.client.txn.transaction import ShardPart, Write, WriteResults
 from shardkv.errors import ShardKVError, TransactionCount, TransactionTooLong, Unavailable
 from shardkv.limits import (
-    FENCED_KEY_BYTES_MAX,
     LARGE_TRANSACTION_BYTES_MAX,
     MIB,
     TRANSACTION_BYTES_MAX,
+    TRANSACTION_KEY_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
 )
 from shardkv.protocol.commands import BatchWrite, Check, Participant, TransactionId, operand_bytes
@@ -91,8 +91,8 @@ def split_into_pieces(share: ShardPart) -> list[ShardPart]:
     for count, length in weights.values():
         if count > TRANSACTION_OPERATIONS_MAX:
             raise TransactionCount(count, scope=_ONE_KEY)
-        if length > FENCED_KEY_BYTES_MAX:
-            raise TransactionTooLong(length, limit=FENCED_KEY_BYTES_MAX, scope=_ONE_KEY)
+        if length > TRANSACTION_KEY_BYTES_MAX:
+            raise TransactionTooLong(length, limit=TRANSACTION_KEY_BYTES_MAX, scope=_ONE_KEY)
     keys = list(weights)
     runs = _partition(weights.values(), PIECE_OPERATIONS, TRANSACTION_BYTES_MAX)
     piece_of = {key: at for at, (start, end) in enumerate(runs) for key in keys[start:end]}

@@ -15,6 +15,7 @@ from itertools import accumulate
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from labrpc.calls import CONTROL
+from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.engine.arguments import (
@@ -163,6 +164,11 @@ def translate_rejection(shares: Iterable[ShardPart], answer: Answer) -> Answer:
 
 
 Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep
+
+
+@mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
+class Replan(ShardKVError):
+    """The single command was not applied and never will be, so a coordinator may take over."""
 
 
 class TransactionPending(Pending):

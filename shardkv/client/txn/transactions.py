@@ -33,6 +33,7 @@ from shardkv.client.txn.snapshots import HOME_LOCK_SECONDS, LockedSnapshot, Read
 from shardkv.client.txn.transaction import (
     ChunkPending,
     ControlPending,
+    Replan,
     TransactionPending,
     translate_rejection,
 )
@@ -41,7 +42,6 @@ from shardkv.client.txn.transaction_runner import ControlOperations, Transaction
 from shardkv.errors import (
     CheckFailed,
     OutcomeUnknown,
-    ShardKVError,
     Unavailable,
     error_of,
 )
@@ -49,11 +49,6 @@ from shardkv.protocol.commands import IndexStep, Reserve, ResolveOutcome
 from shardkv.protocol.kv import KV_3, LEVELS, Result
 from shardkv.transactions import TxnResult
 from shardkv.types import LOCKED, Answer, Code, Row
-
-
-@mypyc_attr(native_class=False)  # A native class would overwrite fields of its interpreted base.
-class Replan(ShardKVError):
-    """The single command was not applied and never will be, so a coordinator may take over."""
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -81,7 +76,7 @@ class Transactions(Operations):
         if pending.is_large:
             return await self.transact_large(pending, timeout, None)
         seconds = self.resolve_timeout(timeout)
-        if not self._is_known_cross_group(pending) or not seconds > 0:
+        if not self.is_known_cross_group(pending) or not seconds > 0:
             try:
                 done: TxnResult = await self.run(pending, timeout)
             except Replan:
@@ -278,8 +273,8 @@ class Transactions(Operations):
             if type(pending) is ChunkPending and len(pending.parts) > 1:
                 self._replan(pending)  # The keys of its other shards need not wait.
 
-    def _is_known_cross_group(self, pending: TransactionPending) -> bool:
-        """Return whether the keys are known to span groups."""
+    def is_known_cross_group(self, pending: TransactionPending) -> bool:
+        """Return whether the keys are known to span groups. Thread-safe."""
         if self._closed or self._cluster_view.routing is None or self.config is None:
             return False
         pending.shard = pending.locate_shard(self._cluster_view.routing)

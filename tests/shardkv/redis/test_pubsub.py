@@ -135,6 +135,7 @@ async def test_limits_are_enforced_and_slow_subscribers_are_disconnected(world: 
     assert (await client.ask(["PSUBSCRIBE", "?" * 2000])).startswith("ERR pattern is limited")
     patterns = [f"p{at}*" for at in range(pubsub.PATTERNS_MAX + 1)]
     assert (await client.ask(["PSUBSCRIBE", *patterns])).startswith("ERR too many subscriptions")
+    assert await client.ask(["PUBLISH", "unheard", "x" * (VALUE_BYTES_MAX - 100)]) == 0
     assert (await client.ask(["PUBLISH", "a", "x" * VALUE_BYTES_MAX])).startswith(
         "ERR value too long"
     )
