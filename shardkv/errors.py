@@ -190,7 +190,10 @@ class VersionOutOfRange(InvalidArgument):
     """
 
     def __init__(self, version: int) -> None:
-        super().__init__(f"if_version must be 0 (absent) to {INTEGER_MAX}, not {version}")
+        text = f"if_version must be 0 (absent) to {INTEGER_MAX}, not {version}"
+        if version < -(2**32):
+            text += "; the version of a write in a transaction is valid only in that transaction"
+        super().__init__(text)
         self.version = version
 
 

@@ -23,7 +23,7 @@ import asyncio
 import hashlib
 import math
 from bisect import bisect
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from operator import itemgetter
 from typing import ClassVar, Final, NamedTuple
 
@@ -611,9 +611,15 @@ class Lists:
         return sorted({routing(key) for key in keys})
 
     async def rows(
-        self, selection: Selection, after: bytes | None, limit: int | None, arguments: ReadArguments
+        self,
+        selection: Selection,
+        after: bytes | None,
+        limit: int | None,
+        arguments: ReadArguments,
+        on_start: Callable[[], object] = int,
     ) -> AsyncIterator[ListEntry]:
-        """See `Clerk.list`."""
+        """See `Clerk.list`. `on_start` is called when the first row is requested."""
+        on_start()
         _check_prefix(selection.prefix)
         check_position(after, limit)
         async for chunk in self.chunks(selection, self.options(selection, arguments), after, limit):

@@ -1,9 +1,9 @@
 """Carries scopes (`scope.py`) to the code that a context variable does not reach by itself.
 
 **Work that a block starts belongs to it.** Python copies the context for a task, but not for a
-thread, a pool's job or a greenlet, and offers no hook for the first two. The first transaction or
-lock of a blocking client therefore wraps `Thread.start` and `ThreadPoolExecutor.submit`, as tracing
-libraries do. Outside a scope, the wrappers only forward the call.
+thread, a pool's job, its callback or a greenlet, and offers a hook only for the last. The first
+transaction or lock therefore wraps the methods that start them, as tracing libraries do. Outside a
+scope, the wrappers only forward the call.
 
 **A lock belongs to the code for which it was entered.** A framework may enter a `with` block in a
 copy of its caller's context, and discard the copy while the lock is held. `attach_lock` finds that
@@ -63,6 +63,7 @@ def pass_scopes_to_new_work() -> None:
     """Install the hooks, unless they are in place. Another library may have replaced them."""
     _wrap(threading.Thread, "start", _start_thread)
     _wrap(ThreadPoolExecutor, "submit", _submit_job)
+    _wrap(Future, "add_done_callback", _add_callback)
     if (gevent := sys.modules.get("gevent")) is not None:
         gevent.Greenlet.add_spawn_callback(_start_greenlet)  # It keeps each callback once.
 
@@ -74,7 +75,9 @@ def _wrap(owner: type, name: str, hook: Callable[..., Any]) -> None:
 
     @wraps(method)
     def wrapper(*arguments: Any, **options: Any) -> Any:
-        if scopes := caller_scopes():
+        if _entered.runners:
+            _adopt_own_locks()
+        if scopes := current_scopes():
             return hook(scopes, method, *arguments, **options)
         return method(*arguments, **options)
 
@@ -104,6 +107,12 @@ def _submit_job(
 ) -> Any:
     with Outside():  # A worker that starts for this job will also run unrelated ones.
         return submit(pool, partial(_run_in, scopes, job), *arguments, **options)
+
+
+def _add_callback(
+    scopes: tuple[Scope, ...], add: Callable[..., None], job: "Future[Any]", fn: Callable[..., Any]
+) -> None:
+    add(job, fn if _futures_in(fn) else partial(_run_in, scopes, fn))  # See `_chained_future`.
 
 
 def _start_greenlet(greenlet: Any) -> None:
@@ -152,8 +161,13 @@ def _adopt_own_locks() -> None:
     if scopes and isinstance(scopes[0], Outside):
         return
     for scope, entered_by in _entered.runners.copy().items():
-        if entered_by is runner and scope.applies and scope.fence not in fences_of(scope.client):
-            LockScope(scope.client, scope.fence).enter()
+        is_held = not scope.fence._released
+        if entered_by is runner and is_held and scope.fence not in fences_of(scope.client):
+            _adopt(scope)
+
+
+def _adopt(scope: LockScope) -> None:
+    LockScope(scope.client, scope.fence, ends_with_release=True).enter()
 
 
 def _runner() -> object:
@@ -198,7 +212,7 @@ def _enter_for_waiters(awaited: "asyncio.Future[Any]", scope: LockScope) -> None
     """Enter a lock in the context of each task that a future will resume."""
     for callback, context in awaited._callbacks or ():
         if isinstance(getattr(callback, "__self__", None), asyncio.Task):
-            context.run(LockScope(scope.client, scope.fence).enter)
+            context.run(_adopt, scope)
         for future in _futures_in(callback):  # For example, that of `asyncio.wait`.
             if future is not awaited:
                 _enter_for_waiters(future, scope)

@@ -9,6 +9,7 @@ parent has changed what it read is not merged, and runs again.
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import count
 from typing import Any, Final
 
 from shardkv.client.engine.read_session import ReadSession
@@ -26,6 +27,8 @@ FINISHED: Final = (
     "the tasks and threads that it starts, or start them in a `with shardkv.outside():` block"
 )
 _DELETED: Final = Row(None, KeyVersion(0))
+next_moment: Final = count().__next__
+"""Returns increasing numbers, which tell whether an iterator is older than an attempt."""
 
 
 class Attempt:
@@ -41,6 +44,7 @@ class Attempt:
     """
 
     def __init__(self, versions: Iterator[int], *, is_rerun: bool = False) -> None:
+        self.began = next_moment()
         self.versions = versions
         self.is_rerun = is_rerun
         self.rows: dict[bytes, Row] = {}

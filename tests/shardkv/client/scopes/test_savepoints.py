@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from contextlib import contextmanager
 
 import pytest
 
@@ -326,7 +327,73 @@ def test_a_returned_lazy_expression_runs_in_the_transaction(lazily):
         assert list(sums) == [1, 2, 1]
 
 
+ITERATORS = {
+    "list": lambda kv: kv.list("job/"),
+    "scan": lambda kv: kv.view("job/").scan(),
+    "query": lambda kv: kv.view("job/").where(worker=None).items(),
+}
+
+
+@pytest.mark.parametrize("name", ITERATORS)
+@on_both_clients
+async def test_an_iterator_from_before_the_transaction_is_refused(kv, name):
+    await done(kv.view("job/").create_index("worker"))
+    await done(kv.put("job/1", '{"worker": null}'))
+    rows = ITERATORS[name](kv)
+
+    async def unchecked(t):
+        with shardkv.unchecked_reads():
+            rows = ITERATORS[name](kv)
+        return await done(rows)
+
+    with pytest.raises(InvalidArgument, match="created before the transaction"):
+        await transact(kv, lambda t: done(rows))
+    assert len(await transact(kv, unchecked)) == 1
+
+
 # Leaving a scope
+
+
+@pytest.mark.parametrize("block", [shardkv.outside, shardkv.unchecked_reads])
+@on_both_clients
+async def test_a_generator_cannot_take_its_consumer_out_of_a_scope(kv, block):
+    def rows():
+        with block():
+            yield "row"
+
+    async def async_rows():
+        with block():
+            yield "row"
+
+    async def function(t):
+        with pytest.raises(InvalidArgument, match="generator"):
+            next(rows())
+        with pytest.raises(InvalidArgument, match="generator"):
+            await anext(async_rows())
+        await done(kv.put("a", "1"))
+        with contextmanager(rows)():
+            assert await done(kv.get("a")) is None
+
+    await transact(kv, function)
+    assert list(rows()) == ["row"]
+
+
+@on_both_clients
+async def test_a_generator_that_ends_in_a_later_transaction_leaves_it_in_place(kv):
+    def rows():
+        with shardkv.outside():
+            yield "row"
+
+    async def function(t):
+        assert list(started) == []
+        await done(kv.put("a", "1"))
+        raise Rollback
+
+    started = rows()
+    next(started)
+    with pytest.raises(Rollback):
+        await transact(kv, function)
+    assert await contents(kv) == {}
 
 
 @on_both_clients
@@ -523,6 +590,17 @@ async def test_writes_are_plain_again_after_a_release(kv):
         await break_lock(kv)
     await done(kv.put("b", "1"))
     assert await contents(kv) == {"a": "1", "b": "1"}
+
+
+@on_both_clients
+async def test_a_file_that_is_closed_after_its_locks_block_is_not_published(kv):
+    async with locked(kv):
+        file = await entered(kv.files.open("report", "wb")).__aenter__()
+        await done(file.write(b"text"))
+
+    with pytest.raises(LockLost):
+        await done(file.close())
+    assert await contents(kv) == {}
 
 
 @on_both_clients

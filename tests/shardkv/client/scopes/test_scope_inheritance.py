@@ -169,6 +169,45 @@ async def test_acquire_fences_until_the_release():
         await kv.put("a", "2", if_version=0)
 
 
+@in_virtual_time
+async def test_an_early_release_does_not_free_the_blocks_tasks():
+    async with one_node(1) as node, node.kv.lock("lock") as held:
+        released = asyncio.Event()
+
+        async def work():
+            await released.wait()
+            await node.kv.put("late", "1")
+
+        worker = asyncio.create_task(work())
+        await held.release()
+        released.set()
+
+        await node.kv.put("own", "1")
+        with pytest.raises(LockLost):
+            await worker
+
+
+def test_an_executor_job_of_an_asyncio_client_is_fenced():
+    """A new process has no hooks from a blocking client."""
+    program = """
+import asyncio, shardkv
+
+async def main():
+    loop = asyncio.get_running_loop()
+    async with shardkv.aio.open(":memory:") as kv, kv.lock("job") as held:
+        held.interrupts(None)
+        await kv.delete(held.claim)
+        put = lambda: asyncio.run_coroutine_threadsafe(kv.put("late", "1"), loop).exception()
+        print(type(await loop.run_in_executor(None, put)).__name__)
+        await held.release()
+
+asyncio.run(main())
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+
+    assert done.stdout == "LockLost\n", done.stderr
+
+
 # Threads
 
 
@@ -267,6 +306,33 @@ def test_a_worker_that_started_in_a_scope_is_free_for_later_work(kv, scope):
             with kv.lock("lock"):
                 pool.submit(int).result()
         assert pool.submit(kv.put, "a", "1").result() > 0
+
+
+def test_an_early_release_does_not_free_the_blocks_threads(kv):
+    released = threading.Event()
+
+    def work():
+        released.wait()
+        return error_of(lambda: kv.put("late", "1"))
+
+    with ThreadPoolExecutor(1) as pool, kv.lock("lock") as held:
+        job = pool.submit(work)
+        held.release()
+        released.set()
+
+        kv.put("own", "1")
+        assert job.result() is LockLost
+
+
+def test_a_jobs_callback_is_fenced(kv):
+    may_end, errors = threading.Event(), []
+
+    with ThreadPoolExecutor(1) as pool, lost_lock(kv):
+        job = pool.submit(may_end.wait)
+        job.add_done_callback(lambda _: errors.append(error_of(lambda: kv.put("late", "1"))))
+        may_end.set()
+
+    assert errors == [LockLost]
 
 
 def test_an_older_thread_that_gets_work_from_a_queue_is_outside(kv):
