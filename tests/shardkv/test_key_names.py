@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 import pytest
 
+from shardkv import outside
 from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.recipes.lock_queue import claim_prefix
 from shardkv.client.siblings import keys_with_siblings
@@ -195,7 +196,9 @@ async def test_locks_leases_and_watches_accept_any_name(names):
             for name in lockable(names):
                 await stack.enter_async_context(kv.lock(name, wait=0, ttl=HOUR, value=name))
                 assert (await kv.holder(name)).value == name
-            await asyncio.gather(*[lease.put(name, b"") for name in names])
+            await lease.put(names[0], b"")
+            with outside():  # Each write would check hundreds of claims.
+                await asyncio.gather(*[lease.put(name, b"") for name in names[1:]])
 
             async with asyncio.timeout(10):
                 assert {(await anext(watch)).key for _ in names} == {*names}
