@@ -16,9 +16,11 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Executor, Future
+from contextlib import suppress
 from contextvars import Context
 from functools import partial, wraps
+from importlib import import_module
 from types import FrameType
 from typing import Any, Final
 
@@ -31,10 +33,12 @@ from shardkv.client.scope import (
     fences_of,
     set_scopes,
 )
+from shardkv.util.lazy_import import fork_safe
 
 CHAIN_SECONDS: Final = 1.0
 """How long a job of asyncio's pool waits for the loop to attach its future to the job's."""
 _POLL_SECONDS: Final = 0.001
+_POOLS: Final = "concurrent.futures.thread"
 
 
 class _EnteredLocks(threading.local):
@@ -62,7 +66,12 @@ def caller_scopes() -> tuple[Scope, ...]:
 def pass_scopes_to_new_work() -> None:
     """Install the hooks, unless they are in place. Another library may have replaced them."""
     _wrap(threading.Thread, "start", _start_thread)
-    _wrap(ThreadPoolExecutor, "submit", _submit_job)
+    if _POOLS not in sys.modules:
+        # The import fails once the main thread has ended, but no pool can be created then either.
+        with fork_safe(), suppress(RuntimeError):
+            import_module(_POOLS)
+    if (pool := getattr(sys.modules.get(_POOLS), "ThreadPoolExecutor", None)) is not None:
+        _wrap(pool, "submit", _submit_job)
     _wrap(Future, "add_done_callback", _add_callback)
     if (gevent := sys.modules.get("gevent")) is not None:
         gevent.Greenlet.add_spawn_callback(_start_greenlet)  # It keeps each callback once.
@@ -99,7 +108,7 @@ def _start_thread(
 def _submit_job(
     scopes: tuple[Scope, ...],
     submit: Callable[..., Any],
-    pool: ThreadPoolExecutor,
+    pool: Executor,
     job: Callable[..., Any],
     /,
     *arguments: Any,
@@ -187,10 +196,10 @@ def _awaited_future() -> "asyncio.Future[Any] | None":
     is_async = asyncio._get_running_loop() is not None  # The caller is then a task itself.
     frame: FrameType | None = None if is_async else sys._getframe()
     while frame is not None:
-        found = None
-        if frame.f_globals.get("__name__") == "anyio._backends._asyncio":
+        found, module = None, frame.f_globals.get("__name__")
+        if module == "anyio._backends._asyncio":
             found = frame.f_locals.get("future")
-        elif frame.f_code is _POOL_JOB:
+        elif module == _POOLS and frame.f_code.co_qualname == "_WorkItem.run":
             found = _chained_future(frame.f_locals["self"].future)
         if isinstance(found, asyncio.Future) and not found.get_loop().is_closed():
             return found
@@ -224,6 +233,3 @@ def _futures_in(callback: object) -> "list[asyncio.Future[Any]]":
         return []
     variables = inspect.getclosurevars(callback).nonlocals.values()
     return [each for each in variables if isinstance(each, asyncio.Future)]
-
-
-_POOL_JOB: Final = sys.modules[ThreadPoolExecutor.__module__]._WorkItem.run.__code__

@@ -324,6 +324,25 @@ def test_an_early_release_does_not_free_the_blocks_threads(kv):
         assert job.result() is LockLost
 
 
+@pytest.mark.slow
+def test_a_thread_can_run_the_first_transaction_after_the_main_thread_has_ended():
+    program = """
+import sys, threading, shardkv
+
+def work():
+    threading.main_thread().join()
+    with kv:
+        sys.modules.pop("concurrent.futures.thread", None)  # A cluster's client may not need it.
+        print(kv.transact(lambda t: kv.add("runs")))
+
+kv = shardkv.open(":memory:")
+threading.Thread(target=work).start()
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+
+    assert (done.stdout, done.stderr) == ("1\n", "")
+
+
 def test_a_jobs_callback_is_fenced(kv):
     may_end, errors = threading.Event(), []
 
