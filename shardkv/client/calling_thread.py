@@ -23,6 +23,9 @@ Invariants:
   number is never used again.
 - **A session has one user at a time.** The thread either gives it back or hands it to the engine,
   never both. An interrupt at the wrong moment loses the session, and the engine opens another.
+- **A fenced write is checked by the servers**, because its command contains the checks of its locks
+  (`writer.py`). Only the event loop may mark a lock as lost, so it takes over if a lock is in doubt
+  or a check fails.
 - **A late reply never answers another call.** See `labrpc/grpc/client/blocking.py`.
 
 Nothing here takes a lock, so a signal handler may call the client in the middle of a call.

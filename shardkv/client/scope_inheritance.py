@@ -84,7 +84,7 @@ def _wrap(owner: type, name: str, hook: Callable[..., Any]) -> None:
 
     @wraps(method)
     def wrapper(*arguments: Any, **options: Any) -> Any:
-        if _entered.runners:
+        if _entered.runners:  # Not `caller_scopes`: a client's event loop may be the caller.
             _adopt_own_locks()
         if scopes := current_scopes():
             return hook(scopes, method, *arguments, **options)
@@ -121,7 +121,8 @@ def _submit_job(
 def _add_callback(
     scopes: tuple[Scope, ...], add: Callable[..., None], job: "Future[Any]", fn: Callable[..., Any]
 ) -> None:
-    add(job, fn if _futures_in(fn) else partial(_run_in, scopes, fn))  # See `_chained_future`.
+    # `_chained_future` must be able to recognize asyncio's own callbacks, so those stay unwrapped.
+    add(job, fn if _futures_in(fn) else partial(_run_in, scopes, fn))
 
 
 def _start_greenlet(greenlet: Any) -> None:
