@@ -8,18 +8,31 @@ from shardkv.util.text import one_line, quoted
 REASON_CHARACTERS_MAX: Final = 200
 
 
+class Changed(ValueError):
+    """A value would not be read back as it is. The message omits values, which may be secret.
+
+    Attributes:
+        path: The names and positions that lead to the difference.
+    """
+
+    def __init__(self, reason: str) -> None:
+        self.reason = reason
+        self.path: list[object] = []
+
+    def __str__(self) -> str:
+        where = quoted(".".join(map(str, self.path))) if self.path else "it"
+        return f"{where} {self.reason}"
+
+
 class EncodeError(InvalidArgument):
-    """The view's codec cannot encode a value, or the result exceeds 1 MiB. It was not written.
+    """A value cannot be encoded, would not read back equal, or exceeds 1 MiB. It was not written.
 
     Attributes:
         key: The key of the value, including the view's prefix.
     """
 
     def __init__(self, key: bytes, cause: Exception) -> None:
-        super().__init__(
-            f"cannot encode the value for key {quoted(key)} ({_reason(cause)}); convert the value "
-            "or use another codec"
-        )
+        super().__init__(f"cannot encode the value for key {quoted(key)}: {_reason(cause)}")
         self.key = key
 
 
@@ -39,4 +52,5 @@ class DecodeError(ShardKVError):
 
 
 def _reason(cause: Exception) -> str:
-    return one_line(f"{type(cause).__name__}: {cause}", REASON_CHARACTERS_MAX)
+    name = "" if type(cause) is Changed else f"{type(cause).__name__}: "
+    return one_line(f"{name}{cause}", REASON_CHARACTERS_MAX)

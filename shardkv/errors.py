@@ -16,6 +16,7 @@ ShardKVError
 │   ├── NotOneShard        the keys of a batch or transaction span shards or groups, but must not
 │   ├── TransactionCount   a transaction is empty or has too many checks and writes
 │   ├── TransactionTooLong the keys and values of a transaction are too large in total
+│   ├── NotIndexable       an index of the key's prefix cannot hold the record
 │   └── BadCommand         this version cannot decode the command
 ├── VersionMismatch        `if_version` differs from the key's version; nothing was written
 ├── CheckFailed            a check of a transaction failed; nothing was written
@@ -354,6 +355,28 @@ class NoIndex(InvalidArgument):
     """No index is ready that can answer the query. The message names the call that creates one."""
 
 
+class NotIndexable(InvalidArgument):
+    """An index cannot hold a record. Nothing was written.
+
+    `create_index` and queries raise it for a stored record that the index would not read as the
+    view does.
+
+    Attributes:
+        key: The key of the record, with its prefix.
+        reason: What is wrong with it.
+    """
+
+    def __init__(self, key: bytes, reason: str, *, is_stored: bool = False) -> None:
+        advice = (
+            "write the record again, for example with view.modify(key, lambda record: record)"
+            if is_stored
+            else "correct the record, or drop the index if the model has changed"
+        )
+        super().__init__(f"cannot index {quoted(key)}, because {reason}; {advice}")
+        self.key = key
+        self.reason = reason
+
+
 class UniqueViolation(ShardKVError):
     """Two records would have the same values in a unique index. Nothing was written.
 
@@ -382,7 +405,7 @@ class UniqueViolation(ShardKVError):
 
 
 class UniqueCheckNeeded(InvalidArgument):
-    """A shard's rejection of a new unique value. The client then verifies the value.
+    """A shard's rejection of a new unique value, or of a misfit. The client finds out which.
 
     Attributes:
         prefix_bytes: The length of the indexed prefix.

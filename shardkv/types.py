@@ -130,7 +130,7 @@ class Answer(NamedTuple):
 
     @property
     def needs_unique_check(self) -> bool:
-        """Whether a write was rejected because it would give a record a new unique value.
+        """Whether an index rejected a write, for a new unique value or as one that it cannot hold.
 
         This rejection is recorded in the session. It reuses a code that is final for clients of
         all versions, because older ones cannot verify the value.

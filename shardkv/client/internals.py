@@ -149,6 +149,8 @@ class ClientInternals:
         """Queues in which this client's transaction functions wait for contended keys."""
         self.catalogs: dict[bytes, Catalog] = {}
         """The catalog of each indexed prefix, as it was last read (`indexes/catalogs.py`)."""
+        self.verified_indexes: set[object] = set()
+        """The indexes that a query has compared with its model (`indexes/agreement.py`)."""
         self.provisional_versions: Iterator[int] = count(PROVISIONAL_MIN)
         self.hints = HintedClient(engine, nodes, rng)
         self.cached_row: Callable[[bytes], Row | None] | None = None

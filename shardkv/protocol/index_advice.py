@@ -12,14 +12,14 @@ def describe_index(prefix: bytes, fields: Sequence[str], is_unique: bool) -> str
     return f"the {kind} of {quoted(prefix)} on {', '.join(fields)}"
 
 
-def create_call(prefix: bytes, fields: Sequence[str], is_unique: bool) -> str:
+def create_call(prefix: bytes, fields: Sequence[str], is_unique: bool, model: str = "") -> str:
     """Return the Python call that creates an index, or continues its build."""
     try:
         name = repr(prefix.decode())
     except UnicodeDecodeError:
         name = repr(prefix)
     arguments = [*map(repr, fields), *["unique=True"] * is_unique]
-    return f"kv.view({name}).create_index({', '.join(arguments)})"
+    return f"kv.view({name}{model and ', '}{model}).create_index({', '.join(arguments)})"
 
 
 def drop_command(prefix: bytes, fields: Sequence[str], is_unique: bool) -> str:

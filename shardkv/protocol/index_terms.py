@@ -7,7 +7,8 @@ the value.
 
 A value is a *document* if it is a JSON object in UTF-8 that is nested at most `DEPTH_MAX` deep. Of
 duplicate fields, the last one counts. A term starts with its type, ends with a zero byte, and
-contains neither another zero byte nor `{`. Terms sort as their values do:
+contains neither another zero byte nor `{`. Terms sort as their values do. These are the terms of an
+index without definitions, from which `index_fields.py` derives the others:
 
 =====  ==========================================================================================
 `0`    null. So are a missing field, an array, an object, and a number that no float can hold
@@ -42,6 +43,7 @@ TRUE: Final = b"2" + END
 NUMBER: Final = b"3"
 TEXT: Final = b"4"
 
+_HASH_BYTES: Final = 16
 _DIGITS_MAX: Final = 310
 """No float holds an integer with more characters, and Python can always convert this many."""
 _EXACT_MAX: Final = 2.0**53
@@ -83,13 +85,13 @@ def term_at(document: Document, path: Sequence[str]) -> bytes:
     value: Any = document
     for name in path:
         value = value.get(name) if type(value) is dict else None
-    if type(value) is bytes:
-        return _number_term(int(value)) if len(value) <= _DIGITS_MAX else NULL
     return term_of(value)
 
 
 def term_of(value: object) -> bytes:
     """Return the term of a JSON value."""
+    if type(value) is bytes:
+        return _number_term(int(value)) if len(value) <= _DIGITS_MAX else NULL
     if type(value) is str:
         if value[10:11] == "T" and _TIMESTAMP.fullmatch(value):
             value = _in_utc(value)
@@ -131,8 +133,16 @@ def _in_utc(text: str) -> str:
 def encode_text(data: bytes) -> bytes:
     """Return text or a key in the form that it has within an entry."""
     if len(data) > TEXT_BYTES_MAX:
-        data = data[:TEXT_BYTES_MAX] + blake2b(data, digest_size=16).hexdigest().encode()
+        data = data[:TEXT_BYTES_MAX] + blake2b(data, digest_size=_HASH_BYTES).hexdigest().encode()
     return escape(data) + END
+
+
+def before_hash(encoded: bytes) -> bytes | None:
+    """Return the part of an encoded text that precedes its hash, or None if it has no hash."""
+    if len(encoded) <= TEXT_BYTES_MAX:
+        return None
+    escapes = encoded.count(b"z") + encoded.replace(b"\1\1", b"\1").count(b"\1")
+    return encoded[: -2 * _HASH_BYTES] if len(encoded) - escapes > TEXT_BYTES_MAX else None
 
 
 def escape(data: bytes) -> bytes:

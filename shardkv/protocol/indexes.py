@@ -4,7 +4,8 @@
 Key                                      Value
 =======================================  ===========================================================
 `CATALOG scope {shard}`                  the prefix's *catalog*: format, and [ID, fields, whether it
-                                         is unique, state] of each index. Each shard has a copy
+                                         is unique, state] of each index. Format 2 adds its
+                                         definitions and readers. Each shard has a copy
 `ENTRY scope ID terms key {shard}`       an *entry*, in its record's shard and with its record's
                                          version: the record's key
 `REVERSE scope ID digest {shard}`        for a large record, the key of its entry
@@ -15,11 +16,11 @@ Key                                      Value
 
 The *scope* is the indexed prefix in hexadecimal, followed by its hash tag if it has one, so that
 all rows of a tagged prefix stay in one shard. `{shard}` is a hash tag that routes to the shard.
-`index_terms.py` defines the terms, and `statemachine/indexes.py` states the invariants.
+`index_fields.py` defines the terms, and `statemachine/indexes.py` states the invariants.
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from functools import lru_cache
 from hashlib import blake2b
@@ -38,7 +39,8 @@ from shardkv.limits import (
 )
 from shardkv.protocol.files import GUARD as GUARD
 from shardkv.protocol.files import INDEX_ROWS as INDEX_ROWS
-from shardkv.protocol.index_terms import END, NULL, Document, encode_text, term_at
+from shardkv.protocol.index_fields import MISFIT, Field, decode_field, starts_like_an_object
+from shardkv.protocol.index_terms import DEPTH_MAX, END, NULL, Document, encode_text, term_at
 from shardkv.protocol.internal_keys import RESERVED
 from shardkv.routing import SlotRouting, hash_tag
 
@@ -50,7 +52,9 @@ REVERSE: Final = INDEX_ROWS + b"r"
 ID_BYTES: Final = 16
 BUCKET_BYTES: Final = 4
 GUARD_BYTES_MAX: Final = 512
-_FORMAT: Final = 1
+DEFINITIONS_LEVEL: Final = 9
+"""From this feature level on, indexes have definitions, and shards reject misfits."""
+READERS_MAX: Final = 16
 _ID: Final = re.compile(rb"[0-9a-f]{%d}" % ID_BYTES)
 _BUCKET: Final = re.compile(rb"[0-9a-f]{%d}" % BUCKET_BYTES)
 _HEXADECIMAL: Final = re.compile(rb"(?:[0-9a-f]{2})+")
@@ -69,31 +73,64 @@ class IndexState(StrEnum):
 
 
 class Index:
-    """One index of a catalog. Only its state ever changes.
+    """One index of a catalog. Only its state and its readers ever change.
 
     Attributes:
         head: What the keys of all of its entries start with.
+        definitions: How it reads each field. An index of catalog format 1 has none.
+        readers: The digests of the validators under which its records have been verified.
     """
 
-    __slots__ = ("_paths", "fields", "head", "id", "is_unique", "prefix", "state")
+    __slots__ = ("definitions", "fields", "head", "id", "is_unique", "prefix", "readers", "state")
 
     def __init__(
-        self, prefix: bytes, id_: bytes, fields: tuple[str, ...], is_unique: bool, state: IndexState
+        self,
+        prefix: bytes,
+        id_: bytes,
+        fields: tuple[str, ...],
+        is_unique: bool,
+        state: IndexState,
+        definitions: tuple[Field, ...] = (),
+        readers: tuple[bytes, ...] = (),
     ) -> None:
         self.prefix = prefix
         self.id = id_
         self.fields = fields
         self.is_unique = is_unique
         self.state = state
+        self.definitions = definitions
+        self.readers = readers
         self.head = row_head(ENTRY, prefix) + id_
-        self._paths = [field.split(".") for field in fields]
 
-    def in_state(self, state: IndexState) -> "Index":
-        return Index(self.prefix, self.id, self.fields, self.is_unique, state)
+    def in_state(self, state: IndexState, reader: bytes = b"") -> "Index":
+        """Return the index in another state, and with one more reader if that is not empty."""
+        readers = (*self.readers, reader)[-READERS_MAX:] if reader else self.readers
+        return Index(
+            self.prefix, self.id, self.fields, self.is_unique, state, self.definitions, readers
+        )
+
+    def has_reader(self, reader: bytes) -> bool:
+        """Return whether the definitions describe how a model with these validators reads."""
+        return bool(self.definitions) and (not reader or reader in self.readers)
 
     def terms(self, document: Document) -> bytes:
         """Return the terms of a record's fields, one after another."""
-        return b"".join([term_at(document, path) for path in self._paths])
+        if self.definitions:
+            return b"".join([field.term_in(document) for field in self.definitions])
+        return b"".join([term_at(document, field.split(".")) for field in self.fields])
+
+    def rejection_of(self, value: bytes, document: Document | None) -> str | None:
+        """Return why the index cannot hold a value, given the result of `parse`, or else None."""
+        if document is not None:
+            for name, field in zip(self.fields, self.definitions, strict=False):
+                if field.term_in(document) == MISFIT:
+                    return f"its {name!r} {field.requirement}"
+        elif starts_like_an_object(value):
+            return (
+                "it starts like a JSON object, but is not valid JSON in UTF-8 without a byte order "
+                f"mark, or is nested more than {DEPTH_MAX} deep"
+            )
+        return None
 
     def entry(self, key: bytes, document: Document, tag: bytes) -> bytes:
         """Return the key of a record's entry, given the tag of the record's shard."""
@@ -212,9 +249,14 @@ def check_fields(fields: Iterable[object]) -> tuple[str, ...]:
     return tuple(names)
 
 
-def encode_catalog(indexes: Iterable[Index]) -> bytes:
-    rows = [(each.id, each.fields, each.is_unique, each.state.value) for each in indexes]
-    data: bytes = msgpack.packb((_FORMAT, rows))
+def encode_catalog(indexes: Sequence[Index]) -> bytes:
+    has_definitions = any(each.definitions for each in indexes)
+    rows = [
+        (each.id, each.fields, each.is_unique, each.state.value)
+        + (each.definitions, each.readers) * has_definitions
+        for each in indexes
+    ]
+    data: bytes = msgpack.packb((2 if has_definitions else 1, rows))
     return data
 
 
@@ -233,12 +275,25 @@ def decode_catalog(prefix: bytes, value: bytes | None) -> tuple[Index, ...]:
     return indexes
 
 
-def _decode_index(prefix: bytes, id_: Any, fields: Any, is_unique: Any, state: Any) -> Index:
+def _decode_index(
+    prefix: bytes,
+    id_: Any,
+    fields: Any,
+    is_unique: Any,
+    state: Any,
+    rows: Any = (),
+    readers: Any = (),
+) -> Index:
     if not _ID.fullmatch(id_) or type(is_unique) is not bool or type(state) is not str:
         raise ValueError("an index has an invalid ID, flag or state")
     if type(fields) is not list or not all(type(field) is str for field in fields):
         raise TypeError("an index has invalid fields")
-    return Index(prefix, id_, tuple(fields), is_unique, IndexState(state))
+    definitions = tuple(map(decode_field, rows))
+    if len(definitions) not in (0, len(fields)) or not all(type(each) is bytes for each in readers):
+        raise ValueError("an index has invalid definitions or readers")
+    return Index(
+        prefix, id_, tuple(fields), is_unique, IndexState(state), definitions, tuple(readers)
+    )
 
 
 # Listings of entries

@@ -7,7 +7,10 @@ therefore agree unless a shard has lost data, and any number of clients may work
    index its older records (`statemachine/index_builds.py`).
 2. `enforced`, only for a unique index: the shards reject new values that are not verified. The
    client looks for older duplicates, and drops the index if it finds one (`duplicates.py`).
-3. `ready`: queries may use the index.
+3. `ready`: queries may use the index. Any other with the same fields is dropped, since it was built
+   for another model. Until then, that one serves queries and keeps values unique.
+
+Before it leaves `building`, the client compares the records with its model (`agreement.py`).
 
 A drop removes the index from the catalog, and steps then delete its rows. All progress is stored in
 the shards, so the next call continues whatever a crashed client has left.
@@ -18,14 +21,16 @@ and many run at once, so that an index of a few records is ready quickly.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.calls import BULK
+from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import check_progress
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.priority import prioritized
 from shardkv.client.indexes import duplicates
+from shardkv.client.indexes.agreement import verify_records
 from shardkv.client.indexes.catalogs import (
     IndexClient,
     catalog_keys,
@@ -34,11 +39,13 @@ from shardkv.client.indexes.catalogs import (
 )
 from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.client.views.records import IndexInfo
-from shardkv.errors import CheckFailed, InvalidArgument, NoIndex
+from shardkv.errors import CheckFailed, InvalidArgument, NoIndex, NotIndexable
 from shardkv.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, IndexStep, Op
+from shardkv.protocol.index_fields import Field
 from shardkv.protocol.indexes import (
     CATALOG,
+    DEFINITIONS_LEVEL,
     ID_BYTES,
     PROGRESS,
     Index,
@@ -49,6 +56,10 @@ from shardkv.protocol.indexes import (
     encode_catalog,
     row_head,
 )
+
+if TYPE_CHECKING:
+    from shardkv.client.views.fields import ViewField
+    from shardkv.client.views.schema import Schema
 
 FIRST_STEP_KEYS: Final = 16
 CONCURRENT_SHARDS: Final = 16
@@ -67,11 +78,11 @@ class _Copies(NamedTuple):
     indexes: list[Index]
     incomplete: list[Index]
 
-    def find(self, fields: tuple[str, ...], is_unique: bool) -> Index | None:
-        matching = (
+    def find(self, fields: tuple[str, ...], is_unique: bool) -> list[Index]:
+        """Return the indexes on some fields. There are two while one replaces the other."""
+        return [
             each for each in self.indexes if (each.fields, each.is_unique) == (fields, is_unique)
-        )
-        return next(matching, None)
+        ]
 
 
 class PrefixIndexes:
@@ -109,37 +120,75 @@ class PrefixIndexes:
             for index in copies.indexes
         ]
 
-    async def create(self, fields: Sequence[object], unique: object) -> None:
+    async def create(self, schema: "Schema[Any]", given: Sequence[object], unique: object) -> None:
         refuse_in_transaction(self._client, "create_index")
-        names, is_unique = check_fields(fields), _check_flag(unique)
+        fields, is_unique = schema.index_fields(given), _check_flag(unique)
+        names = tuple([field.name for field in fields])
+        definitions = tuple([field.definition for field in fields])
         while True:
             copies = await self._read_copies()
-            index = copies.find(names, is_unique)
+            index = self._choose(copies.find(names, is_unique), schema, definitions)
             if index is None:
                 if len(copies.indexes) >= INDEXES_MAX:
                     raise InvalidArgument(f"a prefix is limited to {INDEXES_MAX} indexes")
-                await self._replace(copies, [*copies.indexes, self._new_index(names, is_unique)])
+                new = self._new_index(names, is_unique, definitions)
+                await self._replace(copies, [*copies.indexes, new])
             elif index in copies.incomplete:
                 await self._replace(copies, copies.indexes)
-            elif index.state is IndexState.READY:
-                await self.finish_cleanups()
-                return
             elif index.state is IndexState.BUILDING:
                 await self._run_steps(index.id)
                 state = IndexState.ENFORCED if is_unique else IndexState.READY  # U5
-                await self._advance(copies, index, state)
-            else:
+                await self._verify_records(copies, index, state, schema, fields)
+            elif index.state is IndexState.ENFORCED:
                 await self._verify(copies, index)
+            elif index.definitions and not index.has_reader(schema.reader):
+                await self._verify_records(copies, index, index.state, schema, fields)
+            else:
+                await self.finish_cleanups()
+                return
+
+    def _choose(
+        self, found: Sequence[Index], schema: "Schema[Any]", definitions: tuple[Field, ...]
+    ) -> Index | None:
+        """Return the existing index that a view wants, or None if it must build one."""
+        view = self._client.engine.shared.view.view
+        can_define = view is None or cluster_level(view.directory) >= DEFINITIONS_LEVEL
+        own = [index for index in found if index.definitions == definitions]
+        # A view without a model leaves the index of a model as it is.
+        others = [
+            index
+            for index in found
+            if index.state is IndexState.READY
+            and (not schema.model_name if index.definitions else not can_define)
+        ]
+        return next(iter(own + others), None)
 
     async def drop(self, fields: Sequence[object], unique: object) -> bool:
         refuse_in_transaction(self._client, "drop_index")
         names, is_unique = check_fields(fields), _check_flag(unique)
-        while True:
-            copies = await self._read_copies()
-            index = copies.find(names, is_unique)
-            if index is None or await self._remove(copies, index):
-                await self.finish_cleanups()
-                return index is not None
+        existed = False
+        while found := (copies := await self._read_copies()).find(names, is_unique):
+            existed |= await self._remove(copies, found[0])
+        await self.finish_cleanups()
+        return existed
+
+    async def _verify_records(
+        self,
+        copies: _Copies,
+        index: Index,
+        state: IndexState,
+        schema: "Schema[Any]",
+        fields: Sequence["ViewField"],
+    ) -> None:
+        """Add the view to an index's readers, or raise `NotIndexable` and give up its build."""
+        try:
+            with prioritized(BULK):
+                await verify_records(self._client, schema, index, fields, self._timeout)
+        except NotIndexable:
+            if index.state is IndexState.READY or await self._remove(copies, index):
+                raise
+        else:
+            await self._advance(copies, index, state, schema.reader)
 
     async def _verify(self, copies: _Copies, index: Index) -> None:
         """Make an enforced index ready, or drop it and raise `UniqueViolation`."""
@@ -162,11 +211,11 @@ class PrefixIndexes:
         async for key, version, value in list_rows(self._client, head, self._timeout, values=True):
             versions[key] = version
             values[value] = values.get(value, 0) + 1
-        indexes: dict[tuple[tuple[str, ...], bool], Index] = {}
+        indexes: dict[object, Index] = {}
         counts: dict[tuple[bytes, IndexState], int] = {}
         for value, count in values.items():
             for index in decode_catalog(self._prefix, value):
-                indexes.setdefault((index.fields, index.is_unique), index)
+                indexes.setdefault((index.fields, index.is_unique, index.definitions), index)
                 counts[index.id, index.state] = counts.get((index.id, index.state), 0) + count
         found = [*indexes.values()]
         incomplete = [each for each in found if counts[each.id, each.state] < len(keys)]
@@ -178,7 +227,9 @@ class PrefixIndexes:
         An index that a shard has lost starts again under a new ID.
         """
         kept = [
-            self._new_index(each.fields, each.is_unique) if each in copies.incomplete else each
+            self._new_index(each.fields, each.is_unique, each.definitions)
+            if each in copies.incomplete
+            else each
             for each in indexes
         ]
         op, value = (Op.PUT, encode_catalog(kept)) if kept else (Op.DELETE, b"")
@@ -192,8 +243,16 @@ class PrefixIndexes:
             self._client.catalogs.pop(self._prefix, None)
         return True
 
-    async def _advance(self, copies: _Copies, index: Index, state: IndexState) -> None:
-        changed = [each.in_state(state) if each is index else each for each in copies.indexes]
+    async def _advance(
+        self, copies: _Copies, index: Index, state: IndexState, reader: bytes = b""
+    ) -> None:
+        is_finished = state is IndexState.READY and index.state is not IndexState.READY
+        replaced = copies.find(index.fields, index.is_unique) if is_finished else []
+        changed = [
+            each.in_state(state, reader) if each is index else each
+            for each in copies.indexes
+            if each is index or each not in replaced
+        ]
         await self._replace(copies, changed)
 
     async def _remove(self, copies: _Copies, index: Index) -> bool:
@@ -203,9 +262,11 @@ class PrefixIndexes:
         await self._run_steps(index.id)
         return True
 
-    def _new_index(self, fields: tuple[str, ...], is_unique: bool) -> Index:
+    def _new_index(
+        self, fields: tuple[str, ...], is_unique: bool, definitions: tuple[Field, ...]
+    ) -> Index:
         id_ = b"%0*x" % (ID_BYTES, self._client.rng.getrandbits(4 * ID_BYTES))
-        return Index(self._prefix, id_, fields, is_unique, IndexState.BUILDING)
+        return Index(self._prefix, id_, fields, is_unique, IndexState.BUILDING, definitions)
 
     async def finish_cleanups(self) -> int:
         """Delete the rows of indexes whose drop was interrupted, and return their number."""

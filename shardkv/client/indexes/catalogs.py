@@ -45,6 +45,7 @@ class IndexClient(Protocol):
     engine: Operations
     rng: Random
     catalogs: dict[bytes, Catalog]
+    verified_indexes: set[object]
 
     @property
     def lists(self) -> "UserLists": ...
@@ -96,7 +97,9 @@ def list_rows(
     *,
     values: bool,
     limit: int | None = None,
+    start: bytes | None = None,
+    end: bytes | None = None,
 ) -> AsyncIterator[ListEntry]:
-    """List rows of indexes."""
+    """List rows of indexes or their records, outside any transaction."""
     how = ReadArguments(values, Consistency.LINEARIZABLE, None, None, timeout)
-    return client.lists.rows(select(prefix), None, limit, how)
+    return client.lists.rows(select(prefix, start, end), None, limit, how)

@@ -10,6 +10,7 @@ from shardkv.client.indexes.plans import Plan
 from shardkv.client.selection import select
 from shardkv.client.txn.ranges import RangeListing, RangeRead
 from shardkv.client.txn.read_write_set import Attempt
+from shardkv.errors import InvalidArgument
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import join_record, split_record
 from shardkv.protocol.internal_keys import form_of
@@ -33,6 +34,9 @@ class EntryListing(RangeListing):
             value = written[key]
             if value is not None and (document := parse(value)) is not None and not form_of(key):
                 own[index.entry(key, document, _ANY_TAG)] = join_record(key, value)
+        for start, end, reason in plan.objections:
+            if any(start <= entry < end for entry in own):
+                raise InvalidArgument(reason)
         selection = select(plan.prefix, plan.start, plan.end)
         read = RangeRead(selection.scope, selection.bounds.start, selection.bounds.end)
         super().__init__(read, plan.reverse, limit, own)

@@ -1,137 +1,181 @@
 """Turns the conditions of a query into a range of one index's entries. This performs no I/O."""
 
+import json
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from shardkv.client.views.json_scalars import to_json_scalar
 from shardkv.errors import InvalidArgument, NoIndex
-from shardkv.protocol import index_terms
-from shardkv.protocol.index_terms import FALSE, NULL, NUMBER, TEXT, TEXT_BYTES_MAX, TRUE, term_of
+from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, OTHER_TIME, Kind, term_for
+from shardkv.protocol.index_terms import (
+    END,
+    FALSE,
+    NUMBER,
+    TEXT,
+    TEXT_BYTES_MAX,
+    before_hash,
+    escape,
+)
 from shardkv.protocol.indexes import Index, IndexState
 from shardkv.util.text import quoted
 
+if TYPE_CHECKING:
+    from shardkv.client.views.fields import ViewField
+    from shardkv.client.views.schema import Schema
+
 OPERATORS: Final = ("gt", "gte", "lt", "lte", "startswith")
-_AFTER_ALL: Final = b"5"
-"""This sorts after every term."""
+_COMPARISONS: Final = f"the comparisons are {', '.join(f'__{each}' for each in OPERATORS)}"
+_FOREIGN_OPERATORS: Final = frozenset(
+    {"eq", "ne", "not", "ge", "le", "in", "nin", "between", "range", "isnull", "exists"}
+    | {"exact", "iexact", "contains", "icontains", "istartswith", "endswith", "like", "regex"}
+)
+"""Operators of other libraries. In plain JSON, they look like the names of nested fields."""
+_INCOMPARABLE: Final[Mapping[Kind, tuple[bytes, bytes, str]]] = {
+    Kind.ANY: (NUMBER, TEXT, "text with a number"),
+    Kind.DATETIME: (TEXT, OTHER_TIME, "a naive time with an aware one"),
+    Kind.TIME: (TEXT, OTHER_TIME, "a naive time with an aware one"),
+}
+"""The two types of terms in a field of each kind that Python cannot compare with each other."""
 
 
 class Conditions(NamedTuple):
     """What a query asks for.
 
     Attributes:
-        equal: The term that each of some fields must have.
+        fields: Every field that it names, by stored name.
+        equal: The JSON value that each of some fields must have.
         ordered: The field that has a range or decides the order, if any.
-        start: The lowest term of that field, or a part of it.
-        end: What all of its terms are below.
+        bounds: The operators and JSON values that limit that field.
+        is_sorted: Whether `order_by` has asked for the order of that field.
     """
 
-    equal: Mapping[str, bytes]
+    fields: Mapping[str, "ViewField"]
+    equal: Mapping[str, object]
     ordered: str | None = None
-    start: bytes = b""
-    end: bytes = _AFTER_ALL
+    bounds: tuple[tuple[str, object], ...] = ()
+    is_sorted: bool = False
     reverse: bool = False
 
-    @property
-    def fields(self) -> list[str]:
-        """The fields of an index that could answer the query."""
-        return [*self.equal] if self.ordered is None else [*self.equal, self.ordered]
-
-    def ordered_by(self, order: object) -> "Conditions":
+    def ordered_by(self, schema: "Schema[Any]", order: object) -> "Conditions":
         """Apply the argument of `order_by`."""
         if type(order) is not str or not order.removeprefix("-"):
             raise InvalidArgument(f'order_by takes a field, such as "age" or "-age", not {order!r}')
-        field = order.removeprefix("-").replace("__", ".")
+        field = schema.field(order.removeprefix("-"))
         changed = self._replace(reverse=order.startswith("-"))
-        return changed if field in self.equal else changed._with_ordered(field)
+        if field.name in self.equal:
+            return changed
+        return changed._with_ordered(field, field.has_order)._replace(is_sorted=True)
 
-    def _with_ordered(self, field: str) -> "Conditions":
-        if self.ordered not in (None, field):
+    def _with_ordered(self, field: "ViewField", is_possible: bool) -> "Conditions":
+        if self.ordered not in (None, field.name):
             raise InvalidArgument(
                 f"only one field can have a range or decide the order, but {quoted(self.ordered)} "
-                f"and {quoted(field)} do"
+                f"and {quoted(field.name)} do"
             )
-        return self._replace(ordered=field)
+        if not is_possible:
+            raise InvalidArgument(
+                f"{quoted(field.name)} can only be compared for equality, because Python does not "
+                "order its values like their stored form"
+            )
+        return self._replace(fields={**self.fields, field.name: field}, ordered=field.name)
 
-    def _within(self, field: str, operator: str, value: object) -> "Conditions":
-        if field in self.equal:
-            raise InvalidArgument(f"{quoted(field)} cannot have both a value and a range")
-        start, end = _bounds(operator, to_json_scalar(value))
-        narrowed = self._replace(start=max(self.start, start), end=min(self.end, end))
-        return narrowed._with_ordered(field)
+    def _within(self, field: "ViewField", operator: str, value: object) -> "Conditions":
+        if field.name in self.equal:
+            raise InvalidArgument(f"{quoted(field.name)} cannot have both a value and a range")
+        if value is None:
+            raise InvalidArgument(
+                f"{operator} cannot compare with None; use field=None to find nulls"
+            )
+        changed = self._with_ordered(field, field.has_ranges)
+        is_text = operator == "startswith" and type(value) is str
+        bound = value if is_text else field.to_json(value, is_bound=True)
+        return changed._replace(bounds=(*self.bounds, (operator, bound)))
 
 
-def to_conditions(given: Mapping[str, object]) -> Conditions:
+def to_conditions(schema: "Schema[Any]", given: Mapping[str, object]) -> Conditions:
     """Validate the arguments of `where`."""
-    equal: dict[str, bytes] = {}
-    comparisons: list[tuple[str, str, object]] = []
+    fields: dict[str, ViewField] = {}
+    equal: dict[str, object] = {}
+    comparisons: list[tuple[ViewField, str, object]] = []
     for name, value in given.items():
-        field, _, operator = name.rpartition("__")
-        if field and operator in OPERATORS:
-            comparisons.append((field.replace("__", "."), operator, value))
-        else:
-            equal[name.replace("__", ".")] = _term(to_json_scalar(value))
-    conditions = Conditions(equal)
+        path, _, operator = name.rpartition("__")
+        if path and operator in OPERATORS:
+            comparisons.append((schema.field(path), operator, value))
+            continue
+        try:
+            field = schema.field(name)
+        except InvalidArgument as error:
+            if not path:
+                raise
+            raise InvalidArgument(f"{error} ({_unknown_operator(operator)})") from None
+        if field.name in equal:
+            raise InvalidArgument(f"{quoted(field.name)} has two values")
+        fields[field.name], equal[field.name] = field, field.to_json(value)
+    conditions = Conditions(fields, equal)
     for comparison in comparisons:
         conditions = conditions._within(*comparison)
     return conditions
 
 
-def _term(value: object) -> bytes:
-    term = term_of(value)
-    if term == NULL and value is not None:
-        raise InvalidArgument("cannot look up an integer that is too large for a float")
-    return term
+def _unknown_operator(name: str) -> str:
+    return f"{quoted('__' + name)} is not an operator; {_COMPARISONS}"
 
 
-def _bounds(operator: str, value: object) -> tuple[bytes, bytes]:
-    """Return the range of the terms that satisfy a comparison. It never includes another type."""
-    if value is None:
-        raise InvalidArgument(f"{operator} cannot compare with None; use field=None to find nulls")
-    text = value.encode(errors="surrogatepass") if isinstance(value, str) else None
-    if text is not None and len(text) > TEXT_BYTES_MAX:
-        raise InvalidArgument(
-            f"{operator} is limited to {TEXT_BYTES_MAX} bytes, because an index orders text only "
-            "by that many"
-        )
-    if operator == "startswith":
-        if text is None:
-            raise InvalidArgument(f"startswith needs text, not {type(value).__name__}")
-        begin = TEXT + index_terms.escape(text)
-        return begin, _after(begin)
-    term = _term(value)
-    lowest, above = (FALSE, NUMBER) if term in (FALSE, TRUE) else (term[:1], _after(term[:1]))
-    if operator in ("gt", "gte"):
-        return (_after(term) if operator == "gt" else term), above
-    return lowest, (term if operator == "lt" else _after(term))
+class Objection(NamedTuple):
+    """A range of entries that must be empty, or else the query cannot give Python's result."""
 
-
-def _after(text: bytes) -> bytes:
-    """Return what sorts right after all that starts with a part of a term. UTF-8 has no 0xff."""
-    return text[:-1] + bytes([text[-1] + 1])
+    start: bytes
+    end: bytes
+    reason: str
 
 
 class Plan(NamedTuple):
-    """The entries that answer a query, as the arguments of a listing."""
+    """The entries that answer a query, as the arguments of a listing.
+
+    Attributes:
+        fields: The first fields of the index, as the view reads them.
+        has_own_definitions: Whether the index defines them exactly as the view would.
+        is_sorted: Whether the last of these was named by `order_by`.
+    """
 
     chosen: Index
+    fields: Sequence["ViewField"]
+    has_own_definitions: bool
     prefix: bytes
     start: bytes | None
     end: bytes | None
     reverse: bool
+    is_sorted: bool
+    objections: Sequence[Objection]
 
     @property
     def arguments(self) -> dict[str, Any]:
         return {"start": self.start, "end": self.end, "reverse": self.reverse, "values": True}
+
+    def objections_to(self, entry: bytes) -> Sequence[Objection]:
+        """Return the entries whose order relative to this one was decided by a hash."""
+        if not self.is_sorted:
+            return ()
+        term = entry[len(self.prefix) : entry.index(END, len(self.prefix))]
+        if (start := before_hash(term[len(TEXT) :])) is None:
+            return ()
+        shared, whole = self.prefix + TEXT + start, self.prefix + term
+        reason = (
+            f"cannot order by {quoted(self.fields[-1].name)}, because two of its values differ "
+            f"only after {TEXT_BYTES_MAX} bytes; sort the records in Python instead"
+        )
+        return Objection(shared + b"0", whole, reason), Objection(
+            whole + b"\1", shared + b"g", reason
+        )
 
 
 def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> Plan:
     """Choose the shortest index that starts with the equal fields and then has the ordered one.
 
     Raises:
-        NoIndex: No such index is ready.
+        NoIndex: No such index is ready, and reads these fields as the view does.
     """
-    equal, ordered, start, end, reverse = conditions
-    if not equal and ordered is None:
+    equal, ordered = conditions.equal, conditions.ordered
+    if not conditions.fields:
         raise InvalidArgument("a query needs a condition or order_by; use scan() for all records")
     count = len(equal)
     fitting = [
@@ -140,23 +184,101 @@ def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> Pla
         if equal.keys() == set(index.fields[:count])
         and (ordered is None or index.fields[count : count + 1] == (ordered,))
     ]
-    ready = [index for index in fitting if index.state is IndexState.READY]
-    if not ready:
-        raise _no_index(prefix, conditions, fitting)
-    index = min(ready, key=lambda each: (len(each.fields), each.fields))
-    head = index.head + b"".join([equal[field] for field in index.fields[:count]])
-    if not start and end == _AFTER_ALL:
-        return Plan(index, head, None, None, reverse)
-    return Plan(index, head, head + start, head + max(start, end), reverse)
+    fitting.sort(key=lambda each: (not each.definitions, len(each.fields), each.fields))
+    for index in fitting:
+        if index.state is IndexState.READY and (found := _plan_with(index, conditions)):
+            return found
+    raise _no_index(prefix, conditions, fitting)
 
 
-def _no_index(prefix: bytes, conditions: Conditions, unfinished: Sequence[Index]) -> NoIndex:
-    fields = unfinished[0].fields if unfinished else conditions.fields
-    arguments = [f'"{field}"' for field in fields]
-    if unfinished and unfinished[0].is_unique:
+def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
+    """Return None if the index could lack a record that matches."""
+    fields = [conditions.fields[name] for name in index.fields[: len(conditions.fields)]]
+    own = tuple([field.definition for field in fields])
+    head, start, end = index.head, b"", MISFIT
+    objections = []
+    # An index without definitions is used only once its entries have been compared with ours.
+    for field, definition in zip(fields, index.definitions or own, strict=False):
+        kind = definition.kind
+        if not field.has_the_terms_of(kind):
+            return None
+        if field.name in conditions.equal:
+            term = _term(field.name, kind, conditions.equal[field.name])
+            head, low, high = head + term, term, _after(term)
+        else:
+            for operator, value in conditions.bounds:
+                low, high = _range(field.name, kind, operator, value)
+                start, end = max(start, low), min(end, high)
+                objections += _incomparable(field.name, kind, head, low[:1])
+            low, high = start, end
+        if field.could_be_missed(definition, low, high):
+            return None
+    first, last = (head + start, head + max(start, end)) if conditions.bounds else (None, None)
+    return Plan(
+        index, fields, index.definitions[: len(own)] == own, head, first, last,
+        conditions.reverse, conditions.is_sorted, [*dict.fromkeys(objections)],
+    )  # fmt: skip
+
+
+def _term(name: str, kind: Kind, value: object) -> bytes:
+    if (term := term_for(kind, value)) == MISFIT:
+        raise InvalidArgument(
+            f"cannot look up this {type(value).__name__} in the index on {quoted(name)}, which "
+            f"holds {DESCRIPTIONS[kind]}"
+        )
+    return term
+
+
+def _range(name: str, kind: Kind, operator: str, value: object) -> tuple[bytes, bytes]:
+    """Return the range of the terms that satisfy a comparison. It never includes another type."""
+    text = value.encode(errors="surrogatepass") if isinstance(value, str) else None
+    if text is not None and len(text) > TEXT_BYTES_MAX:
+        raise InvalidArgument(
+            f"{operator} is limited to {TEXT_BYTES_MAX} bytes, because an index orders text only "
+            "by that many"
+        )
+    if operator == "startswith":
+        if text is None or kind in (Kind.BOOLEAN, Kind.NUMBER, Kind.DATETIME, Kind.TIME):
+            raise InvalidArgument(f"startswith needs text, both in {quoted(name)} and as its value")
+        return TEXT + escape(text), _after(TEXT + escape(text))
+    term = _term(name, kind, value)
+    lowest, above = (FALSE, NUMBER) if kind is Kind.BOOLEAN else (term[:1], _after(term[:1]))
+    if operator in ("gt", "gte"):
+        return (_after(term) if operator == "gt" else term), above
+    return lowest, (term if operator == "lt" else _after(term))
+
+
+def _incomparable(name: str, kind: Kind, head: bytes, term_type: bytes) -> list[Objection]:
+    """Return the entries for which Python would raise in a comparison with a term of this type."""
+    if kind not in _INCOMPARABLE:
+        return []
+    first, second, what = _INCOMPARABLE[kind]
+    other = second if term_type == first else first
+    reason = f"the condition on {quoted(name)} would compare {what}, which Python does not allow"
+    return [Objection(head + other, head + _after(other), reason)]
+
+
+def _after(text: bytes) -> bytes:
+    """Return what sorts right after all that starts with a part of a term. UTF-8 has no 0xff."""
+    return text[:-1] + bytes([text[-1] + 1])
+
+
+def _no_index(prefix: bytes, conditions: Conditions, unusable: Sequence[Index]) -> NoIndex:
+    fields = unusable[0].fields if unusable else [*conditions.fields]
+    arguments = [json.dumps(field, ensure_ascii=False) for field in fields]
+    view = "the view"
+    if not unusable:
+        reason = "it has no index for that"
+    elif unusable[0].state is not IndexState.READY:
+        reason = "its index is still being built"
+    else:
+        reason = "its index was created for a model that reads these fields differently"
+        view = "a view with the current model"
+    if unusable and unusable[0].is_unique:
         arguments.append("unique=True")
-    state = "its index is still being built" if unfinished else "it has no index for that"
-    return NoIndex(
-        f"cannot query {quoted(prefix)} by {', '.join(conditions.fields)}, because {state}; call "
-        f"create_index({', '.join(arguments)}) on the view first"
-    )
+    advice = f"call create_index({', '.join(arguments)}) on {view} first"
+    for path, _, last in [name.rpartition(".") for name in conditions.equal]:
+        if path and last in _FOREIGN_OPERATORS and not unusable:
+            advice = _unknown_operator(last)
+    names = ", ".join(conditions.fields)
+    return NoIndex(f"cannot query {quoted(prefix)} by {names}, because {reason}; {advice}")

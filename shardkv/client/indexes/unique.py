@@ -19,6 +19,9 @@ value has a *guard*, one of 65,536 rows chosen by its hash, which orders the wri
   write is never applied.
 - **U8.** The value that an append leaves is computed from a read of its key, whose version the
   transaction checks like that of a guard. A violation counts only if the key is still unchanged.
+
+A shard rejects a record that an index cannot hold in the same way as in U1, so this module also
+finds the reason for that.
 """
 
 import asyncio
@@ -27,7 +30,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import groupby
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.many_rows import get_rows
@@ -36,14 +39,22 @@ from shardkv.client.indexes.catalogs import Catalog, IndexClient, list_rows, rea
 from shardkv.client.indexes.guards import guard_of, guard_updates, may_contain, read_guards
 from shardkv.client.txn.transaction import Write
 from shardkv.client.write_plan import Shape, WriteRequest, Written
-from shardkv.errors import CheckFailed, NoIndex, UniqueCheckNeeded, UniqueViolation, VersionMismatch
+from shardkv.errors import (
+    CheckFailed,
+    NoIndex,
+    NotIndexable,
+    UniqueCheckNeeded,
+    UniqueViolation,
+    VersionMismatch,
+)
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
-from shardkv.protocol.index_terms import parse
+from shardkv.protocol.index_terms import Document, parse
 from shardkv.protocol.indexes import Index, IndexState, has_null, split_record
 from shardkv.protocol.internal_keys import form_of
 from shardkv.types import Row
 
 T = TypeVar("T")
+_Violation: TypeAlias = UniqueViolation | NotIndexable
 
 LOOKUPS_AT_ONCE: Final = 16
 _authorize: "ContextVar[Callable[[bytes], None] | None]" = ContextVar("authorize", default=None)
@@ -77,13 +88,13 @@ class _Verification(NamedTuple):
 
     Attributes:
         indexes: The heads of the indexes in which they were looked up.
-        violations: The error of each key whose value is taken.
+        violations: The error of each key whose value is taken, or cannot be indexed.
         appended: The rows from which the values of appends were computed.
         checks: With `writes`, the updates of the guards for all other keys (U2, U8).
     """
 
     indexes: tuple[bytes, ...]
-    violations: dict[bytes, UniqueViolation]
+    violations: dict[bytes, _Violation]
     appended: dict[bytes, Row]
     checks: list[Check]
     writes: list[BatchWrite]
@@ -125,14 +136,14 @@ class UniqueWriter:
                 return done
             await asyncio.sleep(self._policy.next_backoff())
 
-    async def put_each(self, rejection: UniqueCheckNeeded) -> list[int | UniqueViolation] | None:
+    async def put_each(self, rejection: UniqueCheckNeeded) -> list[int | _Violation] | None:
         """Apply the puts whose values are free, and return the version or the error of each.
 
         Return None if another client has changed a guard, so that nothing was written. Fewer puts
         at a time are more likely to pass.
         """
 
-        async def attempt() -> list[int | UniqueViolation] | None:
+        async def attempt() -> list[int | _Violation] | None:
             found = await self._verify(is_atomic=False)
             free = [write for write in self._writes if write.key not in found.violations]
             done = await self._commit(free, found) if free else Written(())
@@ -191,18 +202,26 @@ class UniqueWriter:
         Args:
             is_atomic: Whether all writes take effect together, so that records may swap values.
         """
+        every = [index for catalog in self._catalogs.values() for index in catalog.indexes]
         indexes = [
-            index
-            for catalog in self._catalogs.values()
-            for index in catalog.indexes
-            if index.is_unique and index.state is not IndexState.BUILDING
+            each for each in every if each.is_unique and each.state is not IndexState.BUILDING
         ]
-        appended = await self._read_appended(tuple([index.prefix for index in indexes]))
-        claims = _claims_of(_final_values(self._writes, appended), indexes)
+        appended = await self._read_appended(tuple([index.prefix for index in every]))
+        violations: dict[bytes, _Violation] = {}
+        documents: dict[bytes, Document | None] = {}
+        for at, (key, value) in enumerate(_values(self._writes, appended)):
+            covering = [each for each in every if key.startswith(each.prefix) and not form_of(key)]
+            document = documents[key] = parse(value) if covering else None
+            for index in covering:
+                if reason := index.rejection_of(value, document):
+                    violations[key] = NotIndexable(key, reason)
+                    violations[key].operation = at if is_atomic and len(self._writes) > 1 else None
+        if violations and await self._reload_catalogs():
+            return await self._verify(is_atomic=is_atomic)
+        claims = _claims_of({k: v for k, v in documents.items() if k not in violations}, indexes)
         guards = await read_guards(self._client, [each.guard for each in claims], self._seconds)
         holders = await self._look_up(_doubtful(claims, guards))  # U3
         positions = {write.key: at for at, write in enumerate(self._writes)}
-        violations: dict[bytes, UniqueViolation] = {}
         taken: dict[tuple[Index, bytes], bytes] = {}  # By the records that are accepted so far.
         for key, group in groupby(claims, lambda claim: claim.key):
             own = [*group]
@@ -305,26 +324,29 @@ class UniqueWriter:
         return self._policy.remaining
 
 
-def _final_values(writes: Sequence[Write], appended: Mapping[bytes, Row]) -> dict[bytes, bytes]:
-    """Return the value of each key after these writes. That of a number or a delete is empty."""
+def _values(
+    writes: Sequence[Write], appended: Mapping[bytes, Row]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the key and its value after each write. That of a number or a delete is empty."""
     values = {key: row.value or b"" for key, row in appended.items()}
     for write in writes:
         before = values.get(write.key, b"") if _is_append(write) else b""
         values[write.key] = b"" if isinstance(write, Addition) else before + write.value
-    return values
+        yield write.key, values[write.key]
 
 
-def _claims_of(values: Mapping[bytes, bytes], indexes: Sequence[Index]) -> list[_Claim]:
+def _claims_of(
+    documents: Mapping[bytes, Document | None], indexes: Sequence[Index]
+) -> list[_Claim]:
     """Return the unique values that these records have, record by record."""
-    claims: list[_Claim] = []
-    prefixes = tuple([index.prefix for index in indexes])
-    for key, value in values.items():
-        if not key.startswith(prefixes) or form_of(key) or (document := parse(value)) is None:
-            continue
-        for index in indexes:
-            if key.startswith(index.prefix) and not has_null(terms := index.terms(document)):
-                claims.append(_Claim(index, terms, key, *guard_of(index, terms)))
-    return claims
+    return [
+        _Claim(index, terms, key, *guard_of(index, terms))
+        for key, document in documents.items()
+        for index in indexes
+        if document is not None
+        and key.startswith(index.prefix)
+        and not has_null(terms := index.terms(document))
+    ]
 
 
 def _doubtful(claims: Sequence[_Claim], guards: Mapping[bytes, Row]) -> list[_Claim]:

@@ -5,6 +5,7 @@ programs can write.
 """
 
 import json
+import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, get_origin
@@ -13,7 +14,7 @@ import msgpack
 
 from shardkv.client.interrupts import is_interrupt
 from shardkv.errors import InvalidArgument
-from shardkv.util.lazy_import import fork_safe
+from shardkv.util.lazy_import import fork_safe, load
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -43,8 +44,14 @@ class _Json:
 
     _encoder: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
+    _converted_key: Final = re.compile(r'"(?:[-0-9][-+.0-9e]*|true|false|null)":')
+    """The encoder silently changes nothing but tuples, and keys that are not text."""
+
     def dumps(self, value: Any) -> str:
-        return self._encoder.encode(value)
+        text = self._encoder.encode(value)
+        if self._converted_key.search(text) and (read := json.loads(text)) != value:
+            load("shardkv.client.views.comparison").check_equal(value, read, is_plain_json=True)
+        return text
 
     def loads(self, data: bytes) -> Any:
         return json.loads(data)
@@ -123,9 +130,9 @@ def _is_model(given: object) -> bool:
 
 @lru_cache(maxsize=256)  # Programs may create a view for every request.
 def model_codec(model: Any) -> "ModelCodec":
-    """Return the codec of a model, or raise `InvalidArgument` if it could not be read back.
+    """Return the codec of a model, or raise `InvalidArgument` if its library cannot read it.
 
-    A library is imported only for its own models.
+    A library is imported only for the models that need it.
     """
     cls = get_origin(model) or model
     codec_class: type[ModelCodec]
@@ -135,14 +142,10 @@ def model_codec(model: Any) -> "ModelCodec":
             from shardkv.client.views.models.pydantic_codec import PydanticCodec
 
             codec_class = PydanticCodec
-        elif hasattr(cls, "__struct_fields__"):
+        else:
             from shardkv.client.views.models.msgspec_codec import MsgspecCodec
 
             codec_class = MsgspecCodec
-        else:
-            from shardkv.client.views.models.dataclass_codec import DataclassCodec
-
-            codec_class = DataclassCodec
     return codec_class(model)
 
 

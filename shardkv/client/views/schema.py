@@ -1,10 +1,10 @@
 """The mapping between a view's keys and values and the stored ones. This module performs no I/O."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from datetime import timedelta
 from types import EllipsisType, ModuleType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from shardkv.client.engine.arguments import (
     collection_items,
@@ -15,7 +15,7 @@ from shardkv.client.engine.arguments import (
 )
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.listing import ListPage
-from shardkv.client.views.codecs import BUILT_IN, Codec, codec_of, may_write_json, model_codec
+from shardkv.client.views.codecs import BUILT_IN, Codec, codec_of, may_write_json
 from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.codec_errors import DecodeError, EncodeError
 from shardkv.coordination import Change
@@ -23,14 +23,18 @@ from shardkv.errors import InvalidArgument, ValueTooLong
 from shardkv.file_errors import IsAFile
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.files import is_head
+from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import check_fields
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import KEEP, Keep
-from shardkv.util.lazy_import import load
+from shardkv.util.lazy_import import fork_safe, load
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.stores import ListArguments
+    from shardkv.client.txn.optimistic import BufferedWrites
+    from shardkv.client.views.fields import ViewField
+    from shardkv.client.views.models.base import ModelCodec
 
 V = TypeVar("V")
 
@@ -53,6 +57,10 @@ class Schema(Generic[V]):
 
     A view's keys are strings without the prefix. Bytes that are not valid UTF-8 appear as lone
     surrogates, as in file names, so that every listed key can also be read and deleted.
+
+    Attributes:
+        model_name: The name of the model, or empty if the view has another codec.
+        reader: See `ModelCodec.reader`.
     """
 
     def __init__(self, prefix: object, codec: object, ttl: Ttl) -> None:
@@ -61,6 +69,9 @@ class Schema(Generic[V]):
         self._model = None if isinstance(codec, str) or codec is self._codec else codec
         name = getattr(codec, "__name__", type(codec).__name__)
         self._codec_name = codec if isinstance(codec, str) else name
+        self._model_codec = None if self._model is None else cast("ModelCodec", self._codec)
+        self.model_name = "" if self._model is None else name
+        self.reader = b"" if self._model_codec is None else self._model_codec.reader
         to_ttl_ms(ttl)  # Report an invalid TTL now rather than at the first write.
         self._ttl = ttl
 
@@ -76,20 +87,36 @@ class Schema(Generic[V]):
         is_built_in = self._codec is BUILT_IN.get(self._codec_name)
         return Schema, (self.prefix, self._codec_name if is_built_in else self._codec, self._ttl)
 
-    def check_indexable(self, field: str) -> None:
-        """Raise `InvalidArgument` unless an index on a dotted path of stored names can work."""
-        if self._model is not None:
-            model_codec(self._model).check_indexable(field)
-        elif not may_write_json(self._codec):
+    def field(self, name: str) -> "ViewField":
+        """Return a field of the records. Raise `InvalidArgument` if it cannot be indexed."""
+        if self._model is None and not may_write_json(self._codec):
             raise InvalidArgument(
-                f"cannot index {quoted(field)}, because the codec {self._codec_name} does not "
+                f"cannot index {quoted(name)}, because the codec {self._codec_name} does not "
                 'store JSON objects; use a model or the "json" codec'
             )
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.views.fields import view_field
 
-    def check_index(self, fields: Iterable[object]) -> None:
-        """Raise `InvalidArgument` unless the view can have an index on these fields."""
-        for field in check_fields(fields):
-            self.check_indexable(field)
+        return view_field(self._model_codec, name)
+
+    def index_fields(self, names: Iterable[object]) -> list["ViewField"]:
+        """Return the fields of an index, or raise `InvalidArgument`."""
+        fields = [self.field(name) for name in check_fields(names)]
+        check_fields([field.name for field in fields])
+        return fields
+
+    def stored_names(self, names: Sequence[str]) -> Sequence[str]:
+        """Return the names by which an index knows some fields, even if the model has lost them."""
+        try:
+            return [field.name for field in self.index_fields(names)]
+        except InvalidArgument:
+            return names
+
+    def term_of(self, field: "ViewField", data: bytes, record: object) -> bytes:
+        """Return a field's term in a record, given its stored and its decoded form."""
+        if self._model is not None:
+            return field.term_of(record)
+        return field.definition.term_in(parse(data) or {})
 
     def bound(self, key: object) -> bytes:
         """Prepend the prefix to a key, or to a part of one that limits a listing."""
@@ -139,9 +166,15 @@ class Schema(Generic[V]):
     def ttl(self, given: WriteTtl) -> Ttl:
         return self._ttl if isinstance(given, EllipsisType) else given
 
-    def encode(self, stored: bytes, value: V) -> bytes:
+    def encode(self, stored: bytes, value: V, transaction: "BufferedWrites | None" = None) -> bytes:
+        """Encode a value. If a transaction has read its record, keep what the model ignores."""
+        model = self._model_codec
+        row = transaction.notes.lookup(stored) if model and transaction is not None else None
         try:
-            data = to_bytes(self._codec.dumps(value), "the result of dumps()")
+            if model and row is not None and row.value is not None:
+                data = model.dumps_over(value, row.value)
+            else:
+                data = to_bytes(self._codec.dumps(value), "the result of dumps()")
             if len(data) > VALUE_BYTES_MAX:
                 raise ValueTooLong(len(data))
         except Exception as error:
@@ -150,9 +183,13 @@ class Schema(Generic[V]):
             raise EncodeError(stored, error) from error
         return data
 
-    def encode_all(self, values: Mapping[str, V]) -> dict[bytes, bytes]:
+    def encode_all(
+        self, values: Mapping[str, V], transaction: "BufferedWrites | None"
+    ) -> dict[bytes, bytes]:
         given = to_dict(values, "values", "{key: value}")
-        return {(stored := self.key(key)): self.encode(stored, given[key]) for key in given}
+        return {
+            (stored := self.key(key)): self.encode(stored, given[key], transaction) for key in given
+        }
 
     def decode(self, stored: bytes, data: bytes) -> V:
         try:

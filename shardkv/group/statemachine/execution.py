@@ -69,7 +69,9 @@ def write(
     user_key, key = key, held.data_prefix + key
     indexes = held.indexes
     if op is _PUT and if_version is None:  # a blind write, which needs no lookup
-        if indexes.unique and (rejection := indexes.check_unique(rows, user_key, value, verified)):
+        if indexes.prefixes and (
+            rejection := indexes.check(rows, user_key, value, verified, machine.level)
+        ):
             return rejection
         version = held.highest + 1
         held.record_version(version, rows)
@@ -92,7 +94,9 @@ def write(
         if length > VALUE_BYTES_MAX:
             return Answer(Code.VALUE_TOO_LONG, (length,))
         value = row[ROW_OVERHEAD_BYTES:] + value
-    if indexes.unique and (rejection := indexes.check_unique(rows, user_key, value, verified)):
+    if indexes.prefixes and (
+        rejection := indexes.check(rows, user_key, value, verified, machine.level)
+    ):
         return rejection
     version = version or held.highest_deleted
     if version < held.epoch_start:

@@ -102,6 +102,7 @@ def _may_follow(machine: OwnedShards, held: HeldShard, rows: Rows, new: Index) -
     if old is None:
         return is_building and not has_work_left
     is_same = (old.fields, old.is_unique) == (new.fields, new.is_unique)
+    is_same = is_same and old.definitions == new.definitions
     return is_same and (is_building or not has_work_left)
 
 

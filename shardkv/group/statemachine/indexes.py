@@ -17,6 +17,8 @@ expiry and range deletes. `protocol/indexes.py` defines the rows. The rules are:
 - **I7.** A query in a transaction also checks a copy of the catalog, because a range lock protects
   nothing once its index is dropped (`shardkv/client/indexes/entry_listing.py`).
 - **I8.** A listing returns each entry with its record, read from the same state.
+- **I9.** From feature level 9 on, a write is rejected if a program could read it as a record that
+  its entry does not describe (`protocol/index_fields.py`). The client finds the reason.
 
 To find an old entry, a shard parses the old value. A large record has a reverse row instead.
 Otherwise, one short command that deletes hundreds of them would stall every replica for seconds.
@@ -38,6 +40,7 @@ from shardkv.protocol.commands import Addition, Op
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import (
     CATALOG,
+    DEFINITIONS_LEVEL,
     Index,
     IndexState,
     decode_catalog,
@@ -164,18 +167,29 @@ class ShardIndexes:
             found[key] = [*dict.fromkeys(old + self.entries(indexes, key, value))]
         return found
 
-    def may_reject(self, writes: Sequence[KeyWrite | Addition], verified: Sequence[bytes]) -> bool:
-        """Return False if `check_unique` would accept these writes whatever their values."""
+    def may_reject(self, writes: Sequence[KeyWrite], verified: Sequence[bytes]) -> bool:
+        """Return False if `check` would accept these puts whatever the stored rows are."""
         prefixes = tuple([index.prefix for index in self.unique if index.head not in verified])
-        return bool(prefixes) and any(write.key.startswith(prefixes) for write in writes)
+        return any(
+            write.key.startswith(prefixes) or self._unfit(write.key, write.value) is not None
+            for write in writes
+        )
 
-    def check_unique(
-        self, rows: Reader, key: bytes, value: bytes, verified: Sequence[bytes]
+    def _unfit(self, key: bytes, value: bytes) -> Index | None:
+        """Return an index that cannot hold a value."""
+        indexes = self.covering(key)
+        document = parse(value) if indexes else None
+        return next((each for each in indexes if each.rejection_of(value, document)), None)
+
+    def check(
+        self, rows: Reader, key: bytes, value: bytes, verified: Sequence[bytes], level: int
     ) -> Answer | None:
-        """Reject a value that is new to its record in a unique index, unless it is verified.
+        """Reject a misfit (I9), or a new value in a unique index that is not verified.
 
-        This is U1 in `shardkv/client/indexes/unique.py`.
+        The latter is U1 in `shardkv/client/indexes/unique.py`.
         """
+        if level >= DEFINITIONS_LEVEL and (unfit := self._unfit(key, value)) is not None:
+            return Answer(Code.BAD_COMMAND, (len(unfit.prefix),))
         indexes = [
             each for each in self.covering(key) if each in self.unique and each.head not in verified
         ]

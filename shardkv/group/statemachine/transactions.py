@@ -162,9 +162,11 @@ def _are_plain_puts(
 def cannot_fail(
     held: HeldShard, writes: Sequence[BatchWrite | Addition], verified: tuple[bytes, ...]
 ) -> bool:
-    """Return whether all writes are plain puts that no unique index can reject."""
+    """Return whether all writes are plain puts that no index can reject."""
     indexes = held.indexes
-    return are_puts(writes) and not (indexes.unique and indexes.may_reject(writes, verified))
+    return are_puts(writes) and not (
+        indexes.prefixes and indexes.may_reject(cast(Puts, writes), verified)
+    )
 
 
 def are_puts(writes: Sequence[BatchWrite | Addition]) -> bool:

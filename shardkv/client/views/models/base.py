@@ -1,162 +1,145 @@
-"""What the codecs of all models share, including the rules for which fields can be indexed."""
+"""What the codecs of all models share: the check of each write, and the description of fields."""
 
-import dataclasses
-import math
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Collection, Mapping
-from datetime import timedelta
-from decimal import Decimal
-from difflib import get_close_matches
-from enum import Enum
-from types import NoneType
-from typing import Any, Final, NamedTuple, get_args
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
 
-from shardkv.client.views.models.hints import (
-    alternatives,
-    class_of,
-    field_hints,
-    is_subclass,
-    is_typed_dict,
-    name_of,
-)
+from shardkv.client.interrupts import is_interrupt
+from shardkv.client.views.comparison import check_equal, compares_all_fields
 from shardkv.errors import InvalidArgument
-from shardkv.util.text import quoted
+from shardkv.util.lazy_import import fork_safe
 
-_UNORDERED_TEXT: Final = (Decimal, bytes, bytearray, memoryview, timedelta)
-_CONTAINERS: Final = (list, tuple, set, frozenset, deque)
+REQUIRED: Final[Any] = object()
+"""The default of a member without which a record cannot be read."""
+COMPUTED: Final[Any] = object()
+"""The default of a member whose value each read computes if it is missing."""
 
 
-class StoredField(NamedTuple):
-    """A field of a model.
+class Member(NamedTuple):
+    """A field of a class, as the model's library stores and reads it.
 
     Attributes:
-        attribute: Its name in Python, which may differ from its stored name.
-        hint: Its type.
-        omitted_by: The option that can leave it out of the stored JSON, if there is one.
+        attribute: Its name in Python.
+        stored: Its name in JSON, or None if it is never stored.
+        shape: The library's description of its type, for `ModelCodec.variants`.
+        default: Its value in a record that lacks it.
+        may_be_omitted: Whether the model itself can write a record that lacks it.
+        aliases: The other names that it is read from.
+        serializer: Returns the JSON value of a value, if the field has its own way to do that.
+        validator: The inverse of `serializer`.
     """
 
     attribute: str
-    hint: Any
-    omitted_by: str | None = None
+    stored: str | None
+    shape: Any
+    default: Any = REQUIRED
+    may_be_omitted: bool = False
+    aliases: tuple[str, ...] = ()
+    serializer: Callable[[Any], Any] | None = None
+    validator: Callable[[Any], Any] | None = None
+
+
+class Variant(NamedTuple):
+    """One of the types that a value can have, apart from None.
+
+    Attributes:
+        cls: Its class. This is `object` for any JSON value, and None if only a validator knows it.
+        members: Its fields, if it has any.
+        values: For a dictionary, the shape of its values.
+        runs_code: Whether the program's own code sees the whole object and can set its fields.
+    """
+
+    cls: type | None
+    members: Sequence[Member] | None = None
+    values: Any = None
+    runs_code: bool = False
 
 
 class ModelCodec(ABC):
-    """Stores the instances of one class as JSON."""
+    """Stores the instances of one class as JSON.
 
-    def __init__(self, model: Any) -> None:
-        self.model = model
+    Args:
+        shape: The library's description of the model.
+        classes: All classes that occur in it.
+        code: The functions and options that can change a value while it is read.
+
+    Attributes:
+        aliases: The names that the model reads in place of those that it writes.
+        reader: A digest of `code`, or empty if there is none. If it is new to an index, the index's
+            records may read differently than before.
+    """
+
+    aliases: frozenset[str] = frozenset()
+
+    def __init__(self, shape: Any, classes: Iterable[Any], code: Iterable[object]) -> None:
+        self.shape = shape
+        self._can_use_eq = all(map(compares_all_fields, classes))
+        described = "".join(sorted(set(map(_describe, code))))
+        self.reader = blake2b(described.encode(), digest_size=8).digest() if described else b""
 
     @abstractmethod
-    def dumps(self, value: Any, /) -> bytes | str: ...
+    def encode(self, value: Any) -> bytes:
+        """Return the JSON of a value without any check. What has no JSON form becomes null."""
 
     @abstractmethod
     def loads(self, data: bytes, /) -> Any: ...
 
-    def stored_fields(self, hint: Any) -> Mapping[str, StoredField] | None:
-        """Return a type's fields by stored name, or None unless it is an object with fields."""
-        if is_typed_dict(hint):
-            return {name: StoredField(name, each) for name, each in field_hints(hint).items()}
-        if not dataclasses.is_dataclass(class_of(hint)):
-            return None
-        hints = field_hints(hint)
-        names = [field.name for field in dataclasses.fields(class_of(hint))]
-        return {name: StoredField(name, hints[name]) for name in names}
+    @abstractmethod
+    def variants(self, shape: Any) -> Iterator[Variant]: ...
 
-    def stored_types(self, hint: Any) -> list[Any]:
-        """Return the types whose stored form a value of this type can have, apart from None."""
-        return [each for each in alternatives(hint) if each is not NoneType]
+    def dumps(self, value: Any, /) -> bytes:
+        data = self.encode(value)
+        self._check(value, data)
+        return data
 
-    def is_array(self, hint: Any) -> bool:
-        return is_subclass(hint, Collection) and not is_subclass(hint, (str, Mapping, Enum))
+    def dumps_over(self, value: Any, stored: bytes) -> bytes:
+        """Encode a value that replaces a record, and keep the members that the model ignores."""
+        data = self.dumps(value)
+        known = _unless_it_fails(lambda: self.encode(self.loads(stored)))
+        if known is None or known == stored:  # An unreadable value is replaced as a whole.
+            return data
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.views.models.unknown_members import keep_unknown
 
-    def check_indexable(self, path: str) -> None:
-        """Raise `InvalidArgument` unless a dotted path of stored names leads to a scalar."""
-        hints = self.stored_types(self.model)
-        for name in path.split("."):
-            if Any in hints:
-                return
-            if any(is_subclass(each, Mapping) and not is_typed_dict(each) for each in hints):
-                return
-            hints = self._types_of_field(path, hints, name)
-        for hint in hints:
-            if is_subclass(hint, _UNORDERED_TEXT):
-                raise _not_indexable(
-                    path,
-                    f"{name_of(hint)} is stored as text that does not compare like the value; "
-                    "index an int, float or str field instead",
-                )
-            if self.is_array(hint):
-                raise _not_indexable(path, f"{name_of(hint)} is stored as a JSON array")
-            if is_subclass(hint, Mapping) or self.stored_fields(hint) is not None:
-                raise _not_indexable(
-                    path,
-                    f"{name_of(hint)} is stored as a JSON object; index one of its fields, "
-                    f"as in {quoted(path + '.NAME')}",
-                )
+        def reads_back(merged: bytes) -> bool:
+            return _unless_it_fails(lambda: self._check(value, merged)) is not None
 
-    def _types_of_field(self, path: str, owners: list[Any], name: str) -> list[Any]:
-        """Return the types that a field has in those members of a union that have it."""
-        tables = [self.stored_fields(owner) or {} for owner in owners]
-        found = [table[name] for table in tables if name in table]
-        if not found:
-            raise _not_indexable(path, self._why_missing(owners, tables, name))
-        for field in found:
-            if field.omitted_by:
-                raise _not_indexable(
-                    path,
-                    f"{field.omitted_by} can leave {quoted(name)} out of the stored JSON, so "
-                    "queries would miss records; remove that option",
-                )
-        return [each for field in found for each in self.stored_types(field.hint)]
+        return keep_unknown(stored, known, data, self.aliases, reads_back)
 
-    def _why_missing(
-        self, owners: list[Any], tables: list[Mapping[str, StoredField]], name: str
-    ) -> str:
-        owner = " | ".join(map(name_of, owners)) or "None"
-        if owners and all(map(self.is_array, owners)):
-            return f"{owner} is stored as a JSON array, and only JSON objects have fields"
-        stored = {field.attribute: key for table in tables for key, field in table.items()}
-        if name in stored:
-            return f"{owner} stores {quoted(name)} as {quoted(stored[name])}; use the stored name"
-        closest = get_close_matches(name, stored.values(), n=1, cutoff=0)
-        advice = f"; did you mean {quoted(closest[0])}?" if closest else ""
-        return f"{owner} has no stored field {quoted(name)}{advice}"
-
-    def reachable_types(self) -> list[Any]:
-        """Return the model and every type that occurs in it, at any depth."""
-        found: list[Any] = []
-        pending = [self.model]
-        while pending:
-            hint = pending.pop()
-            if hint not in found:
-                found.append(hint)
-                pending += self.stored_types(hint)
-                pending += get_args(hint) if is_subclass(hint, Collection) else ()
-                pending += [field.hint for field in (self.stored_fields(hint) or {}).values()]
-        return found
+    def _check(self, value: Any, data: bytes) -> Any:
+        """Return what a read of the data gives. Raise an error unless that equals the value."""
+        read = self.loads(data)
+        if not (self._can_use_eq and value == read):
+            check_equal(value, read)
+        return read
 
 
-def _not_indexable(path: str, reason: str) -> InvalidArgument:
-    return InvalidArgument(f"cannot index {quoted(path)}: {reason}")
+def _unless_it_fails(function: Callable[[], Any]) -> Any:
+    """Return a function's result, or None if the model rejects a value, with whatever error."""
+    try:
+        return function()
+    except Exception as error:
+        if is_interrupt(error):
+            raise
+        return None
+
+
+def _describe(code: Any) -> str:
+    name = code if isinstance(code, str) else getattr(code, "__qualname__", type(code).__name__)
+    return f"{name}{getattr(getattr(code, '__code__', None), 'co_names', ())}"
+
+
+def reachable(root: Any, children: Callable[[Any], Iterable[Any]]) -> list[Any]:
+    """Return all nodes of a graph that may have cycles."""
+    found, pending = {}, [root]
+    while pending:
+        if id(node := pending.pop()) not in found:
+            found[id(node)] = node
+            pending += children(node)
+    return [*found.values()]
 
 
 def unusable_model(model: Any, reason: object) -> InvalidArgument:
-    return InvalidArgument(f"cannot use {name_of(model)} as the model of a view: {reason}")
-
-
-def wrong_class(model: Any, value: object) -> TypeError:
-    return TypeError(f"expected {name_of(model)}, not {type(value).__name__}")
-
-
-def check_finite(value: object) -> None:
-    """Reject NaN and infinity in built-in containers. pydantic and msgspec store them as null."""
-    if isinstance(value, float):
-        if not math.isfinite(value):
-            raise ValueError(f"JSON cannot represent {value}")
-    elif isinstance(value, dict):
-        for each in value.values():
-            check_finite(each)
-    elif isinstance(value, _CONTAINERS):
-        for each in value:
-            check_finite(each)
+    name = getattr(model, "__name__", model)
+    return InvalidArgument(f"cannot use {name} as the model of a view: {reason}")

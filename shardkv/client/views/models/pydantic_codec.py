@@ -1,185 +1,232 @@
 """The codec of pydantic's models and dataclasses.
 
-Fields are stored under the names that `model_dump_json()` uses, and read by name or by alias.
+Fields are stored under the names that `model_dump_json()` uses, and read by name or by alias. They
+are described from the core schema, which is what pydantic writes and reads by.
 """
 
-import dataclasses
-from collections.abc import Mapping, Sequence
-from typing import Any, Final, get_args
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from functools import cache
+from typing import Any, Final, NamedTuple, get_origin
+from uuid import UUID
 
 import pydantic
-from pydantic.fields import FieldInfo
+from pydantic_core import SchemaSerializer, SchemaValidator, core_schema, to_json
 
 from shardkv.client.views.models.base import (
+    COMPUTED,
+    REQUIRED,
+    Member,
     ModelCodec,
-    StoredField,
-    check_finite,
+    Variant,
+    reachable,
     unusable_model,
-    wrong_class,
 )
-from shardkv.client.views.models.hints import class_of, is_subclass, name_of
 
-_VERSION: Final = tuple(map(int, pydantic.VERSION.split(".")[:2]))
-_READ_OPTIONS: Final[dict[str, Any]] = {"by_name": True} if _VERSION >= (2, 11) else {}
+_IS_RECENT: Final = tuple(map(int, pydantic.VERSION.split(".")[:2])) >= (2, 11)
+_READ_OPTIONS: Final[dict[str, Any]] = {"by_name": True} if _IS_RECENT else {}
 _WRITE_OPTIONS: Final[dict[str, Any]] = {
     "round_trip": True,  # This omits computed fields, which `extra="forbid"` would reject.
-    "warnings": "error" if _VERSION >= (2, 7) else False,  # They report values of a wrong type.
+    "warnings": False,  # The check of each write reports values of a wrong type.
+    **({"fallback": lambda value: None} if _IS_RECENT else {}),
 }
-_SERIALIZERS: Final = (pydantic.PlainSerializer, pydantic.WrapSerializer)
+_CLASSES: Final[Mapping[str, type]] = {
+    **{
+        cls.__name__: cls for cls in (bool, int, float, str, bytes, date, datetime, time, timedelta)
+    },
+    **dict.fromkeys(("list", "tuple", "set", "frozenset", "deque", "generator", "call"), list),
+    "any": object,
+    "uuid": UUID,
+    "decimal": Decimal,
+}
+_NORMALIZING: Final = ("to_lower", "to_upper", "strip_whitespace", "coerce_numbers_to_str")
+
+
+class _Shape(NamedTuple):
+    """A node of a core schema, with what the enclosing nodes do to it."""
+
+    schema: Any
+    config: Any = None
+    cls: Any = dict
+    runs_code: bool = False
+    reads_raw: bool = False
+    """Whether a validator gets the JSON before pydantic does."""
+    has_serializer: bool = False
 
 
 class PydanticCodec(ModelCodec):
     def __init__(self, model: Any) -> None:
-        super().__init__(model)
-        self._class = class_of(model)
         try:
-            if not getattr(self._class, "__pydantic_complete__", True):
-                _rebuild(self._class)
+            _rebuild(get_origin(model) or model)
             self._adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(model)
-            reachable = self.reachable_types()
-            for hint in reachable:
-                if _is_pydantic(hint):
-                    self._check_readable(class_of(hint), self._can_read_by_name())
         except (NameError, TypeError) as error:
             raise unusable_model(model, error) from error
-        self._has_unread_fields = any(map(_has_unread_fields, reachable))
+        schema = self._adapter.core_schema
+        nodes = _nodes(schema)
+        self._definitions = {node["ref"]: node for node in nodes if type(node.get("ref")) is str}
+        classes = {node["cls"] for node in nodes if isinstance(node.get("cls"), type)}
+        super().__init__(_Shape(schema), classes, [each for node in nodes for each in _code(node)])
+        names = {name for node in nodes if "fields" in node for name, _ in _fields(node)}
+        self.aliases = frozenset([name for node in nodes for name in _aliases(node)]) - names
 
-    def dumps(self, value: Any) -> bytes:
-        if type(value) is not self._class and not self._has_the_same_fields(type(value)):
-            raise wrong_class(self.model, value)
-        data = self._adapter.dump_json(value, **_WRITE_OPTIONS)
-        if b"null" in data or b"NaN" in data or b"Infinity" in data:
-            check_finite(self._adapter.dump_python(value, **_WRITE_OPTIONS))
-        loaded = self.loads(data)  # By default, pydantic does not validate assignments to fields.
-        if self._has_unread_fields and loaded != value:
-            raise ValueError(
-                "the value would come back changed, because pydantic does not read fields with "
-                "init=False"
-            )
-        return data
+    def encode(self, value: Any) -> bytes:
+        return self._adapter.dump_json(value, **_WRITE_OPTIONS)
 
     def loads(self, data: bytes) -> Any:
         return self._adapter.validate_json(data, **_READ_OPTIONS)
 
-    def _has_the_same_fields(self, cls: type) -> bool:
-        """Accept `Box(...)` for the model `Box[int]`, but no subclass that adds fields."""
-        generic = getattr(self._class, "__pydantic_generic_metadata__", {}).get("origin")
-        is_related = issubclass(cls, generic or self._class)
-        return is_related and _fields(cls).keys() == _fields(self._class).keys()
+    def variants(self, shape: _Shape) -> Iterator[Variant]:
+        schema = shape.schema
+        kind = schema["type"]
+        if kind in ("model", "dataclass", "typed-dict"):
+            shape = shape._replace(config=schema.get("config"), cls=schema.get("cls", dict))
+        shape = shape._replace(
+            runs_code=shape.runs_code or kind.startswith("function") or any(_hooks(schema)),
+            reads_raw=shape.reads_raw or kind in ("function-before", "function-wrap"),
+            has_serializer=shape.has_serializer or "serialization" in schema,
+        )
+        if kind in ("model-fields", "dataclass-args", "typed-dict"):
+            members = [self._member(shape, name, field) for name, field in _fields(schema)]
+            yield Variant(shape.cls, members, runs_code=shape.runs_code)
+        elif kind == "dict":
+            values = schema.get("values_schema", core_schema.any_schema())
+            yield Variant(dict, values=_Shape(values, shape.config))
+        elif kind == "literal":
+            yield from [Variant(type(each)) for each in schema["expected"] if each is not None]
+        elif kind in ("enum", "is-instance"):
+            yield Variant(schema["cls"])
+        elif inner := self._inner(schema):
+            for each in inner:
+                yield from self.variants(shape._replace(schema=each))
+        elif kind not in ("none", "missing-sentinel"):
+            yield Variant(_CLASSES.get(kind))
 
-    def stored_types(self, hint: Any) -> list[Any]:
-        found = []
-        for each in super().stored_types(hint):
-            is_root = is_subclass(each, pydantic.RootModel)
-            found += self.stored_types(_fields(each)["root"].annotation) if is_root else [each]
-        return found
+    def _inner(self, schema: Any) -> list[Any]:
+        """Return the nodes that a node wraps or chooses from."""
+        match schema:
+            case {"type": "json"}:  # It is stored as text.
+                return []
+            case {"schema_ref": name}:
+                return [self._definitions[name]]
+            case {"choices": dict(choices)}:
+                return [*choices.values()]
+            case {"choices": choices}:
+                return [each[0] if type(each) is tuple else each for each in choices]
+            case (
+                {"strict_schema": inner}
+                | {"python_schema": {"type": "is-instance"} as inner}
+                | {"json_schema": inner}
+                | {"steps": [*_, inner]}
+                | {"schema": inner}
+                | {"type": "function-plain", "serialization": {"schema": inner}}
+            ):
+                return [inner]
+        return []
 
-    def stored_fields(self, hint: Any) -> Mapping[str, StoredField] | None:
-        if not _is_pydantic(hint):
-            return super().stored_fields(hint)
-        cls = class_of(hint)
-        return {
-            _stored_name(cls, name): StoredField(name, field.annotation, _omitted_by(field))
-            for name, field in _fields(cls).items()
-        }
+    def _member(self, owner: _Shape, name: str, field: Any) -> Member:
+        config, schema = owner.config or {}, field["schema"]
+        stored = (
+            field.get("serialization_alias", name) if config.get("serialize_by_alias") else name
+        )
+        default = schema.get("default", REQUIRED)
+        if "default_factory" in schema:
+            default = {} if schema["default_factory"] is dict else COMPUTED
+        if schema.get("validate_default", config.get("validate_default")) and any(
+            each for node in _nodes(schema) for each in _code(node)
+        ):
+            default = COMPUTED
+        may_be_omitted = "serialization_exclude_if" in field or (
+            owner.has_serializer and not owner.reads_raw
+        )
+        if field.get("required") is False and schema["type"] != "default":
+            default, may_be_omitted = None, True
+        member = Member(
+            name,
+            None if field.get("serialization_exclude") else stored,
+            _Shape(schema, config),
+            default,
+            may_be_omitted,
+            tuple(sorted({name, *_aliases(field)} - {stored})),
+        )
+        return self._with_conversions(member, config)
 
-    def _can_read_by_name(self) -> bool:
-        """Before pydantic 2.14, `by_name` has no effect inside a wrap validator."""
-        if _VERSION >= (2, 14):
-            return True
-        return bool(_READ_OPTIONS) and "function-wrap" not in repr(self._adapter.core_schema)
+    def _with_conversions(self, member: Member, config: Any) -> Member:
+        """Add functions that pass a single value through the field, as if it were the only one."""
+        name = member.attribute
 
-    def _check_readable(self, cls: Any, by_name: bool) -> None:
-        """Raise `TypeError` if a field would come back with another value than was written."""
-        stored = {_stored_name(cls, name): name for name in _fields(cls)}
-        for name, field in _fields(cls).items():
-            where = f"{name_of(cls)}.{name}"
-            if field.exclude:
-                if field.is_required():
-                    raise TypeError(f"{where} is required but excluded; give it a default")
-                continue
-            candidates = _names_read(cls, name, by_name)
-            read_from = next((key for key in candidates if key in stored), None)
-            if read_from != _stored_name(cls, name):
-                raise TypeError(
-                    f"{where} is stored as {_stored_name(cls, name)!r} but not read from that "
-                    "name; give it one alias for both directions, and set populate_by_name=True"
-                )
-            if _is_masked(cls, name):
-                raise TypeError(
-                    f"{where} would be stored as asterisks; use str, or add a field_serializer"
-                )
+        @cache
+        def build(tool: Any) -> Any:
+            field = core_schema.typed_dict_field(member.shape.schema)
+            alone = core_schema.typed_dict_schema({name: field}, config=config)
+            return tool(
+                core_schema.definitions_schema(alone, [*self._definitions.values()]), config
+            )
 
+        def serializer(value: Any) -> Any:
+            write = build(SchemaSerializer).to_python
+            return write({name: value}, mode="json", round_trip=True, warnings=False)[name]
 
-def _is_pydantic(hint: Any) -> bool:
-    return isinstance(class_of(hint), type) and "__pydantic_validator__" in vars(class_of(hint))
+        def validator(stored: Any) -> Any:
+            return build(SchemaValidator).validate_json(to_json({name: stored}))[name]
 
-
-def _has_unread_fields(hint: Any) -> bool:
-    cls = class_of(hint)
-    return dataclasses.is_dataclass(cls) and not all(each.init for each in dataclasses.fields(cls))
+        return member._replace(serializer=serializer, validator=validator)
 
 
 def _rebuild(cls: Any) -> None:
     """Resolve the names that were not yet defined when the class was."""
     if issubclass(cls, pydantic.BaseModel):
         cls.model_rebuild()
-    else:
+    elif not getattr(cls, "__pydantic_complete__", True):
         pydantic.dataclasses.rebuild_dataclass(cls)
 
 
-def _fields(cls: Any) -> dict[str, FieldInfo]:
-    is_model = issubclass(cls, pydantic.BaseModel)
-    fields: dict[str, FieldInfo] = cls.model_fields if is_model else cls.__pydantic_fields__
-    return fields
+def _nodes(schema: Any) -> list[dict[str, Any]]:
+    """Return all nodes and configurations of a schema, but no table of fields or choices."""
+
+    def children(node: Any) -> Iterable[Any]:
+        if type(node) is not dict:
+            return node if type(node) in (list, tuple) else ()
+        if not is_node(node):
+            return node.values()
+        return [each for key, each in node.items() if key not in ("metadata", "default")]
+
+    def is_node(node: Any) -> bool:
+        return type(node) is dict and type(node.get("type")) is str
+
+    return [*filter(is_node, reachable(schema, children))]
 
 
-def _config(cls: Any) -> Mapping[str, Any]:
-    return getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+def _fields(schema: Any) -> Iterable[tuple[str, Any]]:
+    fields = schema["fields"]
+    if type(fields) is dict:
+        return fields.items()
+    return [(field["name"], field) for field in fields if type(field) is dict]
 
 
-def _stored_name(cls: Any, name: str) -> str:
-    alias = _fields(cls)[name].serialization_alias
-    return alias if alias and _config(cls).get("serialize_by_alias") else name
+def _aliases(field: Any) -> list[str]:
+    """Return the members that a field's alias starts with. It may be a path or a list of paths."""
+    match field.get("validation_alias"):
+        case str(name) | [str(name), *_]:
+            return [name]
+        case list(paths):
+            return [path[0] for path in paths]
+    return []
 
 
-def _names_read(cls: Any, name: str, by_name: bool) -> list[str]:
-    """Return the stored names in which validation looks for a field, in that order."""
-    alias, config = _fields(cls)[name].validation_alias, _config(cls)
-    if alias is None or config.get("validate_by_alias") is False:
-        return [name]
-    choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
-    names = [each for each in choices if isinstance(each, str)]
-    # The options of a call do not reach the validation that a custom `__init__` starts.
-    is_by_name = by_name and not getattr(cls, "__pydantic_custom_init__", False)
-    if is_by_name or config.get("populate_by_name") or config.get("validate_by_name"):
-        names.append(name)
-    return names
+def _hooks(node: Any) -> list[object]:
+    """Return the methods of a class that pydantic calls when it reads an instance."""
+    cls, post_init = node.get("cls"), node.get("post_init")
+    names = [
+        "__post_init__" if post_init is True else post_init,
+        node.get("custom_init") and "__init__",
+    ]
+    hooks = [getattr(cls, name) for name in names if name]
+    return [each for each in hooks if each.__name__ != "init_private_attributes"]
 
 
-def _omitted_by(field: FieldInfo) -> str | None:
-    if field.exclude:
-        return "exclude"
-    return "exclude_if" if getattr(field, "exclude_if", None) else None
-
-
-def _holds_secret(hint: Any) -> bool:
-    return hasattr(hint, "get_secret_value") or any(map(_holds_secret, get_args(hint)))
-
-
-def _has_serializer(hints: Sequence[Any]) -> bool:
-    return any(isinstance(each, _SERIALIZERS) or _has_serializer(get_args(each)) for each in hints)
-
-
-def _is_masked(cls: Any, name: str) -> bool:
-    """Return whether a field is a secret for which the model has no serializer of its own."""
-    field, decorators = _fields(cls)[name], cls.__pydantic_decorators__
-    if not _holds_secret(field.annotation):
-        return False
-    serialized = {key for each in decorators.field_serializers.values() for key in each.info.fields}
-    return not (
-        serialized & {name, "*"}
-        or decorators.model_serializers
-        or _config(cls).get("json_encoders")
-        or _has_serializer([*field.metadata, field.annotation])
-    )
+def _code(node: Any) -> list[object]:
+    """Return the functions and options of a node that can change a value while it is read."""
+    options = {key.removeprefix("str_") for key, is_set in node.get("config", {}).items() if is_set}
+    found: list[object] = [name for name in _NORMALIZING if node.get(name) or name in options]
+    return [*found, *_hooks(node), *filter(callable, [node.get("function")])]

@@ -10,7 +10,7 @@ because other requests are waiting for those keys.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from raft.ports import Reader
@@ -46,7 +46,16 @@ from shardkv.protocol.commands import (
     TransactionId,
     unlocks_keys,
 )
-from shardkv.protocol.indexes import CATALOG, ENTRY, INDEX_ROWS, decode_catalog, prefix_of, row_head
+from shardkv.protocol.indexes import (
+    CATALOG,
+    DEFINITIONS_LEVEL,
+    ENTRY,
+    INDEX_ROWS,
+    Index,
+    decode_catalog,
+    prefix_of,
+    row_head,
+)
 from shardkv.protocol.kv import FailureReason, Result
 from shardkv.protocol.ttl_codec import oldest_format
 from shardkv.routing import Routing
@@ -137,18 +146,10 @@ class ProposalFilter:
 
     def _adds_an_index(self, command: ClientRequest) -> bool:
         """Return whether a command would start a build, which a full disk could not continue."""
-        if not isinstance(command, Commit | Prepare):
-            return False
-        for shard, _, writes in command.parts if isinstance(command, Commit) else [command.part]:
-            for write in writes:
-                prefix = prefix_of(write.key) if write.key.startswith(CATALOG) else None
-                if prefix is None or not isinstance(write, BatchWrite) or not self.serves(shard):
-                    continue
-                existing = self._machine.shards[shard].indexes.by_head
-                written = decode_catalog(prefix, write.value if write.op is Op.PUT else None)
-                if any(index.head not in existing for index in written):
-                    return True
-        return False
+        return any(
+            self.serves(shard) and index.head not in self._machine.shards[shard].indexes.by_head
+            for shard, index in _written_indexes(command)
+        )
 
     def serves(self, shard: ShardId) -> bool:
         """Return whether `shard` is valid and served by this group."""
@@ -201,8 +202,21 @@ class ProposalFilter:
         return True
 
 
+def _written_indexes(command: ClientRequest) -> Iterator[tuple[ShardId, Index]]:
+    """Yield the indexes in the catalogs that a command writes, each with its shard."""
+    if not isinstance(command, Commit | Prepare):
+        return
+    for shard, _, writes in command.parts if isinstance(command, Commit) else [command.part]:
+        for write in writes:
+            prefix = prefix_of(write.key) if write.key.startswith(CATALOG) else None
+            if prefix is not None and isinstance(write, BatchWrite) and write.op is Op.PUT:
+                yield from [(shard, index) for index in decode_catalog(prefix, write.value)]
+
+
 def _format_of(command: ClientRequest) -> int:
     """Return a command's format, which is the feature level that a group needs to accept it."""
+    if any(index.definitions for _, index in _written_indexes(command)):
+        return DEFINITIONS_LEVEL
     if isinstance(command, Commit | Prepare | RenewTtls):
         return oldest_format(command)
     if isinstance(command, HintedWrite):

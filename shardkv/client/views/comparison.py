@@ -1,0 +1,109 @@
+"""Compares a value with what a read of it would return. This performs no I/O.
+
+**Invariant: a write comes back equal, or is refused.** A codec decodes what it has encoded, and
+compares the two. That needs no knowledge of serializers, validators or aliases, so one check serves
+every kind of model. Objects are compared field by field, because their own `==` may ignore some.
+"""
+
+import dataclasses
+from collections import deque
+from collections.abc import Mapping, Set
+from datetime import datetime
+from functools import lru_cache
+from typing import Any, Final
+
+from shardkv.codec_errors import Changed
+
+_SEQUENCES: Final = (list, tuple, deque)
+
+
+def check_equal(written: Any, read: Any, *, is_plain_json: bool = False) -> None:
+    """Raise `Changed` unless two values are equal. In plain JSON, a list stands for a tuple."""
+    if (parts := _parts(written, read, is_plain_json)) is None:
+        return
+    ours, theirs = parts
+    for name, each in ours.items():
+        try:
+            if name not in theirs:
+                is_key = isinstance(written, Mapping) and not isinstance(name, str)
+                raise Changed(
+                    "would come back as a key of another type" if is_key else "would be lost"
+                )
+            check_equal(each, theirs[name], is_plain_json=is_plain_json)
+        except Changed as error:
+            error.path.insert(0, name)
+            raise
+    if len(ours) != len(theirs):
+        raise Changed("would come back with more items")
+
+
+def _parts(
+    written: Any, read: Any, is_plain_json: bool
+) -> tuple[Mapping[Any, Any], Mapping[Any, Any]] | None:
+    """Return the parts of both values by name, or None if they are equal scalars."""
+    cls = type(written)
+    if (fields := fields_of(written)) is not None:
+        if _generic_class(cls) is _generic_class(type(read)):
+            return fields, fields_of(read) or {}
+    elif isinstance(written, Mapping):
+        if isinstance(read, Mapping):
+            return written, read
+    elif isinstance(written, Set):
+        if written == read:
+            return {each: each for each in written}, {each: each for each in read}
+    elif isinstance(written, _SEQUENCES):
+        if is_plain_json or any(
+            isinstance(written, each) and isinstance(read, each) for each in _SEQUENCES
+        ):
+            return dict(enumerate(written)), dict(enumerate(read))
+    elif (is_equal := written == read) is True or _is_same_instant(written, read):
+        return None
+    elif cls is type(read) and (is_equal is not False or not _defines_eq(cls)):
+        # It has no usable `==`, like a NumPy array, so compare what a copy is made from.
+        return dict(enumerate(written.__reduce_ex__(2))), dict(enumerate(read.__reduce_ex__(2)))
+    if cls is type(read):
+        raise Changed("would come back with another value")
+    raise Changed(f"would come back as {type(read).__name__} instead of {cls.__name__}")
+
+
+def _defines_eq(cls: type) -> bool:
+    return any("__eq__" in vars(base) for base in cls.__mro__[:-1])
+
+
+def _is_same_instant(first: object, second: object) -> bool:
+    """In an hour that a time zone repeats or skips, Python finds no time of another zone equal."""
+    if not (isinstance(first, datetime) and isinstance(second, datetime)):
+        return False
+    return None not in (first.utcoffset(), second.utcoffset()) and not first - second
+
+
+def _generic_class(cls: type) -> type:
+    """Return `Box` for pydantic's `Box[int]`, which is a class of its own."""
+    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+
+
+def fields_of(value: object) -> dict[str, Any] | None:
+    """Return the fields of an instance of a model, or None for any other value."""
+    if (names := _field_names(type(value))) is None:  # type: ignore[arg-type]
+        return None
+    fields = {name: getattr(value, name) for name in names}
+    return fields | (getattr(value, "__pydantic_extra__", None) or {})
+
+
+@lru_cache(maxsize=1024)
+def _field_names(cls: Any) -> tuple[str, ...] | None:
+    if dataclasses.is_dataclass(cls):
+        return tuple([field.name for field in dataclasses.fields(cls)])
+    if hasattr(cls, "__pydantic_validator__"):
+        return tuple(cls.model_fields)
+    return getattr(cls, "__struct_fields__", None)
+
+
+def compares_all_fields(cls: Any) -> bool:
+    """Return whether a class's `==`, which is much faster, misses nothing that this module sees."""
+    if _field_names(cls) is None or not hasattr(cls.__eq__, "__code__"):
+        return True
+    if not dataclasses.is_dataclass(cls):
+        return str(cls.__eq__.__module__).startswith("pydantic.")
+    is_generated = "__eq__" in vars(cls) and "__create_fn__" in cls.__eq__.__code__.co_qualname
+    return is_generated and all(field.compare for field in dataclasses.fields(cls))
