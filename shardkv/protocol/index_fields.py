@@ -5,7 +5,8 @@ how the program's model reads the field. A value whose reading the shard cannot 
 *misfit*, and its write is rejected.
 
 **This is a stored format,** under the rules of `index_terms.py`. `tests/formats/index-fields-2.txt`
-pins it. Every kind accepts null.
+pins it. Every kind accepts null. Values that Python cannot compare, such as naive and aware times,
+have terms of different types.
 
 ==========  ========================================================================================
 `any`       Text, a number or a boolean. As in Python, true is 1 and false is 0
@@ -14,8 +15,8 @@ pins it. Every kind accepts null.
 `text`      `4`, without the conversion of timestamps
 `date`      Text of the form `2030-05-01`
 `uuid`      Text in lower case, with hyphens
-`datetime`  RFC 3339, to the microsecond. `4` and the time in UTC, or `5` and a naive time
-`time`      `4` and a naive time, or `5` and the microseconds since the previous midnight in UTC
+`datetime`  RFC 3339, to the microsecond. `4` and the time in UTC, or `3` and a naive time
+`time`      `4` and a naive time, or `3` and the microseconds since the previous midnight in UTC
 ==========  ========================================================================================
 """
 
@@ -25,10 +26,8 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from shardkv.protocol.index_terms import END, NULL, TEXT, Document, encode_text, term_of
+from shardkv.protocol.index_terms import END, NULL, NUMBER, TEXT, Document, encode_text, term_of
 
-OTHER_TIME: Final = b"5"
-"""Python cannot compare naive and aware times, so they have separate ranges of terms."""
 MISFIT: Final = b"9" + END
 """Only a record that is older than its index has this term, which then fails the build."""
 
@@ -142,7 +141,7 @@ def _datetime(text: str) -> bytes:
         return MISFIT
     try:
         when = datetime.fromisoformat(text)
-        start, when = (TEXT, when.astimezone(UTC)) if when.tzinfo else (OTHER_TIME, when)
+        start, when = (TEXT, when.astimezone(UTC)) if when.tzinfo else (NUMBER, when)
     except (ValueError, OverflowError):  # There is no such day.
         return MISFIT
     return start + when.isoformat(timespec="microseconds").encode() + END
@@ -155,7 +154,7 @@ def _time(text: str) -> bytes:
     if when.tzinfo is None:
         return _text(when.time().isoformat())
     microseconds = (when - datetime(2000, 1, 1, tzinfo=UTC)) // timedelta(microseconds=1)
-    return b"%b%012d%b" % (OTHER_TIME, microseconds, END)
+    return b"%b%012d%b" % (NUMBER, microseconds, END)
 
 
 _NUMBERS: Final[Mapping[type, Callable[[Any], bytes]]] = dict.fromkeys((bytes, int, float), _number)
@@ -179,6 +178,6 @@ def decode_field(row: Sequence[Any]) -> Field:
     for name, default, aliases in steps:
         if not all(type(each) is str for each in (name, *aliases)) or type(default) is not bytes:
             raise TypeError("a field has an invalid path")
-        if not re.fullmatch(rb"[0-59][^\0{]{0,600}\0", default):
+        if not re.fullmatch(rb"[0-49][^\0{]{0,600}\0", default):
             raise ValueError("a field has an invalid default")
     return Field(Kind(kind), steps)

@@ -22,9 +22,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from shardkv.client.indexes.catalogs import IndexClient, list_rows
-from shardkv.client.indexes.plans import Objection, Plan
+from shardkv.client.indexes.plans import Plan
 from shardkv.codec_errors import DecodeError
-from shardkv.errors import InvalidArgument, NoIndex, NotIndexable
+from shardkv.errors import NoIndex, NotIndexable
 from shardkv.protocol.index_advice import create_call, describe_index
 from shardkv.protocol.index_terms import END, parse
 from shardkv.protocol.indexes import Index
@@ -78,33 +78,21 @@ def is_verified(client: IndexClient, schema: "Schema[Any]", plan: Plan) -> bool:
     return plan.chosen.has_reader(schema.reader) or _key(schema, plan) in client.verified_indexes
 
 
-async def prepare(
+async def verify_plan(
     client: IndexClient, schema: "Schema[Any]", plan: Plan, timeout: float | None
 ) -> None:
-    """Raise `InvalidArgument` unless a query can follow a plan."""
-    if not is_verified(client, schema, plan):
-        index = plan.chosen
-        try:
-            await verify_records(client, schema, index, plan.fields, timeout)
-        except NotIndexable as error:
-            names = index.prefix, index.fields, index.is_unique
-            raise NoIndex(
-                f"{describe_index(*names)} does not agree with the record {quoted(error.key)}, "
-                f"because {error.reason}; rebuild it with {create_call(*names, schema.model_name)}"
-            ) from None
-        client.verified_indexes.add(_key(schema, plan))
-    await raise_objections(client, plan, plan.objections, timeout)
+    """Compare the records with a view that `create_index` has not seen, or raise `NoIndex`."""
+    index = plan.chosen
+    try:
+        await verify_records(client, schema, index, plan.fields, timeout)
+    except NotIndexable as error:
+        names = index.prefix, index.fields, index.is_unique
+        raise NoIndex(
+            f"{describe_index(*names)} does not agree with the record {quoted(error.key)}, because "
+            f"{error.reason}; rebuild it with {create_call(*names, schema.model_name)}"
+        ) from None
+    client.verified_indexes.add(_key(schema, plan))
 
 
 def _key(schema: "Schema[Any]", plan: Plan) -> object:
     return plan.chosen.head, schema.reader, tuple([field.definition for field in plan.fields])
-
-
-async def raise_objections(
-    client: IndexClient, plan: Plan, objections: Sequence[Objection], timeout: float | None
-) -> None:
-    """Raise `InvalidArgument` if the index has an entry in one of the ranges (A5)."""
-    for start, end, reason in objections:
-        rows = list_rows(client, plan.prefix, timeout, values=False, limit=1, start=start, end=end)
-        if [row async for row in rows]:
-            raise InvalidArgument(reason)

@@ -97,9 +97,7 @@ def list_rows(
     *,
     values: bool,
     limit: int | None = None,
-    start: bytes | None = None,
-    end: bytes | None = None,
 ) -> AsyncIterator[ListEntry]:
     """List rows of indexes or their records, outside any transaction."""
     how = ReadArguments(values, Consistency.LINEARIZABLE, None, None, timeout)
-    return client.lists.rows(select(prefix, start, end), None, limit, how)
+    return client.lists.rows(select(prefix), None, limit, how)

@@ -34,9 +34,8 @@ class EntryListing(RangeListing):
             value = written[key]
             if value is not None and (document := parse(value)) is not None and not form_of(key):
                 own[index.entry(key, document, _ANY_TAG)] = join_record(key, value)
-        for start, end, reason in plan.objections:
-            if any(start <= entry < end for entry in own):
-                raise InvalidArgument(reason)
+        if (found := plan.objection) and any(found.start <= each < found.end for each in own):
+            raise InvalidArgument(found.reason)
         selection = select(plan.prefix, plan.start, plan.end)
         read = RangeRead(selection.scope, selection.bounds.start, selection.bounds.end)
         super().__init__(read, plan.reverse, limit, own)

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument, NoIndex
-from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, OTHER_TIME, Kind, term_for
+from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, Kind, term_for
 from shardkv.protocol.index_terms import (
     END,
     FALSE,
@@ -29,12 +29,12 @@ _FOREIGN_OPERATORS: Final = frozenset(
     | {"exact", "iexact", "contains", "icontains", "istartswith", "endswith", "like", "regex"}
 )
 """Operators of other libraries. In plain JSON, they look like the names of nested fields."""
-_INCOMPARABLE: Final[Mapping[Kind, tuple[bytes, bytes, str]]] = {
-    Kind.ANY: (NUMBER, TEXT, "text with a number"),
-    Kind.DATETIME: (TEXT, OTHER_TIME, "a naive time with an aware one"),
-    Kind.TIME: (TEXT, OTHER_TIME, "a naive time with an aware one"),
+_INCOMPARABLE: Final[Mapping[Kind, str]] = {
+    Kind.ANY: "text with a number",
+    Kind.DATETIME: "a naive time with an aware one",
+    Kind.TIME: "a naive time with an aware one",
 }
-"""The two types of terms in a field of each kind that Python cannot compare with each other."""
+"""The kinds that have terms of both `NUMBER` and `TEXT`, which Python cannot compare."""
 
 
 class Conditions(NamedTuple):
@@ -135,6 +135,7 @@ class Plan(NamedTuple):
         fields: The first fields of the index, as the view reads them.
         has_own_definitions: Whether the index defines them exactly as the view would.
         is_sorted: Whether the last of these was named by `order_by`.
+        incomparable: The entries that Python could not compare with the bounds.
     """
 
     chosen: Index
@@ -145,14 +146,26 @@ class Plan(NamedTuple):
     end: bytes | None
     reverse: bool
     is_sorted: bool
-    objections: Sequence[Objection]
+    incomparable: Objection | None
 
     @property
     def arguments(self) -> dict[str, Any]:
         return {"start": self.start, "end": self.end, "reverse": self.reverse, "values": True}
 
+    @property
+    def objection(self) -> Objection | None:
+        """The incomparable entries, unless the query's own listing starts with them."""
+        found = self.incomparable
+        return found if found and found.start != self.start else None
+
     def objections_to(self, entry: bytes) -> Sequence[Objection]:
-        """Return the entries whose order relative to this one was decided by a hash."""
+        """Return the entries whose order relative to a listed one was decided by a hash.
+
+        Raises:
+            InvalidArgument: The entry is incomparable.
+        """
+        if (found := self.incomparable) and found.start <= entry < found.end:
+            raise InvalidArgument(found.reason)
         if not self.is_sorted:
             return ()
         term = entry[len(self.prefix) : entry.index(END, len(self.prefix))]
@@ -196,7 +209,7 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
     fields = [conditions.fields[name] for name in index.fields[: len(conditions.fields)]]
     own = tuple([field.definition for field in fields])
     head, start, end = index.head, b"", MISFIT
-    objections = []
+    objection = None
     # An index without definitions is used only once its entries have been compared with ours.
     for field, definition in zip(fields, index.definitions or own, strict=False):
         kind = definition.kind
@@ -209,14 +222,18 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
             for operator, value in conditions.bounds:
                 low, high = _range(field.name, kind, operator, value)
                 start, end = max(start, low), min(end, high)
-                objections += _incomparable(field.name, kind, head, low[:1])
+                earlier, objection = objection, _incomparable(field.name, kind, head, low[:1])
+                if earlier and earlier != objection:
+                    raise InvalidArgument(earlier.reason)
             low, high = start, end
         if field.could_be_missed(definition, low, high):
             return None
     first, last = (head + start, head + max(start, end)) if conditions.bounds else (None, None)
+    if objection and objection.end == first and not conditions.reverse:
+        first = objection.start  # The query meets such an entry first, which saves a listing.
     return Plan(
         index, fields, index.definitions[: len(own)] == own, head, first, last,
-        conditions.reverse, conditions.is_sorted, [*dict.fromkeys(objections)],
+        conditions.reverse, conditions.is_sorted, objection,
     )  # fmt: skip
 
 
@@ -248,14 +265,13 @@ def _range(name: str, kind: Kind, operator: str, value: object) -> tuple[bytes, 
     return lowest, (term if operator == "lt" else _after(term))
 
 
-def _incomparable(name: str, kind: Kind, head: bytes, term_type: bytes) -> list[Objection]:
+def _incomparable(name: str, kind: Kind, head: bytes, term_type: bytes) -> Objection | None:
     """Return the entries for which Python would raise in a comparison with a term of this type."""
     if kind not in _INCOMPARABLE:
-        return []
-    first, second, what = _INCOMPARABLE[kind]
-    other = second if term_type == first else first
+        return None
+    other, what = TEXT if term_type == NUMBER else NUMBER, _INCOMPARABLE[kind]
     reason = f"the condition on {quoted(name)} would compare {what}, which Python does not allow"
-    return [Objection(head + other, head + _after(other), reason)]
+    return Objection(head + other, head + _after(other), reason)
 
 
 def _after(text: bytes) -> bytes:
