@@ -3,6 +3,8 @@
 - S14: A shard's entries and reverse rows are a function of its records. Only those beyond the
   cursor of an unfinished build may be missing.
 - S15: A dropped index has no row in a shard once its cleanup has finished there.
+- S16: From feature level 9 on, no command writes a misfit. An index with definitions has none once
+  it is built.
 - X11: No two records of the map have the same value in a ready unique index.
 - X12: The guards of a ready unique index hold the fingerprint of every value in the map.
 
@@ -10,7 +12,7 @@ It does nothing until the first index is created.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from hashlib import blake2b
 from typing import Final
 
@@ -27,6 +29,7 @@ ROWS_PER_COMMAND: Final = 100
 LARGE_VALUE_BYTES: Final = 2048 - ROW_OVERHEAD_BYTES
 """A record with a longer value has reverse rows."""
 FULL_GUARD_BYTES: Final = 512
+MISFITS_LEVEL: Final = 9
 
 Rows = dict[bytes, tuple[bytes, int]]
 """The value and the version of each key."""
@@ -75,6 +78,17 @@ class IndexChecker:
         for shard, base in bases.items():
             self._model.stored[shard] = _indexes_of(_scan(rows, base, CATALOG))
 
+    def check_written(self, keys: Iterable[bytes], level: int) -> None:
+        """Check S16 for the keys that a command names as its writes, before `after_command`."""
+        for key in keys:
+            if level >= MISFITS_LEVEL and key in self._changed:
+                for index in self._model.stored.get(self._shard_of(key), ()):
+                    self._check_fit(index, key, self._state_of(key)[0])
+
+    def _check_fit(self, index: IndexCopy, key: bytes, value: bytes | None) -> None:
+        if index.is_misfit(key, value):
+            self._observer.fail("S16", f"{index} cannot hold {key!r}: {value!r:.200}")
+
     def after_command(self, bases: Mapping[int, bytes], rows: Reader, *, is_lossless: bool) -> None:
         """Check a command's shards, and the map.
 
@@ -94,7 +108,7 @@ class IndexChecker:
     # The rows of one shard
 
     def _check_shard(self, shard: int, base: bytes, rows: Reader) -> int:
-        """Check S14 and S15, and return the number of rows read."""
+        """Check S14 to S16, and return the number of rows read."""
         stored = _scan(rows, base, INDEX_ROWS)
         count = len(stored)
         for index in _indexes_of(stored):
@@ -103,6 +117,9 @@ class IndexChecker:
             own = {kind: _take(stored, index.head(kind)) for kind in (b"e", b"g", b"p", b"r")}
             if wrong := _find_wrong_row(index, records, own):
                 self._observer.fail("S14", f"shard {shard}, {index}: {wrong}")
+            if index.definitions and index.state in ("enforced", "ready"):
+                for key, (value, _) in records.items():
+                    self._check_fit(index, key, value)
         for key in _take(stored, INDEX_ROWS + b"p"):
             self._observer.probe("index cleanup unfinished")
             name = key[len(INDEX_ROWS) + 1 : key.rindex(b"{")]

@@ -12,6 +12,7 @@ It compares plain JSON values, and so shares nothing with the product's terms or
 import json
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from shardkv.errors import UniqueViolation
@@ -21,27 +22,50 @@ Records = Mapping[bytes, bytes | None]
 """The value of each key."""
 Result = list[tuple[bytes, Any]]
 """Keys with their decoded records."""
+Defaults = Mapping[str, object]
+"""What a model reads for each missing member."""
+NO_DEFAULTS: Final[Defaults] = MappingProxyType({})
 
 
 class Question(NamedTuple):
-    """A query for the records with some equal fields, and optionally a range of ages."""
+    """A query for the records with some equal fields, and optionally a range of ages.
+
+    Attributes:
+        defaults: Those of the view's model.
+        matches_defaults: Whether a default can satisfy a condition. An index without definitions
+            does not know the default for a record that is written after the view's first query.
+    """
 
     prefix: bytes
     equal: Mapping[str, str]
     ages: range | None = None
     reverse: bool = False
     limit: int | None = None
+    defaults: Defaults = NO_DEFAULTS
+    matches_defaults: bool = True
 
     def answer(self, records: Records) -> Result:
         found = [
             (key, document)
+            for key, document in self._with_equal_fields(records)
+            if self.ages is None or document.get("age") in self.ages
+        ]
+        return self.in_order(found)[: self.limit]
+
+    def cannot_compare(self, records: Records) -> bool:
+        """Return whether a Python filter would raise, because it meets an age that is text."""
+        ages = [document.get("age") for _, document in self._with_equal_fields(records)]
+        return self.ages is not None and any(isinstance(age, str) for age in ages)
+
+    def _with_equal_fields(self, records: Records) -> Result:
+        missing = self.defaults if self.matches_defaults else NO_DEFAULTS
+        return [
+            (key, {**self.defaults, **document})
             for key, value in records.items()
             if key.startswith(self.prefix)
             and (document := document_in(value)) is not None
-            and all(document.get(field) == wanted for field, wanted in self.equal.items())
-            and (self.ages is None or document.get("age") in self.ages)
+            and all(document.get(by, missing.get(by)) == self.equal[by] for by in self.equal)
         ]
-        return self.in_order(found)[: self.limit]
 
     def in_order(self, result: Result) -> Result:
         if self.ages is None:
@@ -61,7 +85,7 @@ class Query(NamedTuple):
 def document_in(value: bytes | None) -> dict[str, Any] | None:
     """Return the JSON object in a value, or None."""
     try:
-        document = json.loads(value or b"")
+        document = json.loads((value or b"").decode())
     except ValueError:
         return None
     return document if isinstance(document, dict) else None
@@ -89,17 +113,24 @@ def find_wrong_result(query: Query, states: Sequence[Records]) -> str:
 
 
 def find_false_violation(
-    error: UniqueViolation, written: Records, states: Sequence[Records], appended: bytes = b""
+    error: UniqueViolation,
+    written: Records,
+    states: Sequence[Records],
+    appended: bytes = b"",
+    defaults: Defaults = NO_DEFAULTS,
 ) -> str:
     """Describe why an error is not justified, or return "".
 
     Args:
         written: The writes of the call. If there are none, it tried to create an index.
         appended: What the call appended to the error's key instead.
+        defaults: Those of the index.
     """
 
     def value_of(records: Records, key: bytes) -> list[object]:
-        return [(document_in(records.get(key)) or {}).get(field) for field in error.fields]
+        document = document_in(records.get(key))
+        members = {} if document is None else {**defaults, **document}
+        return [members.get(field) for field in error.fields]
 
     for state in states:
         records = {**state, **written}

@@ -1,19 +1,22 @@
 """The reference model of indexes: which entries a record has, and which indexes a shard knows.
 
 The map stores no entries. They are computed from its records whenever a range check or a lock needs
-them. The model implements the rows of `shardkv/protocol/indexes.py` again, and shares only the
-encoding of terms with the product. `index_workload.py` checks that encoding against plain JSON.
+them. The model implements the rows of `shardkv/protocol/indexes.py` and the definitions of
+`index_fields.py` again, and shares only the encoding of terms with the product. `index_workload.py`
+checks that encoding against plain JSON.
 """
 
+import codecs
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from shardkv.protocol.index_terms import NULL, encode_text, parse, term_at
+from shardkv.protocol.index_fields import MISFIT, Kind, term_for
+from shardkv.protocol.index_terms import NULL, Document, encode_text, parse, term_at
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
 from shardkv.protocol.internal_keys import form_of
 from simulator.commit_checker import State
@@ -22,6 +25,17 @@ CACHE_SIZE: Final = 4096
 _CATALOG_KEY: Final = re.compile(
     re.escape(CATALOG) + rb"(((?:[0-9a-f]{2})+)(?:\{.*\})?/)(\{\d+\})", re.DOTALL
 )
+_TYPES: Final = {"any": (str, bytes, float, bool), "boolean": (bool,), "number": (bytes, float)}
+"""What a field of each kind holds, if not text. A parsed integer is its digits, as bytes."""
+_BYTE_ORDER_MARKS: Final = (
+    b"", codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, b"\0" + codecs.BOM_UTF16_BE,
+    codecs.BOM_UTF32_BE,
+)  # fmt: skip
+
+Path = tuple[tuple[str, bytes, tuple[str, ...]], ...]
+"""The name, the default term and the aliases of each member that leads to a field."""
+Definitions = tuple[tuple[str, Path], ...]
+"""The kind and the path of each field of an index."""
 
 
 class IndexCopy(NamedTuple):
@@ -35,6 +49,8 @@ class IndexCopy(NamedTuple):
     state: str
     tag: bytes
     """The hash tag of the shard."""
+    definitions: Definitions = ()
+    """Empty in an index of catalog format 1."""
 
     def __repr__(self) -> str:
         return f"the {self.state} index of {self.prefix!r} by {', '.join(self.fields)}"
@@ -44,9 +60,19 @@ class IndexCopy(NamedTuple):
 
     def terms(self, key: bytes, value: bytes | None) -> tuple[bytes, ...]:
         """Return the terms of a record, or none if it has no entry."""
-        if value is None or not key.startswith(self.prefix) or form_of(key) is not None:
+        if value is None or not self._covers(key):
             return ()
-        return _terms(self.fields, value)
+        return _terms(self.fields, self.definitions, value)
+
+    def is_misfit(self, key: bytes, value: bytes | None) -> bool:
+        """Return whether the index cannot hold a record."""
+        if value is None or not self._covers(key):
+            return False
+        terms = self.terms(key, value)
+        return MISFIT in terms if terms else _starts_like_an_object(value)
+
+    def _covers(self, key: bytes) -> bool:
+        return key.startswith(self.prefix) and form_of(key) is None
 
     def unique_value(self, key: bytes, value: bytes | None) -> bytes:
         """Return what no other record may have, or b"" if the record has nothing of the kind."""
@@ -64,11 +90,41 @@ class IndexCopy(NamedTuple):
 
 
 @lru_cache(maxsize=CACHE_SIZE)
-def _terms(fields: tuple[str, ...], value: bytes) -> tuple[bytes, ...]:
+def _terms(fields: tuple[str, ...], definitions: Definitions, value: bytes) -> tuple[bytes, ...]:
     document = parse(value)
     if document is None:
         return ()
-    return tuple([term_at(document, field.split(".")) for field in fields])
+    if not definitions:
+        return tuple([term_at(document, field.split(".")) for field in fields])
+    return tuple([_term_in(document, kind, path) for kind, path in definitions])
+
+
+def _term_in(members: Document, kind: str, path: Path) -> bytes:
+    """Return the term of a field, given an object and the rest of the path from there."""
+    (name, default, aliases), rest = path[0], path[1:]
+    if any(alias in members for alias in aliases):
+        return MISFIT
+    member, flat_name = members.get(name), "__".join(step[0] for step in path)
+    if kind == "any" and flat_name in members and not isinstance(member, dict):
+        return _term_of(kind, members[flat_name])
+    if name not in members:
+        return default
+    if not rest:
+        return _term_of(kind, member)
+    if isinstance(member, dict):
+        return _term_in(member, kind, rest)
+    return MISFIT if member is not None and rest[0][1] == MISFIT else NULL
+
+
+def _term_of(kind: str, value: Any) -> bytes:
+    if value is None:
+        return NULL
+    return term_for(Kind(kind), value) if type(value) in _TYPES.get(kind, (str,)) else MISFIT
+
+
+def _starts_like_an_object(value: bytes) -> bool:
+    texts = [value.removeprefix(mark) for mark in _BYTE_ORDER_MARKS]
+    return any(text.lstrip(b" \t\r\n\0").startswith(b"{") for text in texts)
 
 
 @lru_cache(maxsize=CACHE_SIZE)
@@ -78,9 +134,10 @@ def indexes_in(key: bytes, value: bytes | None) -> tuple[IndexCopy, ...]:
     if found is None or value is None:
         return ()
     scope, prefix, tag = found.groups()
+    indexed = bytes.fromhex(prefix.decode())
     return tuple(
-        IndexCopy(bytes.fromhex(prefix.decode()), scope + id_, tuple(fields), is_unique, state, tag)
-        for id_, fields, is_unique, state in msgpack.unpackb(value)[1]
+        IndexCopy(indexed, scope + id_, fields, is_unique, state, tag, *format_2[:1])
+        for id_, fields, is_unique, state, *format_2 in msgpack.unpackb(value, use_list=False)[1]
     )
 
 

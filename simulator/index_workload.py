@@ -4,18 +4,26 @@ There are two tables of a few records each. One is spread over all shards, and t
 tag. Clients make every kind of write, query with and without a transaction, and create and drop the
 indexes. Occasionally a client crashes during an operation and a new one replaces it.
 
+Each call reads the records as plain JSON or through one of two models, whose defaults differ, so
+the clients keep replacing each other's indexes. Some indexes are built as 0.9.0 did. Some records
+lack a member, and a few are misfits for one model or for all.
+
 The oracle checks the stored rows (`index_checker.py`). The workload checks the clients' results:
 
 - X13, X14: Queries and violations agree with the map (`index_history.py`).
+- X15: An error about a record is justified, and a query raises where a Python filter would.
 - C4: An acknowledged write has taken effect, and a rejected one never does.
 - S15: After all indexes have been dropped, none of their rows remains.
 """
 
 import asyncio
+import codecs
 import json
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from itertools import product
 from random import Random
 from typing import Any, Final
 
@@ -23,14 +31,18 @@ from labrpc.sim.chance import RngStreams
 from shardkv import errors
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Transaction
+from shardkv.codec_errors import DecodeError
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.protocol.index_fields import Kind, term_for
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
 from shardkv.transactions import Version
 from shardkv.types import Delete, Put
 from simulator import index_history
 from simulator.cluster import SimCluster
-from simulator.index_history import Query, Question, Records, document_in
+from simulator.index_history import Defaults, Query, Question, Records, document_in
+from simulator.index_model import IndexCopy
 from simulator.observer import InvariantBroken
+from simulator.old_indexes import create_old_index
 from simulator.store_invariants import StoreInvariants
 from simulator.transfers import BankClients
 
@@ -53,9 +65,11 @@ KINDS: Final = {
     "put": 12, "put if unchanged": 4, "put with a TTL": 6, "idempotent put": 2, "append": 5,
     "delete": 4, "delete prefix": 2, "batch": 5, "txn": 5, "large txn": 1, "put_many": 4,
     "fenced put": 2, "swap": 6, "query": 12, "query and write": 12, "checked query": 5,
-    "create index": 10, "drop index": 3,
+    "create index": 10, "create old index": 2, "drop index": 3,
 }  # fmt: skip
 """The relative frequency of each operation."""
+MISFITS: Final[tuple[dict[str, object], ...]] = ({"age": "old"}, {"email": ["a@x"]}, {"team": 7})
+"""Members that no model can read. Of these, an index for plain JSON rejects only the list."""
 TIMEOUT_SECONDS: Final = 3.0
 CRASH_RATE: Final = 0.02
 BUILDER_CRASH_RATE: Final = 0.1
@@ -64,17 +78,45 @@ _REJECTED: Final = (errors.CheckFailed, errors.VersionMismatch, errors.ValueTooL
 _QUERIES: Final = ("query", "query and write", "checked query")
 
 
+@dataclass(kw_only=True)
+class Member:
+    by: str
+    email: str | None = None
+    team: str = "core"
+    age: float | None = None
+    padding: str
+
+
+@dataclass(kw_only=True)
+class Visitor:
+    by: str
+    email: str | None = None
+    team: str = "web"
+    age: float | None
+    padding: str
+
+
+DEFAULTS: Final[dict[Any, Defaults]] = {
+    "json": {},
+    Member: {"email": None, "team": "core", "age": None},
+    Visitor: {"email": None, "team": "web"},
+}
+"""The codecs of the views, and what each reads for a missing member."""
+
+
 @dataclass(slots=True)
 class _Call:
-    """One operation. `written` and `queries` are those of its last attempt."""
+    """One operation. `written`, `asked` and `queries` are those of its last attempt."""
 
     name: str
     kind: str
     table: bytes
     rng: Random
     first_state: int
+    codec: Any
     written: dict[bytes, bytes | None] = field(default_factory=dict)
     queries: list[Query] = field(default_factory=list)
+    asked: list[tuple[Question, Records]] = field(default_factory=list)
     appended: bytes = b""
     records_made: int = 0
 
@@ -86,16 +128,20 @@ class _Call:
         rng = self.rng
         self.records_made += 1
         by = f"{self.name}.{self.records_made}"
-        document = {
+        document: dict[str, object] = {
             "by": by,
             "email": rng.choices((rng.choice(EMAILS), f"{by}@x", None), (5, 4, 1))[0],
             "team": rng.choice(TEAMS),
             "age": rng.choices((rng.choice(AGES), float(rng.choice(AGES)), None), (8, 1, 1))[0],
             "padding": "." * rng.choices((0, rng.randrange(1900, 2100)), (3, 1))[0],
         }
+        if rng.random() < 0.15:
+            del document[rng.choice(("email", "team", "team", "age"))]
+        if rng.random() < 0.04:
+            document |= rng.choice(MISFITS)
         value = json.dumps(document | fields).encode()
-        if rng.random() < 0.08:
-            value = value.removesuffix(b"}")  # An append may complete it.
+        if rng.random() < 0.04:  # An append may complete the first, and the last is not indexed.
+            value = rng.choice((value[:-1], value[:-1], codecs.BOM_UTF8 + value, value[1:]))
         self.written[key] = value
         return value
 
@@ -108,13 +154,17 @@ class _Call:
         return [Delete(first), *[Put(key, self.record(key)) for key in others]]
 
     def question(self, *, may_limit: bool) -> Question:
-        rng = self.rng
+        rng, defaults = self.rng, DEFAULTS[self.codec]
         if rng.random() < 0.25:
-            return Question(self.table, {"email": rng.choice(EMAILS)})
+            return Question(self.table, {"email": rng.choice(EMAILS)}, defaults=defaults)
         low, high = sorted(rng.sample(AGES, 2))
         equal = rng.choice(({}, {"team": rng.choice(TEAMS)}))
         limit = rng.choice((None, 1, 2)) if may_limit else None
-        return Question(self.table, equal, range(low, high + 1), rng.random() < 0.3, limit)
+        reverse = rng.random() < 0.3
+        return Question(self.table, equal, range(low, high + 1), reverse, limit, defaults)
+
+    def view(self, clerk: Clerk, rest: bytes = b"") -> Any:
+        return clerk.view((self.table + rest).decode(), self.codec)
 
     async def ask(self, view: Any, question: Question, timeout: float | None = None) -> None:
         """Run a query on a view or on a transaction's view, and note its result."""
@@ -123,8 +173,11 @@ class _Call:
         else:
             query = view.where(**question.equal, age__gte=ages.start, age__lt=ages.stop)
             query = query.order_by("-age" if question.reverse else "age")
-        items = query.items(limit=question.limit, timeout=timeout)
-        result = [(self.table + name.encode(), record) async for name, record in items]
+        self.asked.append((question, dict(self.written)))
+        result = [
+            (self.table + name.encode(), record if self.codec == "json" else asdict(record))
+            async for name, record in query.items(limit=question.limit, timeout=timeout)
+        ]
         self.queries.append(Query(question, result, dict(self.written)))
 
 
@@ -138,7 +191,7 @@ class IndexWorkload:
             clients never crash.
 
     Attributes:
-        succeeded: The number of operations of each kind that succeeded, and of violations.
+        succeeded: The number of operations of each kind that succeeded, and of some errors.
     """
 
     def __init__(
@@ -156,8 +209,8 @@ class IndexWorkload:
         self._stopping = False
         self._states: list[Records] = [{}]
         """Every state that the tables have had in the map."""
-        self._unique: list[set[tuple[bytes, tuple[str, ...]]]] = [set()]
-        """The prefix and the fields of each unique index in those states."""
+        self._indexes: list[set[IndexCopy]] = [set()]
+        """The indexes in those states."""
         self._stored: set[bytes | None] = {None}
         self._rejected: list[_Call] = []
         self.succeeded: Counter[str] = Counter()
@@ -166,14 +219,25 @@ class IndexWorkload:
     def _add_state(self, keys: Collection[bytes]) -> None:
         own = [key for key in keys if key.startswith(tuple(TABLES))]
         changes = {key: self._oracle.state_of(key)[0] for key in own}
-        unique, model = self._unique[-1], self._oracle.ranges.indexes
+        indexes, model = self._indexes[-1], self._oracle.ranges.indexes
         if any(key.startswith(CATALOG) for key in keys):
-            indexes = [index for shard in model.catalog_keys for index in model.committed(shard)]
-            unique = {(index.prefix, index.fields) for index in indexes if index.is_unique}
-        if changes or unique != self._unique[-1]:
+            copies = [index for shard in model.catalog_keys for index in model.committed(shard)]
+            indexes = {index._replace(tag=b"") for index in copies}
+            self._count_replacements(indexes)
+        if changes or indexes != self._indexes[-1]:
             self._states.append({**self._states[-1], **changes})
-            self._unique.append(unique)
+            self._indexes.append(indexes)
             self._stored.update(changes.values())
+
+    def _count_replacements(self, indexes: set[IndexCopy]) -> None:
+        before = self._indexes[-1]
+        finished = {(each.prefix, each.fields) for each in indexes - before}
+        for old in before - indexes:
+            if old.state == "ready" and (old.prefix, old.fields) in finished:
+                self.succeeded["replacement" if old.definitions else "upgrade"] += 1
+
+    def _indexes_during(self, call: _Call) -> set[IndexCopy]:
+        return set[IndexCopy]().union(*self._indexes[call.first_state :])
 
     async def run(self) -> None:
         await asyncio.gather(*[self._run_client(client) for client in range(len(self._clerks))])
@@ -187,9 +251,10 @@ class IndexWorkload:
             made += 1
             kind = rng.choices(list(KINDS), list(KINDS.values()))[0]
             if made <= len(DEFINITIONS) and client % 2:  # The others already write.
-                kind = "create index"
+                kind = "create index" if client == 1 else "create old index"
             table = rng.choices(list(TABLES), list(TABLES.values()))[0]
-            call = _Call(f"{client}.{made}", kind, table, Random(rng.random()), self._now())
+            codec = rng.choice([*DEFAULTS])
+            call = _Call(f"{client}.{made}", kind, table, Random(rng.random()), self._now(), codec)
             request = asyncio.ensure_future(self._run_call(self._clerks[client], call))
             crash_rate = BUILDER_CRASH_RATE if kind.endswith("index") else CRASH_RATE
             if self._respawn is not None and rng.random() < crash_rate:
@@ -217,6 +282,10 @@ class IndexWorkload:
                 raise
         except _REJECTED:
             pass
+        except (errors.NotIndexable, DecodeError) as error:
+            self._check_misfit(call, error)
+        except errors.InvalidArgument as error:
+            self._check_objection(call, error)
         else:
             self._check_success(call)
             return
@@ -226,27 +295,68 @@ class IndexWorkload:
     def _check_violation(self, call: _Call, error: errors.UniqueViolation) -> None:
         self.succeeded["violation"] += 1
         states, written = self._states[call.first_state :], call.written
-        indexes = [index for unique in self._unique[call.first_state :] for index in unique]
-        if not any(error.key.startswith(prefix) and by == error.fields for prefix, by in indexes):
+        indexes = [
+            index
+            for index in self._indexes_during(call)
+            if index.is_unique
+            and index.fields == error.fields
+            and error.key.startswith(index.prefix)
+        ]
+        if not indexes:
             raise InvariantBroken("X14", f"{call.kind} {call.name} met no such index: {error}")
-        if call.kind == "put_many":  # Its writes take effect one by one.
-            alone = {error.key: written[error.key]}
-            if not index_history.find_false_violation(error, alone, states):
-                return
-        if wrong := index_history.find_false_violation(error, written, states, call.appended):
-            raise InvariantBroken("X14", f"{call.kind} {call.name}: {wrong}")
+        # The writes of `put_many` take effect one by one.
+        alone = [{error.key: written[error.key]}] if call.kind == "put_many" else []
+        wrong = [
+            index_history.find_false_violation(
+                error, writes, states, call.appended, _defaults_of(index)
+            )
+            for index in indexes
+            for writes in (written, *alone)
+        ]
+        if all(wrong):
+            raise InvariantBroken("X14", f"{call.kind} {call.name}: {wrong[0]}")
+
+    def _check_misfit(self, call: _Call, error: errors.NotIndexable | DecodeError) -> None:
+        """Check an error about a record that the call has written or read."""
+        key, indexes = error.key, self._indexes_during(call)
+        stored = [state.get(key) for state in self._states[call.first_state :]]
+        written = [call.written.get(key)]
+        if call.appended:
+            written = [(value or b"") + call.appended for value in stored]
+        if any(index.is_misfit(key, value) for index in indexes for value in written):
+            self.succeeded["misfit"] += 1
+            return
+        reads = call.kind in (*_QUERIES, "create index")
+        if not reads or all(map(_is_complete, (*stored, *written))):
+            raise InvariantBroken("X15", f"{call.kind} {call.name} had no reason for: {error}")
+
+    def _check_objection(self, call: _Call, error: errors.InvalidArgument) -> None:
+        if not any(
+            question._replace(matches_defaults=matches_defaults).cannot_compare(records)
+            for question, written in call.asked
+            for state in self._states[call.first_state :]
+            for records in (state, {**state, **written})
+            for matches_defaults in (True, False)
+        ):
+            raise InvariantBroken("X15", f"{call.kind} {call.name} had no reason for: {error}")
 
     def _check_success(self, call: _Call) -> None:
         self.succeeded[call.kind] += 1
         states, what = self._states[call.first_state :], f"{call.kind} {call.name}"
         if not self._stored.issuperset(call.written.values()):
             raise InvariantBroken("C4", f"{what} was acknowledged but did not take effect")
+        readings = [call.queries]
+        if any(not index.definitions for index in self._indexes_during(call)):
+            readings = [[*each] for each in product(*map(_through_any_index, call.queries))]
         if call.kind == "query":
-            wrong = index_history.find_wrong_result(call.queries[0], states)
+            wrong = [index_history.find_wrong_result(each[0], states) for each in readings]
         else:
-            wrong = index_history.find_phantom(call.queries, states)
-        if wrong:
-            raise InvariantBroken("X13", f"{what}: {wrong}")
+            wrong = [index_history.find_phantom(each, states) for each in readings]
+        if all(wrong):
+            raise InvariantBroken("X13", f"{what}: {wrong[0]}")
+        for question, written in call.asked if call.codec == "json" else ():
+            if not written and all(map(question.cannot_compare, states)):
+                raise InvariantBroken("X15", f"{what}: {question} compared a number with text")
 
     async def _send(self, clerk: Clerk, call: _Call) -> None:
         rng, seconds, (key,) = call.rng, TIMEOUT_SECONDS, call.keys(1)
@@ -265,7 +375,9 @@ class IndexWorkload:
                 await clerk.put(key, call.record(key), idempotency_key=call.name, timeout=seconds)
             case "append":  # White space keeps a document valid, and makes the write unique.
                 blanks = f"{rng.getrandbits(40):b}".replace("0", " ").replace("1", "\t")
-                call.appended = (rng.choice(("", "}")) + blanks).encode()
+                text = rng.choice((b"", b"", b"}", call.record(key)))
+                call.written.clear()
+                call.appended = text + blanks.encode()
                 await clerk.append(key, call.appended, timeout=seconds)
             case "delete":
                 await clerk.delete(key, timeout=seconds)
@@ -286,22 +398,21 @@ class IndexWorkload:
             case "swap":
                 await clerk.transact(lambda t: _swap(t, call), timeout=seconds)
             case "query":
-                view = clerk.view(call.table.decode())
-                await call.ask(view, call.question(may_limit=False), seconds)
+                await call.ask(call.view(clerk), call.question(may_limit=False), seconds)
             case "query and write" | "checked query":
                 await clerk.transact(lambda t: self._query(clerk, t, call), timeout=seconds)
-            case "create index":
+            case "create index" | "create old index":
                 await self._create(clerk, call, rng.choice(DEFINITIONS), seconds)
             case "drop index":
                 rest, fields, is_unique = rng.choice(DEFINITIONS)
-                view = clerk.view((call.table + rest).decode())
-                await view.drop_index(*fields, unique=is_unique, timeout=seconds)
+                await call.view(clerk, rest).drop_index(*fields, unique=is_unique, timeout=seconds)
 
     async def _query(self, clerk: Clerk, t: Transaction, call: _Call) -> None:
         """Run a transaction function once."""
         call.written.clear()
+        call.asked.clear()
         call.queries.clear()
-        view, question = clerk.view(call.table.decode()).within(t), call.question(may_limit=True)
+        view, question = call.view(clerk).within(t), call.question(may_limit=True)
         await call.ask(view, question)
         if call.rng.random() < 0.3:
             await asyncio.sleep(call.rng.uniform(0, self._pause_max))
@@ -321,25 +432,33 @@ class IndexWorkload:
         definition: tuple[bytes, tuple[str, ...], bool],
         seconds: float,
     ) -> None:
-        """Create an index, and delete the duplicates that prevent it."""
+        """Create an index, and delete the duplicates and misfits that prevent it."""
         rest, fields, is_unique = definition
-        view = clerk.view((call.table + rest).decode())
+        create = call.view(clerk, rest).create_index
+        if call.kind == "create old index":
+            create = partial(create_old_index, clerk, call.table + rest)
         while True:
             try:
-                return await view.create_index(*fields, unique=is_unique, timeout=seconds)
+                await create(*fields, unique=is_unique, timeout=seconds)
+                return
             except errors.UniqueViolation as error:
                 self._check_violation(call, error)
+                await clerk.delete(error.key, timeout=seconds)
+            except errors.NotIndexable as error:
+                self._check_misfit(call, error)
                 await clerk.delete(error.key, timeout=seconds)
 
     async def check(self, clerk: Clerk, timeout: float = 30.0) -> None:
         """Finish all builds, query them, and drop them, after the clients have stopped."""
         for table in TABLES:
-            call = _Call("at the end", "query", table, Random(0), self._now())
+            call = _Call("at the end", "query", table, Random(0), self._now(), Member)
             for definition in DEFINITIONS:
                 await self._create(clerk, call, definition, timeout)
+            call.first_state = self._now()
             for equal in ({}, *[{"team": team} for team in TEAMS]):
                 call.queries.clear()
-                await call.ask(clerk.view(table.decode()), Question(table, equal, AGES), timeout)
+                question = Question(table, equal, AGES, defaults=DEFAULTS[Member])
+                await call.ask(call.view(clerk), question, timeout)
                 self._check_success(call)
             for rest, fields, is_unique in DEFINITIONS:
                 view = clerk.view((table + rest).decode())
@@ -364,6 +483,25 @@ class SimulatedIndexClients:
         asyncio.get_running_loop().call_later(seconds, self.workload.stop)
         await self.workload.run()
         await self._processes.close()
+
+
+def _defaults_of(index: IndexCopy) -> Defaults:
+    """Return the team that an index assumes for a record without one, if any."""
+    terms = [default for _, path in index.definitions for _, default, _ in path]
+    return {"team": next((team for team in TEAMS if term_for(Kind.TEXT, team) in terms), None)}
+
+
+def _is_complete(value: bytes | None) -> bool:
+    """Return whether a value gives no view or index a reason to object."""
+    if (document := document_in(value)) is None:
+        return not (value or b"").removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"{")
+    is_misfit = any(document.get(name) == each[name] for each in MISFITS for name in each)
+    return {"team", "age"} <= document.keys() and not is_misfit
+
+
+def _through_any_index(query: Query) -> tuple[Query, Query]:
+    """Return a query as an index with definitions answers it, and as one without them may."""
+    return query, query._replace(question=query.question._replace(matches_defaults=False))
 
 
 async def _swap(t: Transaction, call: _Call) -> None:

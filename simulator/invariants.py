@@ -125,6 +125,11 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "a dropped index has no row in a shard once its cleanup has finished there [every "
         "command; less often in a large shard]"
     ),
+    "S16": (
+        "from feature level 9 on, no command writes a value that an index of its shard cannot "
+        "hold, and an index with definitions has no such record once it is built [every command; "
+        "the latter less often in a large shard]"
+    ),
     # Clients.
     "C1": (
         "the client history of each key is linearizable (a black-box check that also fails if "
@@ -245,6 +250,11 @@ INVARIANTS: Final[Mapping[str, str]] = {
     "X14": (
         "a UniqueViolation names an index that existed during the call, and another record that "
         "had the value then or gets it in the same write [every violation in the index workload]"
+    ),
+    "X15": (
+        "a NotIndexable names a value that an index of that time cannot hold, or a record that "
+        "the caller's model reads differently; a query raises if Python could not compare an age, "
+        "and only then [every such error and every query of the index workload]"
     ),
     # Coordination.
     "K1": (

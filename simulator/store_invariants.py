@@ -285,6 +285,7 @@ class StoreInvariants:
         answer = self._apply_first(machine, group, (index, at), decoded, rows, execute)
         self._is_lossless &= machine.is_named
         if self.indexes.is_active:
+            self.indexes.check_written(_written_keys(decoded), machine.level)
             bases = machine.data_prefixes(decoded)
             self.indexes.after_command(bases, rows, is_lossless=self._is_lossless)
         return answer
@@ -1322,6 +1323,15 @@ def _decode_state(row_key: bytes, row: bytes | None) -> tuple[bytes | None, int]
         return None, 0
     value, version = decode_row(row_key, row)
     return value, int(version)
+
+
+def _written_keys(command: Command) -> list[bytes]:
+    """Return the keys that a command writes itself, rather than through a prepared participant."""
+    if isinstance(command, Commit):
+        return [write.key for part in command.parts for write in part.writes]
+    if isinstance(command, Batch):
+        return [write.key for write in command.writes]
+    return [command.key] if isinstance(command, Mutation | HintedWrite) else []
 
 
 def _writes(command: Mutation | Batch) -> Sequence[Mutation | BatchWrite]:

@@ -142,7 +142,10 @@ def test_a_throttled_step_gets_its_whole_timeout_again(monkeypatch) -> None:
 @pytest.mark.parametrize("seed", release_except(range(1, 13), 1, 2))
 def test_indexes_match_their_records_while_shards_move(seed: int) -> None:
     # In odd seeds, the locks of a crashed client may stall the others for most of the run.
-    assert len(run_indexes(seed)) >= (len(KINDS) // 2 if seed % 2 else len(KINDS) - 1)
+    succeeded = run_indexes(seed).keys()
+
+    assert len(succeeded & KINDS) >= (len(KINDS) // 2 if seed % 2 else len(KINDS) - 2)
+    assert seed % 2 or {"violation", "misfit", "replacement"} <= succeeded
 
 
 @pytest.mark.slow
