@@ -55,11 +55,12 @@ async def verify_records(
             record = schema.decode(key, value)
         except DecodeError:
             continue  # A query that finds it raises this error.
-        check_record(schema, fields, index.terms(document), key, value, record)
+        check_record(schema, index, fields, index.terms(document), key, value, record)
 
 
 def check_record(
     schema: "Schema[Any]",
+    index: Index,
     fields: Sequence["ViewField"],
     terms: bytes,
     key: bytes,
@@ -67,8 +68,9 @@ def check_record(
     record: object,
 ) -> None:
     """Raise `NotIndexable` unless a decoded record has the terms that start its entry."""
-    for field, term in zip(fields, terms.split(END), strict=False):
-        if schema.term_of(field, value, record) != term + END:
+    definitions = index.definitions or [field.definition for field in fields]
+    for field, definition, term in zip(fields, definitions, terms.split(END), strict=False):
+        if schema.term_of(field, definition.kind, value, record) != term + END:
             reason = f"its {quoted(field.name)} is not stored as this view reads it"
             raise NotIndexable(key, reason, is_stored=True)
 

@@ -209,7 +209,7 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
     fields = [conditions.fields[name] for name in index.fields[: len(conditions.fields)]]
     own = tuple([field.definition for field in fields])
     head, start, end = index.head, b"", MISFIT
-    objection = None
+    objection: Objection | None = None
     # An index without definitions is used only once its entries have been compared with ours.
     for field, definition in zip(fields, index.definitions or own, strict=False):
         kind = definition.kind

@@ -127,14 +127,14 @@ class ViewField:
             return str(value)
         raise self._mismatch(value)
 
-    def term_of(self, record: object, depth: int = 0) -> bytes:
+    def term_of(self, record: object, kind: Kind, depth: int = 0) -> bytes:
         """Return the term of this field in a decoded record, or in its part at some depth."""
         value = _unwrapped(record)
         for member in self._members[depth:]:
             found = value if isinstance(value, Mapping) else _fields_with_tag(value)
             value = _unwrapped(found.get(member.attribute))
         try:
-            return term_for(self._kind, self.to_json(value))
+            return term_for(kind, self.to_json(value))
         except InvalidArgument:
             return MISFIT
 
@@ -167,7 +167,8 @@ class ViewField:
 
     def _default_term(self, at: int, members: list[Member]) -> bytes:
         terms = {
-            self.term_of(each.default, at + 1) if _has_default(each) else MISFIT for each in members
+            self.term_of(each.default, self._kind, at + 1) if _has_default(each) else MISFIT
+            for each in members
         }
         return terms.pop() if len(terms) == 1 else MISFIT
 

@@ -23,6 +23,7 @@ from shardkv.errors import InvalidArgument, ValueTooLong
 from shardkv.file_errors import IsAFile
 from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.files import is_head
+from shardkv.protocol.index_fields import Kind
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import check_fields
 from shardkv.protocol.lists import ListEntry
@@ -112,11 +113,11 @@ class Schema(Generic[V]):
         except InvalidArgument:
             return names
 
-    def term_of(self, field: "ViewField", data: bytes, record: object) -> bytes:
-        """Return a field's term in a record, given its stored and its decoded form."""
+    def term_of(self, field: "ViewField", kind: Kind, data: bytes, record: object) -> bytes:
+        """Return a field's term in an index of some kind, given a record's two forms."""
         if self._model is not None:
-            return field.term_of(record)
-        return field.definition.term_in(parse(data) or {})
+            return field.term_of(record, kind)
+        return field.definition._replace(kind=kind).term_in(parse(data) or {})
 
     def bound(self, key: object) -> bytes:
         """Prepend the prefix to a key, or to a part of one that limits a listing."""

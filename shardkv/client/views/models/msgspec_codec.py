@@ -4,8 +4,9 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from pathlib import PurePath
-from typing import Any, Final, get_type_hints
+from typing import Any, Final, get_origin
 from uuid import UUID
 
 import msgspec
@@ -20,6 +21,7 @@ from shardkv.client.views.models.base import (
     reachable,
     unusable_model,
 )
+from shardkv.client.views.models.dataclass_fields import DataclassFields
 
 _CLASSES: Final[Mapping[type, type]] = {
     inspect.AnyType: object,
@@ -46,37 +48,32 @@ class MsgspecCodec(ModelCodec):
             advice = "; pydantic.dataclasses.dataclass supports more types"
             is_helpful = isinstance(error, TypeError) and dataclasses.is_dataclass(model)
             raise unusable_model(model, f"{error}{advice * is_helpful}") from error
-        classes = {node.cls for node in reachable(shape, _children) if hasattr(node, "cls")}
-        hooks = [cls.__post_init__ for cls in classes if hasattr(cls, "__post_init__")]
-        super().__init__(shape, classes, hooks)
+        nodes = [node for node in reachable(shape, _children) if hasattr(node, "fields")]
+        hooks = [node.cls.__post_init__ for node in nodes if hasattr(node.cls, "__post_init__")]
+        super().__init__(shape, _classes_in(shape), hooks)
         self._encode = msgspec.json.Encoder(enc_hook=_to_json).encode
-        self._assigned = {cls: hints for cls in classes if (hints := _assigned_fields(cls))}
+        self._fields = DataclassFields(
+            {
+                get_origin(node.cls) or node.cls: {
+                    each.name: _classes_in(each) for each in node.fields
+                }
+                for node in nodes
+            },
+            partial(msgspec.convert, str_keys=True, dec_hook=_from_json),
+        )
 
     def encode(self, value: Any) -> bytes:
+        if self._fields.has_defaults:
+            self._fields.fill_in_defaults(value)
         return self._encode(value)
 
     def loads(self, data: bytes) -> Any:
         value = self._decode(data)
-        if self._assigned:
-            self._restore(value, msgspec.json.decode(data))
+        if self._fields.has_defaults:
+            self._fields.fill_in_defaults(value)
+        if self._fields.has_assigned:
+            self._fields.restore_assigned(value, msgspec.json.decode(data))
         return value
-
-    def _restore(self, value: Any, stored: Any) -> None:
-        """Give back the stored values to the fields that `__post_init__` has assigned again."""
-        pairs: Iterable[tuple[Any, Any]] = ()
-        if isinstance(value, list | tuple) and type(stored) is list:
-            pairs = zip(value, stored, strict=False)
-        elif isinstance(value, dict) and type(stored) is dict:
-            by_position = dict(zip(value, stored.values(), strict=False))
-            pairs = [(each, stored.get(key, by_position.get(key))) for key, each in value.items()]
-        elif type(stored) is dict:
-            for name, hint in self._assigned.get(type(value), {}).items():
-                if name in stored:
-                    field = msgspec.convert(stored[name], hint, str_keys=True, dec_hook=_from_json)
-                    object.__setattr__(value, name, field)  # This also works for a frozen class.
-            pairs = [(getattr(value, name, None), each) for name, each in stored.items()]
-        for pair in pairs:
-            self._restore(*pair)
 
     def variants(self, shape: Any) -> Iterator[Variant]:
         match shape:
@@ -102,7 +99,8 @@ class MsgspecCodec(ModelCodec):
                 if tag_field := getattr(shape, "tag_field", None):
                     tag = inspect.LiteralType((shape.tag,))  # type: ignore[union-attr]
                     members.append(Member(tag_field, tag_field, tag))
-                yield Variant(shape.cls, members, runs_code=hasattr(shape.cls, "__post_init__"))
+                cls = get_origin(shape.cls) or shape.cls
+                yield Variant(cls, members, runs_code=hasattr(cls, "__post_init__"))
             case _:
                 yield Variant(_CLASSES.get(type(shape), list))
 
@@ -122,21 +120,22 @@ def _member(owner: Any, field: inspect.Field) -> Member:
 
 
 def _children(node: Any) -> Iterable[Any]:
-    if isinstance(node, inspect.Type | inspect.Field):
-        return msgspec.structs.astuple(node)
-    return node if type(node) is tuple else ()
+    """Return the types and fields that a type or field directly contains."""
+    parts = [each if type(each) is tuple else (each,) for each in msgspec.structs.astuple(node)]
+    return [
+        each for part in parts for each in part if isinstance(each, inspect.Type | inspect.Field)
+    ]
 
 
-def _assigned_fields(cls: Any) -> dict[str, Any]:
-    """Return the types of the fields that only `__post_init__` can assign, such as a random ID."""
-    if not (dataclasses.is_dataclass(cls) and hasattr(cls, "__post_init__")):
-        return {}
-    names = [field.name for field in dataclasses.fields(cls) if not field.init]
-    return {name: get_type_hints(cls, localns={cls.__name__: cls})[name] for name in names}  # type: ignore[union-attr]
+def _classes_in(shape: Any) -> set[Any]:
+    nodes = reachable(shape, _children)
+    return {get_origin(node.cls) or node.cls for node in nodes if hasattr(node, "cls")}
 
 
 def _to_json(value: Any) -> Any:
-    """Convert a path, or an instance of a subclass of a type that msgspec knows."""
+    """Convert a path, a mapping, or an instance of a subclass of a type that msgspec knows."""
+    if isinstance(value, Mapping):
+        return dict(value)
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, str):
@@ -147,10 +146,12 @@ def _to_json(value: Any) -> Any:
 
 
 def _from_json(cls: Any, value: Any) -> Any:
+    if cls is object:
+        return value
     if issubclass(cls, date | time):
         return cls.fromisoformat(value)
-    if issubclass(cls, PurePath | UUID | Decimal | str):
-        return cls(msgspec.convert(value, str))
-    if issubclass(cls, int | float):
-        return cls(msgspec.convert(value, int if issubclass(cls, int) else float))
-    raise TypeError(f"{cls.__name__} has no JSON form")
+    is_text = type(value) is str and issubclass(cls, PurePath | UUID | Decimal | str)
+    is_number = type(value) in (int, float) and issubclass(cls, type(value) | float)
+    if not (is_text or is_number):
+        raise TypeError(f"cannot read {cls.__name__} from this JSON value")
+    return cls(value)

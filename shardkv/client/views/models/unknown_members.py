@@ -75,7 +75,7 @@ class _Merger:
                 sources[at] = positions.popleft()
         left = {at for positions in unused.values() for at in positions}
         changed = set(range(len(after))) - sources.keys()
-        if is_in_place and changed == left and (len(left) == 1 or _is_edited(seen, after, left)):
+        if is_in_place and changed == left and (len(left) <= 1 or _is_edited(seen, after, left)):
             sources |= {at: at for at in left}
         elif changed:
             lost = _Merger(self._dropped)

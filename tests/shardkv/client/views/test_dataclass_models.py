@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 from collections import deque
@@ -9,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, InitVar, dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from enum import Enum, Flag, IntEnum
+from enum import Enum, Flag, IntEnum, StrEnum
 from pathlib import Path
 from typing import (
     Annotated,
@@ -27,7 +28,7 @@ from typing import (
 )
 from uuid import UUID
 
-import msgspec
+import pydantic
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -88,7 +89,7 @@ class DateBox(Box[date]):
 
 @dataclass
 class Tree:
-    children: list[Tree | Point]
+    children: list[Tree]
     parent: Tree | None = None
 
 
@@ -132,8 +133,7 @@ ROUND_TRIPS = [
     (Mapping[date, Sequence[Color]], [{date.min: [Color.RED]}]),
     (dict, [{"a": [1, None, {"b": 1.5}]}]),
     (Any, [None, {"a": [True]}]),
-    (Literal[1, True, "a", None, Color.RED], [1, True, "a", None, Color.RED]),
-    (Literal["never"] | datetime | date | time | UUID, ["never", NOON, NOON.date(), time(1)]),
+    (Literal[1, True, "a", None], [1, True, "a", None]),
     (Annotated[UserId | None, {"unhashable": []}], [7, None]),
     (Final[int], [1]),
     (Color | Level, [Color.RED, Level.HIGH]),
@@ -143,11 +143,11 @@ ROUND_TRIPS = [
     (bytes, [b"", b"\xff\x00"]),
     (Path, [Path("/a/b")]),
     (Email, [Email("a@b")]),
-    (Cat | Dog | Point3 | Point | None, [Cat("a"), Dog("a"), Point(1), Point3(1), None]),
-    (list[int] | list[str] | str, [[1], ["a"], "a"]),
+    (dict[Path, Email | None], [{Path("a"): Email("a@b"), Path("b"): None}]),
+    (object, [1, ["a"]]),
     (Box[Color], [Box([Color.RED])]),
     (DateBox, [DateBox([date.min])]),
-    (Tree, [Tree([Tree([Point(1)]), Point(2)], Tree([]))]),
+    (Tree, [Tree([Tree([Tree([])])], Tree([]))]),
     (Span, [Span(date.min, 1)]),
     (Options, [{"since": date.min}, {"since": date.min, "note": "a"}]),
 ]
@@ -191,9 +191,26 @@ class Standard:
         price=st.decimals(allow_nan=False, allow_infinity=False),
     )
 )
-def test_the_stored_form_is_that_of_msgspec(value):
-    assert Schema("", Standard, None).encode(b"k", value) == msgspec.json.encode(value)
+def test_the_standard_types_come_back(value):
     assert round_trip(Standard, value) == value
+
+
+def test_the_stored_form_of_each_type():
+    value = Standard(
+        NOON, date.min, time(1), timedelta(-1, 1), UUID(int=1), b"\xff", Decimal("1.10")
+    )
+    assert json.loads(Schema("", Standard, None).encode(b"k", value)) == {
+        "moment": "2030-01-02T12:00:00.000500Z",
+        "day": "0001-01-01",
+        "clock": "01:00:00",
+        "duration": "-PT86399S",
+        "id": "00000000-0000-0000-0000-000000000001",
+        "data": "/w==",
+        "price": "1.10",
+    }
+
+
+SERIALS = itertools.count()
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,113 +218,158 @@ class Account:
     table: ClassVar[str] = "accounts"
     name: str
     _: KW_ONLY
-    scale: InitVar[int] = 1
     tags: list[str] = field(default_factory=list)
-    serial: int = field(init=False)
+    serial: UUID = field(init=False, default=UUID(int=0))
 
-    def __post_init__(self, scale):
-        object.__setattr__(self, "serial", scale * 10)
+    def __post_init__(self):
+        object.__setattr__(self, "serial", UUID(int=next(SERIALS)))
 
 
-def test_every_kind_of_field_is_restored():
-    account = Account("a", scale=2, tags=["x"])
-    assert json.loads(Schema("", Account, None).encode(b"k", account)) == {
-        "name": "a",
-        "tags": ["x"],
-        "serial": 20,
-    }
-    assert round_trip(Account, account) == account
+@pytest.mark.parametrize(
+    ("hint", "wrap"),
+    [
+        (Account, lambda each: each),
+        (list[Account | None], lambda each: [None, each]),
+        (dict[int, tuple[Account, int]], lambda each: {7: (each, 1), 3: (Account("b"), 2)}),
+        (Box[Account], lambda each: Box([each])),
+    ],
+)
+def test_a_field_that_post_init_assigns_keeps_its_stored_value(hint, wrap):
+    model = holder(hint)
+    value = model(wrap(Account("a", tags=["x"])))
+    assert round_trip(model, value) == value
 
 
 def test_a_read_fills_in_defaults_and_ignores_unknown_fields():
-    assert load(Account, '{"name":"a","scale":5,"other":[]}') == Account("a")
-    assert load(holder(Point | Cat), '{"value":{"name":"a","x2":1}}').value == Cat("a")
+    assert load(Point, '{"x":1,"other":[]}') == Point(1, 0)
     assert repr(load(holder(float), '{"value":1}').value) == "1.0"
 
 
-def test_a_local_class_can_refer_to_itself_and_to_its_inner_classes():
+def test_a_default_is_written_although_the_record_was_read_without_it():
+    model = holder(dict[str, Box[Cat]])
+    record = load(model, '{"value":{"a":{"items":[{"name":"Tom"}]}}}')
+    assert vars(record.value["a"].items[0]) == {"name": "Tom", "kind": "cat"}
+    fixed = make_dataclass("Fixed", [("a", int, field(default=1, init=False))])
+    assert Schema("", fixed, None).encode(b"k", fixed()) == b'{"a":1}'
+
+
+def test_a_field_may_be_a_property():
     @dataclass
-    class Node:
-        class State(Enum):
-            ON = 1
+    class Wheel:
+        size: int
 
-        state: State
-        next: Node | None = None
-        date: date | None = None
+    def set_size(self, size):
+        self._size = size
 
-    node = Node(Node.State.ON, Node(Node.State.ON), date.min)
-    assert round_trip(Node, node) == node
-    node.next = node
+    Wheel.size = property(lambda self: self._size, set_size)
+    wheel = round_trip(Wheel, Wheel(1))
+    wheel.size = 2
+    assert round_trip(Wheel, wheel).size == 2
+
+
+def test_a_cycle_is_refused():
+    tree = Tree([])
+    tree.parent = tree
     with pytest.raises(EncodeError, match="RecursionError"):
-        round_trip(Node, node)
+        round_trip(Tree, tree)
+
+
+@dataclass
+class Scaled:
+    size: int
+    scale: InitVar[int] = 1
+
+
+class Moment(datetime):
+    pass
+
+
+Ratio = Enum("Ratio", {"HALF": 0.5})
+Suit = StrEnum("Suit", "CLUBS HEARTS")
 
 
 @pytest.mark.parametrize(
-    ("hint", "reason"),
+    ("hint", "stored", "value"),
     [
-        (str | UUID, "cannot be told apart"),
-        (Color | str, "cannot be told apart"),
-        (Level | float, "cannot be told apart"),
-        (Decimal | date, "cannot be told apart"),
-        (list[int] | set[int], "cannot be told apart"),
-        (Point | dict[str, int], "cannot be told apart"),
-        (Point | Pixel, "cannot be told apart"),
-        (Enum("Maybe", {"NO": None}) | None, "cannot be told apart"),
-        (Literal["red", Color.RED], "the same stored form"),
-        (Enum("Pairs", {"A": (1, 2)}), "is not a str"),
-        (dict[tuple[int, int], int], "the keys of a dict"),
-        (dict[int | str, int], "the keys of a dict"),
-        (list[complex], "complex has no JSON form"),
-        (deque[int], "has no JSON form"),
-        (Callable[[], int], "has no JSON form"),
-        (make_dataclass("Salted", [("salt", InitVar[int])]), "give every InitVar a default"),
-        (make_dataclass("Lost", [("a", "Undefined")]), "'Undefined' is not defined"),
+        (Cat | Dog, '{"name":"a","kind":"dog"}', Dog("a")),
+        (Point | Point3, '{"x":1,"y":0}', Point(1)),
+        (Point | Point3, '{"x":1,"y":0,"z":0}', Point3(1)),
+        (list[int] | list[str], '["1"]', ["1"]),
+        (datetime | date, '"2030-01-02"', NOON.date()),
+        (datetime | date, '"2030-01-02T12:00:00.000500Z"', NOON),
+        (Scaled, '{"size":2}', Scaled(2)),
+        (Ratio, "0.5", Ratio.HALF),
+        (Literal[Suit.HEARTS], '"hearts"', Suit.HEARTS),
+        (tuple[bytes, Cat | Dog], '["+/8=",{"name":"a","kind":"cat"}]', (b"\xfb\xff", Cat("a"))),
     ],
     ids=str,
 )
-def test_a_type_that_cannot_round_trip_is_refused_at_once(hint, reason):
-    with pytest.raises(InvalidArgument, match=rf"cannot use Holder .*Holder\.value: .*{reason}"):
+def test_pydantic_reads_the_records_of_0_9_0_whose_types_msgspec_lacks(hint, stored, value):
+    """This is the step in docs/upgrading.md."""
+    with pytest.raises(InvalidArgument, match=r"cannot use Holder .*pydantic\.dataclasses"):
         Schema("", holder(hint), None)
+    config = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+    model = pydantic.dataclasses.dataclass(holder(hint), config=config)
+    assert load(model, f'{{"value":{stored}}}').value == value
+    assert round_trip(model, model(value)).value == value
+
+
+def test_a_subclass_of_datetime_reads_an_offset_with_seconds():
+    text = "1890-01-01T00:00:00+00:53:28"
+    record = load(holder(Moment), f'{{"value":"{text}"}}')
+    assert round_trip(type(record), record).value.isoformat() == text
 
 
 @pytest.mark.parametrize(
-    ("hint", "value", "reason"),
+    ("hint", "value"),
     [
-        (int, "1", "value: expected int, not str"),
-        (int, True, "expected int, not bool"),
-        (str, None, "expected str, not None"),
-        (date, NOON, "expected date, not datetime"),
-        (float | None, math.nan, "cannot represent nan"),
-        (Any, [math.inf], "cannot represent inf"),
-        (Any, {1: 2}, "str keys"),
-        (Decimal, Decimal("NaN"), "finite"),
-        (Point, Point3(1), "expected Point, not Point3"),
-        (Cat | Point, Point("1"), "value.x: expected int"),
-        (Options, {"since": date.min, "other": 1}, "no field 'other'"),
+        (int, "1"),
+        (int, True),
+        (str, None),
+        (str, Color.RED),
+        (date, NOON),
+        (datetime, NOON.astimezone(timezone(timedelta(seconds=3208)))),
+        (float | None, math.nan),
+        (float, 2**53 + 1),
+        (Any, [math.inf]),
+        (Any, {1: 2}),
+        (Any, NOON),
+        (Decimal, Decimal("NaN")),
+        (Point, Point3(1)),
+        (Point, Pixel(1, 2)),
+        (Point, {"x": 1}),
+        (list[int], (1,)),
+        (list[int], {1}),
+        (complex, 1j),
+        (deque[int], deque([1])),
+        (Callable[[], int] | None, int),
+        (Options, {"since": date.min, "other": 1}),
     ],
+    ids=str,
 )
-def test_a_wrong_value_is_not_written(hint, value, reason):
+def test_a_wrong_value_is_refused_with_the_name_of_its_field(hint, value):
     model = holder(hint)
-    with pytest.raises(EncodeError, match=reason):
+    with pytest.raises(EncodeError, match=r"'value[.']|`\$\.value"):
         round_trip(model, model(value))
 
 
 @pytest.mark.parametrize(
-    ("hint", "text", "reason"),
+    ("hint", "text"),
     [
-        (int, "1.5", "value: expected int, not float"),
-        (float, "NaN", "not valid JSON"),
-        (float, "1e999", "cannot represent inf"),
-        (Level, "true", "expected a value of Level"),
-        (Color, '"green"', "not a value of Color"),
-        (Decimal, '"much"', "not a valid Decimal"),
-        (list[str], '"abc"', "expected a JSON array"),
-        (tuple[int, int], "[1]", "exactly 2 items"),
-        (dict[int, int], '{"a":1}', "integer keys"),
-        (Point, "{}", "'x' is missing"),
-        (Cat | Dog, '{"name":"a","kind":"cow"}', "value.kind: expected one of"),
+        (int, "1.5"),
+        (float, "1e999"),
+        (Level, "true"),
+        (Color, '"green"'),
+        (Decimal, '"much"'),
+        (Path, "1"),
+        (Email, "[]"),
+        (Moment, "1"),
+        (list[str], '"abc"'),
+        (tuple[int, int], "[1]"),
+        (dict[int, int], '{"a":1}'),
+        (Point, "{}"),
     ],
 )
-def test_a_stored_value_that_does_not_fit_is_reported(hint, text, reason):
-    with pytest.raises(DecodeError, match=reason):
+def test_a_stored_value_that_does_not_fit_is_reported(hint, text):
+    with pytest.raises(DecodeError, match=r"`\$\.value"):
         load(holder(hint), f'{{"value":{text}}}')

@@ -1,15 +1,13 @@
 """Tests for which fields of a view can be indexed, and for the values that a query looks up."""
 
 import json
-import math
 import pickle
-from datetime import timedelta
+from datetime import datetime, timedelta
 from decimal import Decimal
 
 import pytest
 
 from shardkv import InvalidArgument
-from shardkv.client.views.json_scalars import to_json_scalar
 from shardkv.client.views.schema import Schema
 
 
@@ -23,18 +21,18 @@ class OwnClassOnly:
 
 @pytest.mark.parametrize("codec", ["json", json, OwnClassOnly()])
 def test_a_json_codec_can_index_any_path(codec):
-    Schema("a/", codec, None).check_indexable("address.city")
+    Schema("a/", codec, None).field("address.city")
 
 
 @pytest.mark.parametrize("codec", ["msgpack", "text", "bytes", pickle])
 def test_other_codecs_cannot_be_indexed(codec):
     with pytest.raises(InvalidArgument, match="does not store JSON objects"):
-        Schema("a/", codec, None).check_indexable("name")
+        Schema("a/", codec, None).field("name")
 
 
 @pytest.mark.parametrize(
-    "value", [math.nan, -math.inf, Decimal(1), [1], (1,), {}, b"a", timedelta(1), object()]
+    "value", [datetime.min, Decimal(1), [1], (1,), {}, b"a", timedelta(1), object()]
 )
 def test_a_query_cannot_look_up(value):
-    with pytest.raises(InvalidArgument, match="cannot look up"):
-        to_json_scalar(value)
+    with pytest.raises(InvalidArgument, match="which JSON does not have"):
+        Schema("a/", "json", None).field("name").to_json(value)

@@ -11,6 +11,7 @@ from decimal import Decimal
 from enum import Enum, IntEnum
 from typing import Annotated, Any, Generic, Literal, TypeVar
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -19,8 +20,8 @@ from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
 from shardkv import DecodeError, EncodeError, InvalidArgument
-from shardkv.client.views.json_scalars import to_json_scalar
 from shardkv.client.views.schema import Schema
+from shardkv.protocol.index_fields import MISFIT, term_for
 
 T = TypeVar("T")
 Color = Enum("Color", {"RED": "red"})
@@ -52,7 +53,7 @@ def stored(value, model=None):
 
 
 def check_indexable(model, field):
-    Schema("", model, None).check_indexable(field)
+    return Schema("", model, None).field(field).name
 
 
 @pytest.mark.parametrize(
@@ -73,8 +74,9 @@ def check_indexable(model, field):
 )
 def test_a_query_looks_up_what_the_model_stores(define, value):
     model = define("Model", value=type(value))
-    assert repr(stored(model(value=value))) == repr({"value": to_json_scalar(value)})
-    check_indexable(model, "value")
+    field = Schema("", model, None).field("value")
+    term = field.definition.term_in(stored(model(value=value)))
+    assert term == term_for(field.definition.kind, field.to_json(value)) != MISFIT
 
 
 def test_a_query_looks_up_urls_and_subclasses_of_str():
@@ -82,9 +84,10 @@ def test_a_query_looks_up_urls_and_subclasses_of_str():
         def __str__(self):
             return "***"
 
-    link = KINDS["pydantic"]("Link", url=pydantic.HttpUrl)(url="https://example.org")
-    assert stored(link) == {"url": to_json_scalar(link.url)}
-    assert (type(to_json_scalar(Masked("a"))), to_json_scalar(Masked("a"))) == (str, "a")
+    model = KINDS["pydantic"]("Link", url=pydantic.HttpUrl, title=str)
+    link, schema = model(url="https://example.org", title="a"), Schema("", model, None)
+    assert stored(link)["url"] == schema.field("url").to_json(link.url)
+    assert repr(schema.field("title").to_json(Masked("a"))) == "'a'"
 
 
 def test_wrong_values_are_neither_written_nor_read(define):
@@ -110,7 +113,7 @@ def test_nan_and_infinity_are_not_stored_as_null(define, number):
         model(inner=[inner(value=number)], extra={}),
         model(inner=[], extra={"a": [number]}),
     ):
-        with pytest.raises(EncodeError, match="JSON cannot represent"):
+        with pytest.raises(EncodeError, match=r"'(inner.0.value|extra.a.0)' would come back"):
             stored(value)
 
 
@@ -133,9 +136,9 @@ def test_which_fields_can_be_indexed(define):
         with pytest.raises(InvalidArgument, match=f"cannot index '{path}': .* is stored as"):
             check_indexable(model, path)
     for path, reason in {
-        "emial": "User has no stored field 'emial'; did you mean 'email'",
-        "address.cty": "Address has no stored field 'cty'; did you mean 'city'",
-        "email.host": "str has no stored field 'host'",
+        "emial": "User has no field 'emial'; did you mean 'email'",
+        "address.cty": "Address has no field 'cty'; did you mean 'city'",
+        "email.host": "str has no field 'host'",
         "tags.0": "JSON array",
     }.items():
         with pytest.raises(InvalidArgument, match=reason):
@@ -169,7 +172,7 @@ def test_a_subclass_with_more_fields_is_not_written():
         (Validated, pydantic.create_model("More", more=(int, ...), __base__=Validated)),
         (Packed, msgspec.defstruct("More", [("more", int)], bases=(Packed,))),
     ]:
-        with pytest.raises(EncodeError, match="not More"):
+        with pytest.raises(EncodeError, match=r"More|Expected"):
             stored(subclass(number=1, more=2), base)
 
 
@@ -189,14 +192,15 @@ def test_a_model_that_has_dumps_and_loads_is_its_own_codec():
 
 
 @pytest.mark.slow
-def test_a_dataclass_needs_neither_pydantic_nor_msgspec():
+def test_a_library_is_imported_only_for_the_models_that_need_it():
     program = """
-import dataclasses, sys, uuid
-from shardkv.client.views.json_scalars import to_json_scalar
+import dataclasses, sys
 from shardkv.client.views.schema import Schema
-Schema("", dataclasses.make_dataclass("A", [("a", int)]), None).check_indexable("a")
-to_json_scalar(uuid.UUID(int=1))
-assert not {"pydantic", "pydantic_core", "msgspec"} & sys.modules.keys()
+Schema("", "json", None).field("a").to_json(1)
+Schema("", "json", None).encode(b"k", {"1": (2,)})
+assert "msgspec" not in sys.modules
+Schema("", dataclasses.make_dataclass("A", [("a", int)]), None).field("a").to_json(1)
+assert not {"pydantic", "pydantic_core"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
@@ -229,8 +233,8 @@ def test_pydantic_aliases_are_read_back_through_a_validator(mode):
         )
 
     if mode == "wrap" and pydantic.VERSION.startswith(("2.11.", "2.12.", "2.13.")):
-        with pytest.raises(InvalidArgument, match="populate_by_name"):
-            Schema("", Aliased, None)
+        with pytest.raises(EncodeError, match="'number'"):
+            stored(Aliased(Number=1))
     else:
         assert stored(Aliased(Number=1)) == {"number": 1}
 
@@ -242,14 +246,14 @@ def test_pydantic_stores_aliases_if_the_model_says_so():
         cache: int = Field(0, exclude=True)
 
     assert stored(Camel(firstName="Ada")) == {"firstName": "Ada"}
-    check_indexable(Camel, "firstName")
-    with pytest.raises(InvalidArgument, match="stores 'first_name' as 'firstName'"):
-        check_indexable(Camel, "first_name")
-    with pytest.raises(InvalidArgument, match="exclude can leave 'cache' out"):
+    assert (
+        check_indexable(Camel, "firstName") == check_indexable(Camel, "first_name") == "firstName"
+    )
+    with pytest.raises(InvalidArgument, match="'cache' is not stored"):
         check_indexable(Camel, "cache")
 
 
-def test_a_pydantic_model_that_would_lose_a_value_is_refused():
+def test_a_pydantic_value_that_would_be_lost_is_refused():
     class OneWay(BaseModel, serialize_by_alias=True):
         a: int = Field(0, serialization_alias="A")
 
@@ -272,10 +276,10 @@ def test_a_pydantic_model_that_would_lose_a_value_is_refused():
     class Unfinished(BaseModel):
         a: "Undefined"  # noqa: F821
 
-    for model in (OneWay, Swapped, OwnInit, Excluded, Secret):
-        outer = KINDS["pydantic"]("Outer", inner=list[model] | None)
-        with pytest.raises(InvalidArgument, match=rf"cannot use Outer .* {model.__name__}\.a "):
-            Schema("", outer, None)
+    for value in (OneWay(a=1), Swapped(a=1, b=2), OwnInit(A=1), Excluded(a=1), Secret(a=["x"])):
+        outer = KINDS["pydantic"]("Outer", inner=list[type(value)] | None)
+        with pytest.raises(EncodeError, match=r"inner\.0\.a"):
+            stored(outer(inner=[value]))
     with pytest.raises(InvalidArgument, match="'Undefined' is not defined"):
         Schema("", Unfinished, None)
 
@@ -299,7 +303,7 @@ def test_a_field_that_pydantic_does_not_read_must_be_derived_from_the_others():
     square = Square(2)
     assert stored(square) == {"side": 2, "area": 4}
     square.area = 5
-    with pytest.raises(EncodeError, match="init=False"):
+    with pytest.raises(EncodeError, match="'area' would come back with another value"):
         stored(square)
 
 
@@ -326,11 +330,9 @@ def test_the_options_of_msgspec():
     assert stored(Event(1)) == {"type": "Event", "userId": 1}
     assert stored(Packed(1)) == [1]
     assert stored(KINDS["msgspec"]("Lazy", a=msgspec.Raw)(msgspec.Raw(b"null"))) == {"a": None}
-    for path in ("type", "userId", "note"):
+    for path in ("type", "userId", "user_id", "note", "state"):
         check_indexable(Event, path)
     for model, path, reason in [
-        (Event, "user_id", "stores 'user_id' as 'userId'"),
-        (Event, "state", "omit_defaults can leave 'state' out"),
         (Event, "packed", "JSON array"),
         (Packed, "number", "JSON array"),
     ]:
@@ -338,3 +340,64 @@ def test_the_options_of_msgspec():
             check_indexable(model, path)
     with pytest.raises(InvalidArgument, match="cannot use Either"):
         Schema("", msgspec.defstruct("Either", [("a", str | UUID)]), None)
+
+
+def test_a_models_own_equality_hides_no_difference():
+    @dataclass
+    class Login:
+        name: str
+        password: str = field(compare=False)
+
+        def __post_init__(self):
+            self.password += "#"
+
+    class Entity(BaseModel):
+        id: int
+        token: pydantic.SecretStr
+
+        def __eq__(self, other):
+            return self.id == other.id
+
+    class Order(msgspec.Struct):
+        item: Plain
+
+        def __eq__(self, other):
+            return True
+
+    special = make_dataclass("Special", [], bases=(Plain,))
+    for value, name in [
+        (Login("a", "hunter2"), "password"),
+        (Entity(id=1, token="hunter2"), "token"),
+        (Order(special(1)), "item"),
+    ]:
+        with pytest.raises(EncodeError, match=f"'{name}' would come back") as raised:
+            stored(value)
+        assert "hunter2" not in str(raised.value)
+
+
+def test_differences_that_are_not_part_of_the_value_are_allowed(define):
+    class Handle:  # It has no `==`.
+        def __init__(self, number):
+            self.number = number
+
+    class Session(BaseModel):
+        handle: Annotated[
+            Any, pydantic.AfterValidator(Handle), pydantic.PlainSerializer(lambda each: each.number)
+        ]
+        _cache: object = pydantic.PrivateAttr(default_factory=object)
+
+    assert Schema("", Session, None).encode(b"k", Session(handle=1)) == b'{"handle":1}'
+    by_identity = make_dataclass("Row", [("a", int)], eq=False)
+    assert Schema("", by_identity, None).encode(b"k", by_identity(1)) == b'{"a":1}'
+    model = define("Shift", start=datetime)
+    repeated = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)
+    data = Schema("", model, None).encode(b"k", model(start=repeated))
+    assert data == b'{"start":"2030-10-27T02:30:00+01:00"}'
+
+
+@pytest.mark.parametrize("key", [7, -1.5, 1e100, True, None, Level.LOW])
+def test_plain_json_refuses_a_key_that_would_come_back_as_text(key):
+    schema = Schema("", "json", None)
+    with pytest.raises(EncodeError, match=r"'carts\.0\..*' would come back as a key of another"):
+        schema.encode(b"k", {"carts": [{key: 1, json.dumps(key): 2}]})
+    assert json.loads(schema.encode(b"k", {json.dumps(key): (1, 2)})) == {json.dumps(key): [1, 2]}
