@@ -366,7 +366,7 @@ def import_closure(*files: str) -> set[str]:
 
 @pytest.mark.slow
 def test_the_client_needs_nothing_of_the_server() -> None:
-    """The distribution in `client/` contains only the client, and depends on three libraries."""
+    """The distribution in `client/` contains only the client, and depends on four libraries."""
     files = import_closure("shardkv/__init__.py", "shardkv/tls.py")
     libraries = {
         name.partition(".")[0]
@@ -376,8 +376,8 @@ def test_the_client_needs_nothing_of_the_server() -> None:
     } - {*sys.stdlib_module_names, *MAY_IMPORT}
     packages = {path.rpartition("/")[0] for path in files}
 
-    optional = {"opentelemetry", "pydantic", "msgspec"}
-    assert libraries == {"grpc", "google", "msgpack", *optional}
+    optional = {"opentelemetry", "pydantic", "pydantic_core"}
+    assert libraries == {"grpc", "google", "msgpack", "msgspec", *optional}
     assert not packages & {
         "raft/disk",
         "shardkv/group/statemachine",
