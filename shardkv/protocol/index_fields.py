@@ -88,21 +88,23 @@ class Field(NamedTuple):
 
     def term_in(self, document: Document) -> bytes:
         """Return the term of this field in a record."""
+        kind, steps = self
         value: Any = document
-        for at, (name, default, aliases) in enumerate(self.steps):
+        left = len(steps)
+        for name, default, aliases in steps:
             if type(value) is not dict:
                 return MISFIT if default == MISFIT and value is not None else NULL
             if aliases and not value.keys().isdisjoint(aliases):
                 return MISFIT
-            if type(member := value.get(name)) is not dict and self.kind is Kind.ANY:
+            if left > 1 and kind is Kind.ANY and type(value.get(name)) is not dict:
                 # Without a model, `region__c` may be one name as well as a path.
-                joined = "__".join([step.name for step in self.steps[at:]])
+                joined = "__".join([step.name for step in steps[-left:]])
                 if joined in value:
-                    return term_for(self.kind, value[joined])
+                    return term_for(kind, value[joined])
             if name not in value:
                 return default
-            value = member
-        return term_for(self.kind, value)
+            value, left = value[name], left - 1
+        return term_for(kind, value)
 
     @property
     def requirement(self) -> str:

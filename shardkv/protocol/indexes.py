@@ -152,6 +152,10 @@ def has_null(terms: bytes) -> bool:
     return END + NULL in END + terms
 
 
+def has_misfit(terms: bytes) -> bool:
+    return END + MISFIT in END + terms
+
+
 # Keys
 
 

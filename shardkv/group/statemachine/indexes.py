@@ -37,6 +37,7 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.limits import KIB
 from shardkv.protocol.commands import Addition, Op
+from shardkv.protocol.index_fields import MISFIT, starts_like_an_object
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import (
     CATALOG,
@@ -44,6 +45,7 @@ from shardkv.protocol.indexes import (
     Index,
     IndexState,
     decode_catalog,
+    has_misfit,
     has_null,
     prefix_of,
     row_head,
@@ -53,6 +55,7 @@ from shardkv.types import Answer, Code
 
 PARSED_ROW_BYTES_MAX: Final = 2 * KIB
 """A record with a larger row has reverse rows. This is part of the stored format."""
+CHECKED_BYTES_MAX: Final = 512 * KIB
 
 
 class KeyWrite(Protocol):
@@ -77,10 +80,22 @@ class ShardIndexes:
         unique: The unique indexes that are enforced.
     """
 
-    __slots__ = ("_base", "by_head", "listable", "prefixes", "tag", "unique")
+    __slots__ = (
+        "_base",
+        "_checked",
+        "_checked_bytes",
+        "by_head",
+        "listable",
+        "prefixes",
+        "tag",
+        "unique",
+    )
 
     def __init__(self, data_prefix: bytes) -> None:
         self._base = data_prefix
+        # The entries that a check has derived for each key, so that the write need not parse again.
+        self._checked: dict[bytes, tuple[bytes, list[Index], list[bytes]]] = {}
+        self._checked_bytes = 0
         self.by_head: dict[bytes, Index] = {}
         self.listable: frozenset[bytes] = frozenset()
         self.prefixes: tuple[bytes, ...] = ()
@@ -177,9 +192,18 @@ class ShardIndexes:
 
     def _unfit(self, key: bytes, value: bytes) -> Index | None:
         """Return an index that cannot hold a value."""
-        indexes = self.covering(key)
-        document = parse(value) if indexes else None
-        return next((each for each in indexes if each.rejection_of(value, document)), None)
+        if not (indexes := self.covering(key)):
+            return None
+        if not (entries := self.entries(indexes, key, value)):
+            return indexes[0] if starts_like_an_object(value) else None
+        if self._checked_bytes > CHECKED_BYTES_MAX:
+            self._checked, self._checked_bytes = {}, 0
+        self._checked[key] = value, indexes, entries
+        self._checked_bytes += len(value) + sum(map(len, entries))
+        for index, entry in zip(indexes, entries, strict=True):
+            if MISFIT in entry and has_misfit(index.terms_in(entry)):
+                return index
+        return None
 
     def check(
         self, rows: Reader, key: bytes, value: bytes, verified: Sequence[bytes], level: int
@@ -190,9 +214,8 @@ class ShardIndexes:
         """
         if level >= DEFINITIONS_LEVEL and (unfit := self._unfit(key, value)) is not None:
             return Answer(Code.BAD_COMMAND, (len(unfit.prefix),))
-        indexes = [
-            each for each in self.covering(key) if each in self.unique and each.head not in verified
-        ]
+        covering = self.covering(key) if self.unique else ()
+        indexes = [each for each in covering if each in self.unique and each.head not in verified]
         new = self.entries(indexes, key, value) if indexes else ()
         old = self.stored_entries(rows, indexes, key, rows.get(self._base + key)) if new else ()
         for index, entry in zip(indexes, new, strict=False):
@@ -219,7 +242,11 @@ class ShardIndexes:
     def add(self, rows: Rows, indexes: Sequence[Index], key: bytes, row: bytes) -> list[bytes]:
         """Write the entries of a record's row, and return them."""
         base, header = self._base, row[:ROW_OVERHEAD_BYTES]  # The header has the version (I4).
-        entries = self.entries(indexes, key, row[ROW_OVERHEAD_BYTES:])
+        value, checked = row[ROW_OVERHEAD_BYTES:], self._checked.pop(key, None)
+        if checked is not None and checked[:2] == (value, indexes):
+            entries = checked[2]
+        else:
+            entries = self.entries(indexes, key, value)
         for at, entry in enumerate(entries):
             rows.put(base + entry, header + key)
             if len(row) > PARSED_ROW_BYTES_MAX:
