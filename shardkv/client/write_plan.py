@@ -56,7 +56,7 @@ from shardkv.protocol.commands import (
     check_if_version,
     check_value,
 )
-from shardkv.protocol.files import HEAD, HIDDEN
+from shardkv.protocol.files import HEAD, HIDDEN, INDEX_ROWS
 from shardkv.routing import Routing
 from shardkv.types import Append, Delete, Put
 
@@ -139,6 +139,10 @@ def plan_write(
         is_joined: Whether the caller is inside a transaction.
     """
     shape, writes, checks, idempotency_key, session, consistency, fences, verified = request
+    if verified is None:  # A leader cannot tell an application's transaction from an index's.
+        for write in writes:
+            if write.key.startswith(INDEX_ROWS):
+                raise InvalidArgument("cannot write a key that is reserved for indexes")
     if is_joined:
         _check_joinable(request)
         return WritePlan(Route.JOINED, request)

@@ -1,4 +1,8 @@
-"""Which rows of indexes a client may write. The leader checks this before it proposes a command."""
+"""Which rows of indexes a client may write. The leader checks this before it proposes a command.
+
+Any transaction may come to have a ticket, so the client also keeps applications from writing guards
+and catalogs (`plan_write`).
+"""
 
 from collections.abc import Sequence
 

@@ -5,6 +5,7 @@
 
 import asyncio
 import json
+from base64 import b64encode
 from contextlib import suppress
 from types import SimpleNamespace
 from urllib.parse import quote_from_bytes
@@ -302,7 +303,7 @@ def test_reports_about_all_keys_name_no_row_of_an_index(tmp_path):
     with_index(tmp_path, scenario)
 
 
-def test_not_even_an_operator_can_change_the_rows_that_a_shard_maintains(tmp_path):
+def test_not_even_an_operator_can_change_the_rows_of_an_index(tmp_path):
     async def scenario(matrix):
         kv, before = matrix.ops, await index_rows(matrix)
         redis, binary = (
@@ -310,7 +311,7 @@ def test_not_even_an_operator_can_change_the_rows_that_a_shard_maintains(tmp_pat
             {"accept": OCTETS, "content-type": OCTETS},
         )
         kinds = {row.key[: len(ENTRY)]: row.key for row in before}
-        for key in (kinds[ENTRY], kinds[REVERSE], head_of(kinds[ENTRY]) + b"4forged\0x\0{0}"):
+        for key in (*kinds.values(), head_of(kinds[ENTRY]) + b"4forged\0x\0{0}"):
             for call in (
                 lambda key: kv.put(key, OWN),
                 lambda key: kv.put(key, OWN, ttl=1),
@@ -320,6 +321,7 @@ def test_not_even_an_operator_can_change_the_rows_that_a_shard_maintains(tmp_pat
                 lambda key: kv.put_many({key: OWN, ABSENT: ""}),
                 lambda key: kv.delete_many([key]),
                 lambda key: kv.expire(key, 1),
+                lambda key: kv.transact(lambda t: kv.persist(key)),
                 *(kv.delete, kv.add),
             ):
                 with suppress(InvalidArgument):
@@ -331,8 +333,15 @@ def test_not_even_an_operator_can_change_the_rows_that_a_shard_maintains(tmp_pat
                     assert answer.status == 400, (target, answer)
             with pytest.raises(Refused):
                 await ask_grpc(matrix, OPS, "Delete", key=key)
+            record = {"key": NEW.encode(), "put": b'{"email":"free"}'}
+            with pytest.raises(Refused):
+                await ask_grpc(matrix, OPS, "Batch", operations=[record, {"key": key, "put": b""}])
+            write = {"op": "put", "key_base64": b64encode(key).decode(), "value": ""}
+            body = {"if": [{"range": {"prefix": "none/"}}], "then": [write]}
+            assert "reserved" in (await ask_http(matrix, OPS, "POST /txn", body)).json()["detail"]
             for name, *arguments in (["SET", "x"], ["DEL"], ["EXPIRE", "1"]):
                 await redis.ask([name, key.decode("latin-1"), *arguments])
+            await redis.ask(["MSET", NEW, '{"email":"free"}', key.decode("latin-1"), ""])
         for prefix in (HIDDEN, INDEX_ROWS, row_head(ENTRY, b"b/")):
             with suppress(InvalidArgument):
                 await kv.delete_prefix(prefix)
