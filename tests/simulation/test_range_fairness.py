@@ -51,6 +51,19 @@ async def rotate(kv, number):
     await kv.transact(function)
 
 
+async def query(kv, number):
+    await kv.transact(lambda t: kv.view("busy/").where(queue=1).first())
+
+
+async def empty_query(kv, number):
+    await kv.transact(lambda t: kv.view("busy/").where(queue__gt=2, queue__lt=1).first())
+
+
+async def change_indexes(kv, number):
+    await kv.view("busy/").create_index("owner")
+    await kv.view("busy/").drop_index("owner")
+
+
 def slow(seconds):
     async def slow_function(kv, number):
         async def function(t):
@@ -62,7 +75,7 @@ def slow(seconds):
     return slow_function
 
 
-def longest_waits(clients, *, groups=3, seconds=0.5, seed=1):
+def longest_waits(clients, *, groups=3, seconds=0.5, seed=1, index=None):
     """Let each client repeat its call, and return the longest time that each kind has taken."""
 
     async def main():
@@ -71,6 +84,8 @@ def longest_waits(clients, *, groups=3, seconds=0.5, seed=1):
         cluster = SimCluster(RngStreams(seed), nodes=3, groups=groups, nshards=6, faults=faults)
         kv, _ = await cluster.bootstrap()
         await kv.put_many(dict.fromkeys(KEYS, "0"))
+        if index:
+            await kv.view("busy/").create_index(index)
         until, busy = loop.time() + seconds, set()
 
         async def repeat(call):
@@ -104,6 +119,14 @@ def test_a_write_passes_a_stream_of_range_checks():
         await kv.delete("busy/+")
 
     assert max(longest_waits({check: 6, insert_and_delete: 1}).values()) < 2
+
+
+@pytest.mark.smoke("query")
+@pytest.mark.slow
+@pytest.mark.parametrize("read", [query, empty_query], ids=lambda f: f.__name__)
+def test_a_change_of_indexes_passes_a_stream_of_queries(read):
+    waits = longest_waits({read: 12, change_indexes: 1}, groups=2, index="queue")
+    assert max(waits.values()) < 3
 
 
 @pytest.mark.slow

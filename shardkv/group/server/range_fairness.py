@@ -1,4 +1,7 @@
-"""Applies the rule of `reservations.py` to a group's commands, and to the expiry of its keys."""
+"""Applies the rule of `reservations.py` to a group's commands, and to the expiry of its keys.
+
+Every query in a transaction also locks a copy of its catalog, which counts as a range of one key.
+"""
 
 from collections.abc import Callable, Hashable, Sequence
 from typing import TypeAlias
@@ -11,6 +14,7 @@ from shardkv.protocol.commands import (
     Addition,
     Batch,
     BatchWrite,
+    Check,
     ClientRequest,
     Commit,
     DeleteRange,
@@ -21,6 +25,7 @@ from shardkv.protocol.commands import (
     Reserve,
     TransactionId,
 )
+from shardkv.protocol.indexes import CATALOG
 from shardkv.protocol.range_checks import Span, checked_spans, is_covered, span_of
 from shardkv.types import DEFERRED, DONE, LOCKED, Answer, Code
 
@@ -141,7 +146,11 @@ class RangeFairness:
     def _meets_lock(self, part: _Part, own: TransactionId | None) -> bool:
         shard, reads, writes = part
         txns = self._machine.shards[shard].txns
-        return txns.has_write_lock_in(reads, own) or txns.has_range_lock_on(writes, own)
+        return (
+            txns.has_write_lock_in(reads, own)
+            or txns.has_range_lock_on(writes, own)
+            or any(key.startswith(CATALOG) and txns.is_locked(key) for key, _ in writes)
+        )
 
 
 def _parts_of(command: Writer) -> list[_Part]:
@@ -153,7 +162,7 @@ def _parts_of(command: Writer) -> list[_Part]:
         return [(command.shard, (), _spans_of([write.key for write in command.writes]))]
     parts = command.parts if isinstance(command, Commit) else [command.part]
     return [
-        (shard, _non_empty(checked_spans(checks)), _spans_of([write.key for write in writes]))
+        (shard, _spans_read(checks), _spans_of([write.key for write in writes]))
         for shard, checks, writes in parts
     ]
 
@@ -187,8 +196,9 @@ def _holds_locks(command: Writer) -> bool:
 
 
 def _spans_of(keys: Sequence[bytes]) -> list[Span]:
-    return [key_span(key) for key in keys if is_covered(key)]
+    return [key_span(key) for key in keys if is_covered(key) or key.startswith(CATALOG)]
 
 
-def _non_empty(spans: Sequence[Span]) -> list[Span]:
-    return [(lo, hi) for lo, hi in spans if lo < hi]
+def _spans_read(checks: Sequence[Check]) -> list[Span]:
+    catalogs = [key_span(check.key) for check in checks if check.key.startswith(CATALOG)]
+    return [(lo, hi) for lo, hi in checked_spans(checks) if lo < hi] + catalogs
