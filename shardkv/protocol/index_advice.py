@@ -1,10 +1,28 @@
-"""How messages for operators name an index, and the commands that create and drop it."""
+"""How messages name an index and its rows, and the commands that create and drop it."""
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 from shardkv.limits import KEY_BYTES_MAX
-from shardkv.util.text import quoted, shown
+from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.indexes import prefix_of
+from shardkv.util.text import plural, quoted, shown
+
+KEYS_SHOWN_MAX: Final = 3
+
+
+def describe_keys(keys: Iterable[bytes]) -> str:
+    """List the first few keys. A hidden key is replaced by what it belongs to."""
+    distinct = [*dict.fromkeys([_owner(key) if key.startswith(HIDDEN) else key for key in keys])]
+    names = [each if isinstance(each, str) else quoted(each) for each in distinct[:KEYS_SHOWN_MAX]]
+    others = len(distinct) - len(names)
+    return ", ".join(names) + (f" and {others} other {plural('key', others)}" if others else "")
+
+
+def _owner(hidden: bytes) -> str:
+    prefix = prefix_of(hidden)
+    return "a stored file" if prefix is None else f"an index of {quoted(prefix)}"
 
 
 def describe_index(prefix: bytes, fields: Sequence[str], is_unique: bool) -> str:

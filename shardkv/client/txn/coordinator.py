@@ -51,6 +51,7 @@ from shardkv.errors import (
 )
 from shardkv.limits import KIB
 from shardkv.protocol.commands import Check, CheckKind, IdempotencyKey, Participant, TransactionId
+from shardkv.protocol.index_advice import describe_keys
 from shardkv.transactions import TxnResult
 from shardkv.types import DEFERRED, Answer, Code
 from shardkv.util.backoff import exponential_delay
@@ -485,10 +486,7 @@ class Coordinator:
                 for share in shares or self._parts
                 for each in (*share.part.checks, *share.part.writes)
             ]
-            shown = ", ".join([repr(key)[1:] for key in keys[:3]])
-            if len(keys) > 3:
-                shown += " ..."
-            self._failure = f"another transaction held {shown}"
+            self._failure = f"another transaction held {describe_keys(keys)}"
             return None
         shard = shares[0].part.shard if shares else self._home
         return error_of(translate_rejection(shares, reply), shard=shard, group=NO_GROUP)

@@ -30,8 +30,8 @@ from shardkv.errors import ShardKVError
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.leader_task import LeaderTask
 from shardkv.protocol.commands import Finish, ForgetOutcomes, ResolveOutcome, TransactionId
+from shardkv.protocol.index_advice import describe_keys
 from shardkv.types import Answer, Code
-from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.settling")
 
@@ -45,9 +45,6 @@ CONCURRENCY_MAX: Final = 64
 """Maximum number of transactions that one leader resolves concurrently."""
 CONCURRENT_PIECES_MAX: Final = 4
 """Maximum number of pieces that it finishes concurrently. They may share one log entry."""
-
-KEYS_SHOWN_MAX: Final = 3
-"""Maximum number of locked keys listed in a warning."""
 
 _Pending: TypeAlias = tuple[ShardId, TransactionId]
 """Identifies a prepared part by its shard, or a commit record by its home shard."""
@@ -103,10 +100,7 @@ class TransactionResolver:
 
     def _describe_locked_keys(self, shard: ShardId, list_keys: bool) -> str:
         keys = sorted(self._server.machine.locked_keys(shard))
-        if not list_keys:
-            return f"{len(keys)} keys"
-        more = f" and {len(keys) - KEYS_SHOWN_MAX} other keys" if len(keys) > KEYS_SHOWN_MAX else ""
-        return (", ".join([quoted(key) for key in keys[:KEYS_SHOWN_MAX]]) or "keys") + more
+        return (describe_keys(keys) or "keys") if list_keys else f"{len(keys)} keys"
 
     def _on_prepare(self, id_: TransactionId) -> None:
         if id_ in self._active:

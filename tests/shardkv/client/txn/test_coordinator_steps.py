@@ -299,16 +299,15 @@ def test_the_backoff_grows_to_its_limit_and_ends_at_the_deadline():
 
 
 def test_a_timeout_names_the_last_obstacle():
-    for checks, reply, cause in (
-        (CHECKS, SILENCE, "no leader"),
-        (CHECKS, possibly_applied("lost"), "lost"),
-        (CHECKS, unavailable("n2 is down"), "n2 is down"),
-        (CHECKS, Unavailable("closed"), "closed"),
-        (CHECKS, MOVED, "the transaction's shards moved during the attempt"),
-        (CHECKS[:2], CONFLICT, "another transaction held '3a', '3a', '2a'"),
-        (CHECKS, CONFLICT, "another transaction held '3a', '3a', '2a' ..."),
+    for reply, cause in (
+        (SILENCE, "no leader"),
+        (possibly_applied("lost"), "lost"),
+        (unavailable("n2 is down"), "n2 is down"),
+        (Unavailable("closed"), "closed"),
+        (MOVED, "the transaction's shards moved during the attempt"),
+        (CONFLICT, "another transaction held '3a', '2a'"),
     ):
-        txn = Transaction(checks).run({Decide: [reply], QueryOutcome: [ok(0)]}, {Decide: TIMEOUT})
+        txn = Transaction().run({Decide: [reply], QueryOutcome: [ok(0)]}, {Decide: TIMEOUT})
 
         assert (type(txn.outcome), str(txn.outcome)) == (Unavailable, f"{cause}: nothing was done")
 
@@ -360,7 +359,7 @@ def test_the_commit_of_a_large_transaction_has_no_parts():
     txn = Transaction((), kind=LargeCoordinator).run({Decide: [CONFLICT]}, {Decide: TIMEOUT})
 
     assert txn.all(Decide) == [Decide(FIRST, (), (0, 1, 2, 3), TIMEOUT)]
-    assert "held '3a', '2a', '1a' ..." in str(txn.outcome)
+    assert "held '3a', '2a', '1a' and 1 other key:" in str(txn.outcome)
 
 
 def test_a_failed_read_under_locks_aborts_without_a_commit():

@@ -35,6 +35,7 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
+from shardkv.protocol.files import GUARD, chunk_key
 from shardkv.types import ABSENT, LOCKED, Answer, Code
 from tests.support.one_node import in_virtual_time
 from tests.support.stores import S0, S1, S2, S3, A, B, Group, configures, row
@@ -244,6 +245,8 @@ async def test_a_part_has_one_finish_in_flight_and_only_pieces_take_turns(is_pie
         (b"", "keys"),
         (b"c b a", "'a', 'b', 'c'"),
         (b"e d c b a", "'a', 'b', 'c' and 2 other keys"),
+        pytest.param(b"a %b61/1 %b61/2" % (GUARD, GUARD), "'a', an index of 'a'", id="index"),
+        pytest.param(chunk_key("0" * 32, 0), "a stored file", id="file"),
     ],
 )
 @in_virtual_time
