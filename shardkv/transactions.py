@@ -51,7 +51,7 @@ class AtLeast(NamedTuple):
 class Range(NamedTuple):
     """A transaction check that a range holds exactly the given keys, at the given versions.
 
-    Keys that have the form of an internal row, such as a lock's claim, are ignored.
+    A key that has the form of an internal row, such as a lock's claim, counts only if it is given.
 
     Attributes:
         prefix: The prefix of the keys in the range.

@@ -41,8 +41,9 @@ def is_covered(key: bytes) -> bool:
 
     They ignore every key that has the form of an internal row, because telling those from users'
     keys may need other shards. Otherwise, renewing a lock or publishing a message would also
-    conflict with a transaction that lists all keys. The entries of indexes are covered. Only a
-    query's check reads them, but any range that spans their keys conflicts with their locks.
+    conflict with a transaction that lists all keys. The client checks the version of each such key
+    that it has listed instead. The entries of indexes are covered. Only a query's check reads them,
+    but any range that spans their keys conflicts with their locks.
     """
     form = form_of(key)
     return form is None or form is SIBLING_ROW or key.startswith(ENTRY)

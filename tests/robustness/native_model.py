@@ -1,6 +1,5 @@
 """The reference model of the Python, HTTP and gRPC APIs. See `model.py`."""
 
-import re
 from collections.abc import Hashable, Sequence
 from math import inf
 from typing import Any, Final
@@ -22,7 +21,6 @@ from tests.robustness.model import (
 )
 
 _RESERVED_PREFIX: Final = "\xff\xffshardkv\xff"
-_SEGMENT_NAME: Final = re.compile(r"\{.*\}/list/[0-9a-f]{16}(/[0-9]+)?", re.DOTALL)
 
 # Values
 
@@ -194,10 +192,9 @@ def scan_range(store: Store, start: str, end: str | None, *options: Any) -> list
 
 
 def scan_in_transaction(store: Store, start: str, end: str | None, reverse: bool) -> list[Any]:
-    """List a range in a transaction, which ignores keys that merely resemble internal rows."""
     if Range(start, end).prefix.startswith(_RESERVED_PREFIX):
         raise Error("bad-request")
-    return [row for row in scan_range(store, start, end) if not _SEGMENT_NAME.fullmatch(row[0])]
+    return scan_range(store, start, end)
 
 
 def put_if_empty(store: Store, key: str, value: str) -> None:

@@ -13,15 +13,17 @@ from shardkv.client.interchange.rows import ImportOptions
 from shardkv.client.interchange.writers import WRITERS
 from shardkv.client.range_delete import RangeDeleteEngine
 from shardkv.client.scope import Fence, LockScope
-from shardkv.errors import LockLost, Unavailable
+from shardkv.errors import CheckFailed, InvalidArgument, LockLost, Unavailable
 from shardkv.protocol import indexes
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.commands import ReservedRange
 from shardkv.protocol.internal_keys import FORMS, form_of
 from shardkv.protocol.lists import LIST
 from shardkv.protocol.ranges import LIST_RANGE, OTHERS_MAX
 from shardkv.redis import segment_gc
-from shardkv.types import Put
+from shardkv.transactions import Range
+from shardkv.types import Delete, Put
 from tests.support.bulk_operations import (
     DuringUpgrade,
     Fenced,
@@ -127,6 +129,42 @@ async def test_bulk_operations_select_only_the_keys_that_users_named(interface, 
 @in_virtual_time
 async def test_every_interface_spares_rows_that_sort_into_a_range(interface, tmp_path):
     await check(interface, [*selections([]), Selected(b"{"), Selected(b"cart")], tmp_path)
+
+
+@pytest.mark.smoke("lock claims")
+@pytest.mark.slow
+@each_form
+@in_virtual_time
+async def test_transactions_and_snapshots_list_the_same_keys_as_a_plain_listing(form):
+    async with filled() as world:
+        kv = world.kv
+
+        async def list_both_ways(t):
+            joined = [row.key async for row in kv.list(**arguments)]
+            return joined, [row.key for row in await t.list(**arguments)]
+
+        for keys in selections_for(form):
+            if not keys.scope.startswith(table.HIDDEN):
+                arguments = keys._asdict() | {"prefix": keys.prefix or b""}
+                assert await kv.transact(list_both_ways) == (keys.listed(),) * 2, keys
+                assert [*await kv.snapshot(**arguments)] == keys.listed(), keys
+
+
+@pytest.mark.parametrize(
+    "key", [each.key for each in EXAMPLES if each.form and not each.is_internal]
+)
+@in_virtual_time
+async def test_a_range_check_fails_if_a_key_that_looks_internal_has_changed(key):
+    async with filled() as world:
+        kv = world.kv
+        for change in (lambda: kv.put(key, "changed"), lambda: kv.delete(key)):
+            seen = {name: row.version for name, row in (await kv.snapshot(prefix="{")).items()}
+            checks = [Range("none/"), Range("{", seen)]
+            await kv.txn(checks)
+            await change()
+            with pytest.raises(CheckFailed) as failed:
+                await kv.txn(checks)
+            assert failed.value.check == 1
 
 
 async def check(interface, chosen, directory):
@@ -422,6 +460,90 @@ async def test_no_listing_report_or_watch_shows_a_row_of_an_index(tmp_path):
             assert await cache.get(b"\xff") == b"v"
         lines = (await export(kv, b"", tmp_path / "export", None)).read_text().splitlines()
         assert len(lines[1:-1]) == len(INDEXED_KEYS)
+
+
+async def fenced(kv, key, value):
+    async with kv.lock("job"):
+        await kv.put(key, value, idempotency_key="once")
+
+
+async def after_a_listing(kv, key, value):
+    async def function(t):
+        await t.list("none/")
+        t[key] = value
+
+    await kv.transact(function)
+
+
+async def after_a_query(kv, key, value):
+    async def function(t):
+        await kv.view("user/").where(email=1).first()
+        await kv.put(key, value)
+
+    await kv.transact(function)
+
+
+async def beside_a_reservation(kv, key, value):
+    """A transaction that a leader has deferred gets a ticket for its next attempt."""
+    reservations = kv._internals.retry_policy(5).reservations_for(kv._internals)
+    await reservations.reserve(ReservedRange(b"none/", b"", None))
+    await kv.txn([], [Put(key, value), *[Put(f"none/{number}", "") for number in range(8)]])
+
+
+NEW_RECORD = Put("user/3", '{"email": 3}')
+TICKETED_WRITES = {
+    "range": lambda kv, key, value: kv.txn([Range("none/")], [Put(key, value)]),
+    "delete": lambda kv, key, value: kv.txn([Range("none/")], [Delete(key)]),
+    "unique txn": lambda kv, key, value: kv.txn([], [NEW_RECORD, Put(key, value)]),
+    "unique batch": lambda kv, key, value: kv.batch([NEW_RECORD, Put(key, value)]),
+    **{each.__name__: each for each in (fenced, after_a_listing, after_a_query)},
+    "beside_a_reservation": beside_a_reservation,
+}
+"""The public calls whose commands can have a ticket, like those that maintain an index."""
+
+
+async def index_rows(kv):
+    return [row async for row in kv.list(indexes.INDEX_ROWS, values=True)]
+
+
+@pytest.mark.parametrize("write", TICKETED_WRITES.values(), ids=TICKETED_WRITES)
+@in_virtual_time
+async def test_no_public_write_changes_a_guard_or_a_catalog(write):
+    async with filled(is_empty=True) as world:
+        kv = world.kv
+        await add_index(kv)
+        before = await index_rows(kv)
+        forged = {row.key: b"" for row in before if row.key.startswith(indexes.GUARD)}
+        for row in before:
+            if row.key.startswith(indexes.CATALOG):
+                forged[row.key] = indexes.encode_catalog([])
+                forged[row.key.replace(b"user/".hex().encode(), b"61")] = forged[row.key]
+
+        for key, value in forged.items():
+            with pytest.raises(InvalidArgument, match="reserved for indexes"):
+                await write(kv, key, value)
+
+        assert await index_rows(kv) == before
+        assert [row.key async for row in kv.list()] == INDEXED_KEYS
+
+
+@in_virtual_time
+async def test_a_timeout_behind_a_locked_row_of_an_index_names_the_prefix_and_no_row():
+    async with filled(is_empty=True) as world:
+        kv, errors = world.kv, []
+        await add_index(kv)
+        await kv.delete_many(RECORDS)
+
+        async def write_records():
+            writes = [Put(key, value) for key, value in RECORDS.items()]
+            with pytest.raises(Unavailable) as caught:
+                await kv.txn([], writes, timeout=0.3)
+            errors.append(str(caught.value))
+
+        rows = await index_rows(kv)
+        await kv._internals.read_locked({row.key: True for row in rows}, write_records)
+
+        assert "an index of 'user/'" in errors[0] and "shardkv" not in errors[0]
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from shardkv.errors import InvalidArgument, TransactionCount
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.protocol.commands import Check, CheckKind, RangeState, ReservedRange
 from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.range_checks import digest_of, is_covered, span_of
 from shardkv.routing import Routing, pinned_shard
@@ -62,14 +63,21 @@ class RangeRead(NamedTuple):
         versions = self.versions
         return versions[bisect_left(versions, (lo, 0)) : bisect_left(versions, (hi, 0))]
 
-    def checks_by_shard(self, routing: Routing, nshards: int) -> Mapping[ShardId, Check]:
-        """Return a check for every shard that can have a key in the range (R1)."""
+    def checks_by_shard(self, routing: Routing, nshards: int) -> list[tuple[ShardId, Check]]:
+        """Return a check for every shard that can have a key in the range (R1).
+
+        A key that such a check ignores gets one of its own.
+        """
         seen: dict[ShardId, list[tuple[bytes, int]]] = {}
-        for pair in self.versions:
-            seen.setdefault(routing(pair[0]), []).append(pair)
+        single: list[tuple[ShardId, Check]] = []
+        for key, version in self.versions:
+            if is_covered(key):
+                seen.setdefault(routing(key), []).append((key, version))
+            else:
+                single.append((routing(key), Check(CheckKind.VERSION, key, version)))
         checks = dict.fromkeys(shards_of(self.key, routing, nshards), self._check(()))
         checks.update({shard: self._check(versions) for shard, versions in seen.items()})
-        return checks
+        return [*checks.items(), *single]
 
     def _check(self, versions: Sequence[tuple[bytes, int]]) -> Check:
         state = RangeState(self.start, self.end, len(versions), digest_of(versions))
@@ -110,9 +118,7 @@ def to_range_read(at: int, check: Any) -> RangeRead:
                 f"check {at}: the key {quoted(key)} needs exactly one version above 0; leave out "
                 "a key that must not exist"
             )
-    return read._replace(
-        versions=sorted([pair for pair in versions.items() if is_covered(pair[0])])
-    )
+    return read._replace(versions=sorted(versions.items()))
 
 
 def check_key_count(keys: int) -> None:
@@ -204,7 +210,9 @@ class RangeListing:
         self._limit = limit
         lo, hi = span_of(*read.bounds)
         self._written = {
-            key: value for key, value in written.items() if lo <= key < hi and is_covered(key)
+            key: None if verdict_on(key, value, prefix=read.key) is RowKind.INTERNAL else value
+            for key, value in written.items()
+            if lo <= key < hi
         }
         self.stored: list[ListEntry] = []
         self._size = 0
@@ -228,7 +236,7 @@ class RangeListing:
     def add(self, row: ListEntry) -> None:
         self._received += 1
         self._last = row.key
-        if is_covered(row.key) and (self._limit is None or self._kept < self._limit):
+        if self._limit is None or self._kept < self._limit:
             self.stored.append(row)
             self._size += len(row.value or b"")
             check_totals(len(self.stored), self._size)

@@ -98,7 +98,7 @@ def split_by_shard(
     by_shard: dict[ShardId, _ShardLists] = {}
     for at, condition in enumerate(checks):
         for shard, check in (
-            condition.checks_by_shard(routing, nshards).items()
+            condition.checks_by_shard(routing, nshards)
             if isinstance(condition, RangeRead)
             else ((routing(condition.key), condition),)
         ):

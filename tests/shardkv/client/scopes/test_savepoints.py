@@ -124,10 +124,10 @@ async def test_a_transaction_takes_one_session(kv):
 
 
 @on_both_clients
-async def test_a_listing_that_meets_a_claim_is_refused(kv):
+async def test_a_listing_shows_a_claim_only_if_its_prefix_names_the_lock(kv):
     async with locked(kv):
-        with pytest.raises(InvalidArgument):
-            await transact(kv, lambda t: done(kv.list("{lock}/lock/")))
+        assert len(await transact(kv, lambda t: done(kv.list("{lock}/lock/")))) == 1
+        assert await transact(kv, lambda t: done(kv.list("{lock}"))) == []
 
 
 @on_both_clients

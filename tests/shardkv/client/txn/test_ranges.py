@@ -89,7 +89,7 @@ class Model:
     def race(self) -> tuple[shardkv.TxnWrite, int]:
         """Apply the other client's write. Return it, and how often the function must run."""
         key, value = self.raced, self.raced_value
-        is_change = value is not None or key in self.stored
+        is_change = key in self.stored or (value is not None and key != CLAIM)
         runs = 2 if is_change and any(map(self._depends_on_raced, self.listings)) else 1
         if value is None:
             self.stored.pop(key, None)
@@ -113,7 +113,7 @@ class Model:
 def selects(arguments: dict[str, Any], key: bytes) -> bool:
     start, end = arguments["start"] or b"", arguments["end"]
     is_within = start <= key and (end is None or key < end)
-    return key != CLAIM and key.startswith(arguments["prefix"]) and is_within
+    return key.startswith(arguments["prefix"]) and is_within
 
 
 def play(kv: shardkv.Store, transact: Callable[..., None], model: Model) -> None:
@@ -134,15 +134,14 @@ def play(kv: shardkv.Store, transact: Callable[..., None], model: Model) -> None
     kv.txn([], model.setup())
     transact(function)
     assert len(wanted) == wanted[0]
-    state = {key: value for key, value in model.state().items() if key != CLAIM}
-    assert {key: row.value for key, row in kv.snapshot(prefix="").items()} == state
+    assert {key: row.value for key, row in kv.snapshot(prefix="").items()} == model.state()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_fenced", [False, True])
 def test_blocking_listings_and_reruns_match_a_model(kv: shardkv.Store, is_fenced: bool) -> None:
     with ExitStack() as stack:
-        transact = stack.enter_context(kv.lock("a")).transact if is_fenced else kv.transact
+        transact = stack.enter_context(kv.lock("{a}x")).transact if is_fenced else kv.transact
         for seed in range(40 if is_fenced else 150):
             try:
                 play(kv, transact, Model(seed))
