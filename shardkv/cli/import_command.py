@@ -8,10 +8,10 @@ import sys
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
@@ -43,7 +43,6 @@ from shardkv.errors import (
     ValueTooLong,
 )
 from shardkv.limits import MIB, VALUE_BYTES_MAX
-from shardkv.types import KeyVersion
 from shardkv.util.text import shown, shown_path
 
 if TYPE_CHECKING:
@@ -55,12 +54,6 @@ FILES_IN_FLIGHT_MAX: Final = 128
 BYTES_IN_FLIGHT_MAX: Final = 16 * MIB
 LARGE_UPLOADS_MAX: Final = 4
 """Number of concurrent uploads of files over 1 MiB. Each has a few MiB in flight."""
-
-
-class WritableStore(Protocol):
-    """The store operations that an import uses."""
-
-    async def put(self, key: bytes, value: bytes, *, ttl: float | None = None) -> KeyVersion: ...
 
 
 @dataclass(slots=True)
@@ -286,24 +279,13 @@ async def put_rows(
     importer, started = Importer(store, writer, advance), time.monotonic()
     try:
         with _with_progress_in_errors(lambda: f"{importer.progress()}. A write failed"):
-            await (
-                importer.write(rows) if isinstance(rows, Source) else importer.write_export(rows)
-            )
+            await importer.write_all(rows)
     except asyncio.CancelledError:
         click.echo(f"shardkv import: {importer.progress()}", err=True)
         raise
     written = importer.rows - writer.skipped_rows
     seconds = time.monotonic() - started
     return ImportProgress(written, importer.size, seconds=seconds, omitted=writer.omitted)
-
-
-def _with_written_count(tally: ImportProgress) -> AbstractContextManager[None]:
-    return _with_progress_in_errors(
-        lambda: (
-            f"{tally.files} keys were written, and possibly a few more that were in flight, "
-            "before a write failed"
-        )
-    )
 
 
 @contextmanager
@@ -327,7 +309,7 @@ def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
 
 
 async def put_files(
-    store: WritableStore,
+    store: "Clerk",
     directory: Path,
     paths: list[Path],
     prefix: bytes = b"",
@@ -339,7 +321,9 @@ async def put_files(
     Args:
         files: The destination for files that are too large for a value, or None to skip them.
     """
-    tally = ImportProgress()
+    from shardkv.client.deferred_puts import DeferredPuts
+
+    tally, deferred = ImportProgress(), DeferredPuts(store)
     waiting = iter(paths)
     large_uploads = asyncio.Semaphore(LARGE_UPLOADS_MAX)
     semaphore = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
@@ -356,7 +340,10 @@ async def put_files(
                     data = read_file(file)
                     size = len(data)
                     async with semaphore.reserve(size):
-                        await store.put(key, data)
+                        try:
+                            await store.put(key, data)
+                        except UniqueViolation as violation:
+                            deferred.add(violation, data)
             except (OSError, KeyTooLong, ValueTooLong) as error:
                 tally.skipped.append(skipped_for(os.fsencode(file.relative_to(directory)), error))
             else:
@@ -364,8 +351,15 @@ async def put_files(
                 tally.bytes += size
             advance(1)
 
-    with _with_written_count(tally):
+    def written() -> str:
+        return (
+            f"{tally.files} keys were written{deferred.describe()}, and possibly a few more that "
+            "were in flight, before a write failed"
+        )
+
+    with _with_progress_in_errors(written):
         await run_workers(worker, FILES_IN_FLIGHT_MAX)
+        await deferred.write()
     tally.seconds = time.monotonic() - started
     return tally
 

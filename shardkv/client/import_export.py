@@ -93,8 +93,14 @@ class Importer:
         self._pause = 0.0
         self.rows = self.size = 0
 
+    async def write_all(self, rows: Source | native.ExportRows) -> None:
+        """Write a validated file. After an error, `progress` describes the state of the store."""
+        await (self.write(rows) if isinstance(rows, Source) else self._write_export(rows))
+        with prioritized(BULK):
+            await self._writer.deferred.write()
+
     async def write(self, records: Iterable[Record]) -> None:
-        """Write the rows. After an error, `progress` describes the state of the store."""
+        """Write some rows, except those that the writer defers."""
         rest, clock = iter(records), asyncio.get_running_loop().time
         while batch := await asyncio.to_thread(_next_batch, rest):
             await asyncio.sleep(self._pause)
@@ -108,7 +114,7 @@ class Importer:
             self.size += size - sum([len(record.value) for record in omitted])
             self._advance(len(batch))
 
-    async def write_export(self, rows: native.ExportRows) -> None:
+    async def _write_export(self, rows: native.ExportRows) -> None:
         """Write the rows and files of a validated export in the checksummed format."""
         parts: list[native.FilePart] = []
 
@@ -132,7 +138,7 @@ class Importer:
 
     def progress(self) -> str:
         """Describe what an import that stopped early has written."""
-        written = f"the first {self.rows} rows were written"
+        written = f"the first {self.rows} rows were written{self._writer.deferred.describe()}"
         if not self._batch:
             return written
         first, last = self._batch[0].line, self._batch[-1].line
@@ -363,10 +369,8 @@ async def import_file(
         _warn(name, assumptions)
         importer = Importer(store, writer)
         try:
-            if isinstance(source, Source):
-                await importer.write(source)
-            else:
-                await importer.write_export(native.read_export(file))
+            rows = source if isinstance(source, Source) else native.read_export(file)
+            await importer.write_all(rows)
         except (ShardKVError, OSError) as error:
             error.add_note(f"import incomplete: {importer.progress()}")
             raise

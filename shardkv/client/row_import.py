@@ -26,6 +26,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from shardkv.client.bulk import PutRow
+from shardkv.client.deferred_puts import DeferredPuts
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.export_filter import collection_home
 from shardkv.client.interchange.native import FilePart, add_prefix
@@ -41,7 +42,7 @@ from shardkv.client.interchange.redis_segments import (
 from shardkv.client.interchange.rows import IncompleteCollection, Record
 from shardkv.client.recipes.files import Files
 from shardkv.client.stores import KeyStore
-from shardkv.errors import CheckFailed, ShardKVError, Unavailable, VersionMismatch
+from shardkv.errors import CheckFailed, ShardKVError, Unavailable, UniqueViolation, VersionMismatch
 from shardkv.file_errors import FileExists
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.internal_keys import form_of
@@ -71,6 +72,7 @@ class RowImporter:
     Attributes:
         omitted: The number of rows that were not written, by reason.
         skipped_rows: Their total, plus the segments of collections whose keys exist.
+        deferred: The rows that a unique index has rejected so far. The caller writes them last.
     """
 
     def __init__(
@@ -94,6 +96,7 @@ class RowImporter:
         self._siblings: dict[bytes, bool] = {}  # whether each was written in the first pass
         self.omitted: Counter[Omission] = Counter()
         self.skipped_rows = 0
+        self.deferred = DeferredPuts(store)
 
     async def prepare(
         self, *, reads_store: bool, skip_incomplete: bool, spell: OptionSyntax = as_flag
@@ -154,14 +157,17 @@ class RowImporter:
         omitted = list[Record]()
         for record in records:
             _, key, value, ttl = record
+            self.deferred.discard(prefix + key)
             if self._if_absent or not is_plain(key, value) or (prefix and form_of(prefix + key)):
                 others.append(record)
             else:
                 plain.append((prefix + key, value, ttl))
 
         async def put_plain() -> None:
-            for outcome in await self._store._put_each(plain):
-                if isinstance(outcome, ShardKVError):
+            for row, outcome in zip(plain, await self._store._put_each(plain), strict=True):
+                if isinstance(outcome, UniqueViolation):
+                    self.deferred.add(outcome, *row[1:])
+                elif isinstance(outcome, ShardKVError):
                     raise outcome
 
         async def put_others(rows: Iterator[Record]) -> None:

@@ -182,6 +182,20 @@ def test_without_a_prefix_a_restricted_user_gets_its_own_indexes(cli, monkeypatc
     cli.run("indexes user/", 1)
 
 
+@pytest.mark.parametrize("source", ["export/keys.jsonl", "files --prefix user/"])
+def test_an_import_undoes_a_swap_of_unique_values(cli, tmp_path, source):
+    cli.run(f"export user/ {tmp_path}/export")
+    (tmp_path / "files").mkdir()
+    for name in ("u1", "u2"):
+        (tmp_path / "files" / name).write_text(json.dumps(USERS[name]))
+    swapped = {"user/u1": USERS["u2"], "user/u2": USERS["u1"]}
+    cli.wait(cli.kv.txn([], [shardkv.Put(key, json.dumps(swapped[key])) for key in swapped]))
+
+    cli.run(f"import {tmp_path}/{source}")
+
+    assert cli.wait(cli.users.get_many(USERS)) == USERS
+
+
 def test_a_duplicate_stops_an_import_that_can_be_repeated(cli, tmp_path):
     rows = {f"user/new{n}": {"email": f"new{n}"} for n in range(20)}
     rows["user/new7"] = USERS["u3"]
