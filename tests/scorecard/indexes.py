@@ -115,6 +115,30 @@ _TESTED = (
         Edit(BUILDS, "with_kind(kind, head), cursor", "with_kind(kind, head[:-1]), cursor"),
     ),
     (
+        "IX13", "a record of exactly the size that is still parsed keeps its old entry",
+        "tests/shardkv/client/indexes/test_thresholds.py::"
+        "test_entries_follow_a_record_of_any_size[reverse rows]",
+        Edit(INDEXES, "len(row) <= PARSED_ROW_BYTES_MAX", "len(row) < PARSED_ROW_BYTES_MAX"),
+    ),
+    (
+        "IX14", "an application's transaction may write guards and catalogs",
+        "tests/shardkv/test_internal_keys.py::"
+        "test_no_public_write_changes_a_guard_or_a_catalog[range]",
+        Edit("shardkv.client.write_plan", "if write.key.startswith(INDEX_ROWS):", "if False:"),
+    ),
+    (
+        "IX15", "a change of a catalog gets no reservation",
+        "tests/simulation/test_range_fairness.py::"
+        "test_a_change_of_indexes_passes_a_stream_of_queries[query]",
+        Edit("shardkv.group.server.range_fairness", "and txns.is_locked(key)", "and False"),
+    ),
+    (
+        "IX16", "an import deletes the holder of a value although it has no row for that key",
+        "tests/shardkv/client/test_deferred_puts.py::"
+        "test_a_real_duplicate_fails_the_import_and_deletes_no_record[100-0]",
+        Edit("shardkv.client.deferred_puts", "if each in self._puts and each not", "if each not"),
+    ),
+    (
         "UQ4", "a shard answers lookups before it rejects unverified values",
         LOCKS + "u4_a_shard_answers_lookups_only_once_it_rejects_unverified_values",
         Edit(MACHINE + "store_machine", LISTABLE, "if head in held.indexes.by_head:"),

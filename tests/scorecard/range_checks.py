@@ -1,6 +1,6 @@
 """Scorecard rows for the rules of range checks (`statemachine/range_checks.py`).
 
-The trials are runs of the range workload, so each row shows that a checker understands the rule.
+Most trials are runs of the range workload, so those rows show that a checker understands the rule.
 """
 
 from collections.abc import Iterator
@@ -9,13 +9,14 @@ from functools import partial
 import pytest
 
 from tests.scorecard.edits import Edit
-from tests.scorecard.trials import Row, Trial, _quietly
+from tests.scorecard.trials import Row, Trial, _quietly, tests
 from tests.support.simulated_ranges import run_ranges
 
 SEEDS = 80
 CLIENT, FUNCTION = "shardkv.client.txn.ranges", "shardkv.client.txn.optimistic"
 MACHINE = "shardkv.group.statemachine."
 TABLE = MACHINE + "transaction_table"
+RANGES = "tests/shardkv/client/txn/test_ranges.py::test_"
 
 
 def load_without_range_locks(patch: pytest.MonkeyPatch) -> None:
@@ -73,6 +74,25 @@ _ROWS = (
     ),
 )  # fmt: skip
 
+_TESTED = (
+    (
+        "RC10", "two listings that disagree share the check of the first",
+        RANGES + "a_write_between_two_reads_is_noticed_even_if_it_is_undone[all-all]",
+        Edit(CLIENT, " or self._between(*overlap) != other._between(*overlap)", ""),
+    ),
+    (
+        "RC11", "every shard is checked with the bounds of the first one's ranges",
+        RANGES + "each_tagged_range_is_checked_with_its_own_bounds[one group]",
+        Edit(MACHINE + "transactions", "if checks is not last:", "if not last:"),
+    ),
+    (
+        "RC12", "a listed key that looks internal is not checked",
+        "tests/shardkv/test_internal_keys.py::test_"
+        "a_range_check_fails_if_a_key_that_looks_internal_has_changed",
+        Edit(CLIENT, "[*checks.items(), *single]", "[*checks.items()]"),
+    ),
+)  # fmt: skip
+
 
 def trials() -> Iterator[Trial]:
     for seed in range(SEEDS):
@@ -82,3 +102,5 @@ def trials() -> Iterator[Trial]:
 def rows() -> Iterator[Row]:
     for id_, what, edit in _ROWS:
         yield Row(id_, what, edit, ("X4", "X9", "X10"), trials)
+    for id_, what, test, edit in _TESTED:
+        yield Row(id_, what, edit, ("test",), tests(test))

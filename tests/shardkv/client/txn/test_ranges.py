@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from itertools import combinations, permutations
 from random import Random
 from typing import Any
 
@@ -12,6 +13,7 @@ import shardkv
 from shardkv import CheckFailed, InvalidArgument, ListEntry, Put, Range, Row, aio
 from shardkv.client.txn.ranges import RangeListing
 from shardkv.limits import MIB, RANGE_KEYS_MAX
+from shardkv.protocol.indexes import shard_tags
 from tests.support.one_node import in_virtual_time, one_node
 from tests.support.shared_stores import without_leftovers
 
@@ -196,6 +198,57 @@ def test_listings_that_disagree_are_both_checked(kv: shardkv.Store) -> None:
 
     kv.transact(function)
     assert counts == [(0, 1), (1, 1)]
+
+
+READS = {
+    "all": lambda t: [row.key for row in t.list("a/")],
+    "from": lambda t: [row.key for row in t.list("a/", start="a/2")],
+    "until": lambda t: [row.key for row in t.list("a/", end="a/3")],
+    "last": lambda t: [row.key for row in t.list("a/", reverse=True, limit=2)],
+    "wider": lambda t: [row.key for row in t.list("a")],
+    "key": lambda t: [b"a/2"] if t["a/2"] is not None else [],
+}
+
+
+@pytest.mark.parametrize(("first", "second"), [("all", "all"), *permutations(READS, 2)])
+def test_a_write_between_two_reads_is_noticed_even_if_it_is_undone(
+    memory: shardkv.Store, first: str, second: str
+) -> None:
+    memory.put_many({"a/1": "", "a/3": ""})
+    runs: list[bool] = []
+
+    def function(t: shardkv.Transaction) -> None:
+        READS[first](t)
+        if not runs:
+            with shardkv.outside():
+                memory.put("a/2", "")
+        runs.append(b"a/2" in READS[second](t))
+        if len(runs) == 1:
+            with shardkv.outside():
+                memory.delete("a/2")
+
+    memory.transact(function)
+    assert runs == [True, False]
+
+
+@pytest.mark.parametrize("owners", [(1, 1, 1), (1, 2, 2)], ids=["one group", "two groups"])
+@in_virtual_time
+async def test_each_tagged_range_is_checked_with_its_own_bounds(owners: tuple[int, ...]) -> None:
+    tags = shard_tags(len(owners))
+    prefixes = [tag + b"a/" for tag in tags] + [tags[0] + b"b/"]
+    async with one_node(*owners) as node:
+        kv = node.kv
+        for chosen in combinations(prefixes, 3):
+            checks = [Range(prefix) for prefix in chosen]
+            for at, prefix in enumerate(chosen):
+                version = await kv.put(prefix + b"new", "")
+                with pytest.raises(CheckFailed) as raised:
+                    await kv.txn(checks)
+                assert raised.value.check == at, chosen
+                await kv.txn(
+                    [*checks[:at], Range(prefix, {prefix + b"new": version}), *checks[at + 1 :]],
+                    [shardkv.Delete(prefix + b"new")],
+                )
 
 
 def test_an_error_from_an_outdated_listing_is_retried(kv: shardkv.Store) -> None:
