@@ -55,6 +55,7 @@ class Kind(StrEnum):
     TIME = "time"
 
 
+TIMES: Final = frozenset({Kind.DATETIME, Kind.TIME})
 DESCRIPTIONS: Final[Mapping[Kind, str]] = {
     Kind.ANY: "text, a finite number or a boolean",
     Kind.BOOLEAN: "true or false",

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument, NoIndex
-from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, Kind, term_for
+from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, TIMES, Kind, term_for
 from shardkv.protocol.index_terms import (
     END,
     FALSE,
@@ -63,7 +63,7 @@ class Conditions(NamedTuple):
         changed = self._replace(reverse=order.startswith("-"))
         if field.name in self.equal:
             return changed
-        return changed._with_ordered(field, field.has_order)._replace(is_sorted=True)
+        return changed._with_ordered(field, field.values.has_order)._replace(is_sorted=True)
 
     def _with_ordered(self, field: "ViewField", is_possible: bool) -> "Conditions":
         if self.ordered not in (None, field.name):
@@ -85,9 +85,9 @@ class Conditions(NamedTuple):
             raise InvalidArgument(
                 f"{operator} cannot compare with None; use field=None to find nulls"
             )
-        changed = self._with_ordered(field, field.has_ranges)
+        changed = self._with_ordered(field, field.values.has_ranges)
         is_text = operator == "startswith" and type(value) is str
-        bound = value if is_text else field.to_json(value, is_bound=True)
+        bound = value if is_text else field.values.to_json(value, is_bound=True)
         return changed._replace(bounds=(*self.bounds, (operator, bound)))
 
 
@@ -109,7 +109,7 @@ def to_conditions(schema: "Schema[Any]", given: Mapping[str, object]) -> Conditi
             raise InvalidArgument(f"{error} ({_unknown_operator(operator)})") from None
         if field.name in equal:
             raise InvalidArgument(f"{quoted(field.name)} has two values")
-        fields[field.name], equal[field.name] = field, field.to_json(value)
+        fields[field.name], equal[field.name] = field, field.values.to_json(value)
     conditions = Conditions(fields, equal)
     for comparison in comparisons:
         conditions = conditions._within(*comparison)
@@ -136,6 +136,7 @@ class Plan(NamedTuple):
         has_own_definitions: Whether the index defines them exactly as the view would.
         is_sorted: Whether the last of these was named by `order_by`.
         incomparable: The entries that Python could not compare with the bounds.
+        cleared: The objections that have been looked for in vain.
     """
 
     chosen: Index
@@ -147,6 +148,7 @@ class Plan(NamedTuple):
     reverse: bool
     is_sorted: bool
     incomparable: Objection | None
+    cleared: set[Objection]
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -159,7 +161,7 @@ class Plan(NamedTuple):
         return found if found and found.start != self.start else None
 
     def objections_to(self, entry: bytes) -> Sequence[Objection]:
-        """Return the entries whose order relative to a listed one was decided by a hash.
+        """Return the entries that Python would not put before or after a listed one.
 
         Raises:
             InvalidArgument: The entry is incomparable.
@@ -169,11 +171,17 @@ class Plan(NamedTuple):
         if not self.is_sorted:
             return ()
         term = entry[len(self.prefix) : entry.index(END, len(self.prefix))]
+        field, later = self.fields[-1], NUMBER if self.reverse else TEXT
+        if field.values.kind in TIMES and not self.incomparable:
+            # Times of the other type would follow those that a listing meets first.
+            is_first = term[:1] in (NUMBER, TEXT) and term[:1] != later
+            found = _incomparable(field.name, field.values.kind, self.prefix, term[:1])
+            return [found] if found and is_first else ()
         if (start := before_hash(term[len(TEXT) :])) is None:
             return ()
         shared, whole = self.prefix + TEXT + start, self.prefix + term
         reason = (
-            f"cannot order by {quoted(self.fields[-1].name)}, because two of its values differ "
+            f"cannot order by {quoted(field.name)}, because two of its values differ "
             f"only after {TEXT_BYTES_MAX} bytes; sort the records in Python instead"
         )
         return Objection(shared + b"0", whole, reason), Objection(
@@ -233,7 +241,7 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
         first = objection.start  # The query meets such an entry first, which saves a listing.
     return Plan(
         index, fields, index.definitions[: len(own)] == own, head, first, last,
-        conditions.reverse, conditions.is_sorted, objection,
+        conditions.reverse, conditions.is_sorted, objection, set(),
     )  # fmt: skip
 
 
@@ -270,7 +278,7 @@ def _incomparable(name: str, kind: Kind, head: bytes, term_type: bytes) -> Objec
     if kind not in _INCOMPARABLE:
         return None
     other, what = TEXT if term_type == NUMBER else NUMBER, _INCOMPARABLE[kind]
-    reason = f"the condition on {quoted(name)} would compare {what}, which Python does not allow"
+    reason = f"the query on {quoted(name)} would compare {what}, which Python does not allow"
     return Objection(head + other, head + _after(other), reason)
 
 

@@ -7,7 +7,7 @@ every kind of model. Objects are compared field by field, because their own `==`
 
 import dataclasses
 from collections import deque
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final
@@ -43,7 +43,7 @@ def _parts(
     """Return the parts of both values by name, or None if they are equal scalars."""
     cls = type(written)
     if (fields := fields_of(written)) is not None:
-        if _generic_class(cls) is _generic_class(type(read)):
+        if have_one_class(written, read):
             return fields, fields_of(read) or {}
     elif isinstance(written, Mapping):
         if isinstance(read, Mapping):
@@ -77,9 +77,35 @@ def _is_same_instant(first: object, second: object) -> bool:
     return None not in (first.utcoffset(), second.utcoffset()) and not first - second
 
 
-def _generic_class(cls: type) -> type:
-    """Return `Box` for pydantic's `Box[int]`, which is a class of its own."""
-    return getattr(cls, "__pydantic_generic_metadata__", {}).get("origin") or cls
+def have_one_class(first: object, second: object) -> bool:
+    """pydantic's `Box[int]` is a class of its own, but counts as `Box`."""
+    ours, theirs = (
+        getattr(each, "__pydantic_generic_metadata__", {}).get("origin") or each
+        for each in (type(first), type(second))
+    )
+    return ours is theirs
+
+
+def unwrapped(value: Any) -> Any:
+    """Return what a pydantic root model holds, and None for msgspec's `UNSET`."""
+    if getattr(value, "__pydantic_root_model__", False):
+        return unwrapped(value.root)
+    return None if type(value).__name__ == "UnsetType" else value
+
+
+def check_encodable(value: Any, fault_of: Callable[[Any], str | None]) -> None:
+    """Raise `Changed` for the first part of a value for which a function returns a reason."""
+    parts: Any = fields_of(value) or value
+    if isinstance(parts, (*_SEQUENCES, Set)):
+        parts = dict(enumerate(parts))
+    if reason := fault_of(value):
+        raise Changed(reason)
+    for name, each in parts.items() if isinstance(parts, Mapping) else ():
+        try:
+            check_encodable(each, fault_of)
+        except Changed as error:
+            error.path.insert(0, name)
+            raise
 
 
 def fields_of(value: object) -> dict[str, Any] | None:

@@ -1,15 +1,21 @@
 """What the codecs of all models share: the check of each write, and the description of fields."""
 
+import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cached_property, partial
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from shardkv.client.interrupts import is_interrupt
-from shardkv.client.views.comparison import check_equal, compares_all_fields
+from shardkv.client.views.comparison import check_encodable, check_equal, compares_all_fields
 from shardkv.errors import InvalidArgument
 from shardkv.util.lazy_import import fork_safe
 
+if TYPE_CHECKING:
+    from shardkv.client.views.models.unknown_members import UnknownMembers
+
+_NO_FORM: Final = "has no JSON form"
 REQUIRED: Final[Any] = object()
 """The default of a member without which a record cannot be read."""
 COMPUTED: Final[Any] = object()
@@ -61,26 +67,24 @@ class ModelCodec(ABC):
 
     Args:
         shape: The library's description of the model.
-        classes: All classes that occur in it.
+        classes: The shape of each class that occurs in it.
         code: The functions and options that can change a value while it is read.
 
     Attributes:
-        aliases: The names that the model reads in place of those that it writes.
         reader: A digest of `code`, or empty if there is none. If it is new to an index, the index's
             records may read differently than before.
     """
 
-    aliases: frozenset[str] = frozenset()
-
-    def __init__(self, shape: Any, classes: Iterable[Any], code: Iterable[object]) -> None:
+    def __init__(self, shape: Any, classes: Mapping[Any, Any], code: Iterable[object]) -> None:
         self.shape = shape
+        self._classes = classes
         self._can_use_eq = all(map(compares_all_fields, classes))
         described = "".join(sorted(set(map(_describe, code))))
         self.reader = blake2b(described.encode(), digest_size=8).digest() if described else b""
 
     @abstractmethod
     def encode(self, value: Any) -> bytes:
-        """Return the JSON of a value without any check. What has no JSON form becomes null."""
+        """Return the JSON of a value without any check, or let `no_json_form` raise."""
 
     @abstractmethod
     def loads(self, data: bytes, /) -> Any: ...
@@ -89,33 +93,64 @@ class ModelCodec(ABC):
     def variants(self, shape: Any) -> Iterator[Variant]: ...
 
     def dumps(self, value: Any, /) -> bytes:
-        data = self.encode(value)
-        self._check(value, data)
+        data = None
+        try:
+            data = self.encode(value)
+            self._check(value, data)
+        except (TypeError, ValueError) as error:  # The library's message may not name the field.
+            check_encodable(value, partial(_fault_of, error if data is None else None))
+            raise
         return data
 
     def dumps_over(self, value: Any, stored: bytes) -> bytes:
         """Encode a value that replaces a record, and keep the members that the model ignores."""
         data = self.dumps(value)
-        known = _unless_it_fails(lambda: self.encode(self.loads(stored)))
-        if known is None or known == stored:  # An unreadable value is replaced as a whole.
+        old = unless_rejected(lambda: self.loads(stored))  # An unreadable value is replaced.
+        if old is None or unless_rejected(lambda: self.encode(old)) == stored:
             return data
-        with fork_safe():  # Imported on first use.
-            from shardkv.client.views.models.unknown_members import keep_unknown
 
         def reads_back(merged: bytes) -> bool:
-            return _unless_it_fails(lambda: self._check(value, merged)) is not None
+            return unless_rejected(lambda: self._check(value, merged)) is not None
 
-        return keep_unknown(stored, known, data, self.aliases, reads_back)
+        return self._unknown_members.keep(stored, old, data, value, reads_back)
+
+    @cached_property
+    def _unknown_members(self) -> "UnknownMembers":
+        with fork_safe():  # Imported on first use.
+            from shardkv.client.views.models.unknown_members import UnknownMembers
+
+        variants = [each for shape in self._classes.values() for each in self.variants(shape)]
+        return UnknownMembers({each.cls: each.members for each in variants if each.members})
 
     def _check(self, value: Any, data: bytes) -> Any:
         """Return what a read of the data gives. Raise an error unless that equals the value."""
         read = self.loads(data)
-        if not (self._can_use_eq and value == read):
+        try:
+            is_equal = self._can_use_eq and value == read
+        except ValueError:  # The comparison of a NumPy array has no truth value.
+            is_equal = False
+        if not is_equal:
             check_equal(value, read)
         return read
 
 
-def _unless_it_fails(function: Callable[[], Any]) -> Any:
+def no_json_form(value: object) -> NoReturn:
+    raise TypeError(f"the type {type(value).__name__} {_NO_FORM}")
+
+
+def _fault_of(encoding_error: Exception | None, value: object) -> str | None:
+    """Return why a value may have kept a record from being encoded or read."""
+    if isinstance(value, float) and not math.isfinite(value):
+        return f"is {value}, which JSON cannot represent"
+    if f" {type(value).__name__} {_NO_FORM}" in str(encoding_error):  # pydantic wraps the error.
+        return f"has the type {type(value).__name__}, which {_NO_FORM}"
+    if encoding_error is None or not isinstance(value, str | bytes):
+        return None
+    convert = value.encode if isinstance(value, str) else value.decode
+    return "is not valid UTF-8" if unless_rejected(convert) is None else None
+
+
+def unless_rejected(function: Callable[[], Any]) -> Any:
     """Return a function's result, or None if the model rejects a value, with whatever error."""
     try:
         return function()

@@ -18,6 +18,7 @@ from shardkv.client.views.models.base import (
     Member,
     ModelCodec,
     Variant,
+    no_json_form,
     reachable,
     unusable_model,
 )
@@ -50,14 +51,13 @@ class MsgspecCodec(ModelCodec):
             raise unusable_model(model, f"{error}{advice * is_helpful}") from error
         nodes = [node for node in reachable(shape, _children) if hasattr(node, "fields")]
         hooks = [node.cls.__post_init__ for node in nodes if hasattr(node.cls, "__post_init__")]
-        super().__init__(shape, _classes_in(shape), hooks)
+        classes = {get_origin(node.cls) or node.cls: node for node in nodes}
+        super().__init__(shape, classes, hooks)
         self._encode = msgspec.json.Encoder(enc_hook=_to_json).encode
         self._fields = DataclassFields(
             {
-                get_origin(node.cls) or node.cls: {
-                    each.name: _classes_in(each) for each in node.fields
-                }
-                for node in nodes
+                cls: {each.name: _classes_in(each) for each in node.fields}
+                for cls, node in classes.items()
             },
             partial(msgspec.convert, str_keys=True, dec_hook=_from_json),
         )
@@ -142,7 +142,9 @@ def _to_json(value: Any) -> Any:
         return str.__str__(value)  # A subclass may override `__str__`.
     if isinstance(value, PurePath | UUID | Decimal):
         return str(value)
-    return next((base(value) for base in (int, float) if isinstance(value, base)), None)
+    if isinstance(value, int | float):
+        return int(value) if isinstance(value, int) else float(value)
+    return no_json_form(value)
 
 
 def _from_json(cls: Any, value: Any) -> Any:

@@ -20,6 +20,7 @@ from shardkv.client.views.models.base import (
     Member,
     ModelCodec,
     Variant,
+    no_json_form,
     reachable,
     unusable_model,
 )
@@ -29,7 +30,7 @@ _READ_OPTIONS: Final[dict[str, Any]] = {"by_name": True} if _IS_RECENT else {}
 _WRITE_OPTIONS: Final[dict[str, Any]] = {
     "round_trip": True,  # This omits computed fields, which `extra="forbid"` would reject.
     "warnings": False,  # The check of each write reports values of a wrong type.
-    **({"fallback": lambda value: None} if _IS_RECENT else {}),
+    **({"fallback": no_json_form} if _IS_RECENT else {}),
 }
 _CLASSES: Final[Mapping[str, type]] = {
     **{
@@ -40,6 +41,7 @@ _CLASSES: Final[Mapping[str, type]] = {
     "uuid": UUID,
     "decimal": Decimal,
 }
+_OPAQUE: Final = ("json", "url", "multi-host-url", "function-plain", "is-instance")
 _NORMALIZING: Final = ("to_lower", "to_upper", "strip_whitespace", "coerce_numbers_to_str")
 
 
@@ -65,10 +67,10 @@ class PydanticCodec(ModelCodec):
         schema = self._adapter.core_schema
         nodes = _nodes(schema)
         self._definitions = {node["ref"]: node for node in nodes if type(node.get("ref")) is str}
-        classes = {node["cls"] for node in nodes if isinstance(node.get("cls"), type)}
+        classes = {
+            node["cls"]: _Shape(node) for node in nodes if node["type"] in ("model", "dataclass")
+        }
         super().__init__(_Shape(schema), classes, [each for node in nodes for each in _code(node)])
-        names = {name for node in nodes if "fields" in node for name, _ in _fields(node)}
-        self.aliases = frozenset([name for node in nodes for name in _aliases(node)]) - names
 
     def encode(self, value: Any) -> bytes:
         return self._adapter.dump_json(value, **_WRITE_OPTIONS)
@@ -88,6 +90,9 @@ class PydanticCodec(ModelCodec):
         )
         if kind in ("model-fields", "dataclass-args", "typed-dict"):
             members = [self._member(shape, name, field) for name, field in _fields(schema)]
+            for field in schema.get("computed_fields", ()):
+                name = field["property_name"]
+                members.append(Member(name, None, None, aliases=(name, field.get("alias", name))))
             yield Variant(shape.cls, members, runs_code=shape.runs_code)
         elif kind == "dict":
             values = schema.get("values_schema", core_schema.any_schema())
@@ -133,7 +138,7 @@ class PydanticCodec(ModelCodec):
         if "default_factory" in schema:
             default = {} if schema["default_factory"] is dict else COMPUTED
         if schema.get("validate_default", config.get("validate_default")) and any(
-            each for node in _nodes(schema) for each in _code(node)
+            each for node in self._nodes(schema) for each in _code(node)
         ):
             default = COMPUTED
         may_be_omitted = "serialization_exclude_if" in field or (
@@ -149,7 +154,22 @@ class PydanticCodec(ModelCodec):
             may_be_omitted,
             tuple(sorted({name, *_aliases(field)} - {stored})),
         )
-        return self._with_conversions(member, config)
+        is_custom = config.get("ser_json_temporal") or any(
+            "serialization" in node or node["type"] in _OPAQUE for node in self._nodes(schema)
+        )
+        return self._with_conversions(member, config) if is_custom else member
+
+    def _nodes(self, schema: Any) -> list[dict[str, Any]]:
+        """Return the nodes of a field's schema, and those that it refers to."""
+        refs = reachable(
+            schema,
+            lambda each: [
+                self._definitions[node["schema_ref"]]
+                for node in _nodes(each)
+                if "schema_ref" in node
+            ],
+        )
+        return [node for each in refs for node in _nodes(each)]
 
     def _with_conversions(self, member: Member, config: Any) -> Member:
         """Add functions that pass a single value through the field, as if it were the only one."""
@@ -182,7 +202,7 @@ def _rebuild(cls: Any) -> None:
 
 
 def _nodes(schema: Any) -> list[dict[str, Any]]:
-    """Return all nodes and configurations of a schema, but no table of fields or choices."""
+    """Return all nodes of a schema. A table of fields or choices is a `dict` too, but no node."""
 
     def children(node: Any) -> Iterable[Any]:
         if type(node) is not dict:

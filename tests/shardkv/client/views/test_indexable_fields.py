@@ -35,4 +35,4 @@ def test_other_codecs_cannot_be_indexed(codec):
 )
 def test_a_query_cannot_look_up(value):
     with pytest.raises(InvalidArgument, match="which JSON does not have"):
-        Schema("a/", "json", None).field("name").to_json(value)
+        Schema("a/", "json", None).field("name").values.to_json(value)

@@ -3,6 +3,7 @@
 import json
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
 from enum import Enum, IntEnum
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -147,6 +148,36 @@ def test_a_range_raises_if_python_could_not_compare_a_record(kv, hint, values, o
             with pytest.raises(InvalidArgument, match="which Python does not allow"):
                 read()
         assert len(keys(view.where(value=bound))) == 1
+    if hint is not Any:
+        with pytest.raises(InvalidArgument, match="which Python does not allow"):
+            view.where().order_by(order).first()
+
+
+def test_a_field_that_stores_none_as_text_is_found(kv):
+    hint = Annotated[
+        str | None,
+        PlainSerializer(lambda text: text or ""),
+        AfterValidator(lambda text: text or None),
+    ]
+    view = indexed(kv, hint, [None, "a"])
+    assert (keys(view.where(value=None)), keys(view.where(value="a"))) == ("0", "1")
+
+
+def test_a_field_whose_stored_form_does_not_decide_its_value_is_refused(kv):
+    class Cat(msgspec.Struct, tag=True, omit_defaults=True):
+        age: int = 1
+
+    class Dog(Cat):
+        age: int = 2
+
+    with pytest.raises(InvalidArgument, match="omit it for different values"):
+        kv.view("home/", msgspec.defstruct("Home", [("pet", Cat | Dog)])).create_index("pet.age")
+    with_offset = Annotated[datetime, PlainSerializer(lambda each: f"{each:%Y-%m-%dT%H:%M:%S%z}")]
+    with pytest.raises(InvalidArgument, match="one instant several forms"):
+        indexed(kv, with_offset, [])
+    price = Annotated[Decimal, pydantic.PlainValidator(Decimal), PlainSerializer(str)]
+    with pytest.raises(InvalidArgument, match="Decimal"):
+        indexed(kv, price, []).where(value=Decimal(1))
 
 
 @pytest.mark.parametrize("letter", ["a", "z", "\0", "\1"])

@@ -76,7 +76,7 @@ def test_a_query_looks_up_what_the_model_stores(define, value):
     model = define("Model", value=type(value))
     field = Schema("", model, None).field("value")
     term = field.definition.term_in(stored(model(value=value)))
-    assert term == term_for(field.definition.kind, field.to_json(value)) != MISFIT
+    assert term == term_for(field.definition.kind, field.values.to_json(value)) != MISFIT
 
 
 def test_a_query_looks_up_urls_and_subclasses_of_str():
@@ -86,8 +86,8 @@ def test_a_query_looks_up_urls_and_subclasses_of_str():
 
     model = KINDS["pydantic"]("Link", url=pydantic.HttpUrl, title=str)
     link, schema = model(url="https://example.org", title="a"), Schema("", model, None)
-    assert stored(link)["url"] == schema.field("url").to_json(link.url)
-    assert repr(schema.field("title").to_json(Masked("a"))) == "'a'"
+    assert stored(link)["url"] == schema.field("url").values.to_json(link.url)
+    assert repr(schema.field("title").values.to_json(Masked("a"))) == "'a'"
 
 
 def test_wrong_values_are_neither_written_nor_read(define):
@@ -113,7 +113,9 @@ def test_nan_and_infinity_are_not_stored_as_null(define, number):
         model(inner=[inner(value=number)], extra={}),
         model(inner=[], extra={"a": [number]}),
     ):
-        with pytest.raises(EncodeError, match=r"'(inner.0.value|extra.a.0)' would come back"):
+        with pytest.raises(
+            EncodeError, match=r"'(inner.0.value|extra.a.0)' is (nan|inf), which JSON"
+        ):
             stored(value)
 
 
@@ -196,10 +198,10 @@ def test_a_library_is_imported_only_for_the_models_that_need_it():
     program = """
 import dataclasses, sys
 from shardkv.client.views.schema import Schema
-Schema("", "json", None).field("a").to_json(1)
+Schema("", "json", None).field("a").values.to_json(1)
 Schema("", "json", None).encode(b"k", {"1": (2,)})
 assert "msgspec" not in sys.modules
-Schema("", dataclasses.make_dataclass("A", [("a", int)]), None).field("a").to_json(1)
+Schema("", dataclasses.make_dataclass("A", [("a", int)]), None).field("a").values.to_json(1)
 assert not {"pydantic", "pydantic_core"} & sys.modules.keys()
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
@@ -401,3 +403,41 @@ def test_plain_json_refuses_a_key_that_would_come_back_as_text(key):
     with pytest.raises(EncodeError, match=r"'carts\.0\..*' would come back as a key of another"):
         schema.encode(b"k", {"carts": [{key: 1, json.dumps(key): 2}]})
     assert json.loads(schema.encode(b"k", {json.dumps(key): (1, 2)})) == {json.dumps(key): [1, 2]}
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "reason"),
+    [
+        (str, "\ud800", "is not valid UTF-8"),
+        (Any, object(), "has the type object, which has no JSON"),
+    ],
+    ids=["surrogate", "object"],
+)
+def test_a_value_that_cannot_be_encoded_is_named(define, hint, value, reason):
+    record = define("Model", items=list[hint])(items=[])
+    record.items.append(value)
+    with pytest.raises(EncodeError, match=rf"'items\.0' {reason}"):
+        stored(record)
+
+
+def test_a_value_that_is_compared_item_by_item_comes_back():
+    class Vector:  # It behaves like a NumPy array.
+        def __init__(self, items):
+            self.items = items
+
+        def __eq__(self, other):
+            return self
+
+        def __bool__(self):
+            raise ValueError("ambiguous")
+
+    class Point(BaseModel):
+        at: Annotated[
+            Any,
+            pydantic.AfterValidator(Vector),
+            pydantic.PlainSerializer(lambda each: each.items[:2]),
+        ]
+
+    assert Schema("", Point, None).encode(b"k", Point(at=[1, 2])) == b'{"at":[1,2]}'
+    with pytest.raises(EncodeError, match=r"'at\."):
+        Schema("", Point, None).encode(b"k", Point(at=[1, 2, 3]))

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from dataclasses import dataclass, field, replace
+from uuid import UUID, uuid4
 
 import msgspec
 import pydantic
@@ -53,17 +54,16 @@ def test_members_are_kept_at_any_depth_and_go_with_their_objects(kv):
 
     def change(order):
         del order.by_name["y"]
-        return replace(order, state="paid", first=Line("a", 5), gifts=order.gifts - {Line("g0")})
+        return replace(order, state="paid", first=Line("a", 5))
 
     found = modified(kv, Order, stored, change)
-    found["gifts"].sort(key=lambda each: each["tax"])
     assert found == {
         "state": "paid",
         "plan": {"tier": 2},
         "first": line("a", 5, tax=1),
         "lines": [],
         "by_name": {"x": line("x", tax=2)},
-        "gifts": stored["gifts"][1:],
+        "gifts": stored["gifts"],
     }
 
 
@@ -84,6 +84,8 @@ STORED_LINES = {"lines": [line("a", tax=1), line("b", tax=2), line("c", tax=3)]}
         ([B], [2]),
         ([Line("d"), A, B, C, A], [None, 1, 2, 3, None]),
         ([A, Line("b", 7), C], [1, 2, 3]),
+        ([Line("c", 7), Line("a", 7)], [3, 1]),
+        ([B, C, Line("d")], [2, 3, None]),
         ([Line("a", 7), Line("b", 7), Line("c", 7)], [1, 2, 3]),
     ],
 )
@@ -92,13 +94,76 @@ def test_the_items_of_a_list_keep_their_members(kv, lines, taxes):
     assert [each.get("tax") for each in found["lines"]] == taxes
 
 
-@pytest.mark.parametrize("lines", [[A, Line("c", 7)], [Line("b", 7), Line("a", 7), C]])
+@pytest.mark.parametrize("lines", [[A, B, Line("d")], [Line("d"), C]])
 def test_items_that_cannot_be_matched_are_refused(kv, lines):
-    with pytest.raises(EncodeError, match="have the member 'tax'"):
+    with pytest.raises(
+        EncodeError, match="'lines' has changed so much that it could lose the member 'tax'"
+    ):
         modified(kv, Order, STORED_LINES, lambda order: replace(order, lines=lines))
     assert json.loads(kv.get("order/1")) == STORED_LINES
     known = {"plan": 1, "lines": [line("a"), line("b"), line("c")]}
     assert modified(kv, Order, known, lambda order: replace(order, lines=lines))["plan"] == 1
+
+
+def test_an_item_is_recognized_by_its_id_or_its_text(kv):
+    class Task(pydantic.BaseModel):
+        position: int
+        title: str
+        token: UUID = pydantic.Field(default_factory=uuid4)
+
+    class Numbered(Task):
+        id: int
+
+    def swap(name):
+        def change(board):
+            first, second = board.root
+            values = getattr(first, name), getattr(second, name)
+            setattr(first, name, values[1]), setattr(second, name, values[0])
+            return board
+
+        return change
+
+    stored = [{"position": n, "title": f"t{n}", "id": n, "note": n} for n in (1, 2)]
+    for item, name in [(Task, "position"), (Numbered, "title")]:
+        found = modified(kv, pydantic.RootModel[list[item]], stored, swap(name))
+        assert [each["note"] for each in found] == [1, 2]
+
+
+def test_a_changed_set_is_refused_rather_than_losing_members(kv):
+    stored = {"gifts": [line("a", tax=1), line("b", tax=2)]}
+    with pytest.raises(EncodeError, match="'gifts' has changed"):
+        modified(kv, Order, stored, lambda order: replace(order, gifts=frozenset({A})))
+
+
+def test_members_follow_aliases_keys_and_positions_but_not_another_class(kv):
+    class Card(pydantic.BaseModel):
+        cents: int
+
+        @pydantic.computed_field
+        def doubled(self) -> int:
+            return 2 * self.cents
+
+    class Bank(pydantic.BaseModel):
+        iban: str
+
+    class Payer(pydantic.BaseModel):
+        main_way: Card | Bank = pydantic.Field(alias="mainWay")
+        by_id: dict[UUID, Card] = {}
+
+    class Pair(msgspec.Struct, array_like=True, tag=True):
+        first: Line
+
+    card, key = {"cents": 1, "doubled": 2, "token": "t"}, UUID(int=1)
+    stored = {"mainWay": card, "by_id": {key.hex: card}}
+    kept = {"cents": 1, "token": "t"}
+    assert modified(kv, Payer, stored, lambda same: same) == {
+        "main_way": kept,
+        "by_id": {str(key): kept},
+    }
+    found = modified(kv, Payer, stored, lambda _: Payer(mainWay=Bank(iban="x")))
+    assert found == {"main_way": {"iban": "x"}, "by_id": {}}
+    found = modified(kv, Pair, ["Pair", line("a", tax=1), 7, 8], lambda _: Pair(Line("a", 2)))
+    assert found == ["Pair", line("a", 2, tax=1), 7, 8]
 
 
 def test_members_that_the_model_has_read_are_not_kept(kv):
