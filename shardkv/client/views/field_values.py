@@ -13,13 +13,13 @@ from pathlib import PurePath, PureWindowsPath
 from typing import Any, Final
 from uuid import UUID
 
-from shardkv.client.views.comparison import check_equal
+from shardkv.client.views.comparison import check_equal, unwrapped
 from shardkv.client.views.models.base import Member, unless_rejected
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.index_fields import MISFIT, TIMES, Kind, term_for
 from shardkv.util.text import quoted
 
-_AWARE: Final = datetime(2030, 5, 1, 2, 3, 4, tzinfo=UTC)
+_AWARE: Final = datetime(2030, 5, 1, 2, tzinfo=UTC)
 _KINDS: Final[Mapping[type, tuple[Kind, Sequence[Any]]]] = {
     bool: (Kind.BOOLEAN, [True]),
     int: (Kind.NUMBER, [1]),
@@ -68,7 +68,7 @@ class FieldValues:
 
     def to_json(self, value: object, *, is_bound: bool = False) -> object:
         """Return what the model stores for a value, or raise `InvalidArgument`."""
-        if value is None:
+        if (value := unwrapped(value)) is None:
             return self._none
         stored = self._as_usual(value) if self._is_usual else None
         if stored is None and not is_bound and not isinstance(value, _INCOMPARABLE_AS_TEXT):

@@ -138,7 +138,9 @@ def _find(path: str, owners: list[Variant], parts: list[str]) -> tuple[list[Memb
             untyped = [each for each in owners if each.cls is object or each.values is not None]
             found += [Member(name, name, each.values, None, True) for each in untyped]
         names = {each.stored for each in found}
-        if len(names) > 1 or not all(each and "." not in each for each in names):
+        if None in names:
+            raise not_indexable(path, f"{quoted(name)} is not stored")
+        if len(names) > 1 or any("." in str(each) for each in names):
             raise not_indexable(path, f"{quoted(name)} is not stored under one name without dots")
         if found:
             return found, length

@@ -165,14 +165,18 @@ def _describe(code: Any) -> str:
     return f"{name}{getattr(getattr(code, '__code__', None), 'co_names', ())}"
 
 
-def reachable(root: Any, children: Callable[[Any], Iterable[Any]]) -> list[Any]:
-    """Return all nodes of a graph that may have cycles."""
-    found, pending = {}, [root]
+def reachable(
+    root: Any, children: Callable[[Any], Iterable[Any]], name_of: Callable[[Any], object]
+) -> list[Any]:
+    """Return all nodes of a graph in which each cycle has a node with a name."""
+    found, names, pending = [], set(), [root]
     while pending:
-        if id(node := pending.pop()) not in found:
-            found[id(node)] = node
+        name = name_of(node := pending.pop())
+        if name is None or name not in names:
+            names.add(name)
+            found.append(node)
             pending += children(node)
-    return [*found.values()]
+    return found
 
 
 def unusable_model(model: Any, reason: object) -> InvalidArgument:

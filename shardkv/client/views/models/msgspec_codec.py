@@ -49,7 +49,7 @@ class MsgspecCodec(ModelCodec):
             advice = "; pydantic.dataclasses.dataclass supports more types"
             is_helpful = isinstance(error, TypeError) and dataclasses.is_dataclass(model)
             raise unusable_model(model, f"{error}{advice * is_helpful}") from error
-        nodes = [node for node in reachable(shape, _children) if hasattr(node, "fields")]
+        nodes = [node for node in _nodes(shape) if hasattr(node, "fields")]
         hooks = [node.cls.__post_init__ for node in nodes if hasattr(node.cls, "__post_init__")]
         classes = {get_origin(node.cls) or node.cls: node for node in nodes}
         super().__init__(shape, classes, hooks)
@@ -119,6 +119,10 @@ def _member(owner: Any, field: inspect.Field) -> Member:
     return Member(field.name, field.encode_name, field.type, default, may_be_omitted)
 
 
+def _nodes(shape: Any) -> list[Any]:
+    return reachable(shape, _children, lambda node: getattr(node, "cls", None))
+
+
 def _children(node: Any) -> Iterable[Any]:
     """Return the types and fields that a type or field directly contains."""
     parts = [each if type(each) is tuple else (each,) for each in msgspec.structs.astuple(node)]
@@ -128,7 +132,7 @@ def _children(node: Any) -> Iterable[Any]:
 
 
 def _classes_in(shape: Any) -> set[Any]:
-    nodes = reachable(shape, _children)
+    nodes = _nodes(shape)
     return {get_origin(node.cls) or node.cls for node in nodes if hasattr(node, "cls")}
 
 

@@ -65,7 +65,7 @@ class PydanticCodec(ModelCodec):
         except (NameError, TypeError) as error:
             raise unusable_model(model, error) from error
         schema = self._adapter.core_schema
-        nodes = _nodes(schema)
+        nodes = _nodes(schema, {})
         self._definitions = {node["ref"]: node for node in nodes if type(node.get("ref")) is str}
         classes = {
             node["cls"]: _Shape(node) for node in nodes if node["type"] in ("model", "dataclass")
@@ -138,7 +138,7 @@ class PydanticCodec(ModelCodec):
         if "default_factory" in schema:
             default = {} if schema["default_factory"] is dict else COMPUTED
         if schema.get("validate_default", config.get("validate_default")) and any(
-            each for node in self._nodes(schema) for each in _code(node)
+            each for node in _nodes(schema, self._definitions) for each in _code(node)
         ):
             default = COMPUTED
         may_be_omitted = "serialization_exclude_if" in field or (
@@ -155,21 +155,10 @@ class PydanticCodec(ModelCodec):
             tuple(sorted({name, *_aliases(field)} - {stored})),
         )
         is_custom = config.get("ser_json_temporal") or any(
-            "serialization" in node or node["type"] in _OPAQUE for node in self._nodes(schema)
+            "serialization" in node or node["type"] in _OPAQUE
+            for node in _nodes(schema, self._definitions)
         )
         return self._with_conversions(member, config) if is_custom else member
-
-    def _nodes(self, schema: Any) -> list[dict[str, Any]]:
-        """Return the nodes of a field's schema, and those that it refers to."""
-        refs = reachable(
-            schema,
-            lambda each: [
-                self._definitions[node["schema_ref"]]
-                for node in _nodes(each)
-                if "schema_ref" in node
-            ],
-        )
-        return [node for each in refs for node in _nodes(each)]
 
     def _with_conversions(self, member: Member, config: Any) -> Member:
         """Add functions that pass a single value through the field, as if it were the only one."""
@@ -201,7 +190,7 @@ def _rebuild(cls: Any) -> None:
         pydantic.dataclasses.rebuild_dataclass(cls)
 
 
-def _nodes(schema: Any) -> list[dict[str, Any]]:
+def _nodes(schema: Any, definitions: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return all nodes of a schema. A table of fields or choices is a `dict` too, but no node."""
 
     def children(node: Any) -> Iterable[Any]:
@@ -209,12 +198,15 @@ def _nodes(schema: Any) -> list[dict[str, Any]]:
             return node if type(node) in (list, tuple) else ()
         if not is_node(node):
             return node.values()
+        if node.get("schema_ref") in definitions:
+            return [definitions[node["schema_ref"]]]
         return [each for key, each in node.items() if key not in ("metadata", "default")]
 
     def is_node(node: Any) -> bool:
         return type(node) is dict and type(node.get("type")) is str
 
-    return [*filter(is_node, reachable(schema, children))]
+    found = reachable(schema, children, lambda node: node.get("ref") if is_node(node) else None)
+    return [*filter(is_node, found)]
 
 
 def _fields(schema: Any) -> Iterable[tuple[str, Any]]:

@@ -8,15 +8,17 @@ own, unless that has another class. If that place is unclear, the write is refus
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Container, Mapping, Sequence, Set
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
 import msgspec
 from msgspec import Raw
 
 from shardkv.client.views.comparison import fields_of, have_one_class, unwrapped
-from shardkv.client.views.models.base import Member
 from shardkv.codec_errors import Changed
+
+if TYPE_CHECKING:
+    from shardkv.client.views.models.base import Member
 
 _decode: Final = msgspec.json.Decoder(dict[str, Raw] | list[Raw] | str | float | bool | None).decode
 
@@ -56,7 +58,7 @@ class UnknownMembers:
         members: The fields of each class in the model.
     """
 
-    def __init__(self, members: Mapping[Any, Sequence[Member]]) -> None:
+    def __init__(self, members: Mapping[Any, Sequence["Member"]]) -> None:
         self._members = members
 
     def keep(
@@ -147,7 +149,7 @@ class UnknownMembers:
         unknown = {at: each for at, each in texts.items() if at not in known}
         return _Level(texts, type(json) is list, parts, unknown)
 
-    def _members_of(self, value: object) -> Sequence[Member]:
+    def _members_of(self, value: object) -> Sequence["Member"]:
         if (members := self._members.get(type(value))) is None:  # pydantic's `Box` for `Box[int]`
             related = [each for cls, each in self._members.items() if issubclass(cls, type(value))]
             return related[0] if related else ()

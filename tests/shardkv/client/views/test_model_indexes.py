@@ -57,7 +57,7 @@ def keys(query):
         (str, ["2030-05-01T11:00:00Z", "2030-05-01T12:00:00+02:00", "2030-05-01T12:00:00Z"]),
         (Any, [False, 0.5, True]),
         (UUID, [UUID(int=9), UUID(int=10), UUID(int=16)]),
-        (pydantic.RootModel[int], [1, 2, 10]),
+        (pydantic.RootModel[int], [1, pydantic.RootModel[int](2), 10]),
     ],
     ids=str,
 )
