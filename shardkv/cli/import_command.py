@@ -37,6 +37,7 @@ from shardkv.client.interchange.writers import WRITERS
 from shardkv.errors import (
     InvalidArgument,
     KeyTooLong,
+    NotIndexable,
     PermissionDenied,
     ShardKVError,
     UniqueViolation,
@@ -300,7 +301,7 @@ def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
     except ShardKVError as error:
         failure = report_for(error)
         message = f"import incomplete: {written()}: {failure.message}"
-        if isinstance(error, PermissionDenied):  # Retrying would not help.
+        if isinstance(error, PermissionDenied | NotIndexable):  # Retrying would not help.
             raise Failure(failure.status, message, failure.code) from error
         if isinstance(error, UniqueViolation):
             hint = "change or remove one of the two records, and run the command again"

@@ -87,10 +87,19 @@ class ViewField:
             else self.term_of(each.default, self.values.kind, at + 1)
             for each in members
         ]
-        omitted = {term for term, each in zip(terms, members, strict=True) if each.may_be_omitted}
-        choices = (omitted - {MISFIT}) | (set() if is_everywhere else {NULL})
+        # A record that lacks it must be accepted if one of the variants writes such records.
+        choices = {
+            term
+            for term, each in zip(terms, members, strict=True)
+            if term != MISFIT and (each.may_be_omitted or not is_everywhere)
+        }
+        choices |= set() if is_everywhere else {NULL}
         if len(choices) > 1:
-            raise not_indexable(self.name, "the classes of a union omit it for different values")
+            raise not_indexable(
+                self.name,
+                "the classes of a union read a record without it differently; remove its default, "
+                "or make that None",
+            )
         if choices:
             return choices.pop()
         return terms[0] if len(set(terms)) == 1 else MISFIT

@@ -543,6 +543,7 @@ async def test_a_joined_get_many_reads_its_keys_together():
 
 
 @pytest.mark.slow
+@pytest.mark.smoke("blocking-store-outer")
 @pytest.mark.parametrize("lost", ["outer", "middle", "inner"])
 @pytest.mark.parametrize("through", ["store", "outer", "inner"])
 @on_both_clients

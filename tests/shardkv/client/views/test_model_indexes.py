@@ -170,8 +170,12 @@ def test_a_field_whose_stored_form_does_not_decide_its_value_is_refused(kv):
     class Dog(Cat):
         age: int = 2
 
-    with pytest.raises(InvalidArgument, match="omit it for different values"):
-        kv.view("home/", msgspec.defstruct("Home", [("pet", Cat | Dog)])).create_index("pet.age")
+    class Fish(msgspec.Struct, tag=True):
+        pass
+
+    for pets in (Cat | Dog, Cat | Fish):
+        with pytest.raises(InvalidArgument, match="read a record without it differently"):
+            kv.view("home/", msgspec.defstruct("Home", [("pet", pets)])).create_index("pet.age")
     with_offset = Annotated[datetime, PlainSerializer(lambda each: f"{each:%Y-%m-%dT%H:%M:%S%z}")]
     with pytest.raises(InvalidArgument, match="one instant several forms"):
         indexed(kv, with_offset, [])
