@@ -18,10 +18,11 @@ from typing import Final
 
 from raft.ports import Reader
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES, after_prefix, decode_row
+from shardkv.protocol.index_losses import LOSS_REPORT
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
 from shardkv.routing import hash_tag
 from simulator.commit_checker import State
-from simulator.index_model import IndexCopy, IndexModel, indexes_in
+from simulator.index_model import UNBUILT_STATES, IndexCopy, IndexModel, indexes_in
 from simulator.observer import Observer
 
 ROWS_PER_COMMAND: Final = 100
@@ -126,6 +127,7 @@ class IndexChecker:
             for kind in (b"e", b"g", b"r"):
                 _take(stored, INDEX_ROWS + kind + name)
         _take(stored, CATALOG)
+        _take(stored, LOSS_REPORT)
         if stored:
             self._observer.fail("S15", f"shard {shard} has {min(stored)!r}, but not its index")
         return count
@@ -174,7 +176,7 @@ class IndexChecker:
 def _find_wrong_row(index: IndexCopy, records: Rows, own: Mapping[bytes, Rows]) -> str:
     """Describe how an index's rows, given by their kind, differ from its records, or return ""."""
     cursor = next((value for value, _ in own[b"p"].values()), None)
-    if cursor is not None and index.state != "building":
+    if cursor is not None and index.state not in UNBUILT_STATES:
         return f"its build has only reached {cursor!r}"
     found, expected = own[b"e"] | own[b"r"], Rows()
     for key, (value, version) in records.items():

@@ -22,6 +22,7 @@ from shardkv.protocol.internal_keys import form_of
 from simulator.commit_checker import State
 
 CACHE_SIZE: Final = 4096
+UNBUILT_STATES: Final = ("building", "suspended")
 _CATALOG_KEY: Final = re.compile(
     re.escape(CATALOG) + rb"(((?:[0-9a-f]{2})+)(?:\{.*\})?/)(\{\d+\})", re.DOTALL
 )
@@ -178,6 +179,6 @@ class IndexModel:
 def find_complete(indexes: Iterable[IndexCopy], prefix: bytes) -> IndexCopy | None:
     """Return the index that is past `building` and whose entries a prefix selects, if any."""
     for index in indexes:
-        if index.state != "building" and prefix.startswith(index.head(b"e")):
+        if index.state not in UNBUILT_STATES and prefix.startswith(index.head(b"e")):
             return index
     return None

@@ -41,7 +41,7 @@ from simulator import commit_checker
 from simulator.commit_checker import State, Write
 from simulator.observer import Observer
 from simulator.range_model import KeyRange, RangeClaim, RangeModel, split_checks
-from simulator.transaction_map import TransactionMap
+from simulator.transaction_map import PreparedPart, TransactionMap
 
 NOT_SERVED: Final = (
     Code.WRONG_GROUP, Code.NOT_READY, Code.SHARD_NOT_LOCAL, Code.FEATURE_LEVEL_TOO_LOW,
@@ -149,9 +149,11 @@ class TransactionChecker:
         if not self._canonical.serves(gid, command.shard):
             self._observer.fail("S9", f"{what}, but the group does not serve its shard")
         match command:
-            case Finish(shard, id_, done):
-                if self.map.parts_of(id_, shard):
+            case Finish(shard, id_, done, keeps_guards):
+                if parts := self.map.parts_of(id_, shard):
                     self.on_step("finish")
+                    if keeps_guards and not done:
+                        self._canonical.record_writes(gid, index, _guard_writes(parts[0]))
                 self.map.on_finish(id_, shard, done, after, is_last=not has_more)
             case ForgetOutcomes(_, ids):
                 if ids:
@@ -285,3 +287,9 @@ def _split_checks(command: Commit) -> tuple[list[Check], list[RangeClaim]]:
 
 def _ignore_step(step: str) -> None:
     """Ignore a transaction step. This is the default `on_step`."""
+
+
+def _guard_writes(part: PreparedPart) -> list[tuple[Write, State]]:
+    """Return a part's writes of guards, each with the resulting state of its key."""
+    guards = [write for write in part.writes if write.key.startswith(GUARD)]
+    return [(each, (part.values[each.key][1], part.versions[each.key])) for each in guards]

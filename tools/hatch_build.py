@@ -150,6 +150,7 @@ COMPILED = (
     "shardkv/protocol/range_delete_codec.py",
     "shardkv/protocol/two_phase_codec.py",
     "shardkv/protocol/transaction_codec.py",
+    "shardkv/group/server/admission/lost_writes.py",
     "shardkv/group/server/admission/proposal_filter.py",
     "shardkv/group/server/admission/weights.py",
     "shardkv/group/server/compact_lists.py",

@@ -347,7 +347,7 @@ def _print_summary(
             f"{name}: entry {group.index}, {group.keys} keys, {group.sessions} sessions, "
             f"{group.bytes} bytes"
         )
-    if not manifest.exact and len(manifest.groups) > 2:
+    if not manifest.is_one_instant:
         lines.append("not a point-in-time snapshot: the groups were captured one after another")
     if pruned is not None:
         lines += [f"pruned {name}" for name in pruned.removed]

@@ -59,6 +59,7 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.node.controller_redirect import ControllerRedirect
 from shardkv.node.debt_reports import DebtReporter
 from shardkv.node.file_gc import FileGarbageCollector
+from shardkv.node.index_suspension import IndexSuspender
 from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.node.stored_sizes import StoredSizes
@@ -94,13 +95,13 @@ class _Group(NamedTuple):
     resolver: TransactionResolver
     file_gc: FileGarbageCollector
     sessions: SessionExpiry
+    suspender: IndexSuspender
     sizes: StoredSizes
 
     async def close(self) -> None:
         self.server.key_expirer.close()
-        closing = [
-            part.close() for part in (self.migration, self.resolver, self.file_gc, self.sessions)
-        ]
+        parts = self.migration, self.resolver, self.file_gc, self.sessions, self.suspender
+        closing = [part.close() for part in parts]
         if self.server.levels is not None:
             closing.append(self.server.levels.close())
         await asyncio.gather(*closing)
@@ -250,6 +251,7 @@ class GroupServices:
             TransactionResolver(server, self._get_control_operations),
             FileGarbageCollector(server, self._get_gc_clerk),
             SessionExpiry(server),
+            IndexSuspender(server, self._get_gc_clerk),
             StoredSizes(machine, replica.store.reader, self.service.metrics.clock),
         )
         self.service.groups[gid] = server
@@ -330,7 +332,7 @@ class GroupServices:
         return self._control_operations
 
     def _get_gc_clerk(self) -> Clerk:
-        """Return the client for file records and garbage collection, created on first use."""
+        """Return the client for file records and background work, created on first use."""
         if self._gc_clerk is None:
             self._gc_clerk = Clerk(
                 self.transport, self.client, rng=self._rng, routing=self._routing

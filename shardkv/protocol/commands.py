@@ -491,11 +491,14 @@ class Finish(NamedTuple):
 
     `committed` is the home shard's decision. The command is safe to repeat. It finishes one piece
     of a large transaction, and its result is `LOCKED` as long as the shard has more of them.
+
+    With `keeps_guards`, an abort still applies the writes of guards (U9 in `indexes/unique.py`).
     """
 
     shard: ShardId
     id: TransactionId
     committed: bool
+    keeps_guards: bool = False
 
 
 class ResolveOutcome(NamedTuple):

@@ -40,6 +40,14 @@ def create_call(prefix: bytes, fields: Sequence[str], is_unique: bool, model: st
     return f"kv.view({name}{model and ', '}{model}).create_index({', '.join(arguments)})"
 
 
+def suspension_notice(prefix: bytes, fields: Sequence[str]) -> str:
+    """Return why a suspended index rejects a write, and what to do."""
+    return (
+        f"{describe_index(prefix, fields, True)} accepts no new values, because the store has lost "
+        f"writes; rebuild it with {create_call(prefix, fields, True)}"
+    )
+
+
 def drop_command(prefix: bytes, fields: Sequence[str], is_unique: bool) -> str:
     """Return the command line that drops an index."""
     name = shown(prefix, KEY_BYTES_MAX)

@@ -19,6 +19,7 @@ from shardkv.protocol.commands import (
     Prepare,
     RenewTtls,
 )
+from shardkv.protocol.index_losses import LOSS_REPORT
 from shardkv.protocol.indexes import (
     CATALOG,
     GUARD,
@@ -74,6 +75,8 @@ def _is_allowed(write: BatchWrite | Addition, tag: bytes) -> bool:
     if write.key.startswith(GUARD):
         is_guard = head_of_guard(write.key) is not None
         return is_guard and write.op is Op.PUT and len(write.value) <= GUARD_BYTES_MAX
+    if write.key == LOSS_REPORT + tag:
+        return write.op is Op.PUT
     prefix = prefix_of(write.key)
     if prefix is None or write.key != row_head(CATALOG, prefix) + tag:
         return False

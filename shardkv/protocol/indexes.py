@@ -55,6 +55,8 @@ GUARD_BYTES_MAX: Final = 512
 DEFINITIONS_LEVEL: Final = 9
 """From this feature level on, indexes have definitions, and shards reject misfits."""
 READERS_MAX: Final = 16
+SUSPENSION_LEVEL: Final = 9
+"""The feature level from which every node reads the states that follow a loss of writes."""
 _ID: Final = re.compile(rb"[0-9a-f]{%d}" % ID_BYTES)
 _BUCKET: Final = re.compile(rb"[0-9a-f]{%d}" % BUCKET_BYTES)
 _HEXADECIMAL: Final = re.compile(rb"(?:[0-9a-f]{2})+")
@@ -70,6 +72,14 @@ class IndexState(StrEnum):
     """A unique index that has all entries and rejects new duplicates, but may hold older ones."""
     READY = "ready"
     """Queries can use it."""
+    SUSPENDED = "suspended"
+    """Like `BUILDING`, for a unique index after a loss of writes. It rejects all new values."""
+    RECHECKING = "rechecking"
+    """Like `ENFORCED`, for an index that was suspended. An older duplicate does not drop it."""
+
+    @property
+    def has_all_entries(self) -> bool:
+        return self not in (IndexState.BUILDING, IndexState.SUSPENDED)
 
 
 class Index:

@@ -11,6 +11,7 @@
     [9, 13]                                                              RaiseFeatureLevel to 9
     [9, 31, home, session, seq, floor, [part, ...], [other shard, ...], idempotency key,
             ticket, verified, whether it is a batch]                     Commit
+    [9, 32, shard, [home, session, seq], whether it committed]           Finish that keeps guards
     verified   [the head of a unique index, ...]
     check      as in format 2, or [4, prefix, [start, end or nil, number of keys, digest]]
 

@@ -63,6 +63,7 @@ from shardkv.protocol.fields import (
 from shardkv.protocol.transaction_codec import (
     COMMIT,
     FINE_TTL_FORMAT,
+    IDEMPOTENT_FORMAT,
     LARGE_FORMAT,
     TICKET_FORMAT,
     checks_and_writes,
@@ -75,6 +76,7 @@ from shardkv.protocol.transaction_codec import (
 FORMAT: Final = 3
 OVERSIZE_FORMAT: Final = 7
 PREPARE: Final = 30
+_FINISH: Final = 32
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 
 
@@ -161,6 +163,21 @@ def _decode_large_commit(fields: list[Any]) -> Commit:
     )
 
 
+def finish_format(command: Finish) -> int:
+    return IDEMPOTENT_FORMAT if command.keeps_guards else FORMAT
+
+
+def _finish_fields(command: Finish) -> tuple[Any, ...]:
+    return finish_format(command), _FINISH, command.shard, command.id, command.committed
+
+
+def _decode_finish(fields: list[Any]) -> Finish:
+    shard, id_, committed = command_fields(fields, "Finish", 3)
+    return Finish(
+        shard_id(shard), _transaction_id(id_), _commit_flag(committed), fields[0] != FORMAT
+    )
+
+
 def _check_floor(settle: ResolveOutcome) -> None:
     integer("floor", settle.floor, 0, settle.seq)
 
@@ -171,9 +188,9 @@ def _check_home_shard(forget: ForgetOutcomes) -> None:
 
 
 _transaction_id: Final = array(TransactionId, shard_id, session_id, uint("seq", 1))
+_commit_flag: Final = flag("commit flag")
 _participants: Final = list_of("participant shards", shard_id, 1, SHARDS_MAX)
 PLAIN: Final[tuple[Codec, ...]] = (
-    codec(Finish, FORMAT, 32, shard_id, _transaction_id, flag("commit flag")),
     codec(
         ResolveOutcome, FORMAT, 33, shard_id, session_id, uint("seq", 1), uint("floor"),
         rule=_check_floor,
@@ -186,6 +203,7 @@ PLAIN: Final[tuple[Codec, ...]] = (
 )  # fmt: skip
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     Prepare: _prepare_fields,
+    Finish: _finish_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
     (FORMAT, PREPARE): _decode_prepare,
@@ -193,4 +211,6 @@ DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], Command]]] = {
     (LARGE_FORMAT, PREPARE): _decode_prepare,
     (OVERSIZE_FORMAT, PREPARE): _decode_prepare,
     (LARGE_FORMAT, COMMIT): _decode_large_commit,
+    (FORMAT, _FINISH): _decode_finish,
+    (IDEMPOTENT_FORMAT, _FINISH): _decode_finish,
 }

@@ -9,6 +9,7 @@ from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from typing import Final, TextIO
 
+from raft.ports import Rows
 from shardctrler.types import ShardId
 from shardkv.client.interchange.redis_segments import CollectionSurvey, parse_head
 from shardkv.cluster.backup.settling import GENERATION
@@ -19,7 +20,7 @@ from shardkv.protocol import files
 from shardkv.protocol.indexes import prefix_of
 from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, segment_key
 from shardkv.rescue import rows as salvaged
-from shardkv.rescue.indexes import index_warnings
+from shardkv.rescue.indexes import find_indexes, suspended_rows
 from shardkv.rescue.metadata import report_lost_idempotency_records
 from shardkv.rescue.report import LostKey, Reason, Report
 from shardkv.rescue.rows import kind_of, placeholder_in
@@ -75,11 +76,18 @@ class Contents:
                     yield new + key[len(old) :], row
             if any(key.startswith(old + salvaged.IDEMPOTENCY_RECORDS) for key in rows.unreadable):
                 report_lost_idempotency_records(self._report)
+
+    def add_indexes(self, rows: Rows) -> None:
+        """Store and report what remains of the indexes, once all other rows have been copied."""
         shards = self._shards.values()
-        self._report.warnings += index_warnings(
+        indexes, warnings = find_indexes(
             [shard.held for shard in shards],
             ChainMap(*[shard.replay.rows.unknown_catalogs for shard in shards]),
         )
+        self._report.warnings += warnings
+        for shard, key, value in suspended_rows(indexes, self._routing.nshards):
+            base = layout.generation_prefix(shard, GENERATION) + layout.DATA
+            rows.put(base + key, layout.encode_row(1, value))
 
     def _select(self, key: bytes, row: bytes) -> bytes:
         """Return the row to store for a key, or b"" for none."""

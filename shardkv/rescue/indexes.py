@@ -1,28 +1,35 @@
 """What a rescue knows about indexes. It copies none of their rows, and reports their definitions.
 
 A lost record would leave its entries behind, and a lost guard would let a duplicate in, so only a
-new build is safe. The replay still maintains the indexes, because commands depend on them: a unique
-index rejects some writes, and a query in a transaction checks a range of entries.
+new build is safe. Until then, the new store has each unique index as a suspended one, which rejects
+new values. The replay still maintains the indexes, because commands depend on them: a unique index
+rejects some writes, and a query in a transaction checks a range of entries.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from shardctrler.types import ShardId
+from shardkv.client.txn.ranges import shards_of
 from shardkv.group.statemachine.indexes import PARSED_ROW_BYTES_MAX
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 from shardkv.group.statemachine.shard import HeldShard
-from shardkv.protocol.index_advice import create_call, describe_index
+from shardkv.protocol.index_advice import create_call, describe_index, suspension_notice
 from shardkv.protocol.indexes import (
     CATALOG,
     ENTRY,
+    PROGRESS,
     Index,
+    IndexState,
     decode_catalog,
+    encode_catalog,
     prefix_of,
     row_head,
     shard_tags,
+    with_kind,
 )
 from shardkv.rescue.accesses import Access
 from shardkv.rescue.rows import SalvagedRows, placeholder_in
+from shardkv.routing import SlotRouting
 from shardkv.util.text import quoted
 
 
@@ -85,10 +92,10 @@ class IndexDoubts:
         return unknown is not None
 
 
-def index_warnings(
+def find_indexes(
     shards: Sequence[HeldShard], unknown_catalogs: Mapping[bytes, bytes]
-) -> list[str]:
-    """Return a warning for each index that the new store lacks."""
+) -> tuple[list[Index], list[str]]:
+    """Return the indexes of the old store, and the warnings about them."""
     indexes = [index for held in shards for index in held.indexes.by_head.values()]
     warnings = []
     for prefix in sorted(unknown_catalogs.keys() - {index.prefix for index in indexes}):
@@ -97,8 +104,26 @@ def index_warnings(
             f"the current list of the indexes of {quoted(prefix)} is lost, so those named here may "
             "be outdated or incomplete; create the ones that your programs use"
         )
-    definitions = dict.fromkeys([(each.prefix, each.fields, each.is_unique) for each in indexes])
-    return warnings + [
-        f"{describe_index(*each)} was not copied; create it again with {create_call(*each)}"
-        for each in definitions
-    ]
+    distinct = {(each.prefix, each.fields, each.is_unique): each for each in indexes}
+    for prefix, fields, is_unique in distinct:
+        warnings.append(
+            suspension_notice(prefix, fields)
+            if is_unique
+            else f"{describe_index(prefix, fields, False)} was not copied; create it again with "
+            f"{create_call(prefix, fields, False)}"
+        )
+    return [*distinct.values()], warnings
+
+
+def suspended_rows(
+    indexes: Sequence[Index], nshards: int
+) -> Iterator[tuple[ShardId, bytes, bytes]]:
+    """Yield the shard, key and value of each row of the unique indexes, ready for a rebuild."""
+    unique = [each.in_state(IndexState.SUSPENDED) for each in indexes if each.is_unique]
+    for prefix in {each.prefix for each in unique}:
+        catalog = [each for each in unique if each.prefix == prefix]
+        for shard in shards_of(prefix, SlotRouting(nshards), nshards):
+            tag = shard_tags(nshards)[shard]
+            yield shard, row_head(CATALOG, prefix) + tag, encode_catalog(catalog)
+            for index in catalog:
+                yield shard, with_kind(PROGRESS, index.head) + tag, b""

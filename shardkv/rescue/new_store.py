@@ -26,6 +26,7 @@ from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord, encode_record, record_key
 from shardkv.limits import MIB
 from shardkv.node.promotion import GROUP, NODE
+from shardkv.rescue.contents import Contents
 
 CHUNK_BYTES: Final = MIB
 _LAST: Final = EntryId(Index(GENERATION), Term(1))
@@ -38,14 +39,8 @@ def create_directory(store: Path, nshards: int) -> None:
     node_directory.write_new_node(store, cluster=secrets.token_bytes(16), settings=settings)
 
 
-async def install(
-    store: Path, nshards: int, number: ConfigNumber, rows: Iterable[tuple[bytes, bytes]]
-) -> None:
-    """Create the replicas of a new store, whose versions start in configuration `number`.
-
-    Args:
-        rows: The sorted rows of all shards, under the generation `GENERATION`.
-    """
+async def install(store: Path, nshards: int, number: ConfigNumber, contents: Contents) -> None:
+    """Create the replicas of a new store, whose versions start in configuration `number`."""
     controller, group = _bootstrap(CONTROLLER), _bootstrap(GROUP)
     configs: list[ShardConfig] = []
     record = encode_record(ShardRecord(Phase.SERVING, number, number, GENERATION))
@@ -55,19 +50,23 @@ async def install(
 
     async def create(
         replica: GroupBootstrap,
-        contents: Iterable[tuple[bytes, bytes]],
+        rows: Iterable[tuple[bytes, bytes]],
         rewrite: Callable[[Rows], None],
     ) -> None:
-        chunks = encode_chunks(contents, _LAST, CHUNK_BYTES)
+        chunks = encode_chunks(rows, _LAST, CHUNK_BYTES)
         await create_first_replica(
             databases.log_store, databases.data_disk, replica, _LAST, Term(2), chunks, rewrite
         )
+
+    def finish_group(rows: Rows) -> None:
+        contents.add_indexes(rows)
+        rewrite_group(rows, configs[0])
 
     try:
         await create(
             controller, (), lambda new: configs.append(_configure(new, group, nshards, number))
         )
-        await create(group, chain(records, rows), lambda new: rewrite_group(new, configs[0]))
+        await create(group, chain(records, contents.rows()), finish_group)
     finally:
         await databases.close()
 

@@ -105,7 +105,7 @@ async def _build(
         settings = (store / SETTINGS_FILE).rename(staging / f"{SETTINGS_FILE}.new")
         with (store / LOST_KEYS_FILE).open("w", encoding="ascii") as lost_keys:
             contents = Contents(shards, nshards, report, lost_keys, keeps_uncertain=keeps_uncertain)
-            await new_store.install(store, nshards, config, contents.rows())
+            await new_store.install(store, nshards, config, contents)
             lost_keys.flush()
             sync_file(lost_keys.fileno())
     settings.rename(store / SETTINGS_FILE)

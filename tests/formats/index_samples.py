@@ -182,7 +182,7 @@ def lines() -> Iterator[str]:
     yield f"digest of fuzzed values: {fuzz_digest(1, 1000)}"
     for prefix in (b"user/", b"t/{7}/"):
         yield from _row_lines(prefix)
-    for state in IndexState:
+    for state in (IndexState.BUILDING, IndexState.ENFORCED, IndexState.READY):
         catalog = [
             Index(b"user/", ID, ("email",), True, state),
             Index(b"user/", ID[::-1], ("é", "a.b"), False, IndexState.READY),

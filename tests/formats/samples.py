@@ -71,10 +71,20 @@ from shardkv.group.statemachine.key_history import KeyHistory
 from shardkv.group.statemachine.phases import Phase
 from shardkv.node.hinted_handoff import rows as hinted_rows
 from shardkv.node.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_key
-from shardkv.protocol import admin, hinted_handoff, kv, redis_segments, usage, views
+from shardkv.protocol import (
+    admin,
+    hinted_handoff,
+    index_losses,
+    indexes,
+    kv,
+    redis_segments,
+    usage,
+    views,
+)
 from shardkv.protocol import commands as store
 from shardkv.protocol.command_codec import decode, decode_answer, encode
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
+from shardkv.protocol.indexes import IndexState
 from shardkv.protocol.range_checks import KEYS_END, digest_of
 from shardkv.protocol.range_delete_codec import (
     StepResult,
@@ -240,6 +250,7 @@ FORMAT_9: dict[str, store.Command] = {
         ),
         (ShardId(1),), store.IdempotencyKey(b"t" * 16), TICKET, VERIFIED, is_batch=True,
     ),
+    "Finish that keeps guards": store.Finish(ShardId(1), LARGE_ID, False, keeps_guards=True),
 }  # fmt: skip
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 HINTED_REPLY = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")
@@ -552,6 +563,18 @@ def samples() -> dict[str, Sample]:
             lambda raw: transaction_table.decode_part(b"", raw),
             part,
         )
+    for state in (IndexState.SUSPENDED, IndexState.RECHECKING):
+        index = indexes.Index(b"user/", b"0" * 16, ("email",), True, state)
+        found[f"disk: catalog with an index that is {state}"] = (
+            indexes.encode_catalog([index]),
+            lambda raw: indexes.decode_catalog(b"user/", raw)[0].state,
+            state,
+        )
+    found["disk: key and value that report a loss"] = (
+        report := index_losses.report_key(ShardId(3), 16) + index_losses.encode_report(2**41),
+        bytes,
+        report,
+    )
     step = StepResult(256, b"cart/\0\0\0seven")
     found["disk: result of a range delete step"] = (
         Answer(Code.OK, encode_step(step)).encode(),

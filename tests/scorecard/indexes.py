@@ -16,6 +16,8 @@ MACHINE, CLIENT = "shardkv.group.statemachine.", "shardkv.client.indexes."
 INDEXES, BUILDS, UNIQUE = MACHINE + "indexes", MACHINE + "index_builds", CLIENT + "unique"
 HISTORIES = "tests/simulation/test_index_histories.py::test_"
 LOCKS = "tests/shardkv/group/statemachine/test_index_locks.py::test_"
+LOSSES = "tests/simulation/test_unique_after_loss.py::test_"
+GATE = "shardkv.group.server.admission.lost_writes"
 LISTABLE = "if head in held.indexes.listable:"
 
 _SIMULATED = (
@@ -67,8 +69,8 @@ _SIMULATED = (
     ),
     (
         "UQ5", "a build looks for duplicates before the shards reject them", ("X11", "X12"),
-        Edit(INDEXES, "index.is_unique and index.head in self.listable",
-             "index.is_unique and index.state is IndexState.READY"),
+        Edit(INDEXES, "if index.state is not IndexState.BUILDING]",
+             "if index.state is IndexState.READY]"),
     ),
     (
         "UQ6", "a build does not fill the guards", ("X12",),
@@ -160,6 +162,36 @@ _TESTED = (
         "tests/shardkv/client/indexes/test_unique_values.py::"
         "test_an_append_is_verified_again_if_its_record_has_changed",
         Edit(UNIQUE, "for key, row in appended.items()]", "for key, row in ()]"),
+    ),
+    (
+        "UQ9", "a participant discards its guards when the home shard has lost the decision",
+        LOSSES + "a_lost_decision_does_not_separate_a_record_from_its_fingerprint",
+        Edit(MACHINE + "two_phase_commit", "elif command.keeps_guards:", "elif False:"),
+    ),
+    (
+        "UL2", "a shard accepts records before it has reported its loss",
+        LOSSES + "a_survivor_that_missed_the_creation_of_the_index_admits_no_duplicate",
+        Edit(GATE, "return may_be_record or ", "return "),
+    ),
+    (
+        "UL2b", "a shard accepts guards before it has reported its loss",
+        LOSSES + "a_recovery_that_loses_fingerprints_admits_no_duplicate",
+        Edit(GATE, " or write.key.startswith(GUARD)", ""),
+    ),
+    (
+        "UL2c", "a shard accepts any catalog before it has reported its loss",
+        LOSSES + "a_build_that_began_before_the_loss_cannot_end_with_lost_fingerprints",
+        Edit(GATE, "indexes = decode_catalog(prefix, write.value)", "indexes = ()"),
+    ),
+    (
+        "UL3", "`create_index` finds an index ready that is about to be suspended",
+        LOSSES + "a_rebuild_that_finds_a_revived_holder_keeps_the_index",
+        Edit("shardkv.group.server.reads", "elif is_catalog and ", "elif False and "),
+    ),
+    (
+        "UL5", "a rebuild drops a suspended index that has a duplicate",
+        LOSSES + "a_rebuild_that_finds_a_revived_holder_keeps_the_index",
+        Edit(CLIENT + "builds", "index.state is IndexState.RECHECKING or ", ""),
     ),
 )  # fmt: skip
 

@@ -89,6 +89,23 @@ async def test_a_backup_beside_unique_writes_restores_a_ready_index():
     await assert_complete_and_unique(kv)
 
 
+@pytest.mark.parametrize("is_exact", [True, False])
+@in_virtual_time
+async def test_only_a_backup_that_is_not_one_instant_restores_a_suspended_index(is_exact):
+    async with quiet_cluster("instant", nodes=1, groups=2) as scene:
+        await indexed(scene.kv)
+        sink = MemorySink()
+        cut = sink.settle(await scene.creator().read_cut(sink, settle_seconds=3.0))
+        kv = await restored(scene, cut._replace(exact=is_exact), sink)
+
+    users = kv.view("user/")
+    with pytest.raises(UniqueViolation if is_exact else NoIndex):
+        await users.put("other", {"email": 3})
+    assert await users.indexes() == [(("email",), True, "ready" if is_exact else "suspended")]
+    await users.create_index("email", unique=True)
+    await assert_complete_and_unique(kv)
+
+
 @pytest.mark.parametrize("state", ["building", "enforced"])
 @in_virtual_time
 async def test_create_index_finishes_a_build_that_a_backup_has_caught(state, monkeypatch):
@@ -155,15 +172,7 @@ def test_create_index_rebuilds_an_index_that_lost_shards_with_a_group(monkeypatc
         for client in (kv, world.cluster.client()[0]):
             with pytest.raises(NoIndex, match="create_index"):
                 await client.view("user/").where(email=3).first()
-        assert await users.indexes() == [(("email",), True, "building")]
-        outcomes = set()
-        for number in range(100, 112):
-            try:
-                await users.put(f"new{number}", {"email": number})
-                outcomes.add("written")
-            except NoIndex:  # The value's guard was in a lost shard.
-                outcomes.add("refused")
-        assert outcomes == {"written", "refused"}
+        assert await users.indexes() == [(("email",), True, "suspended")]
         await users.create_index("email", unique=True)
 
         await assert_complete_and_unique(kv)

@@ -210,8 +210,8 @@ def test_a_restored_cluster_survives_failovers_shard_moves_and_another_restore(s
 def test_the_checkers_detect_a_restore_that_reuses_versions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def rewrite_and_reset_versions(rows: Rows, config: ShardConfig) -> None:
-        rewrite_group(rows, config)
+    def rewrite_and_reset_versions(rows: Rows, config: ShardConfig, **options: bool) -> None:
+        rewrite_group(rows, config, **options)
         length = len(generation_prefix(ShardId(0), 0))  # type: ignore[arg-type]
         for key, _ in list(rows.range(b"s", b"t")):
             if key[length:] == VERSIONS:

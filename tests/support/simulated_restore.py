@@ -125,7 +125,7 @@ async def _create_first_replicas(
                 config = rewrite_restored_rows(rows, groups, addresses)
             else:
                 assert config is not None
-                rewrite_group(rows, config)
+                rewrite_group(rows, config, is_one_instant=cut.exact)
                 cluster.oracle.on_restored(gid, index, config, rows)
 
         cluster.watchers[gid].on_restored(last)

@@ -12,6 +12,9 @@ therefore agree unless a shard has lost data, and any number of clients may work
 
 Before it leaves `building`, the client compares the records with its model (`agreement.py`).
 
+A loss of writes restarts a unique index as `suspended`, and `rechecking` follows. These states are
+like the first two, but never let a duplicate in, even if the build finds one.
+
 A drop removes the index from the catalog, and steps then delete its rows. All progress is stored in
 the shards, so the next call continues whatever a crashed client has left.
 
@@ -20,7 +23,7 @@ full step is in flight, so other requests run between them. The first step in ea
 and many run at once, so that an index of a few records is ready quickly.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.calls import BULK
@@ -55,6 +58,7 @@ from shardkv.protocol.indexes import (
     decode_catalog,
     encode_catalog,
     row_head,
+    rows_under,
 )
 
 if TYPE_CHECKING:
@@ -115,6 +119,8 @@ class PrefixIndexes:
     async def read(self) -> list[Index]:
         """Return the indexes. One that a shard has lost counts as `building`."""
         copies = await self._read_copies()
+        if copies.incomplete:  # The catalog may only have changed during the listing.
+            copies = await self._read_copies()
         return [
             index.in_state(IndexState.BUILDING) if index in copies.incomplete else index
             for index in copies.indexes
@@ -135,6 +141,13 @@ class PrefixIndexes:
                 await self._replace(copies, [*copies.indexes, new])
             elif index in copies.incomplete:
                 await self._replace(copies, copies.indexes)
+            elif index.state is IndexState.SUSPENDED:
+                await self._run_steps(index.id)
+                await self._advance(copies, index, IndexState.RECHECKING)
+            elif index.state is IndexState.RECHECKING:
+                if index.definitions == definitions:  # The loss may have revived any record.
+                    await self._compare_records(index, schema, fields)
+                await self._verify(copies, index)
             elif index.state is IndexState.BUILDING:
                 await self._run_steps(index.id)
                 state = IndexState.ENFORCED if is_unique else IndexState.READY  # U5
@@ -154,11 +167,11 @@ class PrefixIndexes:
         view = self._client.engine.shared.view.view
         can_define = view is None or cluster_level(view.directory) >= DEFINITIONS_LEVEL
         own = [index for index in found if index.definitions == definitions]
-        # A view without a model leaves the index of a model as it is.
+        # A view without a model leaves the index of a model as it is, or rebuilds it after a loss.
         others = [
             index
             for index in found
-            if index.state is IndexState.READY
+            if index.state not in (IndexState.BUILDING, IndexState.ENFORCED)
             and (not schema.model_name if index.definitions else not can_define)
         ]
         return next(iter(own + others), None)
@@ -182,16 +195,41 @@ class PrefixIndexes:
     ) -> None:
         """Add the view to an index's readers, or raise `NotIndexable` and give up its build."""
         try:
-            with prioritized(BULK):
-                await verify_records(self._client, schema, index, fields, self._timeout)
+            await self._compare_records(index, schema, fields)
         except NotIndexable:
             if index.state is IndexState.READY or await self._remove(copies, index):
                 raise
         else:
             await self._advance(copies, index, state, schema.reader)
 
+    async def _compare_records(
+        self, index: Index, schema: "Schema[Any]", fields: Sequence["ViewField"]
+    ) -> None:
+        with prioritized(BULK):
+            await verify_records(self._client, schema, index, fields, self._timeout)
+
+    async def suspend(self, epochs: Mapping[ShardId, int]) -> list[Index]:
+        """Suspend the unique indexes if a shard's copy is older than its epoch, and return them.
+
+        See L4 in `shardkv/group/server/admission/lost_writes.py`.
+        """
+        keys = await catalog_keys(self._client, self._prefix, self._timeout)
+        while True:
+            copies = await self._read_copies(waits_for_losses=False)
+            unique = [each for each in copies.indexes if each.is_unique]
+            lost = [shard for shard in epochs if shard in keys]
+            if not unique or all(copies.versions[keys[shard]] > epochs[shard] for shard in lost):
+                return []
+            others = [each for each in copies.indexes if not each.is_unique]
+            restarted = [
+                self._new_index(each.fields, True, each.definitions).in_state(IndexState.SUSPENDED)
+                for each in unique
+            ]
+            if await self._replace(copies, [*others, *restarted]):
+                return unique
+
     async def _verify(self, copies: _Copies, index: Index) -> None:
-        """Make an enforced index ready, or drop it and raise `UniqueViolation`."""
+        """Make an index ready, or raise `UniqueViolation`. That drops one that is `enforced`."""
         try:
             with prioritized(BULK):
                 violation = await duplicates.verify(self._client, index, self._timeout)
@@ -199,18 +237,21 @@ class PrefixIndexes:
             return  # The catalog has changed.
         if violation is None:
             await self._advance(copies, index, IndexState.READY)
-        elif await self._remove(copies, index):
+        elif index.state is IndexState.RECHECKING or await self._remove(copies, index):
             raise violation
 
-    async def _read_copies(self) -> _Copies:
+    async def _read_copies(self, *, waits_for_losses: bool = True) -> _Copies:
         """Read the copies. If a concurrent change makes them disagree, `_replace` fails."""
         keys = await catalog_keys(self._client, self._prefix, self._timeout)
         versions = dict.fromkeys(keys.values(), 0)
         values: dict[bytes | None, int] = {}  # The number of copies with each value.
         head = row_head(CATALOG, self._prefix)
-        async for key, version, value in list_rows(self._client, head, self._timeout, values=True):
-            versions[key] = version
-            values[value] = values.get(value, 0) + 1
+        listed = head if waits_for_losses else rows_under(CATALOG, self._prefix)
+        rows = list_rows(self._client, listed, self._timeout, values=True)
+        async for key, version, value in rows:
+            if key.startswith(head):
+                versions[key] = version
+                values[value] = values.get(value, 0) + 1
         indexes: dict[object, Index] = {}
         counts: dict[tuple[bytes, IndexState], int] = {}
         for value, count in values.items():

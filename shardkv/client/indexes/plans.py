@@ -293,6 +293,8 @@ def _no_index(prefix: bytes, conditions: Conditions, unusable: Sequence[Index]) 
     view = "the view"
     if not unusable:
         reason = "it has no index for that"
+    elif unusable[0].state in (IndexState.SUSPENDED, IndexState.RECHECKING):
+        reason = "its index must be rebuilt after a loss of writes"
     elif unusable[0].state is not IndexState.READY:
         reason = "its index is still being built"
     else:

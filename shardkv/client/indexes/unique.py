@@ -19,6 +19,10 @@ value has a *guard*, one of 65,536 rows chosen by its hash, which orders the wri
   write is never applied.
 - **U8.** The value that an append leaves is computed from a read of its key, whose version the
   transaction checks like that of a guard. A violation counts only if the key is still unchanged.
+- **U9.** If a home shard no longer knows a transaction, its participants abort but keep its writes
+  of guards. A recovery may have lost the commit after another participant had stored the record.
+
+A loss of writes suspends the index (`shardkv/group/server/admission/lost_writes.py`).
 
 A shard rejects a record that an index cannot hold in the same way as in U1, so this module also
 finds the reason for that.
@@ -48,6 +52,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
+from shardkv.protocol.index_advice import suspension_notice
 from shardkv.protocol.index_terms import Document, parse
 from shardkv.protocol.indexes import Index, IndexState, has_null, split_record
 from shardkv.protocol.internal_keys import form_of
@@ -171,16 +176,24 @@ class UniqueWriter:
             await asyncio.sleep(self._policy.next_backoff())
 
     async def _add_catalog(self, rejection: UniqueCheckNeeded) -> bool:
-        """Get the catalog that a rejection refers to, and return whether its prefix is new."""
+        """Get the catalog that a rejection refers to, and return whether its prefix is new.
+
+        Raises:
+            NoIndex: The catalog was current, and the write needs one of its suspended indexes.
+        """
         key = rejection.key or self._writes[rejection.operation or 0].key
         prefix = key[: rejection.prefix_bytes]
         if (authorize := _authorize.get()) is not None:
             authorize(prefix)
-        is_new = prefix not in self._catalogs
+        used = self._catalogs.get(prefix)
         self._examples[prefix] = key
-        cached = self._client.catalogs.get(prefix) if is_new else None
-        self._catalogs[prefix] = cached or await self._read_catalog(prefix)
-        return is_new
+        cached = self._client.catalogs.get(prefix) if used is None else None
+        catalog = self._catalogs[prefix] = cached or await self._read_catalog(prefix)
+        if used is not None and used.row.value == catalog.row.value:
+            for index in catalog.indexes:
+                if index.state is IndexState.SUSPENDED:
+                    raise NoIndex(suspension_notice(prefix, index.fields))
+        return used is None
 
     async def _reload_catalogs(self) -> bool:
         """Read the catalogs again, and return whether any has changed."""
@@ -203,9 +216,7 @@ class UniqueWriter:
             is_atomic: Whether all writes take effect together, so that records may swap values.
         """
         every = [index for catalog in self._catalogs.values() for index in catalog.indexes]
-        indexes = [
-            each for each in every if each.is_unique and each.state is not IndexState.BUILDING
-        ]
+        indexes = [each for each in every if each.is_unique and each.state.has_all_entries]
         appended = await self._read_appended(tuple([index.prefix for index in every]))
         violations: dict[bytes, _Violation] = {}
         documents: dict[bytes, Document | None] = {}

@@ -509,9 +509,11 @@ class Coordinator:
             settled = yield from self._await_home(QueryOutcome(allocated, self._remaining))
             if not isinstance(settled, Answer) or settled.code is not Code.OK:
                 yield Release(allocated)
-                if isinstance(settled, Answer) and settled.code is Code.TRANSACTION_NOT_FOUND:
+                is_gone = isinstance(settled, Answer) and settled.code is Code.TRANSACTION_NOT_FOUND
+                if is_gone and not self._verified:
                     # A participant that is still prepared implies an abort. After a commit, the
-                    # home shard would still have the outcome (W5).
+                    # home shard would still have the outcome (W5). Guards are left to the leaders,
+                    # which keep their fingerprints (U9 in `indexes/unique.py`).
                     yield RunInBackground(self._send_outcome(allocated.id, remote, committed=False))
                 if isinstance(reply, PermissionDenied):  # Every attempt of the `Commit` was denied.
                     return reply

@@ -45,7 +45,8 @@ class IndexInfo(NamedTuple):
         fields: The indexed fields, in order.
         unique: Whether no two records may have the same values in them.
         state: `"ready"` if queries can use it. Otherwise it is `"building"` or, while a unique
-            index is being checked for duplicates, `"enforced"`.
+            index is being checked for duplicates, `"enforced"`. After a loss of writes, a unique
+            index is `"suspended"` and then `"rechecking"` instead.
     """
 
     fields: tuple[str, ...]

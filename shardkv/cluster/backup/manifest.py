@@ -71,6 +71,11 @@ class Manifest:
     highest_config: int = 0  # of all related clusters in the history that it was extracted from
 
     @property
+    def is_one_instant(self) -> bool:
+        """Whether the data is from one instant, as that of a single group always is."""
+        return self.exact or len(self.groups) <= 2
+
+    @property
     def keys(self) -> int:
         return sum(group.keys for group in self.groups)
 

@@ -91,21 +91,26 @@ from shardkv.datadir import access_file, cluster_file, node_directory, node_secr
 from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import InvalidArgument
+from shardkv.group.server.admission.lost_writes import is_unreported
 from shardkv.group.statemachine.epochs import EPOCH_SIZE, config_of_version, epoch_start
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import (
     CONFIG_KEY,
+    DATA,
     RECORDS,
     SESSIONS,
     VERSIONS,
     decode_level,
     decode_record,
+    decode_versions,
     encode_config_row,
+    encode_row,
     encode_versions,
     generation_prefix,
     record_shard,
 )
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.index_losses import report_key
 from shardkv.settings import backup_settings, sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import plural, quoted, shown
@@ -352,7 +357,7 @@ def _populate_nodes(
                 newest = rewrite_restored_rows(rows, infos, nodes, number)
             else:
                 assert newest is not None, "a cut with groups must have a configuration"
-                rewrite_group(rows, newest)
+                rewrite_group(rows, newest, is_one_instant=manifest.is_one_instant)
 
         asyncio.run(
             _create_replica_in(
@@ -470,7 +475,7 @@ async def create_first_replica(
     await log_store.create_replica(bootstrap.record, meta, HardState(term))
 
 
-def rewrite_group(rows: Rows, config: ShardConfig) -> None:
+def rewrite_group(rows: Rows, config: ShardConfig, *, is_one_instant: bool = True) -> None:
     """Rewrite a data group's rows for the new cluster.
 
     This installs the new configuration and skips the session numbers and versions that the old
@@ -478,6 +483,10 @@ def rewrite_group(rows: Rows, config: ShardConfig) -> None:
 
     Restores on different machines may choose the same configuration. To keep their versions
     distinct, their epochs start at offsets that are derived from the groups' new UUIDs.
+
+    A backup that is not from one instant may miss the delete that freed a unique value, and yet
+    have its next holder. That counts as a loss of writes (`admission/lost_writes.py`), as does a
+    loss that the old cluster had not reported yet.
     """
     before = rows.get(CONFIG_KEY)
     if before is not None:
@@ -491,4 +500,11 @@ def rewrite_group(rows: Rows, config: ShardConfig) -> None:
         if record.phase is not Phase.ABSENT:
             prefix = generation_prefix(record_shard(key), record.generation)
             SessionTable(prefix + SESSIONS).skip(rows, SESSIONS_SKIPPED)
+            versions = rows.get(prefix + VERSIONS)
+            old_start = 0 if versions is None else decode_versions(key, versions)[2]
+            report = prefix + DATA + report_key(record_shard(key), len(config.shards))
+            if is_one_instant and not is_unreported(old_start, rows.get(report)):
+                rows.delete(report)
+            else:
+                rows.put(report, encode_row(start, b""))
             rows.put(prefix + VERSIONS, encode_versions(start, start, start))

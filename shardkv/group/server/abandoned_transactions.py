@@ -31,6 +31,7 @@ from shardkv.group.server.group import GroupServer
 from shardkv.group.server.leader_task import LeaderTask
 from shardkv.protocol.commands import Finish, ForgetOutcomes, ResolveOutcome, TransactionId
 from shardkv.protocol.index_advice import describe_keys
+from shardkv.protocol.indexes import GUARD, SUSPENSION_LEVEL
 from shardkv.types import Answer, Code
 
 log = logging.getLogger("shardkv.settling")
@@ -166,10 +167,13 @@ class TransactionResolver:
         if isinstance(answer, ShardKVError):
             self.unresponsive[shard, id_] = str(answer)
             return
+        machine, keeps_guards = self._server.machine, False
         if answer.code is Code.OK:
             committed = answer.details == (1,)
         elif answer.code is Code.TRANSACTION_NOT_FOUND:
             committed = False  # a commit record would exist as long as a part is prepared
+            has_guards = any(key.startswith(GUARD) for key in machine.locked_keys(shard))
+            keeps_guards = has_guards and machine.level >= SUSPENSION_LEVEL  # U9
         else:
             log.warning("shard %d did not report the outcome of %s: %s", id_.home, id_, answer)
             return
@@ -179,9 +183,9 @@ class TransactionResolver:
             id_,
             committed,
         )
-        is_large = self._server.machine.is_large(shard, id_)
+        is_large = machine.is_large(shard, id_)
         async with self._finishing_pieces if is_large else nullcontext():
-            await self._send(Finish(shard, id_, committed))
+            await self._send(Finish(shard, id_, committed, keeps_guards))
         self.resolved += 1
 
     async def _finish_participants(

@@ -34,7 +34,7 @@ from shardkv.protocol.compact_lists import (
     encode_compact_page,
     merge_pages,
 )
-from shardkv.protocol.indexes import ENTRY, head_of, join_record
+from shardkv.protocol.indexes import CATALOG, ENTRY, head_of, join_record
 from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListReply, ShardPage, encode_list_reply
 from shardkv.protocol.ranges import WHOLE_PREFIX, prefix_end
 
@@ -116,6 +116,8 @@ def read_indexed(
     may_be_large = options.rows_max > INDEXED_ROWS_MAX
     if may_be_large and request.after is not None:
         return None  # A long scan must not cause an index to be built.
+    if request.prefix.startswith(CATALOG):
+        return None  # It may have to wait (L3 in `admission/lost_writes.py`).
     start, end = _key_range(request)
     if not _is_readable(server.machine, options.shards, start, end):
         return None

@@ -75,6 +75,10 @@ class FeatureLevelUpgrader:
         cluster.feed.listen(self._follow_if_behind)
         self._follow_if_behind()
 
+    @property
+    def cluster_level(self) -> int:
+        return self._cluster.level
+
     async def ensure_level(self, level: int, *, is_in_use: bool = False) -> str:
         """Return "" once the group is at `level`, or after `RAISE_WAIT_SECONDS` why it is not.
 

@@ -116,7 +116,12 @@ class GroupServer:
         self._feed = feed
         self._loop = asyncio.get_running_loop()
         self._routing = routing
-        self.proposal_filter = ProposalFilter(machine, routing, lambda: replica.store.reader)
+        self.proposal_filter = ProposalFilter(
+            machine,
+            routing,
+            lambda: replica.store.reader,
+            lambda: 0 if levels is None else levels.cluster_level,
+        )
         self._fairness = self.proposal_filter.fairness
         self._weights = WeightLimit(machine, replica)
         services = services or NodeServices()

@@ -54,7 +54,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         )
         self._store = machine
         self._level = machine.level  # as last reported to listeners
-        self._is_configured = False  # as last reported to listeners
+        self._config_number = 0  # as last reported to listeners
         self._meter = services.metrics
         self._listeners: list[Callable[[], None]] = []
         self._clock_listeners: list[Callable[[], None]] = []
@@ -98,9 +98,9 @@ class GroupStateMachine(ReplicatedStateMachine):
         self._meter.apply.observe(seconds)
         if self._store.chunks_staged != chunks_before and self.on_chunks_applied is not None:
             self.on_chunks_applied(seconds, sum([len(entry.data) for entry in entries]))
-        is_configured = self._store.config is not None
-        if self._store.level != self._level or is_configured != self._is_configured:
-            self._level, self._is_configured = self._store.level, is_configured
+        number = self._store.config_number
+        if self._store.level != self._level or number != self._config_number:
+            self._level, self._config_number = self._store.level, number
             self.notify_listeners()
         if self._store.clocks_set or self._store.clocks_loaded:
             self._notify_clock_listeners()

@@ -87,7 +87,7 @@ class RangeFairness:
         meets_lock = any(self._meets_lock(part, own) for part in parts)
         if self.reservations.admit(request, meets_lock=meets_lock):
             return None
-        return DEFERRED if _holds_locks(command) else LOCKED
+        return deferral_of(command)
 
     def on_applied(self, command: ClientRequest, answer: Answer) -> None:
         """End the reservation of a command, unless its client is about to send it again."""
@@ -186,6 +186,11 @@ def _request_of(command: Writer, parts: Sequence[_Part]) -> Request:
         first = writes[0] if writes else None
         owner = (ticket, command.shard, first) if ticket else first
     return Request(owner, ticket, reads, writes)
+
+
+def deferral_of(command: Writer) -> Answer:
+    """Return the response that makes a client send a command again later."""
+    return DEFERRED if _holds_locks(command) else LOCKED
 
 
 def _holds_locks(command: Writer) -> bool:

@@ -39,7 +39,7 @@ from shardkv.group.statemachine.rows import DATA_KEY_BYTES, decode_row, row_vers
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.limits import MIB, PAGE_BYTES_MAX
 from shardkv.protocol.causal_tokens import ShardPosition
-from shardkv.protocol.indexes import ENTRY, head_of, join_record
+from shardkv.protocol.indexes import CATALOG, ENTRY, head_of, join_record, prefix_of
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import (
     LIST_ROWS_MAX,
@@ -262,6 +262,7 @@ def served_spans(
     spans: list[Range] = []
     indexes: list[int] = []
     head = head_of(frame.prefix) if frame.prefix.startswith(ENTRY) else None
+    is_catalog = frame.prefix.startswith(CATALOG) and prefix_of(frame.prefix) is not None
     for (shard, _, position), span in zip(frame.cursors, found, strict=True):
         part: ShardPage | Answer | ReadRejection = _REPLY_FULL
         # Check ownership first, because a shard that is not served covers no token either.
@@ -271,6 +272,8 @@ def served_spans(
             part = ReadRejection(ReadFailureReason.BEHIND, reads.age_ms)
         elif head is not None and (refusal := machine.check_listable(shard, head)) is not None:
             part = refusal
+        elif is_catalog and server.proposal_filter.losses.is_closed(shard):
+            part = LOCKED  # L3 in `admission/lost_writes.py`
         else:
             indexes.append(len(parts))
             spans.append(span)

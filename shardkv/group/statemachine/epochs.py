@@ -36,6 +36,11 @@ def epoch_start(config: ConfigNumber) -> int:
     return config * CONFIG_SPAN
 
 
+def follows_loss(start: int) -> bool:
+    """Return whether a shard's epoch began with a loss of writes, and not with a restore."""
+    return start > 0 and start % CONFIG_SPAN == 0
+
+
 def config_of_version(version: int) -> ConfigNumber:
     """Return the configuration whose span contains `version`, or 0 if there is none."""
     return ConfigNumber(version // CONFIG_SPAN)

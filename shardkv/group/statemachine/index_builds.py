@@ -34,7 +34,6 @@ from shardkv.protocol.indexes import (
     PROGRESS,
     REVERSE,
     Index,
-    IndexState,
     decode_catalog,
     head_of_guard,
     prefix_of,
@@ -97,7 +96,7 @@ def _may_follow(machine: OwnedShards, held: HeldShard, rows: Rows, new: Index) -
     Otherwise, a client could leave entries whose records are gone, which a listing cannot read.
     """
     old = held.indexes.by_head.get(new.head)
-    is_building = new.state is IndexState.BUILDING
+    is_building = not new.state.has_all_entries
     has_work_left = rows.get(_progress_key(machine, held, new.head)) is not None
     if old is None:
         return is_building and not has_work_left

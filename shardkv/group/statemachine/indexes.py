@@ -122,11 +122,10 @@ class ShardIndexes:
             self.tag = key[len(row_head(CATALOG, prefix)) :]
         self.by_head = found
         self.listable = frozenset(
-            [head for head, index in found.items() if index.state is not IndexState.BUILDING]
+            [head for head, index in found.items() if index.state.has_all_entries]
         )
-        self.unique = tuple(
-            [index for index in found.values() if index.is_unique and index.head in self.listable]
-        )
+        unique = [index for index in found.values() if index.is_unique]
+        self.unique = tuple([index for index in unique if index.state is not IndexState.BUILDING])
         self.prefixes = tuple({index.prefix: None for index in found.values()})
 
     def covering(self, key: bytes) -> list[Index]:

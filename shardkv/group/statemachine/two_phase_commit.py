@@ -97,6 +97,7 @@ from shardkv.protocol.commands import (
     PreparedId,
     ResolveOutcome,
 )
+from shardkv.protocol.files import GUARD
 from shardkv.protocol.range_checks import checked_spans
 from shardkv.protocol.range_codec import plain_command, request_writes
 from shardkv.protocol.transaction_codec import commit_format
@@ -357,7 +358,7 @@ def _to_prepared_write(
 
 def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -> Answer:
     """Commit or abort a prepared part, or one piece. Do nothing if there is none."""
-    if machine.level < two_phase_codec.FORMAT:
+    if machine.level < two_phase_codec.finish_format(command):
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
@@ -370,6 +371,10 @@ def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -
             for write in part.writes:
                 _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
             index_builds.after_writes(machine, held, part.writes, rows)
+        elif command.keeps_guards:
+            for write in part.writes:
+                if write.key.startswith(GUARD):
+                    _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
         if part.is_piece and command.id in held.txns.parts:
             return LOCKED  # the sender repeats the command for the next piece
     return DONE

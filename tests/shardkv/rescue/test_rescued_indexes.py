@@ -11,7 +11,7 @@ import pytest
 
 import shardkv
 from shardkv import Put
-from shardkv.protocol.indexes import INDEX_ROWS
+from shardkv.protocol.indexes import ENTRY, GUARD
 from shardkv.rescue.report import Reason
 from shardkv.rescue.run import rescue
 from shardkv.routing import SlotRouting
@@ -71,8 +71,11 @@ def check(indexed: Indexed, old: Path, new: Path):
     lost = lost_in(new)
     with shardkv.open(new) as kv:
         found = rows_in(kv)
-        assert not [*kv.list(INDEX_ROWS)]
         users = kv.view("user/")
+        assert users.indexes() == [(("email",), True, "suspended")]
+        assert not [*kv.list(ENTRY), *kv.list(GUARD)]
+        with pytest.raises(shardkv.NoIndex, match="create_index"):
+            users["duplicate"] = record(2000)
         users.create_index("email", unique=True)
         assert len([*users.where(email__gte=0)]) == kv.count("user/")
     assert report.keys == len(found) and not [key for key in lost if "shardkv" in key]
@@ -89,7 +92,7 @@ def test_the_report_names_the_indexes_to_create(indexed: Indexed, tmp_path: Path
     report = check(indexed, indexed.path, tmp_path / "new")
 
     assert report.is_complete and rows_of(tmp_path / "new") == indexed.rows
-    assert [text.partition(" again with ")[2] for text in report.warnings] == [
+    assert [text.partition(" with ")[2] for text in report.warnings] == [
         "kv.view('user/').create_index('email', unique=True)",
         "kv.view('user/').create_index('team')",
         "kv.view('user/').create_index('text')",

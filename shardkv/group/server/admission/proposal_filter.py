@@ -1,9 +1,9 @@
 """Rejects commands that would fail before they reach the log.
 
 For shard ownership and key locks, this only saves log space, because the state machine checks both
-again on apply (S9). Three conditions are checked only here: that each key belongs to the shard that
+again on apply (S9). Four conditions are checked only here: that each key belongs to the shard that
 the command names, because the state machine does not know the routing, that the command spares the
-rows of indexes, and that there is enough free disk space.
+rows of indexes, that it need not wait after a loss of writes, and that there is enough disk space.
 
 Commands that release key locks are always admitted, even with a full disk or under overload,
 because other requests are waiting for those keys.
@@ -15,7 +15,8 @@ from typing import Final
 
 from raft.ports import Reader
 from shardctrler.types import ShardId
-from shardkv.group.server.range_fairness import RangeFairness, Writer
+from shardkv.group.server.admission.lost_writes import LossGate
+from shardkv.group.server.range_fairness import RangeFairness, Writer, deferral_of
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol import (
     hinted_codec,
@@ -34,6 +35,7 @@ from shardkv.protocol.commands import (
     ClientRequest,
     Commit,
     DeleteRange,
+    Finish,
     HintedWrite,
     IndexStep,
     Mutation,
@@ -52,6 +54,7 @@ from shardkv.protocol.indexes import (
     ENTRY,
     INDEX_ROWS,
     Index,
+    IndexState,
     decode_catalog,
     prefix_of,
     row_head,
@@ -75,15 +78,23 @@ class ProposalFilter:
 
     Args:
         rows: Returns the rows that the state machine has applied.
+        cluster_level: Returns the cluster's feature level.
     """
 
-    def __init__(self, machine: StoreMachine, routing: Routing, rows: Callable[[], Reader]) -> None:
+    def __init__(
+        self,
+        machine: StoreMachine,
+        routing: Routing,
+        rows: Callable[[], Reader],
+        cluster_level: Callable[[], int] = int,
+    ) -> None:
         self._machine = machine
         self._routing = routing
         self._rows = rows
         self._loop = asyncio.get_running_loop()
         self.fairness = RangeFairness(machine, rows, self._loop.time)
         self._reservations = self.fairness.reservations
+        self.losses = LossGate(machine, rows, cluster_level)
         self._paused_until = 0.0  # loop time in seconds
         self.on_prepare: Callable[[TransactionId], None] | None = None
         """Called for each `Prepare` that arrives, which shows that its client is alive."""
@@ -108,6 +119,7 @@ class ProposalFilter:
                 has_disk_space
                 and machine.can_fast_admit(command.shard)
                 and self._reservations.is_idle
+                and not self.losses.is_closed(command.shard)
             ):
                 return None  # the common case
         elif (
@@ -156,11 +168,13 @@ class ProposalFilter:
         return shard < self._machine.nshards and self._machine.serves(shard)
 
     def _check_conflicts(self, command: Writer) -> Answer | None:
-        """Return a new command's rejection for a missing shard, a reservation or a lock, if any."""
+        """Return a new command's rejection for a missing shard, a loss, a reservation or a lock."""
         if isinstance(command, Commit):
             for part in command.parts[1:]:
                 if not self._machine.serves(part.shard):
                     return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
+        if self.losses.holds_back(command):
+            return deferral_of(command)
         if self.fairness.is_relevant(command):
             if not self._machine.is_fresh(self._rows(), command):
                 return None  # A duplicate must not reserve, because no client would release it.
@@ -215,10 +229,13 @@ def _written_indexes(command: ClientRequest) -> Iterator[tuple[ShardId, Index]]:
 
 def _format_of(command: ClientRequest) -> int:
     """Return a command's format, which is the feature level that a group needs to accept it."""
-    if any(index.definitions for _, index in _written_indexes(command)):
-        return DEFINITIONS_LEVEL
+    for _, index in _written_indexes(command):
+        if index.definitions or index.state in (IndexState.SUSPENDED, IndexState.RECHECKING):
+            return DEFINITIONS_LEVEL
     if isinstance(command, Commit | Prepare | RenewTtls):
         return oldest_format(command)
+    if isinstance(command, Finish):
+        return two_phase_codec.finish_format(command)
     if isinstance(command, HintedWrite):
         return hinted_codec.FORMAT
     if isinstance(command, DeleteRange):

@@ -366,6 +366,9 @@ CASES = {
     ),
     "Prepare: verified record": Case(verified(prepare(*GUARDED)), READY),
     "Finish: verified record": Case(FINISH, (*READY, verified(prepare(*GUARDED)))),
+    "Finish: abort that keeps guards": Case(
+        ABORT._replace(keeps_guards=True), (*READY, verified(prepare(*GUARDED)))
+    ),
     "Finish: new index": Case(FINISH, (RECORDS, ticketed(prepare(NEW_CATALOG)))),
     "Mutation: indexed record": Case(single(RECORD), BUILT),
     "Batch: indexed records": Case(batch(RECORD, delete(b"i/large")), BUILT),

@@ -27,7 +27,7 @@ from tests.support.stores import S0, S3, in_memory_state, ok, served
 
 PREFIX = b"r/"
 CATALOG_KEY = row_head(CATALOG, PREFIX) + shard_tags(4)[S0]
-BUILDING, ENFORCED, READY = IndexState
+BUILDING, ENFORCED, READY, *_ = IndexState
 CONFLICT, NO_INDEX = Answer(Code.LOCK_CONFLICT), Answer(Code.NO_INDEX)
 LARGE = 3000
 

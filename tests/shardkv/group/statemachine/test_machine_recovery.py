@@ -14,6 +14,7 @@ from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig, ShardId
 from shardkv.cluster.backup.restore import rewrite_group
 from shardkv.group.migration.plan import ConfirmTakeover, Pull, due_steps
+from shardkv.group.server.admission.lost_writes import LossGate
 from shardkv.group.statemachine.chunks import PullResult
 from shardkv.group.statemachine.epochs import CONFIG_SPAN, EPOCH_SIZE
 from shardkv.group.statemachine.phases import Phase
@@ -30,6 +31,8 @@ from shardkv.protocol.commands import (
     RenewTtls,
     WithShardTimes,
 )
+from shardkv.protocol.index_losses import encode_report, report_key
+from shardkv.protocol.indexes import SUSPENSION_LEVEL
 from shardkv.types import ABSENT, DONE, NO_TRANSFER, Answer, Code, KeyVersion, SessionId
 from tests.support.recovered_machines import NEW, OLD, config_with_new_uuid, config_without_group
 from tests.support.stores import (
@@ -581,3 +584,26 @@ def test_two_restores_start_from_different_versions() -> None:
         begins.append(restored.apply(put(session, 1, b"k", b"v")).details[0])
 
     assert abs(begins[0] - begins[1]) > 1000
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_a_loss_stays_unreported_or_reported_through_a_restore(is_reported: bool) -> None:
+    history, group = History(), Group(A)
+    group.apply(configure(history.then(A, A, B, B)))
+    recovered = config_with_new_uuid(history.configs[-1])
+    group.apply(configure(recovered))
+
+    def is_closed(cluster_level: int = NEWEST_FORMAT) -> bool:
+        return LossGate(group.machine, lambda: group.rows, lambda: cluster_level).is_closed(S0)
+
+    assert is_closed() and not is_closed(SUSPENSION_LEVEL - 1)
+    if is_reported:
+        report = encode_report(group.machine.shards[S0].epoch_start)
+        group.apply(put(group.open(S0), 1, report_key(S0, group.machine.nshards), report))
+
+    overlay = Overlay(group.rows)
+    rewrite_group(overlay, recovered)
+    group.rows.write(overlay.writes())
+    group.machine.reload(group.rows)
+
+    assert is_closed() is not is_reported

@@ -104,7 +104,7 @@ class Shard:
                 if (document := parse(value)) is not None
             }
             assert self.rows(each.head).items() <= expected.items()
-            assert each.state is IndexState.BUILDING or self.rows(each.head) == expected
+            assert not each.state.has_all_entries or self.rows(each.head) == expected
 
 
 def random_write(rng, shard):
