@@ -86,7 +86,7 @@ class ProposalFilter:
         machine: StoreMachine,
         routing: Routing,
         rows: Callable[[], Reader],
-        cluster_level: Callable[[], int] = int,
+        cluster_level: Callable[[], int] = lambda: 0,
     ) -> None:
         self._machine = machine
         self._routing = routing
