@@ -123,9 +123,7 @@ def deployments(draw, subject):
     count = min(draw(st.sampled_from([1, 1, 2, 3])), len(newer.fields))
     positions = draw(st.permutations(range(count)))
     indexes = {NEWER: tuple(newer.fields[at] for at in positions)}
-    # An index of a field's old name would rightly reject the records of the newer version.
-    is_renamed = [f.name for f in older.fields] != [f.name for f in newer.fields]
-    if len(older.fields) == len(newer.fields) and not (ordinary and is_renamed):
+    if len(older.fields) == len(newer.fields):
         indexes[OLDER] = tuple(older.fields[at] for at in positions)
     is_unique, steps = draw(one_in(3)), []
 

@@ -194,6 +194,10 @@ class Login(TypedDict):
     token: SecretStr
 
 
+class Draft(pydantic.BaseModel):
+    note: str = pydantic.Field("", exclude=True)
+
+
 class Thumbnail(pydantic.BaseModel, ser_json_bytes="base64"):
     image: bytes
 
@@ -220,7 +224,7 @@ PYDANTIC_ONLY = (
     serialized("hex UUID", UUID, UUIDS, lambda number: number.hex),
     serialized("int as text", int, INTEGERS, lambda number: str(number)),
     lossy("rounded", Annotated[float, PlainSerializer(lambda number: round(number))], 1.5, 2.0),
-    lossy("excluded", Annotated[str, pydantic.Field(exclude=True)], "", "ada"),
+    lossy("excluded", Draft, Draft(), Draft(note="ada")),
     lossy("secret", SecretStr, SecretStr("key")),
     lossy("secret in a TypedDict", Login, {"token": SecretStr("key")}),
     lossy("base64", Thumbnail, Thumbnail(image=b"\x89PNG")),

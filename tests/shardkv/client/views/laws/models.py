@@ -135,9 +135,13 @@ class Model:
         annotation = field.type.annotation | None if field.is_optional else field.type.annotation
         return field.name, annotation, declare.get(self.library, msgspec.field)(**arguments)
 
+    @property
+    def stores_aliases(self):
+        return self.library == "msgspec" or "serialize_by_alias" in self.options
+
     def stored_path(self, field):
-        uses_alias = self.library == "msgspec" or "serialize_by_alias" in self.options
-        return (*field.path[:-1], field.alias) if field.alias and uses_alias else field.path
+        name = field.alias if field.alias and self.stores_aliases else field.name
+        return (*field.path[:-1], name)
 
     def make(self, record):
         """Return the object that a `Record` describes."""
@@ -222,10 +226,12 @@ def successors(model, field, ordinary):
     if model.library == "json":
         return changes
     changes["default"] = [replace(field, default=(value,)) for value in constants(field)]
-    if model.library != "dataclass":
-        changes["alias"] = [replace(renamed, alias=model.stored_path(field)[-1])]
-    if model.library == "pydantic":
-        changes["former name"] = [replace(renamed, former_name=model.stored_path(field)[-1])]
+    stored_name = model.stored_path(field)[-1]
+    is_pydantic = model.library == "pydantic"
+    if model.stores_aliases or (is_pydantic and not ordinary):
+        changes["alias"] = [replace(renamed, alias=stored_name)]
+    if is_pydantic and not ordinary:  # An index needs the records to be rewritten first.
+        changes["former name"] = [replace(renamed, former_name=stored_name)]
     if not ordinary:
         changes["factory"] = [replace(field, default=(), has_factory=True)]
         changes["validator"] = [replace(field, validator=each) for each in field.type.validators]

@@ -19,7 +19,7 @@ CONTAINERS = {
     "optional": (lambda item: item | None, lambda items: items[0]),
     "list": (lambda item: list[item], list),
     "tuple": (lambda item: tuple[item, ...], tuple),
-    "dict": (lambda item: dict[str, item], lambda items: {f"k{i.number}": i for i in items}),
+    "dict": (lambda item: dict[str, item], lambda items: {f"k{i.id}": i for i in items}),
 }
 """How a model can hold others: a function for the annotation, and one for the value."""
 
@@ -81,14 +81,16 @@ class Case:
 
     def models(self, added):
         """Return the class of each level, outermost first."""
-        classes = [define(self.library, "Node", {"number": int, **added})]
+        members = {"id": int, "number": int, **added}
+        classes = [define(self.library, "Node", members)]
         for container in reversed(self.containers):
             held = CONTAINERS[container][0](classes[0])
-            classes.insert(0, define(self.library, "Node", {"number": int, "held": held, **added}))
+            classes.insert(0, define(self.library, "Node", {"held": held, **members}))
         return classes
 
     def record(self, classes, depth=0, number=0):
-        values = {"number": number, "added": self.added.values[number % len(self.added.values)]}
+        added = self.added.values[number % len(self.added.values)]
+        values = {"id": number, "number": 0, "added": added}
         if depth < len(self.containers):
             items = [self.record(classes, depth + 1, number + n) for n in range(self.width)]
             values["held"] = CONTAINERS[self.containers[depth]][1](items)

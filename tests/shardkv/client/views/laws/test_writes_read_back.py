@@ -1,6 +1,5 @@
 """A write comes back equal, or is refused."""
 
-import re
 from functools import partial
 
 import pytest
@@ -59,8 +58,8 @@ def check_writes(kv, case):
         except shardkv.EncodeError as error:
             assert record.assigned or not is_ordinary, "an ordinary write was refused"
             assert kv.get("record/key") == before, "a refused write changed the record"
-            names = {name for f in model.fields for name in (f.name, f.alias)}
-            assert names & set(re.findall(r"\w+", str(error))), "the error names no field"
+            names_field = any(field.name in str(error).lower() for field in model.fields)
+            assert names_field, "the error names no field"
         else:
             assert comparable(view["key"]) == expected, "the record came back changed"
 
