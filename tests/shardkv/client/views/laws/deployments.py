@@ -12,6 +12,7 @@ from tests.support.both_clients import EMBEDDED
 
 OLDER, NEWER = 0, 1
 ABSENT = "absent"
+DEEP = "[" * 70 + "]" * 70
 FOREIGN_VALUES = (ABSENT, None, "36", 36, True, [36], {"a": 36})
 ENCODINGS = {
     "plain": str.encode,
@@ -19,7 +20,7 @@ ENCODINGS = {
     "byte order mark": lambda text: text.encode("utf-8-sig"),
     "UTF-16": lambda text: text.encode("utf-16"),
     "UTF-16 without a mark": lambda text: text.encode("utf-16-be"),
-    "deep": lambda text: f'{text[:-1]}, "deep": {"[" * 70}{"]" * 70}}}'.encode(),
+    "deep": lambda text: f'{text[:-1]}, "deep": {DEEP}}}'.encode(),
     "NaN": lambda text: f'{text[:-1]}, "ratio": NaN}}'.encode(),
     "in a list": lambda text: f"[{text}]".encode(),
 }

@@ -43,6 +43,8 @@ class FieldType:
     """Functions with which a model might normalize the field."""
     is_storable: bool = True
     """Whether a view must accept the type and its `values`."""
+    has_other_forms: bool = False
+    """Whether the model reads stored forms that it does not write, and a shard cannot tell."""
     is_found_by_text: bool = False
     """Whether a condition may give a value's stored text instead."""
 
@@ -81,6 +83,7 @@ INSTANTS = (
 REPEATED_HOUR = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
 TIMESTAMPS = ("2030-05-01T09:00:00Z", "2030-05-01T11:00:00+02:00", "2030-05-01 10:00:00")
 UUIDS = (UUID(int=7), UUID(int=10), UUID(int=0xAB << 120))
+ADDRESSES = tuple(IPv4Address(number) for number in (2, 9, 10, 100))
 LONG_TEXTS = tuple("a" * 256 + end for end in ("", "a", "b", "c", "d"))
 WORDS = ("ada", "Ada", "", "a", "ad\0", "36", "é", "\uffff", "😀")
 INTEGERS = (36, 0, 1, -1, 9, 2**53, 2**53 + 1)
@@ -185,9 +188,8 @@ TYPED = (
     FieldType("dict", dict[int, str], ({}, {7: "a"}), odd=({"7": "a"}, {7: "a", "7": "b"})),
     FieldType("untyped dict", dict[str, Any], ({"a": [1]},), odd=tuple({"a": v} for v in NOT_JSON)),
 )
-PATH = FieldType(
-    "Path", Path, (Path("a/b"), Path("a-b"), Path("a")), EQUALITY, odd=("a",), foreign=("a//b",)
-)
+PATHS = (Path("a/b"), Path("a-b"), Path("a"))
+PATH = FieldType("Path", Path, PATHS, EQUALITY, odd=("a",), foreign=("a//b",), has_other_forms=True)
 
 
 class Login(TypedDict):
@@ -209,8 +211,9 @@ class Cached:
     value: Any = field(compare=False)
 
 
-def serialized(name, annotation, values, serializer, supports=EQUALITY):
-    return FieldType(name, Annotated[annotation, PlainSerializer(serializer)], values, supports)
+def serialized(name, annotation, values, serializer):
+    annotation = Annotated[annotation, PlainSerializer(serializer)]
+    return FieldType(name, annotation, values, EQUALITY, has_other_forms=True)
 
 
 def lossy(name, annotation, *values):
@@ -218,7 +221,7 @@ def lossy(name, annotation, *values):
 
 
 PYDANTIC_ONLY = (
-    FieldType("IP", IPv4Address, tuple(IPv4Address(n) for n in (2, 9, 10, 100)), EQUALITY),
+    FieldType("IP", IPv4Address, ADDRESSES, EQUALITY, has_other_forms=True),
     serialized("seconds", datetime, INSTANTS, lambda when: when.timestamp()),
     serialized("spaced", datetime, (NAIVE, NAIVE.replace(hour=18)), lambda when: str(when)),
     serialized("hex UUID", UUID, UUIDS, lambda number: number.hex),

@@ -13,6 +13,7 @@ from hypothesis import note
 import shardkv
 from tests.shardkv.client.views.laws.budget import efforts, for_all
 from tests.shardkv.client.views.laws.deployments import (
+    DEEP,
     Ask,
     CreateIndex,
     ForeignPut,
@@ -103,7 +104,8 @@ class Run:
             # A shard cannot run validators, so the laws do not cover the writes of other programs.
             for worker, model in enumerate(self.models):
                 is_other = worker != step.worker or isinstance(step, ForeignPut)
-                if is_other and any(field.validator for field in model.fields):
+                normalizes = any(f.validator or f.type.has_other_forms for f in model.fields)
+                if is_other and normalizes and not self.is_ordinary:
                     self.unvalidated.add(worker)
         await self.check_uniqueness()
 
@@ -156,10 +158,12 @@ class Run:
                 await self.repair(step)
         is_indexable = all(field.type.supports and not field.validator for field in step.fields)
         is_typed = all(not field.type.name.startswith("any") for field in step.fields)
-        assert not (is_indexable and is_typed), "the index was refused after a repair"
+        # A model that allows extra members writes a field's former name again as one of them.
+        keeps_names = "extra" in model.options and any(f.name == "renamed" for f in step.fields)
+        assert keeps_names or not (is_indexable and is_typed), "refused after a repair"
 
     async def repair(self, index):
-        """Write every record again, and delete those that are refused or are duplicates."""
+        """Write every record again, and delete the duplicates and those beyond repair."""
         view, kept = self.views[index.worker], []
         await self.delete_unreadable(index.worker)
         for key in await self.readable(index.worker):
@@ -169,7 +173,9 @@ class Run:
                 note(f"deleting {key}: {error!r}")
                 await done(view.delete(key))
                 continue
-            if index.is_unique and any(collide(index, record, other) for other in kept):
+            # `modify` keeps an unknown member even if it is nested too deeply for an index.
+            is_deep = DEEP.encode() in await done(self.kv.get(PREFIX + key))
+            if is_deep or (index.is_unique and any(collide(index, record, o) for o in kept)):
                 await done(view.delete(key))
             kept.append(record)
 
