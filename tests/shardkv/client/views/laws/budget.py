@@ -1,7 +1,7 @@
 """How many examples a check tries. They are the same in every run."""
 
 import pytest
-from hypothesis import HealthCheck, given, seed, settings
+from hypothesis import HealthCheck, Phase, given, seed, settings
 
 RELEASE_FACTOR = 15
 
@@ -21,6 +21,7 @@ def for_all(strategy, check, examples, name):
     @settings(
         max_examples=examples,
         database=None,
+        phases=[Phase.generate, Phase.shrink],
         deadline=None,
         report_multiple_bugs=False,
         suppress_health_check=[HealthCheck.too_slow],

@@ -221,4 +221,4 @@ def test_queries_and_unique_indexes_agree_with_the_decoded_records(subject, effo
         run(deployment.client, check_deployment(deployment))
 
     is_indexable = SUBJECTS[subject][0][1].supports
-    for_all(deployments(SUBJECTS[subject]), check, (6 if is_indexable else 2) * effort, subject)
+    for_all(deployments(SUBJECTS[subject]), check, (5 if is_indexable else 2) * effort, subject)

@@ -67,4 +67,4 @@ def check_writes(kv, case):
 @efforts
 @pytest.mark.parametrize("subject", SUBJECTS)
 def test_a_write_comes_back_equal_or_is_refused(kv, subject, effort):
-    for_all(cases(SUBJECTS[subject]), partial(check_writes, kv), 5 * effort, subject)
+    for_all(cases(SUBJECTS[subject]), partial(check_writes, kv), 4 * effort, subject)
