@@ -368,7 +368,7 @@ class NotIndexable(InvalidArgument):
 
     def __init__(self, key: bytes, reason: str, *, is_stored: bool = False) -> None:
         advice = (
-            "write the record again, for example with view.modify(key, lambda record: record)"
+            "correct the record, or store it as it reads with view.modify(key, lambda each: each)"
             if is_stored
             else "correct the record, or drop the index if the model has changed"
         )

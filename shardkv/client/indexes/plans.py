@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument, NoIndex
-from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, TIMES, Kind, term_for
+from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, Kind, term_for
 from shardkv.protocol.index_terms import (
     END,
     FALSE,
@@ -63,15 +63,15 @@ class Conditions(NamedTuple):
         changed = self._replace(reverse=order.startswith("-"))
         if field.name in self.equal:
             return changed
-        return changed._with_ordered(field, field.values.has_order)._replace(is_sorted=True)
+        return changed._with_ordered(field)._replace(is_sorted=True)
 
-    def _with_ordered(self, field: "ViewField", is_possible: bool) -> "Conditions":
+    def _with_ordered(self, field: "ViewField") -> "Conditions":
         if self.ordered not in (None, field.name):
             raise InvalidArgument(
                 f"only one field can have a range or decide the order, but {quoted(self.ordered)} "
                 f"and {quoted(field.name)} do"
             )
-        if not is_possible:
+        if not field.values.has_order:
             raise InvalidArgument(
                 f"{quoted(field.name)} can only be compared for equality, because Python does not "
                 "order its values like their stored form"
@@ -85,9 +85,8 @@ class Conditions(NamedTuple):
             raise InvalidArgument(
                 f"{operator} cannot compare with None; use field=None to find nulls"
             )
-        changed = self._with_ordered(field, field.values.has_ranges)
-        is_text = operator == "startswith" and type(value) is str
-        bound = value if is_text else field.values.to_json(value, is_bound=True)
+        changed = self._with_ordered(field)
+        bound = value if operator == "startswith" else field.values.to_json(value, is_bound=True)
         return changed._replace(bounds=(*self.bounds, (operator, bound)))
 
 
@@ -166,27 +165,27 @@ class Plan(NamedTuple):
         Raises:
             InvalidArgument: The entry is incomparable.
         """
-        if (found := self.incomparable) and found.start <= entry < found.end:
-            raise InvalidArgument(found.reason)
+        if (other := self.incomparable) and other.start <= entry < other.end:
+            raise InvalidArgument(other.reason)
         if not self.is_sorted:
             return ()
         term = entry[len(self.prefix) : entry.index(END, len(self.prefix))]
-        field, later = self.fields[-1], NUMBER if self.reverse else TEXT
-        if field.values.kind in TIMES and not self.incomparable:
-            # Times of the other type would follow those that a listing meets first.
-            is_first = term[:1] in (NUMBER, TEXT) and term[:1] != later
-            found = _incomparable(field.name, field.values.kind, self.prefix, term[:1])
-            return [found] if found and is_first else ()
+        field, found = self.fields[-1], []
+        # Terms of the other type would follow those that a listing meets first.
+        is_first = not self.incomparable and term[:1] == (TEXT if self.reverse else NUMBER)
+        if is_first and (
+            other := _incomparable(field.name, field.values.kind, self.prefix, term[:1])
+        ):
+            found.append(other)
         if (start := before_hash(term[len(TEXT) :])) is None:
-            return ()
+            return found
         shared, whole = self.prefix + TEXT + start, self.prefix + term
         reason = (
             f"cannot order by {quoted(field.name)}, because two of its values differ "
             f"only after {TEXT_BYTES_MAX} bytes; sort the records in Python instead"
         )
-        return Objection(shared + b"0", whole, reason), Objection(
-            whole + b"\1", shared + b"g", reason
-        )
+        before, after = (shared + b"0", whole), (whole + b"\1", shared + b"g")
+        return [*found, Objection(*before, reason), Objection(*after, reason)]
 
 
 def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> Plan:

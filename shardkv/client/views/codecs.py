@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, get_origin
 import msgpack
 
 from shardkv.client.interrupts import is_interrupt
+from shardkv.client.views.comparison import check_encodable, check_equal, no_json_form
 from shardkv.errors import InvalidArgument
-from shardkv.util.lazy_import import fork_safe, load
+from shardkv.util.lazy_import import fork_safe
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -42,16 +43,22 @@ class Codec(Protocol[V]):
 class _Json:
     """Compact, standard JSON. NaN and infinity are rejected, because other parsers reject them."""
 
-    _encoder: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
+    _encoder: Final = json.JSONEncoder(
+        ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=no_json_form
+    )
 
-    _converted_key: Final = re.compile(r'"(?:[-0-9][-+.0-9e]*|true|false|null)":')
+    _converted_key: Final = re.compile(rb'"(?:[-0-9][-+.0-9e]*|true|false|null)":')
     """The encoder silently changes nothing but tuples, and keys that are not text."""
 
-    def dumps(self, value: Any) -> str:
-        text = self._encoder.encode(value)
-        if self._converted_key.search(text) and (read := json.loads(text)) != value:
-            load("shardkv.client.views.comparison").check_equal(value, read, is_plain_json=True)
-        return text
+    def dumps(self, value: Any) -> bytes:
+        try:
+            data = self._encoder.encode(value).encode()
+        except (TypeError, ValueError) as error:  # Its message does not name the field.
+            check_encodable(value, error)
+            raise
+        if self._converted_key.search(data) and (read := json.loads(data)) != value:
+            check_equal(value, read, is_plain_json=True)
+        return data
 
     def loads(self, data: bytes) -> Any:
         return json.loads(data)

@@ -6,14 +6,16 @@ every kind of model. Objects are compared field by field, because their own `==`
 """
 
 import dataclasses
+import math
 from collections import deque
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Mapping, Set
 from datetime import datetime
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from shardkv.codec_errors import Changed
 
+_NO_FORM: Final = "has no JSON form"
 _SEQUENCES: Final = (list, tuple, deque)
 
 
@@ -93,16 +95,28 @@ def unwrapped(value: Any) -> Any:
     return None if type(value).__name__ == "UnsetType" else value
 
 
-def check_encodable(value: Any, fault_of: Callable[[Any], str | None]) -> None:
-    """Raise `Changed` for the first part of a value for which a function returns a reason."""
+def no_json_form(value: object) -> NoReturn:
+    """The hook with which an encoder rejects an unknown type."""
+    raise TypeError(f"the type {type(value).__name__} {_NO_FORM}")
+
+
+def check_encodable(value: Any, encoding_error: Exception | None) -> None:
+    """Raise `Changed` for a part of a value that explains why it could not be encoded or read."""
+    if isinstance(value, float) and not math.isfinite(value):
+        raise Changed(f"is {value}, which JSON cannot represent")
+    if f" {type(value).__name__} {_NO_FORM}" in str(encoding_error):  # pydantic wraps the error.
+        raise Changed(f"has the type {type(value).__name__}, which {_NO_FORM}")
+    if isinstance(value, str | bytes) and "utf-8" in str(encoding_error):
+        try:
+            value.encode() if isinstance(value, str) else value.decode()
+        except UnicodeError:
+            raise Changed("is not valid UTF-8") from encoding_error
     parts: Any = fields_of(value) or value
     if isinstance(parts, (*_SEQUENCES, Set)):
         parts = dict(enumerate(parts))
-    if reason := fault_of(value):
-        raise Changed(reason)
     for name, each in parts.items() if isinstance(parts, Mapping) else ():
         try:
-            check_encodable(each, fault_of)
+            check_encodable(each, encoding_error)
         except Changed as error:
             error.path.insert(0, name)
             raise

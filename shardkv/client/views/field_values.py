@@ -42,8 +42,7 @@ class FieldValues:
         classes: See `Variant.cls`.
 
     Attributes:
-        has_ranges: Whether Python orders the values, and does so as an index does.
-        has_order: The same, but a plain enum is ordered by its values.
+        has_order: Whether Python orders the values, and does so as an index does.
     """
 
     def __init__(self, name: str, member: Member, classes: Sequence[Any]) -> None:
@@ -60,10 +59,7 @@ class FieldValues:
         self.has_order = (
             self._is_usual
             and (len(kinds) == 1 or kinds <= _PLAIN_KINDS)
-            and all(cls.__lt__ in [base.__lt__ for base in _bases(cls)] for cls in classes)
-        )
-        self.has_ranges = self.has_order and all(
-            cls is object or len(_bases(cls)) > 1 for cls in classes
+            and all(cls is object or _has_usual_order(cls) for cls in classes)
         )
 
     def to_json(self, value: object, *, is_bound: bool = False) -> object:
@@ -71,6 +67,8 @@ class FieldValues:
         if (value := unwrapped(value)) is None:
             return self._none
         stored = self._as_usual(value) if self._is_usual else None
+        if is_bound and self.kind is Kind.ANY and stored != value:
+            stored = None  # Python could not compare it with the field's text.
         if stored is None and not is_bound and not isinstance(value, _INCOMPARABLE_AS_TEXT):
             stored = self._through_field(value)
         if stored is not None:
@@ -159,6 +157,10 @@ def not_indexable(path: str, reason: str) -> InvalidArgument:
 def _bases(cls: type) -> list[Any]:
     """Return the classes with a kind that a class derives from, and finally `object`."""
     return [*[base for base in _KINDS if issubclass(cls, base)], object]
+
+
+def _has_usual_order(cls: Any) -> bool:
+    return any(cls.__lt__ is base.__lt__ for base in _bases(cls)[:-1])
 
 
 def _kind_of(cls: Any) -> Kind | None:

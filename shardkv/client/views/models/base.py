@@ -1,11 +1,10 @@
 """What the codecs of all models share: the check of each write, and the description of fields."""
 
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.views.comparison import check_encodable, check_equal, compares_all_fields
@@ -15,7 +14,6 @@ from shardkv.util.lazy_import import fork_safe
 if TYPE_CHECKING:
     from shardkv.client.views.models.unknown_members import UnknownMembers
 
-_NO_FORM: Final = "has no JSON form"
 REQUIRED: Final[Any] = object()
 """The default of a member without which a record cannot be read."""
 COMPUTED: Final[Any] = object()
@@ -98,7 +96,7 @@ class ModelCodec(ABC):
             data = self.encode(value)
             self._check(value, data)
         except (TypeError, ValueError) as error:  # The library's message may not name the field.
-            check_encodable(value, partial(_fault_of, error if data is None else None))
+            check_encodable(value, error if data is None else None)
             raise
         return data
 
@@ -132,22 +130,6 @@ class ModelCodec(ABC):
         if not is_equal:
             check_equal(value, read)
         return read
-
-
-def no_json_form(value: object) -> NoReturn:
-    raise TypeError(f"the type {type(value).__name__} {_NO_FORM}")
-
-
-def _fault_of(encoding_error: Exception | None, value: object) -> str | None:
-    """Return why a value may have kept a record from being encoded or read."""
-    if isinstance(value, float) and not math.isfinite(value):
-        return f"is {value}, which JSON cannot represent"
-    if f" {type(value).__name__} {_NO_FORM}" in str(encoding_error):  # pydantic wraps the error.
-        return f"has the type {type(value).__name__}, which {_NO_FORM}"
-    if encoding_error is None or not isinstance(value, str | bytes):
-        return None
-    convert = value.encode if isinstance(value, str) else value.decode
-    return "is not valid UTF-8" if unless_rejected(convert) is None else None
 
 
 def unless_rejected(function: Callable[[], Any]) -> Any:

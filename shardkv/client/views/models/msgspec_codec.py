@@ -12,13 +12,13 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect
 
+from shardkv.client.views.comparison import no_json_form
 from shardkv.client.views.models.base import (
     COMPUTED,
     REQUIRED,
     Member,
     ModelCodec,
     Variant,
-    no_json_form,
     reachable,
     unusable_model,
 )

@@ -14,13 +14,13 @@ from uuid import UUID
 import pydantic
 from pydantic_core import SchemaSerializer, SchemaValidator, core_schema, to_json
 
+from shardkv.client.views.comparison import no_json_form
 from shardkv.client.views.models.base import (
     COMPUTED,
     REQUIRED,
     Member,
     ModelCodec,
     Variant,
-    no_json_form,
     reachable,
     unusable_model,
 )

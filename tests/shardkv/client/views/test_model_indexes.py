@@ -148,9 +148,8 @@ def test_a_range_raises_if_python_could_not_compare_a_record(kv, hint, values, o
             with pytest.raises(InvalidArgument, match="which Python does not allow"):
                 read()
         assert len(keys(view.where(value=bound))) == 1
-    if hint is not Any:
-        with pytest.raises(InvalidArgument, match="which Python does not allow"):
-            view.where().order_by(order).first()
+    with pytest.raises(InvalidArgument, match="which Python does not allow"):
+        view.where().order_by(order).first()
 
 
 def test_a_field_that_stores_none_as_text_is_found(kv):

@@ -8,8 +8,12 @@ import math
 import operator
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
+from enum import Enum
+from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import msgspec
 from hypothesis import strategies as st
@@ -85,6 +89,13 @@ READERS = {
 """Functions that return a query's keys, each with the limits that it can have."""
 
 
+def stored_text(value):
+    """Return the text that the manual lets a value equal, or else the value."""
+    if isinstance(value, UUID | Path) or type(value) is date:
+        return str(value)
+    return value.value if isinstance(value, Enum) else value
+
+
 @dataclass(frozen=True)
 class Condition:
     field: Field
@@ -97,9 +108,10 @@ class Condition:
         return any(self.operand is wrong for wrong in self.field.type.wrong)
 
     def holds(self, record):
-        return OPERATORS[self.operator].holds(
-            contents(self.field.of(record)), contents(self.operand)
-        )
+        value, operand = contents(self.field.of(record)), contents(self.operand)
+        if self.operator == "eq" and (type(value) is str) != (type(operand) is str):
+            value, operand = stored_text(value), stored_text(operand)
+        return OPERATORS[self.operator].holds(value, operand)
 
 
 @dataclass(frozen=True)
