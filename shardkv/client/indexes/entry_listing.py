@@ -10,7 +10,7 @@ from shardkv.client.indexes.plans import Plan
 from shardkv.client.selection import select
 from shardkv.client.txn.ranges import RangeListing, RangeRead
 from shardkv.client.txn.read_write_set import Attempt
-from shardkv.errors import InvalidArgument
+from shardkv.errors import NotIndexable
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import join_record, split_record
 from shardkv.protocol.internal_keys import form_of
@@ -32,10 +32,15 @@ class EntryListing(RangeListing):
         own: dict[bytes, bytes | None] = {}
         for key in self._records:
             value = written[key]
-            if value is not None and (document := parse(value)) is not None and not form_of(key):
+            if value is None or form_of(key):
+                continue
+            if reason := index.rejection_of(value, document := parse(value)):
+                raise NotIndexable(key, reason)  # as the commit would
+            if document is not None:
                 own[index.entry(key, document, _ANY_TAG)] = join_record(key, value)
-        if (found := plan.objection) and any(found.start <= each < found.end for each in own):
-            raise InvalidArgument(found.reason)
+        plan.unsent.extend(own)
+        if plan.objection:
+            plan.check_unsent(plan.objection)
         selection = select(plan.prefix, plan.start, plan.end)
         read = RangeRead(selection.scope, selection.bounds.start, selection.bounds.end)
         super().__init__(read, plan.reverse, limit, own)

@@ -136,6 +136,7 @@ class Plan(NamedTuple):
         is_sorted: Whether the last of these was named by `order_by`.
         incomparable: The entries that Python could not compare with the bounds.
         cleared: The objections that have been looked for in vain.
+        unsent: The entries of a transaction's own writes, which no listing shows.
     """
 
     chosen: Index
@@ -148,6 +149,7 @@ class Plan(NamedTuple):
     is_sorted: bool
     incomparable: Objection | None
     cleared: set[Objection]
+    unsent: list[bytes]
 
     @property
     def arguments(self) -> dict[str, Any]:
@@ -158,6 +160,11 @@ class Plan(NamedTuple):
         """The incomparable entries, unless the query's own listing starts with them."""
         found = self.incomparable
         return found if found and found.start != self.start else None
+
+    def check_unsent(self, objection: Objection) -> None:
+        """Raise `InvalidArgument` if one of a transaction's own writes is in a range."""
+        if any(objection.start <= entry < objection.end for entry in self.unsent):
+            raise InvalidArgument(objection.reason)
 
     def objections_to(self, entry: bytes) -> Sequence[Objection]:
         """Return the entries that Python would not put before or after a listed one.
@@ -240,7 +247,7 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
         first = objection.start  # The query meets such an entry first, which saves a listing.
     return Plan(
         index, fields, index.definitions[: len(own)] == own, head, first, last,
-        conditions.reverse, conditions.is_sorted, objection, set(),
+        conditions.reverse, conditions.is_sorted, objection, set(), [],
     )  # fmt: skip
 
 

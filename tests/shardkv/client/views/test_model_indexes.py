@@ -152,6 +152,20 @@ def test_a_range_raises_if_python_could_not_compare_a_record(kv, hint, values, o
         view.where().order_by(order).first()
 
 
+@pytest.mark.parametrize("own", ["1", [1]])
+@pytest.mark.parametrize("conditions", [{}, {"value__gt": 0}])
+def test_a_query_raises_for_an_incomparable_write_of_its_transaction(kv, own, conditions):
+    view = indexed(kv, Any, [1])
+
+    def function(t):
+        kv.view("record/")["own"] = {"value": own}
+        with pytest.raises(InvalidArgument, match="'value'"):
+            view.where(**conditions).order_by("value").first()
+        view.delete("own")
+
+    kv.transact(function)
+
+
 def test_a_field_that_stores_none_as_text_is_found(kv):
     hint = Annotated[
         str | None,
