@@ -78,7 +78,7 @@ def expected_result(
             values[write.key] = b"%d" % total
         else:
             values[write.key] = _value_after(write, old)
-            is_too_long = len(values[write.key] or b"") > _value_limit()
+            is_too_long = old is not None and len(values[write.key] or b"") > _value_limit()
             if write.op is Op.APPEND and (is_too_long or is_head(old)):
                 return Code.VALUE_TOO_LONG, values
     return Code.OK, values

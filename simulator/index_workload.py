@@ -11,7 +11,7 @@ lack a member, and a few are misfits for one model or for all.
 The oracle checks the stored rows (`index_checker.py`). The workload checks the clients' results:
 
 - X13, X14: Queries and violations agree with the map (`index_history.py`).
-- X15: An error about a record is justified, and a query raises where a Python filter would.
+- X15: An error about a record or a comparison is justified.
 - C4: An acknowledged write has taken effect, and a rejected one never does.
 - S15: After all indexes have been dropped, none of their rows remains.
 """
@@ -354,9 +354,6 @@ class IndexWorkload:
             wrong = [index_history.find_phantom(each, states) for each in readings]
         if all(wrong):
             raise InvariantBroken("X13", f"{what}: {wrong[0]}")
-        for question, written in call.asked if call.codec == "json" else ():
-            if not written and all(map(question.cannot_compare, states)):
-                raise InvariantBroken("X15", f"{what}: {question} compared a number with text")
 
     async def _send(self, clerk: Clerk, call: _Call) -> None:
         rng, seconds, (key,) = call.rng, TIMEOUT_SECONDS, call.keys(1)

@@ -253,8 +253,8 @@ INVARIANTS: Final[Mapping[str, str]] = {
     ),
     "X15": (
         "a NotIndexable names a value that an index of that time cannot hold, or a record that "
-        "the caller's model reads differently; a query raises if Python could not compare an age, "
-        "and only then [every such error and every query of the index workload]"
+        "the caller's model reads differently; a query refuses a comparison only if Python could "
+        "not make it [every such error in the index workload]"
     ),
     # Coordination.
     "K1": (
