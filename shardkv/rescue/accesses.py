@@ -38,6 +38,8 @@ class Access(NamedTuple):
     """For a range check, the upper bound. `key` is then the lower one."""
     keys: int = 0
     """For a range check, the number of keys that it expects."""
+    value: bytes | None = b""
+    """The value of a put, or None for an append."""
 
     @property
     def is_blind_put(self) -> bool:
@@ -49,12 +51,12 @@ def accesses_of(command: Command) -> Iterator[Access]:
     """Yield the checks and writes that name their keys. A range delete, for example, has none."""
     match command:
         case Mutation():
-            yield _write(
-                command.shard, BatchWrite(command.op, command.key, b"", command.if_version)
-            )
+            write = BatchWrite(command.op, command.key, command.value, command.if_version)
+            yield _write(command.shard, write)
         case HintedWrite():
             version = None if command.base is None else command.base.version
-            yield _write(command.shard, BatchWrite(command.op, command.key, b"", version))
+            write = BatchWrite(command.op, command.key, command.value or b"", version)
+            yield _write(command.shard, write)
         case Batch():
             yield from (_write(command.shard, write) for write in command.writes)
         case Prepare():
@@ -77,7 +79,7 @@ def _check(shard: ShardId, check: Check) -> Access:
 
 
 def _write(shard: ShardId, write: BatchWrite | Addition) -> Access:
-    op = None if isinstance(write, Addition) else write.op
+    op, value = (None, b"") if isinstance(write, Addition) else (write.op, write.value)
     return Access(
         shard,
         write.key,
@@ -86,4 +88,5 @@ def _write(shard: ShardId, write: BatchWrite | Addition) -> Access:
         needs_value=op in (None, Op.APPEND),
         needs_version=write.if_version is not None or write.ttl_ms == KEEP_TTL_MS,
         compares_version=bool(write.if_version),
+        value=None if op is Op.APPEND else value,
     )

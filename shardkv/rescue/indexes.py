@@ -4,6 +4,8 @@ A lost record would leave its entries behind, and a lost guard would let a dupli
 new build is safe. Until then, the new store has each unique index as a suspended one, which rejects
 new values. The replay still maintains the indexes, because commands depend on them: a unique index
 rejects some writes, and a query in a transaction checks a range of entries.
+new build is safe. The replay still maintains the indexes, because commands depend on them: an
+index rejects some writes, and a query in a transaction checks a range of entries.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -11,9 +13,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from shardctrler.types import ShardId
 from shardkv.client.txn.ranges import shards_of
 from shardkv.group.statemachine.indexes import PARSED_ROW_BYTES_MAX
-from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
+from shardkv.group.statemachine.rows import (
+    CONFIG_KEY,
+    DATA_KEY_BYTES,
+    ROW_OVERHEAD_BYTES,
+    after_prefix,
+)
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.protocol.index_advice import create_call, describe_index, suspension_notice
+from shardkv.protocol.index_fields import starts_like_an_object
+from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import (
     CATALOG,
     ENTRY,
@@ -41,32 +50,56 @@ class IndexDoubts:
         self._shards = shards
         self._has_unique: dict[bytes, bool] = {}
         """Each indexed prefix so far, and whether it may have had a unique index."""
+        self._seen: dict[bytes, Index] = {}
+        """Each index so far, by its head."""
+        self._unseen: set[bytes] = set()
+        """The prefixes that may have had other indexes than those."""
+        self._is_level_unknown = CONFIG_KEY in rows.unreadable or bool(
+            rows.gaps_in(CONFIG_KEY, CONFIG_KEY + b"\0")
+        )
+        for held in shards:
+            self._find_lost_catalogs(held)
         self.refresh()
+
+    def _find_lost_catalogs(self, held: HeldShard) -> None:
+        """Note the prefixes that still have entries, although no row of their catalog remains."""
+        base = held.data_prefix
+        lo, hi = base + ENTRY, after_prefix(base + ENTRY)
+        while found := next(self._rows.stored_rows(lo, hi), None):
+            prefix = prefix_of(found[0][DATA_KEY_BYTES:])
+            if prefix is not None and self._is_catalog_unknown(held, prefix):
+                self._rows.unknown_catalogs.setdefault(prefix, b"")
+            lo = after_prefix(found[0] if prefix is None else base + row_head(ENTRY, prefix))
 
     def refresh(self) -> None:
         """Note the catalogs that the shards have loaded, and those that they could not load."""
         for held in self._shards:
+            self._seen.update(held.indexes.by_head)
             for index in held.indexes.by_head.values():
                 earlier = self._has_unique.get(index.prefix, False)
                 self._has_unique[index.prefix] = earlier or index.is_unique
+        self._unseen.update(self._rows.unknown_catalogs.keys() - self._has_unique.keys())
         for prefix in self._rows.unknown_catalogs:
             self._has_unique.setdefault(prefix, True)
 
     def note_unknown_write(self, key: bytes) -> None:
         if key.startswith(CATALOG) and (prefix := prefix_of(key)) is not None:
             self._has_unique[prefix] = True
+            self._unseen.add(prefix)
 
     def has_unknown_entries(self, shard: ShardId) -> bool:
         """Return whether a placeholder may have kept the replay from maintaining an entry."""
         return shard in self._rows.shards_with_placeholders
 
     def is_undecidable(self, access: Access, verified: Sequence[bytes]) -> bool:
-        """Return whether a unique index may or may not have rejected a write (U1)."""
+        """Return whether an index may or may not have rejected a write (U1, I9)."""
         if not access.is_write or access.is_delete or not self._has_unique:
             return False
         held, key = self._shards[access.shard], access.key
         if (prefix := prefix_of(key)) is not None:  # A guard needs its index in the catalog.
             return self._is_catalog_unknown(held, prefix)
+        if self._may_be_misfit(held, key, access.value):
+            return True
         for prefix, has_unique in self._has_unique.items():
             if has_unique and key.startswith(prefix):
                 is_verified = any(head.startswith(row_head(ENTRY, prefix)) for head in verified)
@@ -77,6 +110,21 @@ class IndexDoubts:
             for index in held.indexes.covering(key)
             if index in held.indexes.unique
         )
+
+    def _may_be_misfit(self, held: HeldShard, key: bytes, value: bytes | None) -> bool:
+        """Return whether a shard may have rejected a value, by a catalog or level that is lost."""
+        if value is not None and not starts_like_an_object(value):
+            return False
+        doubtful = {
+            prefix
+            for prefix in self._has_unique
+            if key.startswith(prefix)
+            and (self._is_level_unknown or self._is_catalog_unknown(held, prefix))
+        }
+        if value is None or not doubtful.isdisjoint(self._unseen):
+            return bool(doubtful)
+        indexes = [index for index in self._seen.values() if index.prefix in doubtful]
+        return any(index.rejection_of(value, parse(value)) for index in indexes)
 
     def _is_catalog_unknown(self, held: HeldShard, prefix: bytes) -> bool:
         key = row_head(CATALOG, prefix) + shard_tags(len(self._shards))[held.id]

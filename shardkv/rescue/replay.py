@@ -5,7 +5,7 @@ The log holds commands, not their results, so damage can make a result impossibl
 - *The command depends on a placeholder,* as an append or a conditional write does. It is skipped,
   and every key that it writes becomes a placeholder, because it was applied whole or not at all. A
   range check depends on every key in its range, including those that a damaged table may hide. A
-  write may also depend on a unique index (`indexes.py`).
+  write may also depend on an index (`indexes.py`).
 - *Its version is inexact.* A skipped command may have used up versions of its shard, so later puts
   there get lower ones than their clients were told. Such keys are *renumbered* in the end
   (`settling.py`), and a command that compares their versions is skipped too.

@@ -56,6 +56,8 @@ def indexed(tmp_path_factory: pytest.TempPathFactory) -> Indexed:
             kv.txn([], [Put(f"user/{n}", same_email), Put(f"beside/{n}", "")])
             with suppress(shardkv.UniqueViolation):
                 users[f"duplicate{n}"] = record(n)
+            with suppress(shardkv.NotIndexable):
+                users[f"misfit{n}"] = record(3000 + n) | {"team": []}
         kv.txn([], [Put("user/large", json.dumps(record(1000))), Put("beside/large", "")])
         users["new"] = record(2000)
         kv.transact(count_team)
@@ -145,6 +147,55 @@ def test_a_lost_catalog_lets_no_rejected_duplicate_in(indexed: Indexed, tmp_path
 
     assert any(key.startswith("duplicate", 5) for key in lost_in(tmp_path / "new"))
     assert "create_index('email', unique=True)" in "".join(report.warnings)
+
+
+def with_misfits(tmp_path: Path, shards: int) -> tuple[Path, dict]:
+    """Return a store whose log has fitting writes and rejected misfits, with its rows."""
+    with shardkv.open(tmp_path / "live", shards=shards) as kv:
+        kv.put_many({f"user/{n}": json.dumps(record(n)) for n in range(400)})
+        kv.view("user/").create_index("team")
+    flush(tmp_path / "live", trims_log=True)
+    with shardkv.open(tmp_path / "live") as kv:
+        kv.put("other", "")  # A second table then has the applied index, which a replay needs.
+    flush(tmp_path / "live", trims_log=True)
+    with shardkv.open(tmp_path / "live") as kv:
+        for n in range(8):
+            kv.put(f"user/fits{n}", json.dumps(record(n)))
+            kv.put(f"user/text{n}", "no record")
+            with pytest.raises(shardkv.NotIndexable):
+                kv.put(f"user/put{n}", '{"team": []}')
+            with pytest.raises(shardkv.NotIndexable):
+                kv.append(f"user/text{n}x", "{")
+        return crash_image(tmp_path / "live", tmp_path / "old"), rows_in(kv)
+
+
+@pytest.mark.parametrize("shards", [1, 2], ids=["its only copy", "one of its copies"])
+def test_a_lost_catalog_lets_no_rejected_misfit_in(shards: int, tmp_path: Path) -> None:
+    old, rows = with_misfits(tmp_path, shards)
+    flip_bit(old / "data", b"\xa4team\xc2\xa5ready", "*.ldb")
+
+    report = rescue(old, tmp_path / "new")
+
+    assert "'user/'" in "".join(report.warnings)
+    found, lost = rows_of(tmp_path / "new"), lost_in(tmp_path / "new")
+    assert found.keys() <= rows.keys()
+    assert any(key.startswith("user/put") for key in lost)
+    if shards > 1:  # The other copy shows that these were accepted.
+        assert {key for key in rows if key.startswith(("user/text", "user/fits"))} <= found.keys()
+
+
+def test_a_misfit_is_listed_if_the_feature_level_is_lost(tmp_path: Path) -> None:
+    """Below level 9 the shard would have accepted it, so the key must not just be missing."""
+    old, rows = with_misfits(tmp_path, 1)
+    table = max((old / "data").glob("*.ldb"), key=lambda file: file.stat().st_size)
+    content = bytearray(table.read_bytes())
+    content[8] ^= 1  # The first block has the group's configuration.
+    table.write_bytes(content)
+
+    rescue(old, tmp_path / "new")
+
+    assert rows_of(tmp_path / "new").keys() <= rows.keys()
+    assert lost_in(tmp_path / "new")["user/put0"] is Reason.UNDECIDED_WRITE
 
 
 @pytest.mark.parametrize("seed", some(range(40), 2))
