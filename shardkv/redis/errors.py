@@ -12,6 +12,7 @@ from shardkv.errors import (
     DiskFull,
     InvalidArgument,
     InvalidCredentials,
+    NotIndexable,
     OutcomeUnknown,
     Overloaded,
     PermissionDenied,
@@ -61,7 +62,8 @@ def error_reply_for(error: ShardKVError) -> ErrorReply:
             return ErrorReply(f"NOPERM {text}")
         case TransactionCount() | TransactionTooLong():
             return ErrorReply(f"ERR transaction too large: {text}")
-        case UniqueViolation():  # Its index in the gateway's transaction means nothing to a client.
+        case UniqueViolation() | NotIndexable():
+            # Its index in the gateway's transaction means nothing to a client.
             return ErrorReply(f"ERR {one_line(error.args[0], 500)}")
         case ValueTooLong():
             return ErrorReply(f"ERR value too long: {text}")

@@ -11,7 +11,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.disk.memory import MemoryDisk
 from raft.host.background import cancel_and_wait
-from shardkv import DiskFull, NoIndex, Unavailable, UniqueViolation
+from shardkv import DiskFull, NoIndex, NotIndexable, Unavailable, UniqueViolation
 from shardkv.client.indexes import builds
 from shardkv.client.indexes.reports import measure_indexes
 from shardkv.cluster.backup.history import replay
@@ -219,17 +219,37 @@ async def test_a_lease_holds_a_unique_value_until_it_ends():
         assert not (await run_verifier(scene.cluster, G1)).damaged_indexes
 
 
-def test_redis_verifies_a_new_unique_value_on_every_path_and_runs_its_neighbors():
-    def commands(value):
-        return (
-            ["SET", "user/new", value],
-            ["SET", "user/new", value, "EX", "60"],
-            ["SET", "user/new", value, "NX"],
-            ["MSET", "user/new", value, "plain", "1"],
-            ["APPEND", "user/new", value],
-            ["RENAME", "draft", "user/new"],
-        )
+def commands(value):
+    """Return each way in which a Redis client can give a value to `user/new`."""
+    return (
+        ["SET", "user/new", value],
+        ["SET", "user/new", value, "EX", "60"],
+        ["SET", "user/new", value, "NX"],
+        ["MSET", "user/new", value, "plain", "1"],
+        ["APPEND", "user/new", value],
+        ["RENAME", "draft", "user/new"],
+    )
 
+
+def test_redis_rejects_a_misfit_on_every_path_and_runs_its_neighbors():
+    async def scenario(world) -> None:
+        client, misfit = world.client(), document([])
+        await world.kv.view("user/").create_index("email")
+        await world.kv.put("draft", misfit)
+        expected = "ERR cannot index 'user/new', because its 'email' must be text"
+        for command in commands(misfit):
+            client.send("SETNX before 1", command, "GETDEL before")
+            first, reply, last = [await client.next() for _ in range(3)]
+            assert (first, last) == (1, "1"), command
+            for error in (reply, await client.ask(command)):
+                assert isinstance(error, Error) and error.startswith(expected), command
+        assert expected in await client.ask("MULTI", "SET plain 1", commands(misfit)[0], "EXEC")
+        assert await client.ask("KEYS *") == ["draft"]
+
+    run_with_gateways(scenario, gateways=1)
+
+
+def test_redis_verifies_a_new_unique_value_on_every_path_and_runs_its_neighbors():
     async def scenario(world) -> None:
         users, client = await indexed(world.kv), world.client()
         await world.kv.put("draft", document(1))
@@ -274,6 +294,27 @@ def test_a_hinted_write_of_a_new_unique_value_becomes_a_sibling():
         taken = await sides.there.copies("cart/taken")
         with pytest.raises(UniqueViolation):
             await sides.there.merge("cart/taken", document(1), taken)
+
+    hinted.run_scenario(scenario)
+
+
+def test_a_misfit_is_rejected_with_a_quorum_and_becomes_a_sibling_without_one():
+    async def scenario(sides: hinted.Sides) -> None:
+        carts, misfit = sides.there.view("cart/"), document([])
+        await carts.put("a", {"email": 1})
+        await carts.create_index("email")
+        with pytest.raises(NotIndexable, match="cart/a"):
+            await sides.here.put("cart/a", misfit, consistency="one")
+        assert await sides.values(b"cart/a") == (await sides.there.get("cart/a"), [])
+        await sides.partition()
+        await sides.here._internals.write_with_handoff("cart/a", misfit)
+
+        await sides.heal()
+
+        assert (await sides.values(b"cart/a"))[1] == [misfit.encode()]
+        with pytest.raises(NotIndexable):
+            await sides.there.merge("cart/a", misfit, await sides.there.copies("cart/a"))
+        assert await carts.where(email=1).first() == ("a", {"email": 1})
 
     hinted.run_scenario(scenario)
 

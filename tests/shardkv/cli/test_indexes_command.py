@@ -214,6 +214,15 @@ def test_a_duplicate_stops_an_import_that_can_be_repeated(cli, tmp_path):
     assert [each["entries"] for each in cli.json("indexes")["indexes"]] == [50, 50]
 
 
+def test_a_misfit_stops_an_import_without_the_advice_to_repeat_it(cli, tmp_path):
+    row = {"key": "user/new", "value": '{"email": []}'}
+    (tmp_path / "users.jsonl").write_text(json.dumps(row))
+
+    error = cli.run(f"import {tmp_path}/users.jsonl", 1).err
+
+    assert "cannot index 'user/new', because its 'email'" in error and "again" not in error
+
+
 @pytest.mark.parametrize("source", ["", "--from {}/backup"])
 def test_only_records_travel_and_an_import_verifies_them_in_batches(
     cli, tmp_path, monkeypatch, source
