@@ -11,20 +11,23 @@ in separate files. The groups in `store-5` have applied commands of format 4, an
 are at feature level 5. `store-7` is at level 6 and has applied range deletes.
 `store-8` is at level 7, and its range deletes have format 7. `store-9` has batch files in both
 databases. `store-10` is at level 8, has applied range checks, and has indexes in every state.
-`store-11` is at level 9, and has applied commits of format 9.
+`store-11` is at level 9, and has applied commits of format 9. `store-12` is at the same level,
+and has catalogs of format 2 and rejected misfits.
 """
 
 import asyncio
 import hashlib
 import json
 import os
+import shutil
 import tarfile
 import tempfile
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from shardkv.client.clerk import Clerk
-from shardkv.errors import CheckFailed
+from shardkv.errors import CheckFailed, NotIndexable
 from shardkv.node.embedded import open_store
 from shardkv.transactions import Add, Range, Version
 from shardkv.types import KEEP, Append, Delete, Put
@@ -32,13 +35,21 @@ from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 11
+NUMBER = 12
 """The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
 INDEXED = ("ready", "building", "dropped")
 RECORDS = {f"{at:03}": {"email": f"{at}@example.org", "team": at % 7} for at in range(100)}
 RECORDS["large"] = {"email": "large@example.org", "team": 3, "notes": "." * 3000}
 """The records of each indexed prefix. The large one has reverse rows."""
+MISFITS = {"missing": "{}", "wrong kind": '{"year": "1960"}', "cut off": '{"year": 1960'}
+"""Values that the index of `Book` rejects."""
+
+
+@dataclass
+class Book:
+    year: int
+    language: str = "en"
 
 
 async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
@@ -123,15 +134,38 @@ async def add_indexes(clerk: Clerk, name: str) -> None:
         await building.create_index("team", "email", progress=interrupt)
 
 
+async def add_misfits(clerk: Clerk, name: str) -> None:
+    """Leave an index with definitions, and a rejection of each command that can write a misfit."""
+    prefix = f"{name}/books/"
+    await clerk.view(prefix, Book).create_index("language", "year")
+    await clerk.put(prefix + "dune", '{"year": 1965}')
+    for key, value in MISFITS.items():
+        for write in (
+            clerk.put(prefix + key, value),
+            clerk.batch([Put(prefix + key, value)]),
+            clerk.txn([], [Put(prefix + key, value, ttl=YEARS), Put(prefix + "beside", "")]),
+            clerk.append(prefix + "dune", value, idempotency_key=key),
+        ):
+            with suppress(NotIndexable):
+                await write
+
+
 async def make(directory: Path) -> dict[str, tuple[str, int]]:
-    """Create a store with half its data in tables behind a compacted log, and half in the log."""
-    async with open_store(directory, shards=SHARDS) as clerk:
+    """Create a store with half its data in tables behind a compacted log, and half in the log.
+
+    It is a copy of an open store, so the next start must apply the end of the log again.
+    """
+    live = directory.with_name("live")
+    async with open_store(live, shards=SHARDS) as clerk:
         held = await fill(clerk, "cut")
         await add_indexes(clerk, "cut")
+        await add_misfits(clerk, "cut")
         await clerk.compact()
-    async with open_store(directory) as clerk:
+    async with open_store(live) as clerk:
         held |= await fill(clerk, "logged")
         await add_indexes(clerk, "logged")
+        await add_misfits(clerk, "logged")
+        shutil.copytree(live, directory)
     return held
 
 

@@ -19,11 +19,11 @@ from raft.core.messages import AnyMessage
 from shardctrler import commands as controller
 from shardkv.client.indexes.catalogs import list_rows
 from shardkv.client.internals import internals_of
-from shardkv.errors import UniqueViolation
+from shardkv.errors import NotIndexable, UniqueViolation
 from shardkv.node.embedded import open_store
 from shardkv.protocol import commands as store
 from shardkv.protocol.indexes import ENTRY, GUARD, PROGRESS, REVERSE, row_head
-from tests.formats.make import INDEXED, RECORDS, put_once
+from tests.formats.make import INDEXED, MISFITS, RECORDS, Book, put_once
 from tests.formats.samples import (
     CONTROLLER,
     FORMAT_8,
@@ -113,8 +113,11 @@ def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path:
 
 @pytest.mark.slow
 @pytest.mark.gate
-def test_golden_indexes_are_enforced_and_their_unfinished_work_continues(tmp_path: Path) -> None:
-    with tarfile.open(HERE / "store-10.tar.gz") as tar:
+@pytest.mark.parametrize("archive", ["store-10.tar.gz", "store-12.tar.gz"])
+def test_golden_indexes_are_enforced_and_their_unfinished_work_continues(
+    archive: str, tmp_path: Path
+) -> None:
+    with tarfile.open(HERE / archive) as tar:
         extract(tar, tmp_path)
 
     async def check(clerk: Any, name: str) -> None:
@@ -161,5 +164,25 @@ def test_golden_commits_of_format_9_are_not_applied_again(tmp_path: Path) -> Non
             for name in ("cut", "logged"):
                 row = await clerk.get_row(f"{name}/ready/once")
                 assert await put_once(clerk, name) == row.version
+
+    asyncio.run(check())
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+def test_golden_misfits_stay_rejected_and_their_index_keeps_its_definitions(tmp_path: Path) -> None:
+    with tarfile.open(HERE / "store-12.tar.gz") as tar:
+        extract(tar, tmp_path)
+
+    async def check() -> None:
+        async with open_store(tmp_path / "store") as clerk:
+            for prefix in ("logged/books/", "cut/books/"):
+                rows = {row.key: row.value async for row in clerk.list(prefix, values=True)}
+                assert rows == {f"{prefix}dune".encode(): b'{"year": 1965}'}
+                query = clerk.view(prefix, Book).where(language="en", year__gt=1960)
+                assert await query.first() == ("dune", Book(1965))
+                for key, value in MISFITS.items():
+                    with pytest.raises(NotIndexable):
+                        await clerk.put(prefix + key, value)
 
     asyncio.run(check())

@@ -1,7 +1,7 @@
 """Every replica must extract the same terms from a value, and must store the same rows for it.
 
-`index-terms-1.txt` is never modified. `.ci/newest` also runs these tests on the compiled build, and
-`.ci/oldest` and `.ci/pythons` on the other versions of Python.
+`index-terms-1.txt` and `index-fields-2.txt` are never modified. `.ci/newest` also runs these tests
+on the compiled build, and `.ci/oldest` and `.ci/pythons` on the other versions of Python.
 """
 
 import calendar
@@ -15,11 +15,15 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.protocol.index_terms import DEPTH_MAX, NULL
-from tests.formats import index_samples
+from shardkv.protocol.index_fields import Kind
+from shardkv.protocol.index_terms import DEPTH_MAX, NULL, parse
+from shardkv.protocol.indexes import CATALOG, Index, decode_catalog, encode_catalog, row_head
+from simulator.index_model import indexes_in
+from tests.formats import field_samples, index_samples
 from tests.formats.index_samples import LARGEST_INTEGER, Fuzzer, term, with_field
 
 GOLDEN = Path(__file__).with_name("index-terms-1.txt").read_text().splitlines()
+GOLDEN_FIELDS = Path(__file__).with_name("index-fields-2.txt").read_text().splitlines()
 TIMESTAMP = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)T(\d\d):(\d\d):(\d\d)(?:\.(\d{1,9}))?(Z|([+-])(\d\d):(\d\d))?", re.ASCII
 )
@@ -29,17 +33,51 @@ def test_terms_and_rows_match_the_golden_file():
     assert [*index_samples.lines()] == GOLDEN
 
 
+def test_definitions_and_their_catalogs_match_the_golden_file():
+    assert [*field_samples.lines()] == GOLDEN_FIELDS
+    assert set(field_samples.KINDS) == set(Kind), "a new kind is a new format"
+
+
+@pytest.mark.parametrize("name", field_samples.CATALOGS)
+def test_golden_catalogs_of_format_2_decode(name):
+    def attributes(indexes):
+        return [[getattr(index, each) for each in Index.__slots__] for index in indexes]
+
+    (line,) = [each for each in GOLDEN_FIELDS if each.startswith(f"catalog with {name}: ")]
+
+    decoded = decode_catalog(b"user/", bytes.fromhex(line.rpartition(" ")[2]))
+
+    assert attributes(decoded) == attributes(field_samples.CATALOGS[name])
+
+
+def test_the_simulators_model_reads_the_samples_as_a_shard_does():
+    cases = [(field_samples.OLD_INDEX, field_samples.VALUES)]
+    for field in field_samples.FIELDS.values():
+        cases.append((field_samples.index_of(field), field_samples.RECORDS))
+    for kind in Kind:
+        index = field_samples.index_of(field_samples.field_of(kind))
+        cases.append((index, [*map(with_field, field_samples.LITERALS)]))
+
+    for index, values in cases:
+        (model,) = indexes_in(row_head(CATALOG, b"user/") + b"{0}", encode_catalog([index]))
+        for value in values:
+            document = parse(value)
+            entry = None if document is None else index.entry(b"user/a", document, b"{0}")
+            assert model.entry(b"user/a", value) == entry, value
+            assert model.is_misfit(b"user/a", value) == bool(index.rejection_of(value, document))
+
+
 def test_terms_do_not_depend_on_the_interpreters_limits():
     recursion, digits = sys.getrecursionlimit(), sys.get_int_max_str_digits()
     sys.setrecursionlimit(len(inspect.stack(0)) + DEPTH_MAX + 40)
     sys.set_int_max_str_digits(sys.int_info.str_digits_check_threshold)
     try:
-        found = [*index_samples.lines()]
+        found = [*index_samples.lines(), *field_samples.lines()]
     finally:
         sys.setrecursionlimit(recursion)
         sys.set_int_max_str_digits(digits)
 
-    assert found == GOLDEN
+    assert found == GOLDEN + GOLDEN_FIELDS
 
 
 def days_in(year, month):
