@@ -1,7 +1,7 @@
 """Scorecard rows for the rules of indexes (`statemachine/indexes.py`, `client/indexes/unique.py`).
 
-Row IX1 breaks rule I1, UQ1 breaks U1, and so on. Most trials are runs of the index workload, so
-those rows also show that a checker understands the rule.
+Row IX1 breaks rule I1, UQ1 breaks U1, and so on. The MF rows are about misfits and models. Most
+trials are runs of the index workload, so those rows also show that a checker understands the rule.
 """
 
 from collections.abc import Iterator
@@ -51,7 +51,7 @@ _SIMULATED = (
         Edit(CLIENT + "entry_listing", "attempt.rows[catalog.key] = catalog.row", "pass"),
     ),
     (
-        "IX8", "a listing returns an entry with an earlier state of its record", ("X13",),
+        "IX8", "a listing returns an entry with an earlier state of its record", ("X13", "X15"),
         Edit("shardkv.group.server.reads", "joined = join_record(",
              "row = vars(server).setdefault(row_key.hex(), row); joined = join_record("),
     ),
@@ -79,6 +79,26 @@ _SIMULATED = (
     (
         "UQ8", "a swap of two unique values is reported as a violation", ("X14",),
         Edit(UNIQUE, " and not (is_atomic and each in positions)", ""),
+    ),
+    (
+        "MF1", "a shard accepts a misfit", ("S16",),
+        Edit(INDEXES, "if level >= DEFINITIONS_LEVEL and", "if False and"),
+    ),
+    (
+        "MF1b", "plain puts skip the check for misfits", ("S16",),
+        Edit(INDEXES, " or self._unfit(write.key, write.value) is not None", ""),
+    ),
+    (
+        "MF2", "a shard ignores the default of a missing field", ("S14", "S16"),
+        Edit("shardkv.protocol.index_fields", "return default\n", "return NULL\n"),
+    ),
+    (
+        "MF3", "a build does not compare the older records with its model", ("S16",),
+        Edit(CLIENT + "builds", "await verify_records(", "verify_records and ("),
+    ),
+    (
+        "MF4", "a query uses an index that has another default", ("X13",),
+        Edit(CLIENT + "plans", "if field.could_be_missed(definition, low, high):", "if False:"),
     ),
     (
         "IX11", "a cleanup leaves the guards", ("S15",),
@@ -141,6 +161,12 @@ _TESTED = (
         Edit("shardkv.client.deferred_puts", "if each in self._puts and each not", "if each not"),
     ),
     (
+        "MF5", "a query compares text with a number",
+        "tests/shardkv/client/indexes/test_queries.py::"
+        "test_a_comparison_of_text_with_a_number_raises_as_in_python",
+        Edit(CLIENT + "plans", "if kind not in _INCOMPARABLE:", "if True:"),
+    ),
+    (
         "UQ4", "a shard answers lookups before it rejects unverified values",
         LOCKS + "u4_a_shard_answers_lookups_only_once_it_rejects_unverified_values",
         Edit(MACHINE + "store_machine", LISTABLE, "if head in held.indexes.by_head:"),
@@ -160,7 +186,7 @@ _TESTED = (
     (
         "UQ8b", "a verified append does not check the version of its record",
         "tests/shardkv/client/indexes/test_unique_values.py::"
-        "test_an_append_is_verified_again_if_its_record_has_changed",
+        "test_an_append_that_a_change_turns_into_a_duplicate_is_rejected",
         Edit(UNIQUE, "for key, row in appended.items()]", "for key, row in ()]"),
     ),
     (

@@ -17,7 +17,8 @@ from tests.support.processes import ROOT
 RECORDED = """
 bad-request 400 INVALID_ARGUMENT Refused
     BadCommand BatchCount ConfigError EncodeError IncompleteCollection InvalidArgument KeyEmpty
-    MalformedFile NoIndex TransactionCount TtlOutOfRange UniqueCheckNeeded UnknownFormat
+    MalformedFile NoIndex NotIndexable TransactionCount TtlOutOfRange UniqueCheckNeeded
+    UnknownFormat
     VersionOutOfRange
 
 batch-too-long 413 INVALID_ARGUMENT Refused

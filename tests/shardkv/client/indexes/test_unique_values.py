@@ -4,7 +4,6 @@ import asyncio
 import json
 import pickle
 from collections import Counter
-from contextlib import nullcontext
 from random import Random
 
 import pytest
@@ -13,6 +12,7 @@ import shardkv
 from shardkv import CheckFailed, Delete, Put, UniqueViolation, Version
 from shardkv.client.indexes import guards, unique
 from shardkv.protocol.indexes import GUARD_BYTES_MAX
+from tests.support.kinds_of_writes import WRITES
 from tests.support.one_node import in_virtual_time, one_node
 
 
@@ -26,47 +26,6 @@ def kv():
         store.put("user/ada", user("ada@x"))
         store.view("user/").create_index("email", unique=True)
         yield store
-
-
-def in_transaction(kv, key, value):
-    kv.transact(lambda t: t.put(key, value + " " * len(t.list("other/"))))
-
-
-def fenced(kv, key, value):
-    with kv.lock("lock") as held:
-        held.put(key, value)
-
-
-def leased(kv, key, value):
-    with kv.lease() as lease:
-        lease.put(key, value)
-        kv.put(key, value)  # It would go with the lease.
-
-
-WRITES = {
-    "put": lambda kv, key, value: kv.put(key, value),
-    "put with a TTL": lambda kv, key, value: kv.put(key, value, ttl=60),
-    "put to all replicas": lambda kv, key, value: kv.put(key, value, consistency="all"),
-    "conditional put": lambda kv, key, value: kv.put(key, value, if_version=0),
-    "large record": lambda kv, key, value: kv.put(key, value + " " * 5000),
-    "append": lambda kv, key, value: kv.append(key, value),
-    "append with a TTL": lambda kv, key, value: kv.append(key, value, ttl=60),
-    "idempotent put": lambda kv, key, value: kv.put(key, value, idempotency_key=value),
-    "idempotent batch": lambda kv, key, value: kv.batch([Put(key, value)], idempotency_key=value),
-    "batch": lambda kv, key, value: kv.batch([Put(key, value)]),
-    "batch of shards": lambda kv, key, value: kv.batch([*others(8), Put(key, value)]),
-    "batch with a TTL": lambda kv, key, value: kv.batch([*others(8), Put(key, value, ttl=60)]),
-    "txn": lambda kv, key, value: kv.txn([Version("none", 0)], [*others(8), Put(key, value)]),
-    "large txn": lambda kv, key, value: kv.txn([], [*others(600), Put(key, value)]),
-    "put_many": lambda kv, key, value: kv.put_many({key: value, "user/none": "no record"}),
-    "transact": in_transaction,
-    "fenced": fenced,
-    "leased": leased,
-}
-
-
-def others(count):
-    return [Put(f"other/{number}", "") for number in range(count)]
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
@@ -85,23 +44,49 @@ def test_every_kind_of_write_gets_a_free_value_but_not_a_taken_one(kv, write):
         kv.put("user/bob", user("eve@x"))
 
 
-@pytest.mark.parametrize(("before", "after"), [("eve@x", "ada@x"), ("ada@x", "eve@x")])
+@pytest.mark.parametrize("email", ["eve@x", "ada@x"])
 @in_virtual_time
-async def test_an_append_is_verified_again_if_its_record_has_changed(before, after, monkeypatch):
+async def test_an_append_is_verified_again_if_its_record_has_changed(email, monkeypatch):
+    """After the change, the result is no record, so it neither takes nor duplicates a value."""
+
     async def change_the_record(*arguments):
         monkeypatch.undo()
-        await kv.put("user/eve", user(after).removesuffix("}"))
+        await kv.put("user/eve", "text before ")
         return await guards.read_guards(*arguments)
 
     async with one_node(1) as node:
         kv = node.kv
         await kv.put("user/ada", user("ada@x"))
         await kv.view("user/").create_index("email", unique=True)
-        await kv.put("user/eve", user(before).removesuffix("}"))
+        await kv.put("user/eve", " ")
         monkeypatch.setattr(unique, "read_guards", change_the_record)
 
-        with pytest.raises(UniqueViolation) if after == "ada@x" else nullcontext():
-            await kv.append("user/eve", "}")
+        await kv.append("user/eve", user(email))
+
+        assert await kv.get("user/eve") == f"text before {user(email)}".encode()
+
+
+@in_virtual_time
+async def test_an_append_that_a_change_turns_into_a_duplicate_is_rejected(monkeypatch):
+    async def change_the_record(*arguments):
+        monkeypatch.undo()
+        await kv.put("user/eve", " ")
+        return await guards.read_guards(*arguments)
+
+    async def hide_the_record(*arguments):
+        monkeypatch.setattr(unique.UniqueWriter, "_read_appended", read_appended)
+        await kv.put("user/eve", "text before ")
+        return await read_appended(*arguments)
+
+    async with one_node(1) as node:
+        kv, read_appended = node.kv, unique.UniqueWriter._read_appended
+        await kv.put("user/ada", user("ada@x"))
+        await kv.view("user/").create_index("email", unique=True)
+        monkeypatch.setattr(unique.UniqueWriter, "_read_appended", hide_the_record)
+        monkeypatch.setattr(unique, "read_guards", change_the_record)
+
+        with pytest.raises(UniqueViolation):
+            await kv.append("user/eve", user("ada@x"))
 
 
 def test_a_failed_condition_outranks_a_taken_value(kv):

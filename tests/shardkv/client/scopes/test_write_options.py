@@ -110,7 +110,7 @@ class Trial:
         self.new = record(self.email, largest if case.is_large else 60)
         self.old = record(f"old {number}", 60)
         if case.method == "append":
-            self.old = self.new[:5]
+            self.old, self.new = b" " * 5, b" " * 5 + record(self.email, len(self.new) - 5)
         elif case.method == "add":
             self.old, self.new = b"5", b"7"
         elif case.method == "delete":

@@ -17,6 +17,7 @@ from labrpc.grpc import kv_pb2 as pb
 from shardkv import (
     Delete,
     InvalidArgument,
+    NotIndexable,
     PermissionDenied,
     Put,
     Range,
@@ -90,7 +91,11 @@ def over_http(route, build, **headers):
         answer = await ask_http(matrix, one, route, build(value), headers)
         if answer.status < 300:
             return None
-        kinds = {(409, "unique-violation"): UniqueViolation, (403, "not-allowed"): PermissionDenied}
+        kinds = {
+            (400, "bad-request"): NotIndexable,
+            (403, "not-allowed"): PermissionDenied,
+            (409, "unique-violation"): UniqueViolation,
+        }
         return kinds[answer.status, answer.problem], answer.json()["detail"]
 
     return write
@@ -111,7 +116,11 @@ def over_grpc(name, build):
         try:
             await ask_grpc(matrix, one, name, **build(value.encode()))
         except Refused as error:
-            kinds = {"ALREADY_EXISTS": UniqueViolation, "PERMISSION_DENIED": PermissionDenied}
+            kinds = {
+                "ALREADY_EXISTS": UniqueViolation,
+                "INVALID_ARGUMENT": NotIndexable,
+                "PERMISSION_DENIED": PermissionDenied,
+            }
             return kinds[error.code], str(error)
         return None
 
@@ -225,6 +234,25 @@ def test_only_a_user_with_the_whole_prefix_learns_whether_a_value_is_taken(name,
             assert await write(matrix, PART, '{"email":"free","n":1}') is None
             assert await write(matrix, PART, '{"email":null}') is None
         await matrix.native.clerk(PART).delete(NEW)
+
+    with_index(tmp_path, scenario)
+
+
+@pytest.mark.smoke("http put", "grpc fenced txn")
+@pytest.mark.parametrize("name", WRITES)
+def test_every_endpoint_rejects_a_misfit_for_every_user(name, tmp_path):
+    write, misfit = WRITES[name], '{"email":[]}'
+
+    async def scenario(matrix):
+        before = await index_rows(matrix)
+        for one in (WHOLE, OPS, OPS):
+            kind, text = await write(matrix, one, misfit)
+            assert kind is NotIndexable
+            assert f"cannot index '{NEW}', because its 'email' must be text" in text
+        kind, text = await write(matrix, PART, misfit)  # This user may not read the catalog.
+        assert kind is PermissionDenied and EXPLANATION in text
+        assert await matrix.ops.get_many(KEYS) == dict.fromkeys(KEYS)
+        assert await index_rows(matrix) == before
 
     with_index(tmp_path, scenario)
 
