@@ -56,23 +56,43 @@ async def at_level_8(groups):
 
 @pytest.mark.parametrize("groups", [1, 2])
 @in_virtual_time
-async def test_below_level_9_no_catalog_gets_definitions_and_an_old_index_is_kept(groups):
-    cluster, kv, upgrade = await at_level_8(groups)
+async def test_below_level_9_no_catalog_gets_definitions_and_an_old_index_is_kept(
+    groups, monkeypatch
+):
+    _, kv, upgrade = await at_level_8(groups)
     users = await with_old_index(kv)
     before = await rows_of(kv, CATALOG)
 
     await users.create_index("email", unique=True)
-    with pytest.raises(Unavailable, match="nothing was done"):
+    assert await rows_of(kv, CATALOG) == before
+    await users.create_index("plan")
+    with pytest.raises(Unavailable, match="nothing was done"), monkeypatch.context() as patch:
+        patch.setattr(builds, "DEFINITIONS_LEVEL", 0)  # The client overlooks the old node.
         await users.create_index("plan", timeout=3.0)
 
-    assert await rows_of(kv, CATALOG) == before
+    assert await defined(kv) == [False, False]
     assert await users.where(email="3@x").first() == ("u3", User("3@x"))
     with pytest.raises(UniqueViolation):
         await users.put("eve", User("3@x"))
     upgrade()
     await asyncio.sleep(10.0)
-    await cluster.client()[0].view("user/", User).create_index("email", unique=True)
-    assert await defined(kv) == [True]
+    await users.create_index("email", unique=True)
+    assert await defined(kv) == [False, True]
+
+
+@in_virtual_time
+async def test_an_old_index_is_not_used_for_a_default_that_a_later_record_relies_on():
+    async with one_node(1, 2) as node:
+        kv, users = node.kv, node.kv.view("user/", User)
+        await users.put("eve", User("eve@x"))
+        await create_old_index(kv, b"user/", "plan")
+        assert await users.where(plan="free").first() == ("eve", User("eve@x"))
+
+        await kv.put("user/ada", json.dumps({"email": "ada@x"}))
+
+        assert await users.where(plan="paid").first() is None
+        with pytest.raises(NoIndex, match=r'call create_index\("plan"\)'):
+            await users.where(plan="free").first()
 
 
 @pytest.mark.parametrize("groups", [1, 2])

@@ -130,9 +130,10 @@ class PrefixIndexes:
         refuse_in_transaction(self._client, "create_index")
         fields, is_unique = schema.index_fields(given), _check_flag(unique)
         names = tuple([field.name for field in fields])
-        definitions = tuple([field.definition for field in fields])
+        wanted = tuple([field.definition for field in fields])
         while True:
             copies = await self._read_copies()
+            definitions = () if await self._has_older_nodes() else wanted
             index = self._choose(copies.find(names, is_unique), schema, definitions)
             if index is None:
                 if len(copies.indexes) >= INDEXES_MAX:
@@ -160,19 +161,27 @@ class PrefixIndexes:
                 await self.finish_cleanups()
                 return
 
+    async def _has_older_nodes(self) -> bool:
+        """Return whether some node has indexes but no definitions. A new cluster has no level."""
+        get_view = self._client.engine.network.view
+        for is_refreshed in (False, True):
+            view = await get_view(is_refreshed, False)
+            if view is None or cluster_level(view.directory) != DEFINITIONS_LEVEL - 1:
+                return False
+        return True
+
     def _choose(
         self, found: Sequence[Index], schema: "Schema[Any]", definitions: tuple[Field, ...]
     ) -> Index | None:
         """Return the existing index that a view wants, or None if it must build one."""
-        view = self._client.engine.shared.view.view
-        can_define = view is None or cluster_level(view.directory) >= DEFINITIONS_LEVEL
         own = [index for index in found if index.definitions == definitions]
         # A view without a model leaves the index of a model as it is, or rebuilds it after a loss.
         others = [
             index
             for index in found
             if index.state not in (IndexState.BUILDING, IndexState.ENFORCED)
-            and (not schema.model_name if index.definitions else not can_define)
+            and index.definitions
+            and not (schema.model_name and definitions)
         ]
         return next(iter(own + others), None)
 
@@ -200,7 +209,8 @@ class PrefixIndexes:
             if index.state is IndexState.READY or await self._remove(copies, index):
                 raise
         else:
-            await self._advance(copies, index, state, schema.reader)
+            reader = schema.reader if index.definitions else b""
+            await self._advance(copies, index, state, reader)
 
     async def _compare_records(
         self, index: Index, schema: "Schema[Any]", fields: Sequence["ViewField"]

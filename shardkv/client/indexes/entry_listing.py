@@ -39,8 +39,8 @@ class EntryListing(RangeListing):
             if document is not None:
                 own[index.entry(key, document, _ANY_TAG)] = join_record(key, value)
         plan.unsent.extend(own)
-        if plan.objection:
-            plan.check_unsent(plan.objection)
+        for objection in plan.objections:
+            plan.check_unsent(objection)
         selection = select(plan.prefix, plan.start, plan.end)
         read = RangeRead(selection.scope, selection.bounds.start, selection.bounds.end)
         super().__init__(read, plan.reverse, limit, own)

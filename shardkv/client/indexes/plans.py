@@ -9,6 +9,7 @@ from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, Kind, term_for
 from shardkv.protocol.index_terms import (
     END,
     FALSE,
+    NULL,
     NUMBER,
     TEXT,
     TEXT_BYTES_MAX,
@@ -35,6 +36,13 @@ _INCOMPARABLE: Final[Mapping[Kind, str]] = {
     Kind.TIME: "a naive time with an aware one",
 }
 """The kinds that have terms of both `NUMBER` and `TEXT`, which Python cannot compare."""
+_UNUSABLE: Final[Mapping[IndexState, str]] = {
+    IndexState.BUILDING: "its index is still being built",
+    IndexState.ENFORCED: "its index is still being built",
+    IndexState.SUSPENDED: "its index must be rebuilt after a loss of writes",
+    IndexState.RECHECKING: "its index must be rebuilt after a loss of writes",
+    IndexState.READY: "its index was created for a model that reads these fields differently",
+}
 
 
 class Conditions(NamedTuple):
@@ -125,6 +133,7 @@ class Objection(NamedTuple):
     start: bytes
     end: bytes
     reason: str
+    error: type[InvalidArgument] = InvalidArgument
 
 
 class Plan(NamedTuple):
@@ -135,6 +144,8 @@ class Plan(NamedTuple):
         has_own_definitions: Whether the index defines them exactly as the view would.
         is_sorted: Whether the last of these was named by `order_by`.
         incomparable: The entries that Python could not compare with the bounds.
+        missing: In an index without definitions, the entries of records that may lack a field whose
+            default matches.
         cleared: The objections that have been looked for in vain.
         unsent: The entries of a transaction's own writes, which no listing shows.
     """
@@ -148,6 +159,7 @@ class Plan(NamedTuple):
     reverse: bool
     is_sorted: bool
     incomparable: Objection | None
+    missing: Sequence[Objection]
     cleared: set[Objection]
     unsent: list[bytes]
 
@@ -156,15 +168,15 @@ class Plan(NamedTuple):
         return {"start": self.start, "end": self.end, "reverse": self.reverse, "values": True}
 
     @property
-    def objection(self) -> Objection | None:
-        """The incomparable entries, unless the query's own listing starts with them."""
+    def objections(self) -> Sequence[Objection]:
+        """What to look for before the query, whose own listing may start with the incomparable."""
         found = self.incomparable
-        return found if found and found.start != self.start else None
+        return [*self.missing, found] if found and found.start != self.start else self.missing
 
     def check_unsent(self, objection: Objection) -> None:
         """Raise `InvalidArgument` if one of a transaction's own writes is in a range."""
         if any(objection.start <= entry < objection.end for entry in self.unsent):
-            raise InvalidArgument(objection.reason)
+            raise objection.error(objection.reason)
 
     def objections_to(self, entry: bytes) -> Sequence[Objection]:
         """Return the entries that Python would not put before or after a listed one.
@@ -224,9 +236,10 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
     own = tuple([field.definition for field in fields])
     head, start, end = index.head, b"", MISFIT
     objection: Objection | None = None
+    missing = []
     # An index without definitions is used only once its entries have been compared with ours.
     for field, definition in zip(fields, index.definitions or own, strict=False):
-        kind = definition.kind
+        kind, nulls = definition.kind, head + NULL
         if not field.has_the_terms_of(kind):
             return None
         if field.name in conditions.equal:
@@ -242,12 +255,20 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
             low, high = start, end
         if field.could_be_missed(definition, low, high):
             return None
+        if not index.definitions and any(
+            step.default != NULL and low <= step.default < high for step in definition.steps
+        ):
+            reason = (
+                f"cannot query {quoted(index.prefix)}, because its index does not know the default "
+                f"of {quoted(field.name)}; {_advice(index.fields, index.is_unique)}"
+            )
+            missing.append(Objection(nulls, _after(nulls), reason, NoIndex))
     first, last = (head + start, head + max(start, end)) if conditions.bounds else (None, None)
     if objection and objection.end == first and not conditions.reverse:
         first = objection.start  # The query meets such an entry first, which saves a listing.
     return Plan(
         index, fields, index.definitions[: len(own)] == own, head, first, last,
-        conditions.reverse, conditions.is_sorted, objection, set(), [],
+        conditions.reverse, conditions.is_sorted, objection, missing, set(), [],
     )  # fmt: skip
 
 
@@ -294,23 +315,21 @@ def _after(text: bytes) -> bytes:
 
 
 def _no_index(prefix: bytes, conditions: Conditions, unusable: Sequence[Index]) -> NoIndex:
-    fields = unusable[0].fields if unusable else [*conditions.fields]
-    arguments = [json.dumps(field, ensure_ascii=False) for field in fields]
-    view = "the view"
-    if not unusable:
-        reason = "it has no index for that"
-    elif unusable[0].state in (IndexState.SUSPENDED, IndexState.RECHECKING):
-        reason = "its index must be rebuilt after a loss of writes"
-    elif unusable[0].state is not IndexState.READY:
-        reason = "its index is still being built"
-    else:
-        reason = "its index was created for a model that reads these fields differently"
-        view = "a view with the current model"
-    if unusable and unusable[0].is_unique:
-        arguments.append("unique=True")
-    advice = f"call create_index({', '.join(arguments)}) on {view} first"
+    reason, advice = "it has no index for that", _advice([*conditions.fields], False)
+    if unusable:
+        index = unusable[0]
+        reason, advice = _UNUSABLE[index.state], _advice(index.fields, index.is_unique)
+        if index.state is IndexState.READY:
+            advice = f"use that model or, if this one is newer, {advice}"
     for path, _, last in [name.rpartition(".") for name in conditions.equal]:
         if path and last in _FOREIGN_OPERATORS and not unusable:
             advice = _unknown_operator(last)
     names = ", ".join(conditions.fields)
     return NoIndex(f"cannot query {quoted(prefix)} by {names}, because {reason}; {advice}")
+
+
+def _advice(fields: Sequence[str], is_unique: bool) -> str:
+    arguments = [json.dumps(field, ensure_ascii=False) for field in fields]
+    return (
+        f"call create_index({', '.join(arguments + ['unique=True'] * is_unique)}) on the view first"
+    )

@@ -159,7 +159,10 @@ class Query:
                 if all(each.holds(record) for each in self.conditions)
             ]
             ranks = {key: self._rank(records[key]) for key in matches}
-            expected = sorted(matches, key=ranks.get, reverse=self.is_descending)[: self.limit]
+            nulls = [key for key in matches if not ranks[key] and not self.is_descending]
+            # The order of the other records cannot change a result that has only nulls.
+            needed = nulls if self.limit and len(nulls) >= self.limit else matches
+            expected = sorted(needed, key=ranks.get, reverse=self.is_descending)[: self.limit]
         except TypeError as error:
             raise AssertionError(f"Python raises, but the query returned {found}") from error
         assert set(found) <= set(matches), f"returned too much: {found}, not {expected}"

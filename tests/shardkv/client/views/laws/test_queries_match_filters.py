@@ -67,7 +67,10 @@ class Run:
             yield
         except REFUSALS as error:
             note(f"refused: {error!r}")
-            assert not self.is_ordinary, "an ordinary step was refused"
+            # The older model's index requires a field that the newer one omits as its default.
+            is_omitted = self.models[-1].options.get("omit_defaults") and "present" in str(error)
+            is_expected = is_omitted and self.index and self.index.worker == 0
+            assert is_expected or not self.is_ordinary, "an ordinary step was refused"
 
     async def keys(self):
         return [row.key.decode().removeprefix(PREFIX) for row in await done(self.kv.list(PREFIX))]
