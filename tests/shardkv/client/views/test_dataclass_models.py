@@ -302,7 +302,6 @@ Suit = StrEnum("Suit", "CLUBS HEARTS")
         (Literal[Suit.HEARTS], '"hearts"', Suit.HEARTS),
         (tuple[bytes, Cat | Dog], '["+/8=",{"name":"a","kind":"cat"}]', (b"\xfb\xff", Cat("a"))),
     ],
-    ids=str,
 )
 def test_pydantic_reads_the_records_of_0_9_0_whose_types_msgspec_lacks(hint, stored, value):
     """This is the step in docs/upgrading.md."""
@@ -345,7 +344,6 @@ def test_a_subclass_of_datetime_reads_an_offset_with_seconds():
         (Callable[[], int] | None, int),
         (Options, {"since": date.min, "other": 1}),
     ],
-    ids=str,
 )
 def test_a_wrong_value_is_refused_with_the_name_of_its_field(hint, value):
     model = holder(hint)

@@ -59,7 +59,6 @@ def keys(query):
         (UUID, [UUID(int=9), UUID(int=10), UUID(int=16)]),
         (pydantic.RootModel[int], [1, pydantic.RootModel[int](2), 10]),
     ],
-    ids=str,
 )
 def test_values_are_compared_as_in_python(kv, hint, values):
     view = indexed(kv, hint, values)
@@ -79,7 +78,6 @@ def test_values_are_compared_as_in_python(kv, hint, values):
         (Annotated[int, PlainSerializer(str)], [9, 10]),
         (Annotated[UUID, PlainSerializer(lambda each: each.hex)], [UUID(int=1), UUID(int=2)]),
     ],
-    ids=str,
 )
 def test_a_field_that_is_not_stored_in_order_supports_only_equality(kv, hint, values):
     view = indexed(kv, hint, values)
@@ -106,7 +104,6 @@ def test_a_field_that_is_not_stored_in_order_supports_only_equality(kv, hint, va
         (Any, {"value__gte": 1, "value__lt": "a"}),
         (Annotated[datetime, PlainSerializer(lambda each: f"{each:%Y-%m-%d}")], {"value": NOON}),
     ],
-    ids=str,
 )
 def test_a_condition_that_the_field_cannot_hold_is_refused(kv, hint, condition):
     with pytest.raises(InvalidArgument, match="'value'"):
