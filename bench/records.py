@@ -14,14 +14,20 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 from typing import Any, Final
+
+import msgspec
+import pydantic
 
 import shardkv
 from bench.cluster import Running, cluster
 from bench.measuring import median, save
 from bench.ranges import Call, cpu_per_call, cpu_seconds
+from shardkv.client.views.codecs import model_codec
 
 STORED: Final = 20_000
 """The records that each queried view holds."""
@@ -107,6 +113,50 @@ def cpu_per_record(running: Running | None, loads: dict[str, Any], rounds: int) 
             before = cpu_seconds(pids)
             load(new)
             found[kind].append({"cpu_us": (cpu_seconds(pids) - before) / BULK * 1e6})
+    return found
+
+
+@dataclass
+class User:
+    email: str
+    team: str
+    age: int
+    name: str
+
+
+class PydanticUser(pydantic.BaseModel):
+    email: str
+    team: str
+    age: int
+    name: str
+
+
+class StructUser(msgspec.Struct):
+    email: str
+    team: str
+    age: int
+    name: str
+
+
+def measure_checks(rounds: int) -> dict[str, float]:
+    """Return how much longer a bulk load takes because each write is read back and compared."""
+    found = {}
+    models = {"dataclass": User, "pydantic": PydanticUser, "msgspec": StructUser}
+    for library, model in models.items():
+        codec = model_codec(model)
+        unchecked = SimpleNamespace(dumps=codec.encode, loads=codec.loads)
+        ratios = []
+        with opened(0) as (kv, _):
+            views: list[Any] = [kv.view("checked/", model), kv.view("unchecked/", unchecked)]
+            for round_ in range(3 * rounds):
+                new = {key: model(**each) for key, each in records(round_ * BULK, BULK).items()}
+                seconds = []
+                for view in views:
+                    before = cpu_seconds(())
+                    view.put_many(new)
+                    seconds.append(cpu_seconds(()) - before)
+                ratios.append(seconds[0] / seconds[1])
+        found[library] = median(ratios)
     return found
 
 
@@ -237,6 +287,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     ]:
         for call, rounds in calls.items():
             print(f"{label:9} {call:17} {median(one['cpu_us'] for one in rounds):8.1f} µs")
+    checks = measure_checks(options.rounds)
+    print(*[f"check of {library}: {each:.2f}" for library, each in checks.items()], sep="\n")
     builds = [measure_build(groups, options.records) for groups in options.build_groups]
     for build in builds:
         print(*[f"{key}={value:.1f}" for key, value in build.items()])
@@ -246,6 +298,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         options,
         costs=costs,
         sqlite=sqlite,
+        checks=checks,
         builds=builds,
         sqlite_build_seconds=sqlite_seconds,
     )

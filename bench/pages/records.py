@@ -31,6 +31,11 @@ def records(found: Found) -> Section:
         for name, (title, base) in CALLS.items()
     ]
     yield table(("Call", *columns), lines)
+    checks = ", ".join([f"{each:.2f} for {library}" for library, each in found["checks"].items()])
+    yield (
+        "A view reads back each record before it writes it. Compared with a codec that only "
+        f"encodes, an embedded `put_many` of records with four fields costs {checks}.\n"
+    )
     builds = found["builds"]
     yield (
         f"Each build below indexes {builds[0]['records']:,} records while another thread makes "

@@ -44,12 +44,15 @@ async def verify_records(
     timeout: float | None,
 ) -> None:
     """Raise `NotIndexable` unless all records have the terms of their decoded forms (A3)."""
+    # Without validators, a record that fits the model's own definitions reads as they say.
+    own = tuple([field.definition for field in fields])
+    is_decided = not schema.reader and index.definitions == own
     async for key, _, value in list_rows(client, index.prefix, timeout, values=True):
         if form_of(key) or value is None:
             continue
         if (reason := index.rejection_of(value, document := parse(value))) is not None:
             raise NotIndexable(key, reason, is_stored=True)
-        if document is None:
+        if document is None or is_decided:
             continue
         try:
             record = schema.decode(key, value)

@@ -120,11 +120,14 @@ class ModelCodec(ABC):
         variants = [each for shape in self._classes.values() for each in self.variants(shape)]
         return UnknownMembers({each.cls: each.members for each in variants if each.members})
 
+    def _are_equal(self, value: Any, read: Any) -> object:
+        return value == read
+
     def _check(self, value: Any, data: bytes) -> Any:
         """Return what a read of the data gives. Raise an error unless that equals the value."""
         read = self.loads(data)
         try:
-            is_equal = self._can_use_eq and value == read
+            is_equal = self._can_use_eq and self._are_equal(value, read)
         except ValueError:  # The comparison of a NumPy array has no truth value.
             is_equal = False
         if not is_equal:
@@ -145,6 +148,11 @@ def unless_rejected(function: Callable[[], Any]) -> Any:
 def _describe(code: Any) -> str:
     name = code if isinstance(code, str) else getattr(code, "__qualname__", type(code).__name__)
     return f"{name}{getattr(getattr(code, '__code__', None), 'co_names', ())}"
+
+
+def enum_hook(cls: Any) -> object:
+    """Return the method with which an enum reads other values than its own, if it has one."""
+    return None if cls._missing_.__module__ == "enum" else cls._missing_
 
 
 def reachable(

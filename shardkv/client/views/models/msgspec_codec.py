@@ -19,6 +19,7 @@ from shardkv.client.views.models.base import (
     Member,
     ModelCodec,
     Variant,
+    enum_hook,
     reachable,
     unusable_model,
 )
@@ -50,7 +51,7 @@ class MsgspecCodec(ModelCodec):
             is_helpful = isinstance(error, TypeError) and dataclasses.is_dataclass(model)
             raise unusable_model(model, f"{error}{advice * is_helpful}") from error
         nodes = [node for node in _nodes(shape) if hasattr(node, "fields")]
-        hooks = [node.cls.__post_init__ for node in nodes if hasattr(node.cls, "__post_init__")]
+        hooks = [hook for node in _nodes(shape) if (hook := _hook(node))]
         classes = {get_origin(node.cls) or node.cls: node for node in nodes}
         super().__init__(shape, classes, hooks)
         self._encode = msgspec.json.Encoder(enc_hook=_to_json).encode
@@ -117,6 +118,15 @@ def _member(owner: Any, field: inspect.Field) -> Member:
     else:  # It is `UNSET`, or optional in a `TypedDict`.
         default, may_be_omitted = None, True
     return Member(field.name, field.encode_name, field.type, default, may_be_omitted)
+
+
+def _hook(node: Any) -> object:
+    """Return the program's own code that reads a type, if there is any."""
+    if isinstance(node, inspect.CustomType):
+        return node.cls
+    if isinstance(node, inspect.EnumType):
+        return enum_hook(node.cls)
+    return getattr(getattr(node, "cls", None), "__post_init__", None)
 
 
 def _nodes(shape: Any) -> list[Any]:

@@ -21,6 +21,7 @@ from shardkv.client.views.models.base import (
     Member,
     ModelCodec,
     Variant,
+    enum_hook,
     reachable,
     unusable_model,
 )
@@ -61,10 +62,11 @@ class PydanticCodec(ModelCodec):
     def __init__(self, model: Any) -> None:
         try:
             _rebuild(get_origin(model) or model)
-            self._adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(model)
+            adapter: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(model)
         except (NameError, TypeError) as error:
             raise unusable_model(model, error) from error
-        schema = self._adapter.core_schema
+        self._serializer, self._validator = adapter.serializer, adapter.validator
+        schema = adapter.core_schema
         nodes = _nodes(schema, {})
         self._definitions = {node["ref"]: node for node in nodes if type(node.get("ref")) is str}
         classes = {
@@ -73,10 +75,16 @@ class PydanticCodec(ModelCodec):
         super().__init__(_Shape(schema), classes, [each for node in nodes for each in _code(node)])
 
     def encode(self, value: Any) -> bytes:
-        return self._adapter.dump_json(value, **_WRITE_OPTIONS)
+        return self._serializer.to_json(value, **_WRITE_OPTIONS)
 
     def loads(self, data: bytes) -> Any:
-        return self._adapter.validate_json(data, **_READ_OPTIONS)
+        return self._validator.validate_json(data, **_READ_OPTIONS)
+
+    def _are_equal(self, value: Any, read: Any) -> object:
+        """A model's `==` is written in Python, and would add a tenth to a bulk load."""
+        if type(value) is not type(read) or not hasattr(value, "__pydantic_extra__"):
+            return value == read
+        return vars(value) == vars(read) and value.__pydantic_extra__ == read.__pydantic_extra__
 
     def variants(self, shape: _Shape) -> Iterator[Variant]:
         schema = shape.schema
@@ -241,4 +249,11 @@ def _code(node: Any) -> list[object]:
     """Return the functions and options of a node that can change a value while it is read."""
     options = {key.removeprefix("str_") for key, is_set in node.get("config", {}).items() if is_set}
     found: list[object] = [name for name in _NORMALIZING if node.get(name) or name in options]
-    return [*found, *_hooks(node), *filter(callable, [node.get("function")])]
+    found += [node["type"]] if node["type"] in _OPAQUE else []
+    return [
+        *found,
+        *_hooks(node),
+        *filter(
+            callable, [node.get("function"), node["type"] == "enum" and enum_hook(node["cls"])]
+        ),
+    ]

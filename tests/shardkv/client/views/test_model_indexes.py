@@ -319,6 +319,23 @@ def test_a_record_whose_value_a_shard_cannot_know_must_be_rewritten(kv, model):
         kv.put("user/b", old)
 
 
+class Lenient(Enum):
+    RED = "red"
+
+    @classmethod
+    def _missing_(cls, value):
+        return cls(value.lower())
+
+
+@pytest.mark.parametrize("decorate", [lambda cls: cls, pydantic.dataclasses.dataclass])
+@pytest.mark.parametrize(("hint", "stored"), [(Lenient, "RED"), (Path, "a//b")])
+def test_a_build_finds_a_value_in_another_spelling(kv, decorate, hint, stored):
+    kv.view("record/")["a"] = {"value": stored}
+    model = decorate(make_dataclass("Record", [("value", hint)]))
+    with pytest.raises(NotIndexable, match="'record/a'"):
+        kv.view("record/", model).create_index("value")
+
+
 def test_a_new_validator_is_checked_against_the_records(kv):
     class Lowered(BaseModel):
         email: Annotated[str, AfterValidator(str.lower)]
