@@ -6,8 +6,9 @@
   (`views/fields.py`). Shards reject a write whose term they cannot derive by it.
 - **A2.** A write through a model reads back equal (`views/comparison.py`), so its stored terms are
   those of its decoded form, whatever validators the model has.
-- **A3.** A build compares the two for every older record. The catalog then lists the model's
-  validators as a *reader*. A model with other validators repeats the comparison.
+- **A3.** A build stops at an older record that A1 would reject. If the model has validators, it
+  also compares both terms of every record, and the catalog then lists the validators as a
+  *reader*. A model with other validators repeats the comparison.
 - **A4.** A query uses an index with other definitions only if it cannot miss a record (`plans.py`),
   and checks each record that it returns unless the definitions alone decide how it reads.
 - **A5.** A query raises if the index has entries that Python could not compare with its bounds, or
@@ -44,15 +45,12 @@ async def verify_records(
     timeout: float | None,
 ) -> None:
     """Raise `NotIndexable` unless all records have the terms of their decoded forms (A3)."""
-    # Without validators, a record that fits the model's own definitions reads as they say.
-    own = tuple([field.definition for field in fields])
-    is_decided = not schema.reader and index.definitions == own
     async for key, _, value in list_rows(client, index.prefix, timeout, values=True):
         if form_of(key) or value is None:
             continue
         if (reason := index.rejection_of(value, document := parse(value))) is not None:
             raise NotIndexable(key, reason, is_stored=True)
-        if document is None or is_decided:
+        if document is None:
             continue
         try:
             record = schema.decode(key, value)

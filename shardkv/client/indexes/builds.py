@@ -10,7 +10,8 @@ therefore agree unless a shard has lost data, and any number of clients may work
 3. `ready`: queries may use the index. Any other with the same fields is dropped, since it was built
    for another model. Until then, that one serves queries and keeps values unique.
 
-Before it leaves `building`, the client compares the records with its model (`agreement.py`).
+The steps stop at a record that does not fit the definitions. If the model has validators, the
+client also compares all records with it before the index leaves `building` (`agreement.py`).
 
 A loss of writes restarts a unique index as `suspended`, and `rechecking` follows. These states are
 like the first two, but never let a duplicate in, even if the build finds one.
@@ -150,13 +151,17 @@ class PrefixIndexes:
                     await self._compare_records(index, schema, fields)
                 await self._verify(copies, index)
             elif index.state is IndexState.BUILDING:
-                await self._run_steps(index.id)
                 state = IndexState.ENFORCED if is_unique else IndexState.READY  # U5
-                await self._verify_records(copies, index, state, schema, fields)
+                reader = schema.reader if index.definitions else b""
+                if not await self._run_steps(index.id):
+                    await self._verify_records(copies, index, schema, fields)  # to name the misfit
+                elif not reader or await self._verify_records(copies, index, schema, fields):
+                    await self._advance(copies, index, state, reader)
             elif index.state is IndexState.ENFORCED:
                 await self._verify(copies, index)
             elif index.definitions and not index.has_reader(schema.reader):
-                await self._verify_records(copies, index, index.state, schema, fields)
+                await self._compare_records(index, schema, fields)
+                await self._advance(copies, index, index.state, schema.reader)
             else:
                 await self.finish_cleanups()
                 return
@@ -195,22 +200,16 @@ class PrefixIndexes:
         return existed
 
     async def _verify_records(
-        self,
-        copies: _Copies,
-        index: Index,
-        state: IndexState,
-        schema: "Schema[Any]",
-        fields: Sequence["ViewField"],
-    ) -> None:
-        """Add the view to an index's readers, or raise `NotIndexable` and give up its build."""
+        self, copies: _Copies, index: Index, schema: "Schema[Any]", fields: Sequence["ViewField"]
+    ) -> bool:
+        """Return whether a build can continue, or give it up and raise `NotIndexable`."""
         try:
             await self._compare_records(index, schema, fields)
         except NotIndexable:
-            if index.state is IndexState.READY or await self._remove(copies, index):
+            if await self._remove(copies, index):
                 raise
-        else:
-            reader = schema.reader if index.definitions else b""
-            await self._advance(copies, index, state, reader)
+            return False
+        return True
 
     async def _compare_records(
         self, index: Index, schema: "Schema[Any]", fields: Sequence["ViewField"]
@@ -330,25 +329,28 @@ class PrefixIndexes:
             await self._run_steps(id_)
         return len(unfinished)
 
-    async def _run_steps(self, id_: bytes) -> None:
-        """Return once no shard has work left for an index."""
+    async def _run_steps(self, id_: bytes) -> bool:
+        """Return True once no shard has work left for an index, or False if one has a misfit."""
         shards = [*await catalog_keys(self._client, self._prefix, self._timeout)]
         with prioritized(BULK):
             for begin in range(0, len(shards), CONCURRENT_SHARDS):
                 wave = shards[begin : begin + CONCURRENT_SHARDS]
-                done = await gather_all([self._step(shard, id_, FIRST_STEP_KEYS) for shard in wave])
-                for shard, is_done in zip(wave, done, strict=True):
-                    while not is_done:
-                        is_done = await self._step(shard, id_, INDEX_STEP_KEYS_MAX)
+                first = await gather_all([self._step(each, id_, FIRST_STEP_KEYS) for each in wave])
+                for shard, (examined, is_done) in zip(wave, first, strict=True):
+                    while examined and not is_done:
+                        examined, is_done = await self._step(shard, id_, INDEX_STEP_KEYS_MAX)
+                    if not is_done:
+                        return False
+        return True
 
-    async def _step(self, shard: ShardId, id_: bytes, keys_max: int) -> bool:
-        """Run one step, and return whether the shard has finished."""
+    async def _step(self, shard: ShardId, id_: bytes, keys_max: int) -> tuple[int, int]:
+        """Run one step, and return the rows examined and whether the shard has finished."""
         command = IndexStep(shard, self._prefix, id_, keys_max)
         examined, is_done = (await self._client.run_index_step(command, self._timeout)).details
         if examined:
             self._examined += examined
             self._progress(self._examined)
-        return bool(is_done)
+        return examined, is_done
 
 
 def _check_flag(unique: object) -> bool:

@@ -16,7 +16,7 @@ from typing import Final
 from raft.disk.range_heads import RangeHead, heads
 from raft.ports import Rows
 from shardkv.errors import InvalidArgument
-from shardkv.group.statemachine.indexes import KeyWrite
+from shardkv.group.statemachine.indexes import KeyWrite, first_unfit
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
     DATA_KEY_BYTES,
@@ -34,6 +34,7 @@ from shardkv.protocol.indexes import (
     PROGRESS,
     REVERSE,
     Index,
+    IndexState,
     decode_catalog,
     head_of_guard,
     prefix_of,
@@ -123,7 +124,8 @@ def after_writes(
 def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) -> Answer:
     """Do the next piece of an index's build or cleanup.
 
-    The result's details are the number of rows examined, and 1 if the shard has finished.
+    The result's details are the number of rows examined, and 1 if the shard has finished. Both are
+    0 if a new index has met a misfit, which its build never passes.
     """
     if machine.level < FORMAT:
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
@@ -142,7 +144,10 @@ def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) 
     if index is None:
         examined, resume = _clean_up(held, rows, head, cursor, command.keys_max)
     else:
-        examined, resume = _build(held, rows, index, cursor, command.keys_max)
+        found, resume = _next_rows(held, rows, index.prefix, cursor, command.keys_max)
+        examined, has_misfits = len(found.rows), _add_entries(held, rows, index, found)
+        if has_misfits and index.definitions and index.state is IndexState.BUILDING:
+            return Answer(Code.OK, (0, 0))
     if resume is None:
         rows.delete(progress_key)
     elif examined:
@@ -152,14 +157,15 @@ def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) 
     return Answer(Code.OK, (examined, int(resume is None)))
 
 
-def _build(
-    held: HeldShard, rows: Rows, index: Index, cursor: bytes, keys_max: int
-) -> tuple[int, bytes | None]:
-    found, resume = _next_rows(held, rows, index.prefix, cursor, keys_max)
+def _add_entries(held: HeldShard, rows: Rows, index: Index, found: RangeHead) -> bool:
+    """Write the entries of some rows, and return whether one of them is a misfit."""
+    has_misfits = False
     for key, row in found.rows:
         if index in held.indexes.covering(key):
-            held.indexes.add(rows, [index], key, row)
-    return len(found.rows), resume
+            entries = held.indexes.add(rows, [index], key, row)
+            if first_unfit([index], entries, row[ROW_OVERHEAD_BYTES:]) is not None:
+                has_misfits = True
+    return has_misfits
 
 
 def _clean_up(

@@ -69,6 +69,14 @@ class KeyWrite(Protocol):
     def value(self) -> bytes: ...
 
 
+def first_unfit(indexes: Sequence[Index], entries: Sequence[bytes], value: bytes) -> Index | None:
+    """Return one of some indexes that cannot hold a value, given its entries in them (I9)."""
+    for index, entry in zip(indexes, entries, strict=False):
+        if MISFIT in entry and has_misfit(index.terms_in(entry)):
+            return index
+    return indexes[0] if not entries and starts_like_an_object(value) else None
+
+
 class ShardIndexes:
     """The catalogs of one shard copy. The in-memory state mirrors the rows while it is served.
 
@@ -193,16 +201,12 @@ class ShardIndexes:
         """Return an index that cannot hold a value."""
         if not (indexes := self.covering(key)):
             return None
-        if not (entries := self.entries(indexes, key, value)):
-            return indexes[0] if starts_like_an_object(value) else None
+        entries = self.entries(indexes, key, value)
         if self._checked_bytes > CHECKED_BYTES_MAX:
             self._checked, self._checked_bytes = {}, 0
         self._checked[key] = value, indexes, entries
-        self._checked_bytes += len(value) + sum(map(len, entries))
-        for index, entry in zip(indexes, entries, strict=True):
-            if MISFIT in entry and has_misfit(index.terms_in(entry)):
-                return index
-        return None
+        self._checked_bytes += len(key) + len(value) + sum(map(len, entries))
+        return first_unfit(indexes, entries, value)
 
     def check(
         self, rows: Reader, key: bytes, value: bytes, verified: Sequence[bytes], level: int
