@@ -33,8 +33,8 @@ def records(found: Found) -> Section:
     yield table(("Call", *columns), lines)
     checks = ", ".join([f"{each:.2f} for {library}" for library, each in found["checks"].items()])
     yield (
-        "A view reads back each record before it writes it. Compared with a codec that only "
-        f"encodes, an embedded `put_many` of records with four fields costs {checks}.\n"
+        "A view reads back each record before it writes it. The cost of an embedded `put_many` of "
+        f"records with four fields, as a ratio to a codec that only encodes, is {checks}.\n"
     )
     builds = found["builds"]
     yield (
