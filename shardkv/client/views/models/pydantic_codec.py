@@ -43,7 +43,13 @@ _CLASSES: Final[Mapping[str, type]] = {
     "decimal": Decimal,
 }
 _OPAQUE: Final = ("json", "url", "multi-host-url", "function-plain", "is-instance")
-_NORMALIZING: Final = ("to_lower", "to_upper", "strip_whitespace", "coerce_numbers_to_str")
+_NORMALIZING: Final = (
+    "to_lower",
+    "to_upper",
+    "strip_whitespace",
+    "coerce_numbers_to_str",
+    "ser_json_temporal",
+)
 
 
 class _Shape(NamedTuple):

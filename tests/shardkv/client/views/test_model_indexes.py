@@ -336,6 +336,20 @@ def test_a_build_finds_a_value_in_another_spelling(kv, decorate, hint, stored):
         kv.view("record/", model).create_index("value")
 
 
+@pytest.mark.skipif(pydantic.VERSION.startswith("2.11."), reason="the option is newer")
+def test_a_build_finds_a_time_that_the_model_now_stores_as_a_number(kv):
+    class Event(BaseModel, ser_json_temporal="seconds"):
+        at: datetime
+
+    events = kv.view("event/", Event)
+    kv.view("event/")["a"] = {"at": NOON.isoformat()}
+    with pytest.raises(NotIndexable, match="'event/a'"):
+        events.create_index("at")
+    events.modify("a", lambda event: event)
+    events.create_index("at")
+    assert keys(events.where(at=NOON.astimezone(EAST))) == "a"
+
+
 def test_a_new_validator_is_checked_against_the_records(kv):
     class Lowered(BaseModel):
         email: Annotated[str, AfterValidator(str.lower)]
