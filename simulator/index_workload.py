@@ -69,7 +69,7 @@ KINDS: Final = {
 }  # fmt: skip
 """The relative frequency of each operation."""
 MISFITS: Final[tuple[dict[str, object], ...]] = ({"age": "old"}, {"email": ["a@x"]}, {"team": 7})
-"""Members that no model can read. Of these, an index for plain JSON rejects only the list."""
+"""Invalid members for every model. An index for plain JSON rejects only the list."""
 TIMEOUT_SECONDS: Final = 3.0
 CRASH_RATE: Final = 0.02
 BUILDER_CRASH_RATE: Final = 0.1

@@ -12,7 +12,8 @@
 - **A4.** A query uses an index with other definitions only if it cannot miss a record (`plans.py`),
   and checks each record that it returns unless the definitions alone decide how it reads.
 - **A5.** A query raises if the index has entries that Python could not compare with its bounds, or
-  whose order depends on a hash.
+  whose order depends on a hash. A separate listing checks this, outside any transaction. It may
+  miss a concurrent write, but the records that the query does return are still comparable.
 
 A shard cannot run a validator. If another program later writes a value of the right kind that a
 validator changes, A4 reports the record under its stored value, but a query misses it under the

@@ -146,7 +146,7 @@ class Plan(NamedTuple):
         incomparable: The entries that Python could not compare with the bounds.
         missing: In an index without definitions, the entries of records that may lack a field whose
             default matches.
-        cleared: The objections that have been looked for in vain.
+        cleared: The objections whose ranges have already been found empty.
         unsent: The entries of a transaction's own writes, which no listing shows.
     """
 
@@ -169,7 +169,7 @@ class Plan(NamedTuple):
 
     @property
     def objections(self) -> Sequence[Objection]:
-        """What to look for before the query, whose own listing may start with the incomparable."""
+        """The ranges to check before the query, except one that its own listing starts with."""
         found = self.incomparable
         return [*self.missing, found] if found and found.start != self.start else self.missing
 
@@ -179,7 +179,7 @@ class Plan(NamedTuple):
             raise objection.error(objection.reason)
 
     def objections_to(self, entry: bytes) -> Sequence[Objection]:
-        """Return the entries that Python would not put before or after a listed one.
+        """Return the ranges that must be empty for a listed entry to be in Python's order.
 
         Raises:
             InvalidArgument: The entry is incomparable.

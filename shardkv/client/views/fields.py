@@ -1,4 +1,4 @@
-"""A field as a view reads it, and the definition with which an index reads it alike.
+"""Resolves a field of a view's model, and derives the index definition that matches it.
 
 This performs no I/O. `shardkv/client/indexes/agreement.py` states the invariant.
 """
@@ -53,7 +53,7 @@ class ViewField:
         return kind is self.values.kind or (self.values.kind is Kind.ANY and kind not in TIMES)
 
     def could_be_missed(self, theirs: Field, low: bytes, high: bytes) -> bool:
-        """Return whether an index could have a record elsewhere that reads as in a range of terms.
+        """Return whether a record could match a range of terms but be indexed outside it.
 
         That needs a record that lacks a member, which the index accepts and the view can read.
         """
