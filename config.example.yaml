@@ -136,9 +136,9 @@ node: n1
 # (older name: keep_writes; SHARDKV_KEEP_WRITES, --keep-writes)
 #hinted_handoff_prefixes: []
 
-# number of replicas that must confirm a write with consistency all, even if fewer are responsive; 0
-# waits only for the responsive ones. The value of the group's leader applies, so use the same value
-# on all nodes
+# number of replicas that suffice for a write with consistency all while the others are
+# unresponsive; 0 requires every replica. The value of the group's leader applies, so use the same
+# value on all nodes
 # (integer, 0 to 9; SHARDKV_WRITE_QUORUM, --write-quorum)
 #write_quorum: 0
 

@@ -3,7 +3,7 @@
 `Consistency` describes the levels. The names from quorum-based stores are accepted as aliases for
 the level with the same guarantee: `one` is stale, and `quorum` and `all` are linearizable. With
 hinted handoff (`shardkv/node/hinted_handoff/`), `one` also returns the hinted writes on the
-client's node. A write with `all` also waits for every responsive voter
+client's node. A write with `all` also waits for every voter
 (`shardkv/group/server/replica_waits.py`).
 
 `docs/data-model.md` explains which level to choose. `raft/core/reads.py` and

@@ -175,7 +175,7 @@ class ValueTooLong(InvalidArgument):
 
     def __init__(self, length: int) -> None:
         super().__init__(
-            "cannot append to a file; rewrite it with kv.files.open()"
+            "cannot append to a file or a Redis collection; use kv.files or a Redis client"
             if length == INTEGER_MAX
             else f"value must be at most {VALUE_BYTES_MAX} bytes, not {length}; store larger data "
             "as a file with kv.files, `shardkv files` or the HTTP /files/ endpoint"

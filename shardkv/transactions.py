@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import NamedTuple, TypeAlias
 
-from shardkv.types import BatchOperation, Keep
+from shardkv.types import KEEP, BatchOperation, Keep
 
 
 class Version(NamedTuple):
@@ -74,14 +74,14 @@ class Add(NamedTuple):
         key: The key to change. A missing key counts as 0.
         number: The amount to add, which may be negative.
         if_version: Fail unless the key has this version. 0 means that it must not exist.
-        ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
-            leaves it unchanged.
+        ttl: The key's new TTL, in seconds or as a `timedelta`. By default the key keeps its TTL.
+            None removes it.
     """
 
     key: bytes | str
     number: int = 1
     if_version: int | None = None
-    ttl: float | timedelta | Keep | None = None
+    ttl: float | timedelta | Keep | None = KEEP
 
 
 TxnCheck: TypeAlias = Version | Value | AtLeast | Range

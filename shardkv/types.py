@@ -206,14 +206,14 @@ class Append(NamedTuple):
         key: The key to write. A missing key counts as empty.
         value: The data to append.
         if_version: Fail unless the key has this version. 0 means that it must not exist.
-        ttl: The key's new TTL, in seconds or as a `timedelta`. None removes the TTL, and `KEEP`
-            leaves it unchanged.
+        ttl: The key's new TTL, in seconds or as a `timedelta`. By default the key keeps its TTL.
+            None removes it.
     """
 
     key: bytes | str
     value: bytes | str
     if_version: int | None = None
-    ttl: float | timedelta | Keep | None = None
+    ttl: float | timedelta | Keep | None = KEEP
 
 
 class Delete(NamedTuple):

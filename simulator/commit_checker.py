@@ -16,6 +16,7 @@ from typing import Final
 from shardkv.group.statemachine import execution
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.files import is_head
+from shardkv.protocol.redis_segments import MARK
 from shardkv.types import Answer, Code
 
 State = tuple[bytes | None, int]
@@ -79,9 +80,15 @@ def expected_result(
         else:
             values[write.key] = _value_after(write, old)
             is_too_long = old is not None and len(values[write.key] or b"") > _value_limit()
-            if write.op is Op.APPEND and (is_too_long or is_head(old)):
+            if write.op is Op.APPEND and (is_too_long or _would_damage(write, old)):
                 return Code.VALUE_TOO_LONG, values
     return Code.OK, values
+
+
+def _would_damage(append: BatchWrite, old: bytes | None) -> bool:
+    """Return whether the key holds a file, or a Redis collection that the writer has not read."""
+    is_blind = bool(append.value) and append.if_version is None
+    return is_head(old) or (is_blind and old is not None and old.startswith(MARK))
 
 
 def _value_limit() -> int:

@@ -33,15 +33,19 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.group.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
+from shardkv.group.statemachine.execution import SAFE_APPEND_LEVEL
 from shardkv.group.statemachine.rows import end_of_rows, generation_prefix
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import ShardCommand
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
+    Batch,
     Command,
     Commit,
     ExpireKeys,
     Finish,
+    Mutation,
+    Op,
     Prepare,
     RenewTtls,
     TransactionId,
@@ -242,10 +246,29 @@ class TtlMachine(WatchedMachine):
     def apply(self, index: Index, command: bytes | Command, rows: Rows) -> Answer:
         place = (index, self._at + 1 if index == self._entry else 0)
         self._first, self._timestamp = self.checker.is_first(self.gid, place), None
+        appended: dict[tuple[ShardId, bytes], int] = {}
         with suppress(InvalidArgument):  # the machine rejects such a command
             decoded = self._decode(command) if isinstance(command, bytes) else command
             self._timestamp = decoded if isinstance(decoded, WithShardTimes) else None
-        return super().apply(index, command, rows)
+            if self._first and self.level >= SAFE_APPEND_LEVEL:
+                appended = self._only_appended(decoded, rows)
+        answer = super().apply(index, command, rows)
+        for (shard, key), old in appended.items():
+            self.checker.keep_ttl(shard, key, old, _version(rows, self.shards[shard], key))
+        return answer
+
+    def _only_appended(self, command: Command, rows: Rows) -> dict[tuple[ShardId, bytes], int]:
+        """Return the versions of the keys to which a plain command does nothing but append."""
+        if not isinstance(command, Mutation | Batch) or command.shard >= self.nshards:
+            return {}
+        writes = command.writes if isinstance(command, Batch) else (command,)
+        replaced = [write.key for write in writes if write.op is not Op.APPEND]
+        held = self.shards[command.shard]
+        return {
+            (held.id, write.key): _version(rows, held, write.key)
+            for write in writes
+            if held.ttls.has_clock and write.key not in replaced
+        }
 
     def _apply_to_shard(self, held: HeldShard, command: ShardCommand, rows: Rows) -> Answer:
         match command:
@@ -272,13 +295,13 @@ class TtlMachine(WatchedMachine):
         before = [rows.get(held.prefix + b"l" + write.key) for held, write in writes]
         versions = [_version(rows, held, write.key) for held, write in writes]
         answer = super()._apply_to_shard(home, command, rows)
-        if self._first and self._timestamp is not None and answer.code is Code.OK:
+        if self._first and answer.code is Code.OK:
             for (held, write), life, old in zip(writes, before, versions, strict=True):
                 if rows.get(held.prefix + b"l" + write.key) != life:  # otherwise it was a duplicate
                     version = _version(rows, held, write.key)
                     if write.ttl_ms == KEEP_TTL_MS:
                         self.checker.keep_ttl(held.id, write.key, old, version)
-                    else:
+                    elif self._timestamp is not None:
                         self.checker.set_ttl(
                             held.id, write.key, version, write.ttl_ms, self._timestamp
                         )

@@ -1,7 +1,7 @@
 """Options, argument parsing and row formats shared by several commands.
 
 Read commands have `--consistency` and `--max-age`. Write commands also accept `--consistency`:
-`all` waits for every responsive replica, and `one` lets `put` and `delete` use hinted handoff.
+`all` waits for every replica, and `one` lets `put` and `delete` use hinted handoff.
 """
 
 import os
@@ -165,7 +165,7 @@ READS_HELP: Final = (
 )
 WRITES_HELP: Final = (
     "By default, a write is acknowledged once a majority of replicas has it on disk. With all, "
-    "the command also waits for every responsive replica."
+    "the command also waits for every replica."
 )
 HINTED_HANDOFF_HELP: Final = (
     f"{WRITES_HELP} With one, a single node stores the write as a hinted write if the quorum is "

@@ -79,7 +79,7 @@ from shardkv.consistency import Consistency, reading
 from shardkv.errors import OF_A_TRANSACTION, CheckFailed, ShardKVError, UniqueCheckNeeded, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op
 from shardkv.protocol.kv import BadFrame, Reply
-from shardkv.types import Answer, Code, Keep, KeyVersion, Row
+from shardkv.types import KEEP, Answer, Code, Keep, KeyVersion, Row
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
@@ -251,7 +251,7 @@ class CallingThread:
         key: bytes | str,
         value: bytes | str,
         *,
-        ttl: float | timedelta | Keep | None = None,
+        ttl: float | timedelta | Keep | None = KEEP,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
         once: IdempotencyKey | str | bytes | None = None,
@@ -280,7 +280,7 @@ class CallingThread:
         key: bytes | str,
         number: int = 1,
         *,
-        ttl: float | timedelta | Keep | None = None,
+        ttl: float | timedelta | Keep | None = KEEP,
         session: ReadSession | None = None,
         timeout: float | None = None,
     ) -> int | None:

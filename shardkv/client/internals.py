@@ -380,6 +380,16 @@ class ClientInternals:
             self._watches = Watches(context, seconds, self.engine.shared.new_transport)
         return self._watches
 
+    @property
+    def has_starting_watches(self) -> bool:
+        return self._watches is not None and bool(self._watches.starting)
+
+    async def wait_for_watches(self, keys: Sequence[bytes] | None, timeout: float | None) -> None:
+        """Wait until this client's watches will report a write of these keys, or of any if None."""
+        if self.has_starting_watches:
+            seconds = positive_seconds(self.engine.resolve_timeout(timeout))
+            await self.watches().wait_until_covered(keys, seconds)
+
     # Transactions
 
     def new_ticket(self) -> int:

@@ -162,8 +162,15 @@ class Feed:
 
     # Consumer interface
 
+    def may_miss(self, keys: Sequence[bytes] | None) -> bool:
+        """Return whether a write of these keys, or of any if None, could go unreported."""
+        start, exact, _ = self._target
+        return not self._established.is_set() and (
+            keys is None or any(key == start if exact else key.startswith(start) for key in keys)
+        )
+
     async def wait_established(self, seconds: float) -> None:
-        """Wait until every later change is guaranteed to be reported.
+        """Wait until every later change is guaranteed to be reported, or the watch has ended.
 
         Raises:
             Unavailable: The watch was not established in time.
@@ -177,10 +184,6 @@ class Feed:
             raise Unavailable(
                 f"timed out starting the watch{failure and f' ({failure})'}"
             ) from None
-        if self.failure is not None:
-            raise self.failure
-        if self.is_closed:
-            raise Closed()
 
     async def wait(self, until_listed: bool) -> None:
         """Wait until events are available. Raise the watch's error if it failed.
@@ -638,39 +641,48 @@ class Watch:
     """An asynchronous iterator of `Change` events, returned by `Store.watch`.
 
     Iterate over it with `async for`. It yields the latest state of each changed key and never
-    misses a key. Awaiting the watch, or entering it with `async with`, waits until it is
-    established; every later change is then reported.
+    misses a key. It covers every write that its client makes after `watch` has returned. Awaiting
+    the watch, or entering it with `async with`, waits until it is established; every later change
+    by any client is then reported.
 
     The watch is closed at the end of an `async with` block, by `aclose`, or when it is
     garbage-collected.
     """
 
-    def __init__(self, begin: Callable[[], Feed], seconds: float) -> None:
-        self._new_feed = begin
+    def __init__(self, watches: "Watches", target: WatchTarget, seconds: float) -> None:
+        self._feed: Feed | None = None
+        self._closed = self._is_established = False
+        self._watches = watches
+        self._target = target
         self._seconds = seconds
         self._loop = asyncio.get_running_loop()
-        self._feed: Feed | None = None
-        self._closed = False
+        self._feed = watches.new_feed(target)
 
     def __await__(self) -> Generator[Any, Any, "Watch"]:
-        return self._establish().__await__()
+        return self.__aenter__().__await__()
 
-    async def _establish(self) -> "Watch":
-        if self._feed is None and not self._closed:
-            feed = self._feed = self._new_feed()
-            try:
-                await feed.wait_established(self._seconds)
-            except BaseException:
+    async def _establish(self, *, is_awaited: bool = False) -> None:
+        if self._is_established or self._closed:
+            return
+        feed = self._feed = self._feed or self._watches.new_feed(self._target)
+        if is_awaited:  # The caller makes no write before this returns, so no other need wait.
+            self._watches.starting.pop(feed, None)
+        try:
+            await feed.wait_established(self._seconds)
+            if feed.failure is not None or feed.is_closed:
+                raise feed.failure or Closed()
+        except BaseException as error:
+            if is_awaited or isinstance(error, ShardKVError):  # A wait's timeout loses no events.
                 self._feed = None  # The next call starts over.
                 feed.stop()
-                raise
-        return self
+            raise
+        self._is_established = True
 
     def __aiter__(self) -> "Watch":
         return self
 
     async def __anext__(self) -> Change:
-        if self._feed is None:
+        if not self._is_established:
             await self._establish()
         feed = self._feed
         if feed is None:
@@ -755,7 +767,8 @@ class Watch:
         return self._feed
 
     async def __aenter__(self) -> "Watch":
-        return await self._establish()
+        await self._establish(is_awaited=True)
+        return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
@@ -792,6 +805,8 @@ class Watches:
         )
         self._seconds = seconds
         self._feeds: list[Feed] = []
+        self.starting: dict[Feed, None] = {}
+        """The feeds that writes must wait for, because the program has not awaited them."""
         self._prune_at = 0  # The length of `_feeds` at which the closed ones are next removed.
         self._closed = False
 
@@ -805,17 +820,28 @@ class Watches:
         )
         _check_prefix(target.key)
         seconds = positive_seconds(self._seconds if timeout is None else timeout)
-        return Watch(partial(self._new_feed, target), seconds)
+        return Watch(self, target, seconds)
 
-    def _new_feed(self, target: WatchTarget) -> Feed:
+    def new_feed(self, target: WatchTarget) -> Feed:
         if self._closed:
             raise Closed()
         if len(self._feeds) >= self._prune_at:
             self._feeds = [feed for feed in self._feeds if not feed.is_closed]
             self._prune_at = 2 * len(self._feeds)
+            self._prune_starting()
         feed = Feed(self._context, self._poller, target)
         self._feeds.append(feed)
+        self.starting[feed] = None
         return feed
+
+    async def wait_until_covered(self, keys: Sequence[bytes] | None, seconds: float) -> None:
+        """Wait until no starting watch can miss a write of these keys, or of any if None."""
+        for feed in [feed for feed in self.starting if feed.may_miss(keys)]:
+            await feed.wait_established(seconds)
+        self._prune_starting()
+
+    def _prune_starting(self) -> None:
+        self.starting = {feed: None for feed in self.starting if feed.may_miss(None)}
 
     async def close(self, failure: ShardKVError | None = None) -> None:
         """Close all watches, and wake their consumers.

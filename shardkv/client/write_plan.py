@@ -77,7 +77,7 @@ class Route(Enum):
     HINTED = auto()
     """Sent to a single node, which may store it as a hint (`hinted_client.py`)."""
     MUTATION = auto()
-    """The command for a put, append or delete without a TTL."""
+    """The command for a put, append or delete with its default `ttl`."""
     BATCH = auto()
     """The command for several of those in one shard."""
     TRANSACTION = auto()
@@ -112,7 +112,7 @@ class WritePlan(NamedTuple):
 
     Attributes:
         home: The key whose shard must coordinate a transaction, if any.
-        waits_for_replicas: Whether every responsive replica must confirm the write afterward.
+        waits_for_replicas: Whether every replica must confirm the write afterward.
     """
 
     route: Route
@@ -152,7 +152,7 @@ def plan_write(
         write = writes[0]
         if write.if_version is not None:
             check_if_version(write.if_version)
-        if write.ttl_ms is None and type(write) is BatchWrite:
+        if type(write) is BatchWrite and write.has_implied_ttl:
             terms = write.if_version, session, idempotency_key
             if consistency is not None and allows_hinted_write(consistency, *terms):
                 return WritePlan(Route.HINTED, request)
@@ -161,7 +161,11 @@ def plan_write(
     elif shape is Shape.BATCH and verified is None:
         assert routing is not None, "the route of a batch depends on its shards"
         is_one_shard = _is_one_shard(request, routing)
-        if is_plain and is_one_shard and all(write.ttl_ms is None for write in writes):
+        if (
+            is_plain
+            and is_one_shard
+            and all(each.has_implied_ttl for each in _batch_writes(request))
+        ):
             return WritePlan(Route.BATCH, request, None, waits)
     _check_final_versions(checks)
     if verified is not None and len(verified) > VERIFIED_INDEXES_MAX:

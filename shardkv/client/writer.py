@@ -11,7 +11,7 @@ a write, and `retry_unique` then verifies the value and sends the same request a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from shardkv.client.engine.arguments import positive_seconds
@@ -47,6 +47,9 @@ if TYPE_CHECKING:
         hints: HintedClient
         loop: asyncio.AbstractEventLoop
 
+        @property
+        def has_starting_watches(self) -> bool: ...
+        async def wait_for_watches(self, keys: Sequence[bytes], timeout: float | None) -> None: ...
         def new_ticket(self) -> int: ...
         def transaction_engine(self, method: str) -> Transactions: ...
         async def wait_for_replicas(
@@ -68,9 +71,10 @@ async def write(client: WriteClient, request: WriteRequest, timeout: float | Non
             request = request._replace(fences=tuple(dict.fromkeys(fences)))
             if (transaction := current_transaction(client, is_read=False)) is not None:
                 return await transaction._write(plan_write(request, is_joined=True).request)
-        if request.shape is _BATCH:
+        if request.shape is _BATCH or client.has_starting_watches:
             seconds = positive_seconds(client.engine.resolve_timeout(timeout))
             started = client.loop.time()
+            await client.wait_for_watches([each.key for each in request.writes], seconds)
             routing = await client.engine.routing(seconds)
             timeout = seconds_left(client, seconds, client.loop.time() - started)
         plan = plan_write(request, routing)

@@ -2,9 +2,12 @@
 
 A stream has a `change` event for each changed key, with the key's latest state as JSON. The `ready`
 event signals that the watch has started and that the existing keys, if requested, have all been
-sent. A browser that loses its connection reconnects automatically and starts a new watch. With
-`existing=true` it misses nothing: any key that is not sent before `ready` has been deleted. A
-stream that the node ends has a `problem` event last, and no `ready` if the listing was cut short.
+sent. A stream that the node ends has a `problem` event last, and no `ready` if the listing was cut
+short.
+
+A browser that loses its connection reconnects with `Last-Event-ID`, possibly to another node. A
+watch is a comparison with the versions that it has reported, and no node has those any more. The
+new stream therefore starts with `reset` and sends every key again.
 """
 
 import asyncio
@@ -20,19 +23,22 @@ from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import query_flag, row_document
 from shardkv.http.problems import BadRequest, not_ready, overloaded, problem_of
 from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json
-from shardkv.http.requests import RequestContext, parse_query, parse_timeout
+from shardkv.http.requests import RequestContext, header, parse_query, parse_timeout
 from shardkv.limits import KIB
 from shardkv.node.auth.authorized_store import Store, store_internals
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Row
+from shardkv.types import KeyVersion, Row
 
 KEEPALIVE_SECONDS: Final = 10.0
 """A keepalive is sent after this long without a change."""
 CHANGE_BATCH_SIZE: Final = 100
 PART_BYTES: Final = 256 * KIB
 """Approximate maximum size of the changes sent in one write, because a client may be slow."""
-READY: Final = b"event: ready\ndata: {}\n\n"
+READY: Final = b"event: ready\nid: 1\ndata: {}\n\n"
+RESET: Final = b"event: reset\ndata: {}\n\n"
+_START: Final = b"retry: %d\nid: 0\n\n" % RETRY_MS
+"""The only purpose of the event IDs is to make a client send `Last-Event-ID`."""
 _SHUTTING_DOWN: Final = not_ready("this node is shutting down; reconnect")
 
 
@@ -47,7 +53,8 @@ class KeyWatches:
     async def watch(self, request: RequestContext) -> StreamingReply:
         """Handle `GET /watch?prefix=` and `GET /watch?key=`."""
         query = parse_query(request.query, "prefix", "key", "existing", "timeout")
-        existing = query_flag(query, "existing")
+        is_resumed = header(request.headers, b"last-event-id") is not None
+        existing = query_flag(query, "existing") or is_resumed
         timeout = parse_timeout(query)
         prefix, key = query.get("prefix", b""), query.get("key")
         if key is not None and prefix:
@@ -65,15 +72,21 @@ class KeyWatches:
             self.count -= 1
             self._open.pop(watch, None)
 
-        return StreamingReply(EVENT_STREAM, self._stream_events(watch), ended)
+        return StreamingReply(EVENT_STREAM, self._stream_events(watch, key, is_resumed), ended)
 
-    async def _stream_events(self, watch: Watch) -> AsyncIterator[bytes]:
+    async def _stream_events(
+        self, watch: Watch, key: bytes | None, is_resumed: bool
+    ) -> AsyncIterator[bytes]:
         async with watch:
-            yield b"retry: %d\n\n" % RETRY_MS
+            yield _START + RESET if is_resumed else _START
             try:
+                missing = key if is_resumed else None
                 while changes := await watch.initial_batch(CHANGE_BATCH_SIZE):
+                    missing = None
                     for part in split_changes(changes, PART_BYTES):
                         yield b"".join(map(_encode_event, part))
+                if missing is not None:
+                    yield _encode_event(Change(missing, None, KeyVersion(0)))
                 yield READY
                 while True:
                     try:

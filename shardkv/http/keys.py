@@ -64,7 +64,7 @@ from shardkv.http.requests import (
 from shardkv.node.auth.authorized_store import Store, store_internals
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import IdempotencyKey, check_key
-from shardkv.types import Row
+from shardkv.types import KEEP, Row
 from shardkv.util.text import quoted
 
 T = TypeVar("T")
@@ -175,7 +175,7 @@ class KeyHandlers:
         """Handle `POST /append/{key}`: append the body to the value."""
         key, timeout, condition, _ = _parse_write(request)
         idempotency = parse_idempotency_key(request.headers)
-        ttl = parse_ttl(request.headers)
+        ttl = parse_ttl(request.headers) or KEEP
         value, sent = await read_value(request)
         form = _reply_media_type(request.headers, sent)
         if form == JSON:

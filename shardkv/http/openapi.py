@@ -126,7 +126,7 @@ WRITE_CONSISTENCY: Final = in_query(
     "consistency",
     "With `one`, the node accepts the write without a quorum if necessary (hinted handoff) "
     "and returns 202. The key must be under `hinted_handoff_prefixes`, and no header may "
-    "request a stronger guarantee. With `all`, the response also waits until every responsive "
+    "request a stronger guarantee. With `all`, the response also waits until every "
     "replica has the write on disk. If too few confirm it in time, the status is 504 with the "
     "type `not-enough-replicas`, and the write is committed.",
     {"type": "string", "enum": ["linearizable", *REPLICAS]},
@@ -165,7 +165,7 @@ IDEMPOTENCY_KEY: Final = in_header(
 TTL: Final = in_header(
     "Shardkv-Ttl",
     "TTL of the key in seconds, or `keep` to retain its current expiry time. Without this "
-    "header, the key does not expire.",
+    "header, a put removes the TTL and an append keeps it.",
     {
         "anyOf": [
             {"type": "number", "minimum": TTL_SECONDS_MIN, "maximum": TTL_SECONDS_MAX},
@@ -537,13 +537,20 @@ WATCH: Final[Spec] = {
         in_query("key", "Watch a single key instead of a prefix.", _NON_EMPTY),
         in_query("existing", "Whether to send all existing keys first.", BOOLEAN),
         {**TIMEOUT, "description": "Timeout for starting the watch, in seconds (default: 10)."},
+        in_header(
+            "Last-Event-ID",
+            "Browsers send it when they reconnect. The stream then starts with `reset`, followed "
+            "by all existing keys.",
+            STRING,
+        ),
     ],
     "responses": {
         "200": {
             "description": "Server-sent events until the client disconnects. `change` carries a "
             "key's latest state, in the format of a list with values; version 0 means that "
             "the key was deleted. `ready` means that the watch has started and any existing "
-            "keys have been sent.",
+            "keys have been sent. `reset` means that a key that is not sent before the next "
+            "`ready` has been deleted.",
             "content": {"text/event-stream": {"schema": STRING}},
         },
         **problems(414, 429, 503),

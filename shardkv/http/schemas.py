@@ -47,7 +47,7 @@ _TTL_SECONDS: Final[Spec] = {
 _TTL: Final[Spec] = {
     "anyOf": [_TTL_SECONDS, {"type": "string", "enum": ["keep"]}],
     "description": "TTL of the key in seconds, or `keep` to retain its current expiry time. "
-    "Without this field, the key does not expire.",
+    "Without this field, a put removes the TTL, and an append or addition keeps it.",
 }
 _KEY_LIST: Final[Spec] = {
     "type": "array",

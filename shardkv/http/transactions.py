@@ -58,7 +58,7 @@ from shardkv.limits import (
 from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import ListEntry
 from shardkv.transactions import Add, AtLeast, Range, TxnCheck, TxnWrite, Value, Version
-from shardkv.types import Append, BatchOperation, Delete, Put
+from shardkv.types import KEEP, Append, BatchOperation, Delete, Put
 from shardkv.util.text import quoted
 
 _RANGE_FIELD: Final = re.compile(rb'"range"\s*:')
@@ -92,7 +92,7 @@ def operation(at: int, value: object) -> BatchOperation:
         given = json_fields(value, _FIELDS)
         op = given.get("op")
         if_version = given.get("if_version")
-        ttl = given.get("ttl")
+        ttl = given.get("ttl", KEEP if op == "append" else None)
         key = bytes_from_field(given, "key")
         if op == "delete":
             if "value" in given or "value_base64" in given or "ttl" in given:
@@ -195,7 +195,7 @@ class TransactionHandlers:
         clerk = self._clerk(request.principal)
         session = session_of(clerk, request.headers)
         with session_token_on_errors(session):
-            one = Add(key, number, ttl=fields.get("ttl"))
+            one = Add(key, number, ttl=fields.get("ttl", KEEP))
             done = await clerk.txn((), [one], session=session, timeout=timeout)
         (total,), (version,) = done.numbers, done.versions
         return with_session_token(json_reply({"number": total, "version": version}), session)
@@ -303,7 +303,7 @@ def _parse_write(at: int, value: object) -> TxnWrite:
     try:
         given = json_fields(value, _ADD_FIELDS)
         key, number = bytes_from_field(given, "key"), given.get("number", 1)
-        return Add(key, number, given.get("if_version"), given.get("ttl"))
+        return Add(key, number, given.get("if_version"), given.get("ttl", KEEP))
     except BadRequest as error:
         raise BadRequest(f"operation {at} of the batch: {error.detail}", operation=at) from None
 

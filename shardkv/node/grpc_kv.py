@@ -261,7 +261,7 @@ class TypedService:
         version = await self._clerk.append(
             request.key,
             request.value,
-            ttl=_ttl(request),
+            ttl=_ttl(request, KEEP),
             session=session,
             idempotency_key=_idempotency_key(request),
             timeout=timeout,
@@ -357,7 +357,10 @@ class TypedService:
         number = request.number if request.HasField("number") else 1
         session = self._session(request)
         done = await self._clerk.txn(
-            [], [Add(request.key, number, ttl=_ttl(request))], session=session, timeout=timeout
+            [],
+            [Add(request.key, number, ttl=_ttl(request, KEEP))],
+            session=session,
+            timeout=timeout,
         )
         (total,), (version,) = done.numbers, done.versions
         return kv.AddReply(number=total, version=version, session=_token(session))
@@ -658,7 +661,7 @@ def _parse_operation(at: int, message: kv.BatchOperation) -> BatchOperation:
         case "put":
             return Put(message.key, message.put, if_version, _ttl(message))
         case "append":
-            return Append(message.key, message.append, if_version, _ttl(message))
+            return Append(message.key, message.append, if_version, _ttl(message, KEEP))
         case "delete" if message.delete and _ttl(message) is None:
             return Delete(message.key, if_version)
     error = InvalidArgument(
@@ -673,13 +676,14 @@ def _parse_write(at: int, message: kv.BatchOperation) -> TxnWrite:
     if message.WhichOneof("write") != "add":
         return _parse_operation(at, message)
     if_version = message.if_version if message.HasField("if_version") else None
-    return Add(message.key, message.add, if_version, _ttl(message))
+    return Add(message.key, message.add, if_version, _ttl(message, KEEP))
 
 
 def _ttl(
     message: kv.PutRequest | kv.AppendRequest | kv.AddRequest | kv.BatchOperation,
+    default: Keep | None = None,
 ) -> float | Keep | None:
-    """Return the requested TTL in seconds, `KEEP` or None. The clerk validates the value.
+    """Return the requested TTL in seconds, `KEEP` or `default`. The clerk validates the value.
 
     Raises:
         InvalidArgument: Both `ttl_seconds` and `keep_ttl` are set.
@@ -688,7 +692,7 @@ def _ttl(
         if message.HasField("ttl_seconds"):
             raise InvalidArgument("ttl_seconds and keep_ttl are mutually exclusive")
         return KEEP
-    return message.ttl_seconds if message.HasField("ttl_seconds") else None
+    return message.ttl_seconds if message.HasField("ttl_seconds") else default
 
 
 def _parse_check(at: int, message: kv.Check) -> TxnCheck:

@@ -165,7 +165,7 @@ def encode(command: Command) -> bytes:
         return encode_mutation(*command)
     if type(command) is Batch:
         shard, session, seq, floor, writes, digest = command
-        assert all(write.ttl_ms is None for write in writes), "a Batch cannot encode a TTL"
+        assert not any(write.ttl_ms for write in writes), "a Batch cannot encode a TTL"
         rows = [write[:4] for write in writes]
         return pack((FORMAT, _BATCH, shard, session, seq, floor, rows, digest))
     if type(command) is Chunk:

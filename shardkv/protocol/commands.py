@@ -246,8 +246,14 @@ class BatchWrite(NamedTuple):
     ttl_ms: int | None = None
     """The key's new TTL: None for no expiration, or `KEEP_TTL_MS` to leave it unchanged.
 
-    Only transactions of format 3 or later can carry a TTL.
+    Only transactions of format 3 or later can carry a TTL. In a `Mutation` or `Batch`, the
+    operation implies it (`has_implied_ttl`).
     """
+
+    @property
+    def has_implied_ttl(self) -> bool:
+        """Whether this is an append that keeps the TTL, or another write that removes it."""
+        return self.ttl_ms == (KEEP_TTL_MS if self.op is Op.APPEND else None)
 
 
 class Batch(NamedTuple):

@@ -204,7 +204,7 @@ def plain_command(command: Commit) -> Mutation | Batch | Commit:
     """Return the plain command of the request, without its idempotency key."""
     shard, session, seq, floor = command.shard, command.session, command.seq, command.floor
     writes = request_writes(command.parts)
-    if any(write.ttl_ms is not None for write in writes):
+    if not all(write.has_implied_ttl for write in writes):
         return Commit(shard, session, seq, floor, (Participant(shard, (), writes),))
     if command.is_batch:
         return Batch(shard, session, seq, floor, writes)

@@ -52,7 +52,7 @@ class ReplicaReport(NamedTuple):
     Attributes:
         log_index: A committed index that covers every write to the served shards that was
             acknowledged before the request arrived.
-        write_quorum: The leader's `write_quorum` setting.
+        write_quorum: The leader's `write_quorum` setting, or else the number of voters.
         rejections: For each requested shard, None if the group serves it.
     """
 

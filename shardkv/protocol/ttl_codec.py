@@ -29,10 +29,13 @@ from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     WHOLE_SECOND_MS,
     Addition,
+    Batch,
     BatchWrite,
     ClientRequest,
     Commit,
     ExpireKeys,
+    Mutation,
+    Op,
     Prepare,
     RenewTtls,
     TtlCommand,
@@ -72,6 +75,10 @@ def shards_needing_clock(command: ClientRequest) -> list[ShardId]:
 
 def keys_keeping_ttl(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
     """Return the shard and key of each write in a command that keeps the key's expiration time."""
+    if isinstance(command, Mutation):
+        return [(command.shard, command.key)] if command.op is Op.APPEND else []
+    if isinstance(command, Batch):
+        return [(command.shard, write.key) for write in command.writes if write.op is Op.APPEND]
     if isinstance(command, Prepare):
         return _keep_ttl_keys(command.shard, command.writes)
     if isinstance(command, Commit):
@@ -96,7 +103,7 @@ def oldest_format(command: Commit | Prepare | RenewTtls) -> int:
 
 
 def _sets_ttl(writes: Sequence[BatchWrite | Addition]) -> bool:
-    return bool([write for write in writes if write.ttl_ms is not None])  # faster than `any`
+    return bool([write for write in writes if write.ttl_ms])  # faster than `any`
 
 
 def without_time(command: bytes) -> bytes:

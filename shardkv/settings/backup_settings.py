@@ -50,7 +50,7 @@ def settings_for_backup(config: NodeConfig) -> BackupSettings:
 def merge_settings(nodes: Sequence[BackupSettings]) -> BackupSettings:
     """Combine the settings of several nodes, which may differ.
 
-    The result has the hinted prefixes of all nodes, the highest write quorum and the strictest
+    The result has the hinted prefixes of all nodes, the strictest write quorum and the strictest
     limit on stale permissions. The other settings constrain each other, so they are taken together
     from the largest set of nodes that agree on them.
     """
@@ -61,8 +61,9 @@ def merge_settings(nodes: Sequence[BackupSettings]) -> BackupSettings:
     found = dict(votes.most_common(1)[0][0]) if votes else {}
     if prefixes := {prefix for node in nodes for prefix in node.get(HINTED_HANDOFF_KEY, ())}:
         found[HINTED_HANDOFF_KEY] = tuple(sorted(prefixes))
-    if quorums := [quorum for node in nodes for quorum in node.get("write_quorum", ())]:
-        found["write_quorum"] = (max(quorums, key=int),)
+    quorums = [int(node.get("write_quorum", ("0",))[0]) for node in nodes]
+    if quorums and all(quorums):  # The default of 0 requires every replica.
+        found["write_quorum"] = (str(max(quorums)),)
     if ages := [age for node in nodes for age in node.get("rights_age_max_seconds", ())]:
         found["rights_age_max_seconds"] = (min(ages, key=int),)
     return found

@@ -244,8 +244,8 @@ class NodeConfig:
         "Until then, they are lost if that disk fails", default=())
     )  # fmt: skip
     write_quorum: int = _key(
-        Key(INTEGER, "number of replicas that must confirm a write with consistency all, even if "
-        "fewer are responsive; 0 waits only for the responsive ones. The value of the group's "
+        Key(INTEGER, "number of replicas that suffice for a write with consistency all while the "
+        "others are unresponsive; 0 requires every replica. The value of the group's "
         "leader applies, so use the same value on all nodes", default=0, low=0, high=9)
     )  # fmt: skip
     heal: bool = _key(

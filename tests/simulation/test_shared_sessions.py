@@ -122,7 +122,7 @@ def test_below_its_feature_level_a_write_is_never_sent_and_uses_no_shared_sessio
         run_as_older(cluster.nodes["n3"], 3)
         kv, _ = await cluster.join_all()
         await kv.put("plain", "v")
-        await kv.add("counter")
+        await kv.add("counter", ttl=None)
         await kv.put("ttl", "v", ttl=600)
 
         with pytest.raises(Unavailable, match="upgrade"):

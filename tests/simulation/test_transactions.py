@@ -227,13 +227,17 @@ def test_level_2_node_blocks_only_cross_group_transactions() -> None:
         assert len({routing(key) for key in ours}) > 1
 
         with pytest.raises(NotOneShard, match=f"{old} runs an older version"):
-            await clerk.txn([Version(keys[0], 0)], [Add(key) for key in keys])
-        assert (await clerk.txn([], [Add(key) for key in ours])).numbers == (1,) * len(ours)
+            await clerk.txn([Version(keys[0], 0)], [Add(key, ttl=None) for key in keys])
+        assert (await clerk.txn([], [Add(key, ttl=None) for key in ours])).numbers == (1,) * len(
+            ours
+        )
         assert all(machine.level < 3 for gid in (ONE, TWO) for machine in cluster.machines(gid))
 
         asyncio.get_running_loop().call_later(3.0, upgrade)  # The batch waits for the new level.
         await clerk.batch([Put(key, b"5") for key in keys])
-        assert (await clerk.txn([], [Add(key) for key in keys])).numbers == (6,) * len(keys)
+        assert (await clerk.txn([], [Add(key, ttl=None) for key in keys])).numbers == (6,) * len(
+            keys
+        )
 
     run_scenario(scenario, groups=2, before_join=downgrade)
 

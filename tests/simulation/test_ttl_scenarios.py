@@ -6,6 +6,7 @@ mutation for the rule that each one covers.
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.client.clerk import Clerk
 from shardkv.transactions import Version
-from shardkv.types import KEEP, Put
+from shardkv.types import Append, Put
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken
 from simulator.ttl_checker import TtlCluster
@@ -144,12 +145,25 @@ async def a_counter_is_counted_on(cluster: TtlCluster, clerk: Clerk) -> None:
     await scene(cluster, clerk)
     await clerk.put(b"k", b"0", ttl=2.0)
     total = 0
-    while (number := await clerk.add(b"k", ttl=KEEP)) > total:
+    while (number := await clerk.add(b"k")) > total:
         total = number
         if total > 10_000:
             raise InvariantBroken("K2", "each addition makes it live longer")
     assert total > 100 and number == 1
     assert await clerk.remaining(b"k") is None, "an absent key has no TTL to keep"
+
+
+async def a_log_is_appended_to(cluster: TtlCluster, clerk: Clerk) -> None:
+    """Appends keep the expiry time, and one that comes after it does not expire with the key."""
+    await scene(cluster, clerk)
+    for write in (partial(clerk.append, b"k", b"+"), lambda: clerk.batch([Append(b"k", b"+")])):
+        await clerk.put(b"k", b"old", ttl=0.3)
+        await write()
+        assert await clerk.remaining(b"k") is not None
+        await asyncio.sleep(0.31)
+        await write()
+        await asyncio.sleep(3.0)
+        assert await clerk.get(b"k") == b"+"
 
 
 async def all_nodes_restart(cluster: TtlCluster, clerk: Clerk) -> None:
@@ -178,6 +192,7 @@ async def all_nodes_restart(cluster: TtlCluster, clerk: Clerk) -> None:
             a_key_expires_and_is_recreated,
             all_nodes_restart,
             a_counter_is_counted_on,
+            a_log_is_appended_to,
         ],
         quick=4,
     ),

@@ -1,4 +1,4 @@
-"""Tests that a write with `consistency="all"` is on the disk of every responsive voter.
+"""Tests that a write with `consistency="all"` is on the disk of every voter.
 
 The tests search the durable contents of the simulated disks for the written value, so they do not
 rely on what the leader believes.
@@ -163,12 +163,12 @@ def test_short_timeout_does_not_give_up_on_a_silent_voter(timeout):
 
         assert {type(outcome) for outcome in outcomes} == {NotEnoughReplicas}
 
-    simulate(scenario)
+    simulate(scenario, write_quorum=2)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timeout", [1.2, None])
-def test_node_that_is_down_fails_no_write_and_delays_only_the_first(timeout):
+def test_with_a_lower_write_quorum_a_node_that_is_down_delays_only_the_first_write(timeout):
     async def scenario(world):
         world.follower().crash()
 
@@ -179,7 +179,7 @@ def test_node_that_is_down_fails_no_write_and_delays_only_the_first(timeout):
         assert await world.timed(world.kv.put("k", VALUE, consistency="all")) < 0.05
         assert await world.kv.wait_for_replicas(["k"]) == 2
 
-    simulate(scenario)
+    simulate(scenario, write_quorum=2)
 
 
 @pytest.mark.slow
@@ -197,7 +197,7 @@ def test_voter_that_keeps_lagging_is_skipped_until_it_has_caught_up():
         await world.kv.put("k", VALUE, consistency="all")
         assert len(world.holders()) == 3
 
-    simulate(scenario)
+    simulate(scenario, write_quorum=2)
 
 
 @pytest.mark.slow
@@ -214,7 +214,8 @@ def test_timeout_while_a_responsive_voter_lags_is_an_error():
     simulate(scenario)
 
 
-def test_write_quorum_fails_a_write_that_too_few_replicas_confirm():
+@pytest.mark.parametrize("quorum", [0, 3])
+def test_write_fails_if_too_few_replicas_confirm_it(quorum):
     async def scenario(world):
         assert await world.kv.put("k", "1", consistency="all")
         down = world.follower()
@@ -237,7 +238,7 @@ def test_write_quorum_fails_a_write_that_too_few_replicas_confirm():
         await down.start()
         assert await waiting == len(world.holders()) == 3
 
-    simulate(scenario, write_quorum=3)
+    simulate(scenario, write_quorum=quorum)
 
 
 def test_write_quorum_may_be_as_high_as_a_group_is_large():

@@ -12,7 +12,7 @@ from shardkv.client.recipes.files import Files
 from shardkv.client.scope import Fence, LockScope
 from shardkv.client.txn.optimistic import Transaction, transact
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite
-from shardkv.types import BatchOperation, Keep, KeyVersion
+from shardkv.types import KEEP, BatchOperation, Keep, KeyVersion
 
 if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
@@ -65,7 +65,7 @@ class Fenced(Fence):
         key: bytes | str,
         value: bytes | str,
         *,
-        ttl: float | timedelta | Keep | None = None,
+        ttl: float | timedelta | Keep | None = KEEP,
         timeout: float | None = None,
     ) -> KeyVersion:
         """Append as `Store.append` does, or raise `LockLost` if the lock is no longer held."""
@@ -84,7 +84,7 @@ class Fenced(Fence):
         key: bytes | str,
         number: int = 1,
         *,
-        ttl: float | timedelta | Keep | None = None,
+        ttl: float | timedelta | Keep | None = KEEP,
         timeout: float | None = None,
     ) -> int:
         """Add to a key as `Store.add` does, or raise `LockLost` if the lock is no longer held."""

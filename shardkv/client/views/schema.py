@@ -66,6 +66,11 @@ class Schema(Generic[V]):
 
     def __init__(self, prefix: object, codec: object, ttl: Ttl) -> None:
         self.prefix = to_bytes(prefix, "prefix")
+        if self.prefix.decode(errors="replace")[-1:].isalnum():
+            raise InvalidArgument(
+                f"a view's prefix must end with a separator, as in {quoted(self.prefix + b'/')}; "
+                f"otherwise it would include the keys of {quoted(self.prefix + b'2/')}"
+            )
         self._codec: Codec[V] = codec_of(codec)
         self._model = None if isinstance(codec, str) or codec is self._codec else codec
         name = getattr(codec, "__name__", type(codec).__name__)

@@ -54,7 +54,6 @@ from shardkv.protocol.kv import (
     TtlResult,
     TtlRow,
 )
-from shardkv.protocol.ttl_codec import keys_keeping_ttl
 from shardkv.routing import Routing
 from shardkv.types import NO_TRANSFER, Answer, Code
 
@@ -212,9 +211,10 @@ class GroupServer:
         if proposals and self.machine.migrating_count and not frame.is_urgent:
             await self._throttle_writes(proposals)
         is_timed = frame.needs_clock or (frame.is_urgent and _has_finish(proposals))
-        if is_timed:
+        keeping = self.key_expirer.may_be_due(proposals)
+        if is_timed or keeping:
             try:
-                await self._prepare_clocks(proposals)
+                await self._prepare_clocks(keeping)
             except RaftError:  # none of the frame's operations has run
                 return Reply(Status.NOT_LEADER, self.machine.config_number, self.leader())
         may_expire = not frame.is_urgent and caller.priority != CONTROL
@@ -314,7 +314,7 @@ class GroupServer:
         assert isinstance(outcome, OutcomeUnknown), outcome
         return FailureReason.UNKNOWN
 
-    async def _prepare_clocks(self, proposals: Sequence[Proposal]) -> None:
+    async def _prepare_clocks(self, keeping: Sequence[tuple[ShardId, bytes]]) -> None:
         """Prepare to add timestamps to commands, and expire due keys whose TTL they would keep.
 
         Afterward, everything prepared under earlier leaders is applied here, so it is known which
@@ -324,8 +324,7 @@ class GroupServer:
             RaftError: This replica is not the leader, or cannot confirm that it is.
         """
         await self.key_expirer.wait_ready()
-        if keys := [key for proposal in proposals for key in keys_keeping_ttl(proposal.command)]:
-            await self.key_expirer.expire_if_due(keys)
+        await self.key_expirer.expire_if_due(keeping)
 
     def _shards_of(self, operations: Sequence[Operation]) -> list[ShardId]:
         return [

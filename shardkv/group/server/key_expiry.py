@@ -67,7 +67,7 @@ from shardkv.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Command, ExpireKeys, Finish, WithShardTimes
 from shardkv.protocol.kv import Proposal, TtlResult, TtlRow
-from shardkv.protocol.ttl_codec import shards_needing_clock
+from shardkv.protocol.ttl_codec import keys_keeping_ttl, shards_needing_clock
 from shardkv.types import Answer, Code
 
 TICK_SECONDS: Final = 0.25
@@ -365,6 +365,22 @@ class KeyExpirer:
         return WithShardTimes(times, self._wall_ms(), proposal.data)
 
     # TTL queries
+
+    def may_be_due(self, proposals: Sequence[Proposal]) -> list[tuple[ShardId, bytes]]:
+        """Return the keys whose TTL these commands would keep, and which may have to expire first.
+
+        Otherwise, such a write would disappear together with the value that it should replace.
+        """
+        if not self._clocks:
+            return []
+        keys = [key for proposal in proposals for key in keys_keeping_ttl(proposal.command)]
+        return [(shard, key) for shard, key in keys if self._may_have_due_keys(shard)]
+
+    def _may_have_due_keys(self, shard: ShardId) -> bool:
+        ttls = self._machine.ttl_table(shard)
+        if ttls is None or ttls.next_check == NEVER:
+            return False
+        return not self._can_advance_time or ttls.next_check <= self._cutoff(shard)
 
     async def expire_if_due(self, keys: Sequence[tuple[ShardId, bytes]]) -> None:
         """Expire the given keys if they are due, so that a TTL query never sees an overdue key.

@@ -12,10 +12,11 @@ every write to the served shards that was acknowledged before the request arrive
 2. A follower acknowledges an index only when it is durable (`raft/host/replica.py`). The index is
    committed, so no later leader replaces it.
 
-**Which voters are awaited.** Like Kafka's in-sync replicas, they are the voters that have responded
-within the election timeout and lag by less than `LAG_SECONDS_MAX`. A node that is down, has a hung
-disk or is catching up therefore delays writes once, not for as long as the problem lasts. Time
-affects only this choice, never the invariant.
+**Which voters are awaited.** By default, all are. If `write_quorum` lowers the number, the others
+are awaited only while they are in sync, as in Kafka: they have responded within the election
+timeout and lag by less than `LAG_SECONDS_MAX`. A node that is down, has a hung disk or is catching
+up then delays writes once, not for as long as the problem lasts. Time affects only this choice,
+never the invariant.
 """
 
 import asyncio
@@ -80,7 +81,7 @@ class ReplicaWaitService:
     """Serves the waits for all groups that a node leads.
 
     Args:
-        write_quorum: How many voters must have a write even if fewer are in sync, or 0.
+        write_quorum: How many voters must have a write even if fewer are in sync. 0 means all.
     """
 
     def __init__(self, transport: Transport, service: StoreService, write_quorum: int) -> None:
@@ -125,9 +126,8 @@ class ReplicaWaitService:
         while replica.is_leader and replica.core.term == term:
             now = self._loop.time()
             voters = tuple(_voters(server, now, awaited.overdue(now)))
-            report = ReplicaReport(
-                Status.ANSWERED, "", index, self._write_quorum, voters, rejections
-            )
+            quorum = self._write_quorum or len(voters)
+            report = ReplicaReport(Status.ANSWERED, "", index, quorum, voters, rejections)
             if report.confirmed(index) >= report.required(index) or all(rejections) or now >= until:
                 return report
             pause = exponential_delay(next(polls), POLL_SECONDS_MIN, POLL_SECONDS_MAX)

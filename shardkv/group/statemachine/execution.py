@@ -35,6 +35,7 @@ from shardkv.protocol.commands import (
     WriteStamp,
 )
 from shardkv.protocol.files import HEAD
+from shardkv.protocol.redis_segments import MARK
 from shardkv.types import DONE, Answer, Code, KeyVersion
 
 _new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
@@ -43,9 +44,16 @@ _OK: Final = Code.OK
 _DELETE: Final = Op.DELETE
 _APPEND: Final = Op.APPEND
 _PUT: Final = Op.PUT
+_NOT_APPENDABLE: Final = Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))
 _MultiResultCommand: TypeAlias = Batch | DeleteRange | Commit | Prepare | RenewTtls
 FILES_LEVEL: Final = 3
 """From this feature level on, every replica rejects an append to the head of a file."""
+SAFE_APPEND_LEVEL: Final = 9
+"""From this feature level on, an append changes only the value that it extends.
+
+In a `Mutation` or `Batch`, it keeps the key's TTL. It is rejected on a Redis collection, except in
+the forms that the gateway uses: in a transaction, and either empty or with `if_version`.
+"""
 
 
 def write(
@@ -57,20 +65,21 @@ def write(
     if_version: KeyVersion | None,
     rows: Rows,
     stamp: WriteStamp = NO_STAMP,
-    verified: tuple[bytes, ...] = (),
+    verified: tuple[bytes, ...] | None = None,
 ) -> Answer:
     """Execute one write or reject it permanently. The caller records either result.
 
     A version that a client has read is never reused for another value; see `shard.py`.
 
     Args:
-        verified: See `Commit.verified`.
+        verified: `Commit.verified` for a write of a transaction, whose caller applies its TTL, and
+            None for any other write.
     """
     user_key, key = key, held.data_prefix + key
     indexes = held.indexes
     if op is _PUT and if_version is None:  # a blind write, which needs no lookup
         if indexes.prefixes and (
-            rejection := indexes.check(rows, user_key, value, verified, machine.level)
+            rejection := indexes.check(rows, user_key, value, verified or (), machine.level)
         ):
             return rejection
         version = held.highest + 1
@@ -87,23 +96,31 @@ def write(
             rows.delete(key)
         held.add_tombstone(user_key, rows, stamp)
         return Answer(_OK, (0,))
+    keeps_ttl = False
     if op is _APPEND and row is not None:
         if row.startswith(HEAD, ROW_OVERHEAD_BYTES) and machine.level >= FILES_LEVEL:
-            return Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))  # it would corrupt the file
+            return _NOT_APPENDABLE
+        if machine.level >= SAFE_APPEND_LEVEL:
+            is_gateways = verified is not None and (not value or if_version is not None)
+            if row.startswith(MARK, ROW_OVERHEAD_BYTES) and not is_gateways:
+                return _NOT_APPENDABLE
+            keeps_ttl = verified is None and held.ttls.has_clock
         length = len(row) - ROW_OVERHEAD_BYTES + len(value)
         if length > VALUE_BYTES_MAX:
             return Answer(Code.VALUE_TOO_LONG, (length,))
         value = row[ROW_OVERHEAD_BYTES:] + value
     if indexes.prefixes and (
-        rejection := indexes.check(rows, user_key, value, verified, machine.level)
+        rejection := indexes.check(rows, user_key, value, verified or (), machine.level)
     ):
         return rejection
-    version = version or held.highest_deleted
+    before, version = version, version or held.highest_deleted
     if version < held.epoch_start:
         version = held.epoch_start
     version += 1
     held.record_version(version, rows)
     rows.put(key, encode_row(version, value))
+    if keeps_ttl:
+        held.ttls.keep_ttl(rows, user_key, before, version)
     return _new(Answer, (_OK, (version,)))
 
 

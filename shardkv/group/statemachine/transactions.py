@@ -85,7 +85,7 @@ def transact(
     parts = tuple([part for part in parts if part.writes])
     if len(parts) == 1 and len(parts[0].writes) == 1:
         held, write = machine.shards[parts[0].shard], parts[0].writes[0]
-        if held.changes is None and write.ttl_ms != KEEP_TTL_MS:
+        if held.changes is None:
             return _write_alone(machine, held, write, machine.track_changes(held, rows), verified)
     shards = [machine.shards[part.shard] for part in parts]
     highest = [(held.highest, held.highest_deleted) for held in shards]
@@ -94,17 +94,11 @@ def transact(
     at = 0
     for held, part, overlay in zip(shards, parts, overlays, strict=True):
         for write in part.writes:
-            keeps_ttl = write.ttl_ms == KEEP_TTL_MS
-            before = held.ttls.key_version(overlay, write.key) if keeps_ttl else 0
-            code, new = try_write(machine, held, write, overlay, verified)
+            code, new = _write_with_ttl(machine, held, write, overlay, verified)
             if code is not _OK:
                 for changed, (issued, deleted) in zip(shards, highest, strict=True):
                     changed.highest, changed.highest_deleted = issued, deleted
                 return Answer(code, (*new, at))
-            if keeps_ttl:
-                held.ttls.keep_ttl(overlay, write.key, before, new[0])
-            elif write.ttl_ms is not None:
-                held.ttls.set_ttl(overlay, write.key, new[0], write.ttl_ms)
             details += new
             at += 1
     for held, overlay in zip(shards, overlays, strict=True):
@@ -120,11 +114,25 @@ def _write_alone(
     verified: tuple[bytes, ...],
 ) -> Answer:
     """Execute a transaction's only write. A rejected write changes nothing that needs undoing."""
+    answer = _write_with_ttl(machine, held, write, rows, verified)
+    return answer if answer.code is _OK else Answer(answer.code, (*answer.details, 0))
+
+
+def _write_with_ttl(
+    machine: OwnedShards,
+    held: HeldShard,
+    write: BatchWrite | Addition,
+    rows: Rows,
+    verified: tuple[bytes, ...],
+) -> Answer:
+    ttls, ttl = held.ttls, write.ttl_ms
+    before = ttls.key_version(rows, write.key) if ttl == KEEP_TTL_MS and ttls.has_clock else 0
     answer = try_write(machine, held, write, rows, verified)
-    if answer.code is not _OK:
-        return Answer(answer.code, (*answer.details, 0))
-    if write.ttl_ms is not None:
-        held.ttls.set_ttl(rows, write.key, answer.details[0], write.ttl_ms)
+    if answer.code is _OK:
+        if ttl:
+            ttls.set_ttl(rows, write.key, answer.details[0], ttl)
+        elif before:
+            ttls.keep_ttl(rows, write.key, before, answer.details[0])
     return answer
 
 

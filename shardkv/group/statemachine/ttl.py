@@ -13,7 +13,7 @@ key below the copy's prefix      value
 `x` u64 check_at, key            the *expiry index*: format; check this key at time `check_at`
 ===============================  ===================================================================
 
-Plain writes and deletes never touch these rows, so TTLs add nothing to their cost. This is safe
+Plain puts and deletes never touch these rows, so TTLs add nothing to their cost. This is safe
 because a TTL entry applies only to the version that it names, and every write or delete changes or
 removes the key's version.
 

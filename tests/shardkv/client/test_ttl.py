@@ -41,7 +41,7 @@ def test_latest_write_determines_ttl(tmp_path: Path, passing: list[float]) -> No
         kv.batch([Put("{b}x", "1", ttl=DAY), Append("{b}y", "2"), Delete("{b}z")])
         kv.txn([Version("t", 0)], [Put("t", "1", ttl=DAY), Add("n", 1, ttl=2 * DAY)])
         kv.transact(lambda t: t.put("{b}t", "1", ttl=DAY))
-        kv.append("log", "b")  # this removes the TTL
+        kv.append("log", "b", ttl=None)  # this removes the TTL
         left = kv.remaining("session")
         assert left is not None and 3590 < left <= 3600
         assert kv.remaining("log") is kv.remaining("no such key") is None

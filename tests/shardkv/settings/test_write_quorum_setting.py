@@ -30,8 +30,9 @@ def test_server_flag_sets_a_write_quorum_above_the_majority(
     assert [flags.get("write_quorum") for flags in started] == [None, "4", "5"]
 
 
-def test_backup_keeps_the_highest_write_quorum() -> None:
-    assert validate_settings(merge_settings([*NODES.values()])) == {"write_quorum": "3"}
+def test_backup_keeps_the_strictest_write_quorum() -> None:
+    assert validate_settings(merge_settings([NODES["n1"], NODES["n2"]])) == {"write_quorum": "3"}
+    assert validate_settings(merge_settings([*NODES.values()])) == {}
 
 
 def test_nodes_with_a_lower_write_quorum_are_reported() -> None:
@@ -40,4 +41,8 @@ def test_nodes_with_a_lower_write_quorum_are_reported() -> None:
     )
     settings = {name: NodeSettings(tuple(each.items())) for name, each in NODES.items()}
     first, second = write_quorum_mismatches(survey, settings)
-    assert "is 2 on n1, but 3" in first and "is 0 on n3, but 3" in second
+    assert "is 2 on n1, but unset" in first and "is 3 on n2, but unset" in second
+
+    del settings["n3"]
+    (only,) = write_quorum_mismatches(survey, settings)
+    assert "is 2 on n1, but 3" in only

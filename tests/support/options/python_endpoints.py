@@ -210,7 +210,7 @@ def _invoke(client: _Client, method: Any, operation: str, given: dict[str, Any])
                 return SimpleNamespace(value={"prefix": cache._prefix} | limits)
         case "view":
             key, value = given.pop("key"), given.pop("value")
-            return client.call(method(key[:1], "text", **given).put, key[1:], value)
+            return client.call(method("", "text", **given).put, key, value)
         case "snapshot" if operation == "list":
             return [(key, row.value) for key, row in client.call(method, **given).items()]
         case "transact":

@@ -26,7 +26,7 @@ NAME, OTHER_NAME = c.IdempotencyKey(b"n" * 16), c.IdempotencyKey(b"o" * 16)
 UNIQUE = Index(b"r/", b"0" * 16, ("x",), True, IndexState.READY)
 GUARD = BatchWrite(Op.PUT, with_kind(indexes.GUARD, UNIQUE.head) + b"0000", b"mark")
 RECORD = BatchWrite(Op.PUT, b"r/1", b'{"x": 1}')
-APPEND = BatchWrite(Op.APPEND, b"log", b"x")
+APPEND = BatchWrite(Op.APPEND, b"log", b"x", None, c.KEEP_TTL_MS)
 REUSED = Answer(Code.IDEMPOTENCY_KEY_REUSED)
 SHAPES = ["write", "batch", "write with a TTL", "batch with a TTL"]
 
@@ -81,7 +81,7 @@ class Store:
 
 
 def writes_of(write, shape):
-    write = write._replace(ttl_ms=5000 if "TTL" in shape else None)
+    write = write._replace(ttl_ms=5000) if "TTL" in shape else write
     return (BatchWrite(Op.PUT, b"first", b"1"), write) if "batch" in shape else (write,)
 
 
@@ -201,3 +201,14 @@ def test_the_largest_value_can_have_a_ttl():
 
 def test_a_group_below_level_9_rejects_the_command():
     assert Store(level=8).guarded(RECORD) == Answer(Code.FEATURE_LEVEL_TOO_LOW, (8,))
+
+
+@pytest.mark.parametrize(("level", "is_kept"), [(8, False), (9, True)])
+@pytest.mark.parametrize("shape", ["write", "batch"])
+def test_a_plain_append_keeps_the_ttl_only_in_logs_of_level_9(level, is_kept, shape):
+    store = Store(level)
+    store.plain(BatchWrite(Op.PUT, APPEND.key, b"old", None, 5000), "write with a TTL", None)
+    assert store.plain(APPEND, shape, None).code is Code.OK
+    row, entry = store.group.machine.row_with_ttl(store.group.rows, S0, APPEND.key)
+    assert row.value == b"oldx"
+    assert (entry is not None) == is_kept
