@@ -568,6 +568,9 @@ class ListPage(NamedTuple):
     rows: tuple[ListEntry, ...]
     token: str | None
 
+    def __bool__(self) -> bool:
+        return bool(self.rows or self.token)
+
 
 class Lists:
     """The listing methods of a client. The module docstring describes their guarantees.

@@ -209,13 +209,15 @@ class FileHandlers:
     async def list_(self, request: RequestContext) -> Reply:
         """Handle `GET /files`: return a page of files in key order."""
         query = parse_query(request.query, "prefix", "after", "limit", "timeout")
+        limit = query_integer(query, "limit", PAGE_ROWS_MAX, 1, PAGE_ROWS_MAX)
         found = self._clerk(request.principal).files.list(
             query.get("prefix", b""),
             after=query.get("after"),
-            limit=query_integer(query, "limit", PAGE_ROWS_MAX, 1, PAGE_ROWS_MAX),
+            limit=limit + 1,
             timeout=parse_timeout(query),
         )
-        return json_reply({"files": [_file_json(info) async for info in found]})
+        files = [_file_json(info) async for info in found]
+        return json_reply({"files": files[:limit], "more": len(files) > limit})
 
 
 def _check_not_form(headers: RequestHeaders) -> None:

@@ -806,7 +806,8 @@ LIST_FILES: Final[Spec] = {
     "responses": {
         **json_response(
             closed_object(
-                ["files"],
+                ["files", "more"],
+                more=BOOLEAN,
                 files=array_of(
                     closed_object(
                         [*_FILE_FIELDS, "modified"],
@@ -823,8 +824,7 @@ LIST_FILES: Final[Spec] = {
                     )
                 ),
             ),
-            "Files in key order. If the page holds `limit` files, request the "
-            "next page with `after`.",
+            "Files in key order. If `more` is true, request the next page with `after`.",
         ),
         **problems(429, 503),
     },

@@ -6,6 +6,7 @@ rows are compared before and after.
 """
 
 import asyncio
+import copy
 from random import Random
 from typing import NamedTuple
 
@@ -198,3 +199,9 @@ def test_a_watch_covers_a_write_that_its_client_makes_before_iterating(cluster, 
     change = cluster.run(watch.next, 5)
     assert change is not None
     assert change.key == b"key"
+
+
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+def test_a_view_cannot_be_mistaken_for_its_own_backup(cluster, duplicate):
+    with pytest.raises(TypeError, match=r"dict\(view.items\(\)\)"):
+        duplicate(python_endpoints.blocking_store(cluster).view("user/"))

@@ -505,7 +505,7 @@ def test_wait_covers_every_group_and_returns_the_lowest_count():
         await world.kv.put(keys[TWO], "on two")
         assert await world.kv.wait_for_replicas(keys.values()) == 2
 
-    simulate(scenario, nodes=6, groups=2)
+    simulate(scenario, nodes=6, groups=2, write_quorum=2)
 
 
 @pytest.mark.slow

@@ -18,6 +18,9 @@ class ViewPage(NamedTuple, Generic[V]):
     items: tuple[tuple[str, V], ...]
     token: str | None
 
+    def __bool__(self) -> bool:
+        return bool(self.items or self.token)
+
 
 class ViewChange(NamedTuple, Generic[V]):
     """An event of `View.watch`: the latest state of a key that changed.

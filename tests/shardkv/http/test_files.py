@@ -269,3 +269,14 @@ def test_an_upload_that_outlasts_the_timeout_still_retries_a_conflict(tmp_path: 
         assert "txn" not in vars(clerk), "the conflict must have happened"
 
     with_world(tmp_path, scenario)
+
+
+def test_a_page_of_files_says_whether_more_follow(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        for name in "abc":
+            await world.http.put(f"/files/{name}", b"data")
+        for query, keys, more in (("", "ab", True), ("&after=a", "bc", False)):
+            page = (await world.http.get(f"/files?limit=2{query}")).json()
+            assert ([file["key"] for file in page["files"]], page["more"]) == ([*keys], more)
+
+    with_world(tmp_path, scenario)

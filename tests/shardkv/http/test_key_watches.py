@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -229,5 +230,31 @@ def test_rejected_watch_releases_its_slot(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         for _ in range(STREAMS_MAX + 1):
             assert (await world.http.get("/watch?key=")).status == 400
+
+    with_world(tmp_path, scenario)
+
+
+@pytest.mark.parametrize(
+    ("target", "resent"),
+    [("prefix=a/", {"a/1": "new"}), ("key=a/1", {"a/1": "new"}), ("key=a/2", {"a/2": None})],
+)
+def test_a_stream_that_reconnects_learns_of_the_changes_in_the_gap(
+    tmp_path: Path, target: str, resent: dict[str, str | None]
+) -> None:
+    async def scenario(world: World) -> None:
+        http = world.http
+        await http.put("/kv/a/2", "old")
+        first = await http.ask("GET", f"/watch?{target}", read_seconds=1.0)
+        assert events(first) == [("ready", {})]
+        last_id = re.findall(r"^id: (.+)$", first.body.decode(), re.MULTILINE)[-1]
+        await http.put("/kv/a/1", "new")
+        await http.ask("DELETE", "/kv/a/2")
+
+        headers = {"last-event-id": last_id}
+        second = await http.ask("GET", f"/watch?{target}", b"", headers, read_seconds=1.0)
+
+        reset, *changes, ready = events(second)
+        assert (reset[0], ready[0]) == ("reset", "ready")
+        assert {data["key"]: data.get("value") for _, data in changes} == resent
 
     with_world(tmp_path, scenario)

@@ -133,8 +133,10 @@ def test_an_idempotent_retry_is_applied_once_the_index_is_gone(kv):
 async def test_a_misfit_in_any_group_aborts_a_transaction_across_groups():
     async with one_node(1, 2, 3) as node:
         kv = node.kv
-        await kv.view("k", Book).create_index("year")
-        keys = [node.keys(shard, 1)[0] for shard in range(3)]
+        await kv.view("k/", Book).create_index("year")
+        names = [b"k/%d" % number for number in range(20)]
+        keys = [*dict(zip(await kv.shards_of(names), names, strict=True)).values()]
+        assert len(keys) == 3
 
         for at, unfit in enumerate(keys):
             with pytest.raises(NotIndexable) as caught:

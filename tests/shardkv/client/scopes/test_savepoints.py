@@ -263,7 +263,7 @@ ERRORS = {
     VersionMismatch: lambda kv: kv.put("absent", "1", if_version=0),
     CheckFailed: lambda kv: kv.txn([AtLeast("absent", 1)]),
     NotANumber: lambda kv: kv.add("absent"),
-    DecodeError: lambda kv: kv.view("abs").get("ent"),
+    DecodeError: lambda kv: kv.view("").get("absent"),
 }
 
 

@@ -55,7 +55,7 @@ def test_reads_writes_and_listings() -> None:
         with pytest.raises(EncodeError, match="'v/c'"):
             await view.put("c", {1})
         with pytest.raises(DecodeError, match="'v0'"):
-            await kv.view("v").get("0")
+            await kv.view("").get("v0")
         with pytest.raises(InvalidArgument, match="empty prefix"):
             await kv.view("").clear()
         await view.clear()
