@@ -7,7 +7,8 @@
 Each job is a key. A worker holds a lock with the job's name while it processes the job. If the
 worker crashes, the lock expires and another worker takes over. One atomic batch writes the result
 and deletes the job. The batch is fenced by the lock, so a worker that stalled and lost the lock
-cannot change anything.
+cannot change anything. It also requires the version of the job that the worker read, so a job that
+a producer has written again meanwhile stays in the queue, and is processed with its new value.
 
 A worker outlasts an outage of the cluster. It need not know whether a batch without a response was
 applied: if it was, the job is gone, and if not, the next scan finds the job again.
@@ -44,14 +45,14 @@ def work(kv: shardkv.Store, do: Callable[[bytes], bytes]) -> None:
 
 
 def take(kv: shardkv.Store, job: str, do: Callable[[bytes], bytes]) -> None:
-    """Process a job, unless another worker has locked or completed it."""
+    """Process a job, unless another worker has locked or completed it, or it changes meanwhile."""
     try:
         with kv.lock(job, wait=0, ttl=5):
-            asked = kv.get(job)
+            asked, version = kv.get_row(job)
             if asked is not None:
-                result = do(asked)
-                kv.batch([Delete(job), Put(job.replace(TODO, DONE), result)])
-    except (shardkv.LockTimeout, shardkv.LockLost):
+                done = DONE + job.removeprefix(TODO)
+                kv.batch([Delete(job, if_version=version), Put(done, do(asked))])
+    except (shardkv.LockTimeout, shardkv.LockLost, shardkv.VersionMismatch):
         pass
 
 

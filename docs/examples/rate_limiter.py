@@ -5,7 +5,7 @@
 
 `check` is a Flask hook; with other frameworks, call `wait` directly. Each window has its own
 counter key with a TTL, so a client is blocked for at most the rest of the window, and old counters
-need no cleanup.
+need no cleanup. Limiters share their counters only if they have the same limit and window.
 """
 
 import time
@@ -32,7 +32,8 @@ class Limiter:
     def wait(self, who: str) -> int:
         """Count a request and return the seconds that the client must wait, or 0 if allowed."""
         span, passed = divmod(int(self._clock()), self.seconds)
-        count = self.kv.add(f"requests/{who}/{span}", 1, ttl=2 * self.seconds)
+        key = f"requests/{self.requests}-per-{self.seconds}/{who}/{span}"
+        count = self.kv.add(key, 1, ttl=2 * self.seconds)
         if self._clock() >= (span + 2) * self.seconds:
             return 1  # The request stalled, so the counter may have expired and started again.
         return 0 if count <= self.requests else self.seconds - passed

@@ -85,7 +85,7 @@ class Finished(Exception):
 @pytest.mark.parametrize(
     "error", [shardkv.Unavailable("down"), shardkv.OutcomeUnknown("no response")], ids=repr
 )
-@pytest.mark.parametrize("step", ["watch", "list", "lock", "get"])
+@pytest.mark.parametrize("step", ["watch", "list", "lock", "get_row"])
 def test_worker_survives_an_outage_at_any_step(step, error, monkeypatch):
     example = runpy.run_path(str(EXAMPLE))
     monkeypatch.setitem(example["work"].__globals__, "RETRY_SECONDS", 0)
@@ -116,3 +116,24 @@ def test_worker_ends_on_a_permanent_error():
 
     with pytest.raises(shardkv.Closed):
         runpy.run_path(str(EXAMPLE))["work"](kv, bytes.upper)
+
+
+@pytest.mark.parametrize("steps", ["put", "delete", "delete put"])
+def test_a_job_that_changes_while_it_is_processed_is_not_completed(steps):
+    take, job = runpy.run_path(str(EXAMPLE))["take"], "jobs/todo/1"
+
+    def do(value):
+        with shardkv.outside():  # The producer does not hold the worker's lock.
+            if "delete" in steps:
+                kv.delete(job)
+            if "put" in steps:
+                kv.put(job, "second")
+        return value.upper()
+
+    with shardkv.open(":memory:") as kv:
+        kv.put(job, "first")
+        take(kv, job, do)
+        take(kv, job, bytes.upper)
+
+        left = {row.key: row.value for row in kv.list("jobs/", values=True)}
+        assert left == ({b"jobs/done/1": b"SECOND"} if "put" in steps else {})

@@ -1,13 +1,15 @@
 """Tests for the web framework examples, using the real frameworks and an embedded store."""
 
 from collections.abc import Iterator
+from contextvars import Context
+from functools import partial
 from typing import Any
 
 import pytest
 from django.conf import settings
 from django.core.cache import caches
 from django.test import override_settings
-from flask import Flask, session
+from flask import Flask, flash, session
 
 import shardkv
 from tests.support.web_examples import example
@@ -77,6 +79,58 @@ def test_in_flight_request_does_not_undo_logout(kv: shardkv.Store) -> None:
     assert browser.post("/visit/logout").text == "2"
 
     assert browser.get("/").text == "nobody"
+
+
+@pytest.mark.slow
+def test_logout_with_a_flashed_message_ends_the_session(kv: shardkv.Store) -> None:
+    app = server(kv)
+    browser, other_tab = app.test_client(), app.test_client()
+    app.add_url_rule("/bye", "bye", lambda: session.clear() or flash("Bye") or "")
+
+    @app.get("/slow")
+    def slow() -> str:
+        Context().run(browser.get, "/bye")
+        session["seen"] = True
+        return ""
+
+    browser.post("/login/Ada")
+    other_tab.set_cookie("session", browser.get_cookie("session").value)
+    other_tab.get("/slow")
+
+    assert browser.get("/").text == other_tab.get("/").text == "nobody"
+    assert b"Bye" in kv.get(f"session/{browser.get_cookie('session').value}")
+
+
+def test_a_request_in_flight_does_not_restore_a_removed_entry(kv: shardkv.Store) -> None:
+    """Flask-Login logs out in this way."""
+    app = server(kv)
+    browser, other_tab = app.test_client(), app.test_client()
+    app.add_url_rule("/bye", "bye", lambda: session.pop("user"))
+
+    @app.get("/slow")
+    def slow() -> str:
+        Context().run(browser.get, "/bye")
+        session["visits"] = 7
+        return ""
+
+    browser.post("/login/Ada")
+    other_tab.set_cookie("session", browser.get_cookie("session").value)
+    other_tab.get("/slow")
+
+    assert browser.get("/").text == "nobody"
+    assert browser.post("/visit/nothing").text == "8"
+
+
+def test_a_session_id_from_before_the_login_is_not_logged_in(kv: shardkv.Store) -> None:
+    app = server(kv)
+    browser, earlier = app.test_client(), app.test_client()
+    app.add_url_rule("/enter", "enter", lambda: session.clear() or session.update(user="Ada") or "")
+    browser.post("/visit/nothing")
+    earlier.set_cookie("session", browser.get_cookie("session").value)
+
+    browser.get("/enter")
+
+    assert (browser.get("/").text, earlier.get("/").text) == ("Ada", "nobody")
 
 
 def test_login_prevents_session_fixation(kv: shardkv.Store) -> None:
@@ -164,3 +218,11 @@ def test_rate_limiter_rejects_until_window_ends(kv: shardkv.Store) -> None:
     assert browsers[0].get("/", environ_base={"REMOTE_ADDR": "127.0.0.2"}).status_code == 200
     now[0] = 660.0
     assert browsers[0].get("/").status_code == 200
+
+
+def test_rate_limiters_with_different_limits_count_separately(kv: shardkv.Store) -> None:
+    limiter = partial(example("rate_limiter").Limiter, kv, seconds=60, clock=lambda: 0)
+    pages, logins = limiter(requests=100), limiter(requests=2)
+
+    assert [pages.wait("ada") for _ in range(3)] == [0, 0, 0]
+    assert [logins.wait("ada") for _ in range(3)] == [0, 0, 60]
