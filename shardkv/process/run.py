@@ -26,7 +26,7 @@ from shardkv.process.checks import check_start
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
 from shardkv.process.node import Node
 from shardkv.settings import sources
-from shardkv.settings.shared import own_settings, with_override_warnings
+from shardkv.settings.shared import check_nothing_dropped, own_settings
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import TABLE, ConfigError, NodeConfig
 
@@ -99,7 +99,7 @@ def load_settings(directory: Path, flags: Mapping[str, str], file: Path | None) 
     """Return the settings of the node in a directory. Every command's nodes start with these.
 
     Raises:
-        ConfigError: A setting is invalid, or one that restricts access would be ignored.
+        ConfigError: A setting is invalid, or would be ignored.
     """
     own = directory / node_directory.SETTINGS_FILE
     fallback = restored.inherited_settings(directory)
@@ -114,7 +114,9 @@ def load_settings(directory: Path, flags: Mapping[str, str], file: Path | None) 
         file=file or own,
         fallback=fallback,
     )
-    return settings if file is None else with_override_warnings(own, file, settings)
+    if file is not None:
+        check_nothing_dropped(own, file, settings)
+    return settings
 
 
 def _run_logged(

@@ -21,14 +21,6 @@ UNIQUE_KEYS: Final = ("client", "peer", "http", "seeds")
 """Per-node settings that several nodes on one machine cannot share."""
 IN_ENVIRONMENT: Final = ("tls_cert", "tls_key", "tls_ca")
 """Settings that `up` itself also needs, and reads from the environment."""
-ACCESS_CONTROLS: Final = (
-    *IN_ENVIRONMENT,
-    "admin_password_file",
-    "http_actions",
-    "node_secret_file",
-    "rights_age_max_seconds",
-)
-"""Settings without which a node could be more exposed than its operator intended."""
 
 
 def own_settings(own: Path, shared: Path, environment: Mapping[str, str]) -> dict[str, str]:
@@ -109,23 +101,16 @@ def check_shareable(
     return None if settings.origins["shards"] == "default" else settings.config.shards
 
 
-def with_override_warnings(own: Path, shared: Path, settings: Settings) -> Settings:
-    """Return the settings with a warning for each value in `own` that `shared` has displaced.
-
-    Raises:
-        ConfigError: One of these values restricts access to the node.
-    """
-    warnings = []
+def check_nothing_dropped(own: Path, shared: Path, settings: Settings) -> None:
+    """Raise `ConfigError` if reading `shared` instead of `own` has reset a value to its default."""
     for key, given in (sources.read_file(own) if _exists(own) else {}).items():
         if key in PER_NODE_KEYS or settings.origins[key] != "default":
             continue
-        if sources.matches_config(given, key, settings.config):
-            continue
-        problem = f"{given.where} has no effect, because {shared} is read instead of that file"
-        if key in ACCESS_CONTROLS:
-            raise ConfigError(f"{problem}; move the setting there, or set {variable(key)}")
-        warnings.append(problem)
-    return settings._replace(warnings=(*settings.warnings, *warnings))
+        if not sources.matches_config(given, key, settings.config):
+            raise ConfigError(
+                f"{given.where} has no effect, because {shared} is read instead of that file; "
+                f"move the setting there, set {variable(key)}, or delete the line"
+            )
 
 
 def _exists(file: Path) -> bool:

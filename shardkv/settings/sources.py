@@ -34,8 +34,12 @@ PORT_OFFSETS: Final = {"peer": 1, "http": 2}
 PORT_MAX: Final = 65_535
 
 SETTINGS_RULE: Final = "must be a mapping, with lines such as `node: n1`"
-_KUBERNETES_VARIABLE: Final = re.compile(r"_SERVICE_|_PORT(_[0-9]+_|$)", re.ASCII)
-"""Matches the variables that Kubernetes sets for each Service."""
+COMMAND_KEYS: Final = ("config", "data", "groups", "processes", "replicas")
+"""The options of the commands that start nodes, which have variables but are not settings."""
+_LINK_VARIABLE: Final = re.compile(r"_SERVICE_|_ENV_|_PORT(_[0-9]+_|$)", re.ASCII)
+"""Matches the variables that Kubernetes sets for each Service, and Docker for each link."""
+_SUFFIX: Final = re.compile(r"_(file|path|dir|ms|seconds|bytes)$")
+"""Matches an ending that is easily left off a name, or added to it."""
 _ENCLOSED: Final = re.compile(r"""(^|,)(".*"|'.*'|\[.*\]) *(,|$)""")
 """Matches comma-separated text in which one or more items are enclosed in quotes or brackets."""
 
@@ -72,13 +76,15 @@ def load(
 
     Args:
         flags: The text of each given flag, keyed by any name of its setting.
-        environment: The whole environment. Only `SHARDKV_` variables that name a setting are used.
+        environment: The whole environment. Only `SHARDKV_` variables that name a setting are used,
+            and one that nearly does is an error.
         file: A YAML file, which must exist if given.
         fallback: Values that take precedence only over the defaults.
 
     Raises:
         ConfigError: The first invalid setting, with its location and the rule that it violates.
     """
+    _check_spelling(environment or {})
     given = dict(fallback or {}) | collect(flags=flags, environment=environment, file=file)
     values = {key: _parse_value(TABLE[key], one) for key, one in given.items()}
     missing = [key for key, row in TABLE.items() if row.required and key not in values]
@@ -90,9 +96,8 @@ def load(
             if address not in values.values():
                 values.setdefault(key, address)
     config = NodeConfig(**values)
-    warnings = [*config.check(), *_typo_warnings(environment or {}), *_quoting_warnings(given)]
     origins = {key: given[key].origin if key in given else "default" for key in TABLE}
-    return Settings(config, origins, tuple(warnings))
+    return Settings(config, origins, tuple(config.check()))
 
 
 def adjacent_addresses(client: RawValue) -> dict[str, str]:
@@ -157,40 +162,38 @@ def _is_same(key: Key, one: Any, other: Any) -> bool:
     return set(one) == set(other) if key.kind.is_list else bool(one == other)
 
 
-def _typo_warnings(environment: Mapping[str, str]) -> list[str]:
-    """Return warnings for environment variables that look like misspelled settings.
+def _check_spelling(environment: Mapping[str, str]) -> None:
+    """Raise `ConfigError` for a variable that looks like a misspelled setting.
 
-    Other `SHARDKV_` variables may be legitimate: Kubernetes sets some for each Service, and
-    commands have their own.
+    Other `SHARDKV_` variables are legitimate, because clients and users' scripts have their own.
+    The message omits the value, which may be a secret.
     """
-    known = {variable(name) for name in KEY_BY_NAME}
-    found = []
-    for name in sorted(environment):
-        if name.startswith(PREFIX) and name not in known and not _KUBERNETES_VARIABLE.search(name):
-            import difflib  # Only this warning needs it.
+    keys = (*KEY_BY_NAME, *COMMAND_KEYS)
+    spellings = {spelling: key for key in keys for spelling in (key, _SUFFIX.sub("", key))}
+    for name in sorted(environment.keys() - map(variable, keys)):
+        if not name.startswith(PREFIX) or _LINK_VARIABLE.search(name):
+            continue
+        import difflib  # Most environments have no such variable.
 
-            near = difflib.get_close_matches(name, known, n=1, cutoff=0.93)
-            if near:
-                found.append(f"{name} is not a setting and is ignored; did you mean {near[0]}?")
-    return found
-
-
-def _quoting_warnings(given: Mapping[str, RawValue]) -> list[str]:
-    """Return warnings for lists that were accepted with quotes or brackets inside their items.
-
-    `docker run --env-file` passes quotes on, and only the settings file has a syntax for lists. A
-    key may contain these characters, so this is not an error.
-    """
-    return [
-        f"{one.where}: the quotes or brackets in {quote_value(one.joined)} are taken literally, as "
-        f"part of the values of {names_of(key)[0]}. Remove them: a variable or flag takes plain "
-        "comma-separated values, such as cart/,draft/"
-        for key, one in given.items()
-        if TABLE[key].kind.is_list and _ENCLOSED.search(one.joined)
-    ]
+        word = name.removeprefix(PREFIX).lower()
+        for spelling in (word, _SUFFIX.sub("", word)):
+            if near := difflib.get_close_matches(spelling, spellings, n=1, cutoff=0.8):
+                key = spellings[near[0]]
+                value = ", which takes the path of a file" if key.endswith("_file") else ""
+                raise ConfigError(
+                    f"{name} is not a setting; did you mean {variable(key)}{value}? Correct the "
+                    "name, or unset the variable"
+                )
 
 
 def _parse_value(key: Key, given: RawValue) -> Any:
+    # `docker run --env-file` passes quotes on. In a file, YAML has already removed its own.
+    if key.kind.is_list and given.origin != "file" and _ENCLOSED.search(given.joined):
+        raise ConfigError(
+            f"{given.where}: remove the quotes or brackets from {quote_value(given.joined)}. A "
+            "variable or flag takes plain comma-separated values, such as cart/,draft/; only a "
+            "settings file can give a value that includes them"
+        )
     try:
         return key.read(given.text)
     except ValueError as error:

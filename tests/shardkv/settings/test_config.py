@@ -186,29 +186,6 @@ def test_election_timeout_below_recommended_ratio_warns(tmp_path: Path) -> None:
     assert [w for w in settings.warnings if "below the recommended 5 x" in w] != []
 
 
-def test_misspelled_environment_variable_warns() -> None:
-    """Unknown keys in files and flags are errors, but the environment has many unrelated
-    variables."""
-    message = load(
-        environment={
-            "SHARDKV_NODE": "n1",
-            "SHARDKV_HEAL_GRACE_SECOND": "60",
-            "SHARDKV_SERVICE_HOST": "10.0.0.1",
-            "SHARDKV_PORT": "tcp://10.0.0.1:7400",
-            "SHARDKV_PORT_7400_TCP_PORT": "7400",
-            "SHARDKV_DATA": "/data",
-            "SHARDKV_GROUPS": "1",
-            "SHARDKV_REPLICAS": "3",
-            "SHARDKV_ENDPOINTS": "n1:7400",
-        }
-    ).warnings
-
-    assert message == (
-        "SHARDKV_HEAL_GRACE_SECOND is not a setting and is ignored; did you mean "
-        "SHARDKV_HEAL_GRACE_SECONDS?",
-    )
-
-
 def test_the_chart_knows_every_key() -> None:
     """The chart rejects the settings that it derives from its own values, since they could
     conflict."""

@@ -17,15 +17,34 @@ def isolated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(name)
 
 
-def test_a_shared_file_does_not_silently_replace_the_settings_of_a_node(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("http_actions", "off"), ("write_quorum", "3"), ("heal", "false"), ("log_files", "9")],
+)
+def test_a_shared_file_does_not_drop_a_setting_of_a_node(
+    key: str, value: str, tmp_path: Path
+) -> None:
     own, shared = tmp_path / "node.yaml", tmp_path / "shared.yaml"
-    own.write_text("node: n1\nhttp_actions: off\nlog_files: 9\nheal: true\nshards: 8\n")
+    own.write_text(f"node: n1\n{key}: {value}\nlog_level: info\nshards: 8\n")
     shared.write_text("node: n1\n")
 
-    with pytest.raises(ConfigError, match="line 2: http_actions has no effect"):
+    with pytest.raises(ConfigError, match=f"line 2: {key} has no effect"):
         load_settings(tmp_path, {}, shared)
-    (warning,) = load_settings(tmp_path, {"http_actions": "off"}, shared).warnings
-    assert "line 3: log_files has no effect" in warning
+    shared.write_text(f"node: n1\n{key}: {value}\n")
+    assert load_settings(tmp_path, {}, shared).warnings == ()
+
+
+@pytest.mark.parametrize("command", [["up"], ["auto", "--data=data", "--client=127.0.0.1:29000"]])
+def test_a_password_without_its_file_starts_no_open_cluster(
+    command: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("SHARDKV_ADMIN_PASSWORD", "hunter2-hunter2")
+    monkeypatch.setenv("SHARDKV_LOG_FILES", "0")  # Without the check, this ends the command.
+
+    assert run(command) == 2
+    printed = capsys.readouterr().err
+    assert "did you mean SHARDKV_ADMIN_PASSWORD_FILE" in printed and "hunter2" not in printed
+    assert not Path("data").exists()
 
 
 @pytest.mark.parametrize(

@@ -24,14 +24,20 @@ def load(name, text):
     "form",
     ['"{},{}"', "'{},{}'", '"{}","{}"', '{},"{}"', '["{}"]', "[{},{}]", '"*"', '""', "[]", '"{}" '],
 )
-def test_quoted_list_is_rejected_or_warned_about(name, form):
+def test_quoted_list_is_rejected(name, form):
     text = form.format(*LISTS[KEY_BY_NAME[name]])
-    try:
-        message = " ".join(load(name, text).warnings)
-    except ConfigError as error:
-        message = str(error)
 
-    assert sources.variable(name) in message
+    with pytest.raises(ConfigError, match=f"^{sources.variable(name)}: remove the quotes"):
+        load(name, text)
+    with pytest.raises(ConfigError, match=f"^{sources.flag(name)}: remove the quotes"):
+        sources.load(flags={"node": "n1", name: text})
+
+
+def test_a_stored_prefix_with_quotes_is_still_read(tmp_path):
+    file = tmp_path / "node.yaml"
+    file.write_text(sources.render({"node": "n1", "keep_writes": ('"cart/"', "[a]")}, ""))
+
+    assert sources.load(file=file).config.hinted_handoff_prefixes == ('"cart/"', "[a]")
 
 
 @pytest.mark.parametrize("text", ["cart/,draft/", "*", "", '"cart/', "list[1]", "[a]/,it's/"])
