@@ -12,7 +12,8 @@ import inspect
 import os
 import sys
 import sysconfig
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from traceback import walk_stack
@@ -27,6 +28,10 @@ if TYPE_CHECKING:
     from simulator.applications.simulation import Simulation
 
 _PACKAGES = ("labrpc", "raft", "shardctrler", "shardkv", "simulator")
+_FIXTURES = ("shardkv_store", "shardkv_sim", "shardkv_cluster")
+"""In the order of their setup. The last one that a test uses decides `SHARDKV_ENDPOINTS`."""
+_NO_ENDPOINTS = "/dev/null/shardkv_store-has-no-endpoints"
+"""A directory that cannot exist, so that a child process fails at once too."""
 _MARKER = "shardkv_sim(seeds=100, cluster=False, timeout=600)"
 NO_FAULTS = (
     "shardkv_sim injected no fault",
@@ -87,20 +92,19 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    is_simulated = "shardkv_sim" in getattr(item, "fixturenames", ())
-    _set_preparing(is_simulated)
-    if is_simulated and isinstance(item, pytest.Function):
-        _start_simulation_first(item)
+    _set_preparing("shardkv_sim" in getattr(item, "fixturenames", ()))
+    if isinstance(item, pytest.Function) and any(name in item.fixturenames for name in _FIXTURES):
+        _start_guards_first(item)
 
 
-def _start_simulation_first(item: pytest.Function) -> None:
-    """Move `shardkv_sim` before the other function-scoped fixtures, which might call a cluster."""
+def _start_guards_first(item: pytest.Function) -> None:
+    """Move our fixtures before the other function-scoped ones, which might call a real store."""
 
     def position(name: str) -> int:
         definitions = item._fixtureinfo.name2fixturedefs.get(name)
         if definitions and definitions[-1].scope != "function":
-            return 0
-        return 1 if name == "shardkv_sim" else 2
+            return -1
+        return _FIXTURES.index(name) if name in _FIXTURES else len(_FIXTURES)
 
     item.fixturenames.sort(key=position)
 
@@ -144,29 +148,30 @@ def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
 
 
 @pytest.fixture
-def shardkv_store() -> Iterator[Store]:
-    """An empty in-memory shardkv store, which is discarded after the test."""
+def shardkv_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Store]:
+    """An empty in-memory shardkv store, which is discarded after the test.
+
+    During the test, a client of a real store raises `Closed`, and so does `shardkv.connect()`.
+    """
     _require_server("shardkv_store")
     import shardkv
 
-    with shardkv.open(":memory:") as store:
+    with _guarded(tmp_path_factory, _NO_ENDPOINTS), shardkv.open(":memory:") as store:
         yield store
 
 
 @pytest.fixture
-def shardkv_cluster(
-    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[LocalCluster]:
+def shardkv_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """A new shardkv cluster of three node processes, with `connect()` and `kill_leader()`.
 
-    During the test, `SHARDKV_ENDPOINTS` names this cluster and the other `SHARDKV_` variables are
-    unset, so `shardkv.connect()` without arguments cannot reach a production cluster.
+    During the test, `shardkv.connect()` reaches this cluster, and a client of a real store raises
+    `Closed`.
     """
     _require_server("shardkv_cluster")
     from shardkv.testing import LocalCluster
 
-    with LocalCluster(tmp_path_factory.mktemp("shardkv")) as cluster:
-        _use_endpoints(monkeypatch, cluster.endpoints)
+    directory = tmp_path_factory.mktemp("shardkv")
+    with LocalCluster(directory) as cluster, _guarded(tmp_path_factory, cluster.endpoints):
         yield cluster
 
 
@@ -198,6 +203,31 @@ def shardkv_sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
         _use_endpoints(monkeypatch, "simulated.invalid:7400")
         monkeypatch.setattr(request.node, "obj", for_each_seed(request.node, simulation, seeds))
         yield simulation
+
+
+@contextmanager
+def _guarded(tmp_path_factory: pytest.TempPathFactory, endpoints: str) -> Iterator[None]:
+    """Name `endpoints` in the environment, and keep all clients to the stores that tests made."""
+    from shardkv import Closed
+    from shardkv.client import simulation_hooks
+    from shardkv.testing import open_endpoints
+
+    temporary = f"{tmp_path_factory.getbasetemp()}{os.sep}"
+
+    def check(addresses: Sequence[str]) -> None:
+        for address in addresses:
+            if address not in open_endpoints and not address.startswith(temporary):
+                raise Closed(
+                    f"refused to use {address}: with shardkv_store or shardkv_cluster, a client "
+                    "may reach only a LocalCluster or a store in tmp_path, so that the test cannot "
+                    "change real data. Pass the fixture's client to your application, or use "
+                    "shardkv_cluster and call shardkv.connect() without endpoints inside the test"
+                )
+
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        _use_endpoints(monkeypatch, endpoints)
+        monkeypatch.setattr(simulation_hooks, "check_endpoints", check)
+        yield
 
 
 def _use_endpoints(monkeypatch: pytest.MonkeyPatch, endpoints: str) -> None:

@@ -31,6 +31,7 @@ from labrpc.system.clocks import monotonic_with_suspend
 from labrpc.system.support import IS_CLIENT_ONLY, needs_wsl
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
+from shardkv.client import simulation_hooks
 from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.internals import internals_of
@@ -373,7 +374,9 @@ async def connected(
         lazy: Whether to connect at the first call instead.
         store: The local store that `endpoints` names, if it may have to be created.
     """
-    addresses = parse_endpoints(endpoints)
+    addresses = endpoints = parse_endpoints(endpoints)
+    if simulation_hooks.check_endpoints is not None:
+        simulation_hooks.check_endpoints(endpoints)
     timeout = _check_default_timeout(timeout)
     with fork_safe():  # An embedded store does not need it.
         from labrpc.address_book import AddressBook
@@ -417,6 +420,7 @@ async def connected(
         wall_clock=time.time,
     )
     closing.push_async_callback(internals_of(clerk).stop)
+    internals_of(clerk).engine.shared.endpoints = endpoints
     if store is not None:
         internals_of(clerk).set_compactor(partial(store.compact, transport))
         internals_of(clerk).engine.shared.view.local_outage = store.outage

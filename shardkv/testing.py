@@ -50,6 +50,9 @@ NODES_MAX: Final = 9
 
 T = TypeVar("T")
 
+open_endpoints: Final[set[str]] = set()
+"""The client addresses of this process's open clusters, which the pytest fixtures allow."""
+
 
 class LocalCluster:
     """A new cluster of node processes on this machine, without TLS or authentication.
@@ -95,6 +98,8 @@ class LocalCluster:
                     data=self._directory, nodes=nodes, groups=groups, base_port=base_port
                 )
             )
+            open_endpoints.update(self._file.endpoints)
+            cleanup.callback(open_endpoints.difference_update, self._file.endpoints)
             cleanup.callback(self._kill_all)
             for node in self._file.nodes:
                 self._start(node)

@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from contextlib import ExitStack
 
 import pytest
 
@@ -178,3 +179,132 @@ def test_a_cluster_accepts_writes_on_a_nearly_full_disk(tmp_path):
         disk.fill(percent_left=4.0)
         with LocalCluster(disk.path / "cluster", nodes=1) as cluster:
             assert cluster.connect().put("key", "value")
+
+
+CARELESS_TESTS = """
+import asyncio, os, subprocess, sys
+import pytest, shardkv
+
+REAL = os.environ["SHARDKV_ENDPOINTS"]
+unconnected = shardkv.connect()
+connected = shardkv.connect()
+for _ in range(3):  # Later calls can bypass the event loop.
+    connected.put("key", "real"), connected.get("key"), list(connected.list())
+runner = asyncio.Runner()
+earlier = runner.run(shardkv.aio.connect().__aenter__())
+view = connected.view("view/")
+CALLS = [
+    lambda kv: kv.get("key"),
+    lambda kv: kv.get_many(["key"]),
+    lambda kv: kv.count(""),
+    lambda kv: kv.list_page(),
+    lambda kv: kv.put("key", "test"),
+    lambda kv: kv.put("key", "test", consistency="one"),
+    lambda kv: kv.put_many({str(number): "test" for number in range(300)}),
+    lambda kv: kv.add("count", 1),
+    lambda kv: kv.delete("key"),
+    lambda kv: kv.delete_prefix("k"),
+    lambda kv: kv.expire("key", 1),
+    lambda kv: kv.txn([], [shardkv.Delete("key")]),
+]
+
+def refused():
+    return pytest.raises(shardkv.Closed, match="cannot change real data")
+
+def teardown_module():
+    assert connected.get("key") == runner.run(earlier.get("key")) == b"real"
+    runner.run(earlier.aclose())
+    runner.close()
+
+@pytest.fixture(autouse=True)
+def clean_up():
+    with refused():
+        connected.delete("key")
+    yield
+    with refused():
+        connected.delete("key")
+
+def test_clients_of_the_real_store(FIXTURE):
+    for call in CALLS:
+        for kv in (unconnected, connected):
+            with refused():
+                call(kv)
+        with refused():
+            runner.run(call(earlier))
+    for call in (
+        lambda: list(connected.list()),
+        lambda: connected.transact(lambda t: connected.delete("key")),
+        lambda: connected.lock("lock").__enter__(),
+        lambda: connected.files.open("file", "wb").close(),
+        view.clear,
+        lambda: shardkv.connect(REAL),
+        lambda: runner.run(shardkv.aio.connect(REAL).__aenter__()),
+    ):
+        with refused():
+            call()
+
+    has_endpoints = "FIXTURE" == "shardkv_cluster"
+    child = subprocess.run([sys.executable, "-m", "shardkv", "delete", "key"])
+    assert (child.returncode == 0) == has_endpoints
+    if has_endpoints:
+        with shardkv.connect() as kv:
+            kv.put("key", "test")
+        assert FIXTURE.connect().get("key") == b"test"
+    else:
+        with refused():
+            shardkv.connect()
+"""
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("fixture", ["shardkv_store", "shardkv_cluster"])
+@pytest.mark.parametrize("is_directory", [False, True])
+def test_a_test_cannot_reach_the_store_of_the_environment(fixture, is_directory, tmp_path):
+    with ExitStack() as stack:
+        if is_directory:
+            endpoints = str(tmp_path / "real")
+            real = stack.enter_context(shardkv.open(endpoints, shared=True))
+        else:
+            cluster = stack.enter_context(LocalCluster(nodes=1))
+            endpoints, real = cluster.endpoints, cluster.connect()
+        source = CARELESS_TESTS.replace("FIXTURE", fixture)
+
+        assert "1 passed" in run_pytest(tmp_path, source, SHARDKV_ENDPOINTS=endpoints)
+        assert [(row.key, row.value) for row in real.list(values=True)] == [(b"key", b"real")]
+
+
+@pytest.mark.release
+def test_the_stores_that_tests_create_stay_usable(tmp_path):
+    source = """
+import pytest, shardkv, shardkv.testing
+
+@pytest.fixture(scope="session")
+def own():
+    with shardkv.testing.LocalCluster(nodes=1) as cluster:
+        yield cluster.connect()
+
+def test_all(shardkv_cluster, shardkv_store, own, tmp_path):
+    with shardkv.connect() as found, shardkv.open(tmp_path / "store", shared=True) as shared:
+        assert [kv.add("n", 1) for kv in (found, shardkv_store, own, shared)] == [1, 1, 1, 1]
+
+@pytest.mark.shardkv_sim(seeds=1)
+def test_simulated(shardkv_sim, shardkv_store):
+    assert shardkv.connect().add("n", 1) == 1
+"""
+    assert "2 passed" in run_pytest(tmp_path, source)
+
+
+def test_the_guard_ends_with_the_test(tmp_path):
+    source = """
+import os, pytest, shardkv
+
+def test_guarded(shardkv_store):
+    with pytest.raises(shardkv.Closed, match="cannot change real data"):
+        shardkv.connect()
+
+def test_plain():
+    with pytest.raises(shardkv.ShardKVError, match="missing") as caught:
+        shardkv.connect()
+    assert not isinstance(caught.value, shardkv.Closed)
+"""
+    assert "2 passed" in run_pytest(tmp_path, source, SHARDKV_ENDPOINTS="./missing")

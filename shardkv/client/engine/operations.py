@@ -274,6 +274,8 @@ class Operations:
         """Raise `Closed` if the engine is closed, or `InvalidArgument` on the wrong event loop."""
         if simulation_hooks.simulator is not None:
             simulation_hooks.simulator.check_loop(self._loop, self.network.transport)
+        if simulation_hooks.check_endpoints is not None:
+            simulation_hooks.check_endpoints(self.shared.endpoints)
         if self._closed:
             raise self._closed_error()
         if asyncio.get_running_loop() is not self._loop:
@@ -888,6 +890,8 @@ class Operations:
 
     async def _get_view(self, refresh: bool, stale: bool) -> View | None:
         """Return the view for routing a listing."""
+        if simulation_hooks.check_endpoints is not None:
+            simulation_hooks.check_endpoints(self.shared.endpoints)
         if asyncio.get_running_loop() is not self._loop:
             self.check_open()  # This raises the error that fits.
         return await self._cluster_view.get_view(refresh, stale)

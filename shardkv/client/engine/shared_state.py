@@ -79,6 +79,8 @@ class SharedState:
         """The W3C `traceparent` of each operation that has a span, or "" if it is not sampled."""
         self.storage_alarm: Callable[[], str] = lambda: ""
         """Returns the damage for which an embedded store rejects writes, if there is any."""
+        self.endpoints: list[str] = []
+        """The addresses or the directory that the client was given. An embedded store has none."""
         self.failure = ""
         """Why the client has stopped, or "" if it is running or the program closed it."""
 
