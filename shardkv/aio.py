@@ -40,6 +40,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.util.closing import run_shielded
 from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
 from shardkv.util.lazy_import import fork_safe, importing_many, load
+from shardkv.util.recorded_endpoints import RecordedEndpoints
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -258,8 +259,10 @@ def _check_default_timeout(timeout: object) -> float:
     return min(positive_seconds(timeout), TIMEOUT_SECONDS_MAX)
 
 
-def parse_endpoints(endpoints: object) -> list[str]:
-    """Parse `endpoints` into a list of unique addresses, or of one absolute directory."""
+def parse_endpoints(endpoints: object) -> Sequence[str]:
+    """Parse `endpoints` into unique addresses, or into one absolute directory."""
+    if isinstance(endpoints, RecordedEndpoints):
+        return endpoints
     if (directory := named_directory(endpoints)) is not None:
         return [os.path.realpath(directory)]  # A forked child must not follow a switched link.
     items = endpoints.split(",") if isinstance(endpoints, str) else endpoints

@@ -14,6 +14,7 @@ from shardkv.datadir import CLUSTER_FILE
 from shardkv.settings import env, values
 from shardkv.settings.values import ConfigError
 from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
+from shardkv.util.recorded_endpoints import RecordedEndpoints
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -61,9 +62,14 @@ def local_node_addresses() -> tuple[str, ...]:
     from shardkv.settings import sources
 
     patterns = [f"{directory}/{sources.SETTINGS_FILE}" for directory in LOCAL_NODE_GLOBS]
-    files = {file for pattern in patterns for file in Path().glob(pattern)}
-    found = (sources.read_file(file).get("client") for file in sorted(files))
-    return tuple(dict.fromkeys(str(setting.text) for setting in found if setting is not None))
+    files = sorted({file for pattern in patterns for file in Path().glob(pattern)})
+    clients = {file.parent: sources.read_file(file).get("client") for file in files}
+    nodes = {path: str(client.text) for path, client in clients.items() if client is not None}
+    if not nodes:
+        return ()
+    from shardkv.node.peer_directories import endpoints_of_nodes  # This loads LevelDB.
+
+    return endpoints_of_nodes(nodes.values(), nodes)
 
 
 def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
@@ -81,7 +87,8 @@ def find_endpoints(argument: str) -> tuple[str, ...]:
     """Return the client addresses of the cluster's nodes, or the directory of a local store.
 
     The sources, in order of precedence, are SHARDKV_ENDPOINTS, the cluster file in ./data,
-    SHARDKV_SEEDS, and node directories under the current directory.
+    SHARDKV_SEEDS, and node directories under the current directory. Addresses from files are
+    `RecordedEndpoints`, and must reach `find_cluster` as such.
 
     Args:
         argument: The option or parameter that takes endpoints, for the error message.
@@ -96,7 +103,8 @@ def find_endpoints(argument: str) -> tuple[str, ...]:
         nodes = env.environment()[ENDPOINTS_VARIABLE].rpartition("@")[2]
         return parse_endpoints(nodes, ENDPOINTS_VARIABLE)
     if (file := find_cluster_file()) is not None:
-        return read_cluster_file(file).endpoints
+        found = read_cluster_file(file)
+        return RecordedEndpoints.of(found.endpoints, [bytes.fromhex(found.cluster)], f"./{file}")
     if seeds := env.environment().get(SEEDS_VARIABLE):
         return parse_endpoints(seeds, SEEDS_VARIABLE)
     if local := local_node_addresses():

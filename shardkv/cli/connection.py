@@ -128,13 +128,14 @@ def _node_credentials(request: Request, directory: Path) -> _ConnectionOptions:
     """
     from shardkv.datadir import node_directory  # Imported lazily because it loads LevelDB.
     from shardkv.node.auth.node_tls import tls_files_of
+    from shardkv.node.peer_directories import endpoints_of_nodes
 
     if not node_directory.exists(directory):
         raise ConfigError(f"--as-node: {directory} is not a node directory, such as data/n1")
     file = directory / sources.SETTINGS_FILE
     settings = sources.load(environment=sources.environment(), file=file).config
     known = (settings.client, *node_directory.load_endpoints(directory))
-    addresses = request.addresses() if request.endpoints else tuple(dict.fromkeys(known))
+    addresses = request.addresses() if request.endpoints else endpoints_of_nodes(known, [directory])
     read_secret = partial(node_secret.read, directory, settings.node_secret_file)
     read_secret()  # Report an unusable file before connecting.
     return _ConnectionOptions(

@@ -1,7 +1,7 @@
 """Cluster discovery: find out which cluster the endpoints belong to, before any other request."""
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from labrpc.errors import Refused, RpcError, Unreachable
@@ -12,6 +12,7 @@ from raft.host.background import cancel_and_wait
 from shardkv.client.simulation_hooks import CHILD_VARIABLE
 from shardkv.errors import InvalidArgument, ShardKVError, no_node_reachable_error
 from shardkv.settings.env import environment
+from shardkv.util.recorded_endpoints import RecordedEndpoints
 
 GRACE_SECONDS: Final = 0.5
 """How long to wait after the first response for other endpoints to contradict it.
@@ -36,7 +37,7 @@ _TRANSIENT: Final = frozenset({"RESOURCE_EXHAUSTED", "ABORTED", "INTERNAL", "UNK
 
 
 class ClusterMismatch(ShardKVError):
-    """The given endpoints belong to different clusters."""
+    """The endpoints belong to different clusters, or not to the one that their file names."""
 
 
 class Connection(NamedTuple):
@@ -68,7 +69,8 @@ async def find_cluster(
 
     Raises:
         Unavailable: No address responded in time. The message gives the reason for each.
-        ClusterMismatch: Two addresses belong to different clusters.
+        ClusterMismatch: Two addresses belong to different clusters, or `RecordedEndpoints` belong
+            to another cluster than their source records.
     """
     check_not_simulated()
     loop = asyncio.get_running_loop()
@@ -117,6 +119,11 @@ async def find_cluster(
     if not found:
         # Keep the given order, so that a caller who retries can see whether anything changed.
         raise no_node_reachable_error({address: failures[address] for address in queries})
+    return _only_cluster(addresses, found)
+
+
+def _only_cluster(addresses: Sequence[str], found: Mapping[str, ClusterInfo]) -> ClusterInfo:
+    """Return the cluster that responded, or raise `ClusterMismatch`."""
     first, answer = next(iter(found.items()))
     for address, (other, *_) in found.items():
         if other != answer.cluster:
@@ -124,6 +131,12 @@ async def find_cluster(
                 f"cluster id mismatch: {first} belongs to cluster {answer.cluster.hex()}, "
                 f"{address} to cluster {other.hex()}"
             )
+    if isinstance(addresses, RecordedEndpoints) and answer.cluster not in addresses.clusters:
+        raise ClusterMismatch(
+            f"cluster id mismatch: {first} belongs to cluster {answer.cluster.hex()}, which is "
+            f"not the cluster of {addresses.source}; stop that cluster and start this one, or "
+            "specify the endpoints to use that cluster"
+        )
     return answer
 
 

@@ -5,12 +5,27 @@ For nodes that were created in any other way, it knows only their last addresses
 them.
 """
 
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
-from shardkv.datadir import cluster_file
+from raft.errors import DataUnusable
+from shardkv.datadir import cluster_file, node_directory
 from shardkv.datadir.node_directory import NODES_FILE as NODES_FILE
 from shardkv.protocol.data_directories import NodeLocation, NodeLocations
 from shardkv.settings.table import ConfigError
+from shardkv.util.recorded_endpoints import RecordedEndpoints
+
+
+def endpoints_of_nodes(addresses: Iterable[str], nodes: Collection[Path]) -> RecordedEndpoints:
+    """Return addresses that must belong to the cluster of one of these node directories."""
+    clusters, names = [], []
+    for directory in nodes:
+        try:
+            clusters.append(node_directory.identity(directory).cluster)
+            names.append(str(directory))
+        except (DataUnusable, OSError):  # One damaged node must not hide the others.
+            names.append(f"{directory} (whose cluster ID cannot be read)")
+    return RecordedEndpoints.of(addresses, clusters, ", ".join(names))
 
 
 def locations_in_cluster_file(file: cluster_file.ClusterFile) -> NodeLocations:
