@@ -48,7 +48,7 @@ class Measurement:
         return [
             *PROGRAM, "bench", "--no-fill", "--gets", "0", "--clients", str(IN_FLIGHT),
             "--keys", str(KEYS), "--size", str(VALUE_BYTES), "--seconds", str(seconds),
-            *self.address,
+            "--prefix", "bench/", *self.address,
         ]  # fmt: skip
 
     def points(self) -> list[catalog.Point]:

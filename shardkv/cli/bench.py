@@ -9,17 +9,18 @@ import asyncio
 import contextlib
 import json
 import os
+import secrets
 import signal
 import sys
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from random import Random, SystemRandom
 from typing import Any, Final, Protocol
 
 import click
 
-from shardkv.cli.failures import Exit, Failure, usage_error
+from shardkv.cli.failures import Exit, Failure, report_for, usage_error
 from shardkv.cli.options import single_option
 from shardkv.cli.request import (
     BoundedInt,
@@ -28,10 +29,12 @@ from shardkv.cli.request import (
     Seconds,
     cluster_options,
     print_json,
+    run_on_store,
 )
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.settings import sources
+from shardkv.util.text import quoted
 
 KEYS: Final = 10_000
 VALUE_BYTES: Final = 256
@@ -285,9 +288,12 @@ Examples:
     show_default=True,
     help="Number of client processes that generate the load.",
 )
-@single_option("--prefix", absent="bench/", help="Prefix for all keys.  [default: bench/]")
+@single_option("--prefix", help="Create the benchmark's own prefix under this.  [default: bench/]")
 @click.option(
-    "--no-fill", is_flag=True, help="Do not populate the keys first; assume that they exist."
+    "--no-fill",
+    is_flag=True,
+    help="Use the existing keys PREFIX0, PREFIX1, ... instead. Puts overwrite them, and they are "
+    "not deleted. Requires --prefix.",
 )
 @click.option(
     "--raw", is_flag=True, hidden=True, help="Print the latency of every operation as JSON."
@@ -301,16 +307,21 @@ def bench(
     keys: int,
     size: int,
     processes: int,
-    prefix: str,
+    prefix: str | None,
     no_fill: bool,
     raw: bool,
 ) -> None:
     """Benchmark a cluster and print its throughput and latency.
 
-    Each client sends its next request as soon as it receives a response. The benchmark writes keys
-    under --prefix and does not delete them afterward.
+    Each client sends its next request as soon as it receives a response. The benchmark writes its
+    keys under a new, random prefix and deletes them afterward.
     """
-    if len(os.fsencode(prefix)) > KEY_BYTES_MAX - len(str(keys)):
+    if no_fill and prefix is None:
+        raise usage_error("--no-fill overwrites existing keys; name them with --prefix")
+    start = PREFIX if prefix is None else os.fsencode(prefix)
+    if not no_fill:
+        start += f"{secrets.token_hex(8)}/".encode()
+    if len(start) > KEY_BYTES_MAX - len(str(keys)):
         raise usage_error(f"--prefix is too long: keys are limited to {KEY_BYTES_MAX} bytes")
     loads = [
         Workload(
@@ -319,7 +330,7 @@ def bench(
             gets=gets,
             keys=keys,
             value_bytes=size,
-            prefix=os.fsencode(prefix),
+            prefix=start,
         )
         for number in clients or (1, 10, 100)
     ]
@@ -327,11 +338,37 @@ def bench(
         measured = _run(_run_in_process(request, loads[0], fills=False, waits=True))
         sys.stdout.write(measured.to_json() + "\n")
         return
+    with contextlib.nullcontext() if no_fill else _deleted_afterward(request, start):
+        figures = _measure_each(request, loads, processes, needs_fill=gets > 0 and not no_fill)
+    if request.as_json:
+        print_json({"gets": gets, "keys": keys, "bytes": size, "figures": figures})
+
+
+@contextlib.contextmanager
+def _deleted_afterward(request: Request, prefix: bytes) -> Iterator[None]:
+    """Delete the keys under a new prefix when the block ends, even by an error or Ctrl-C."""
+    # Write nothing unless the user is permitted to delete it.
+    run_on_store(request, lambda kv: kv.delete_prefix(prefix))
+    try:
+        yield
+    finally:
+        try:
+            run_on_store(request, lambda kv: kv.delete_prefix(prefix))
+        except (ShardKVError, Failure) as error:  # Ctrl-C is a `Failure`.
+            end = report_for(error)
+            hint = f"delete the benchmark's keys with `shardkv delete --prefix {quoted(prefix)}`"
+            raise Failure(end.status, end.message, end.code, hint) from error
+
+
+def _measure_each(
+    request: Request, loads: Sequence[Workload], processes: int, *, needs_fill: bool
+) -> list[dict[str, float]]:
+    """Run the workloads in turn, print a table unless JSON is wanted, and return the figures."""
     figures = []
     if not request.as_json:
         click.echo(f"{'':>16}{HEADING}")
     for at, load in enumerate(loads):
-        fills = at == 0 and gets > 0 and not no_fill
+        fills = at == 0 and needs_fill
         if processes == 1:
             measured = _run(_run_in_process(request, load, fills=fills))
         else:
@@ -348,8 +385,7 @@ def bench(
         )
         if not request.as_json:
             click.echo(f"{load.clients:6d} in flight{summary.format_row()}")
-    if request.as_json:
-        print_json({"gets": gets, "keys": keys, "bytes": size, "figures": figures})
+    return figures
 
 
 def _run(work: Coroutine[Any, Any, Measurements]) -> Measurements:
@@ -376,8 +412,10 @@ async def _run_in_process(
         if fills:
             await fill(store, load, rng)
         else:  # Warm up sessions and connections, so that their setup is not measured.
+            value = rng.randbytes(load.value_bytes)
+            keys = [_key(load, number % load.keys) for number in range(load.clients)]
             await asyncio.gather(
-                *(store.put(load.prefix + b"warm/%d" % n, b"") for n in range(load.clients))
+                *(store.get(key) if load.gets == 1 else store.put(key, value) for key in keys)
             )
         if waits:
             sys.stdout.write("ready\n")
@@ -396,7 +434,7 @@ async def _run_in_children(
     per_process, remainder = divmod(load.clients, processes)
     shares = [per_process + 1 if number < remainder else per_process for number in range(processes)]
     command = [
-        sys.executable, "-P", "-m", "shardkv", "bench", "--raw",
+        sys.executable, "-P", "-m", "shardkv", "bench", "--raw", "--no-fill",
         "--timeout", str(request.timeout),
         "--seconds", str(load.seconds), "--gets", f"{load.gets:f}", "--keys", str(load.keys),
         "--size", str(load.value_bytes), "--prefix", os.fsdecode(load.prefix),

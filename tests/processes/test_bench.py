@@ -1,11 +1,13 @@
-"""Tests that `shardkv bench` accurately reports the load that it put on real nodes."""
+"""Tests that `shardkv bench` reports the load that it put on real nodes, and cleans up."""
 
 import json
 from pathlib import Path
 
 import pytest
 
-from tests.support.processes import run_program, running
+import shardkv
+from tests.support.processes import run_program, running, wait_for
+from tests.support.terminal import Terminal
 
 
 @pytest.mark.release
@@ -27,5 +29,35 @@ def test_bench_reports_its_load_with_one_and_two_processes(tmp_path: Path) -> No
                 rate = row["operations"] / row["seconds"]
                 assert row["per_second"] == pytest.approx(rate, rel=1e-3)
                 assert row["p50_ms"] <= row["p99_ms"] <= row["max_ms"]
-        listing = run_program("list", "--endpoints", ",".join(cluster.endpoints), "bench/")
-        assert b"bench/99" in listing.out, "the keys must remain, as the help says"
+        assert cluster.cli("list").out == b""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "--gets 0.5", "--prefix bench/", "--gets 1 --no-fill"])
+def test_bench_leaves_the_store_as_it_was(cluster, options):
+    with shardkv.connect(cluster.endpoints) as kv:
+        kv.put_many({"bench/0": "mine", "bench/warm/0": "mine"})
+        before = list(kv.list("bench/", values=True))
+        line = f"bench --clients 2 --keys 1 --seconds 0.05 {options}"
+        if "--no-fill" in options:
+            assert cluster.cli(*line.split()).status == 2
+            line += " --prefix bench/"
+
+        ended = cluster.cli(*line.split())
+
+        assert ended.status == 0, ended
+        assert list(kv.list("bench/", values=True)) == before
+
+
+@pytest.mark.slow
+def test_interrupted_bench_deletes_its_keys(cluster):
+    line = f"bench --prefix stopped/ --clients 1 --seconds 60 --endpoints {cluster.endpoints[0]}"
+    with (
+        shardkv.connect(cluster.endpoints) as kv,
+        Terminal(line.split(), columns=80, lines=24) as terminal,
+    ):
+        wait_for(lambda: kv.count("stopped/"), "the benchmark's first write")
+        terminal.press(b"\x03")
+
+        assert terminal.ends() == 3
+        assert kv.count("stopped/") == 0
