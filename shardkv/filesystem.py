@@ -15,6 +15,7 @@ import io
 import os
 import sys
 import threading
+import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -38,10 +39,11 @@ from shardkv import sync
 from shardkv.client import credentials
 from shardkv.client.clerk import TIMEOUT_SECONDS
 from shardkv.client.loop_thread import LoopThread
+from shardkv.client.recipes.blocking_files import NEVER_CLOSED
 from shardkv.client.recipes.files import FileInfo
 from shardkv.client_environment import TLS_KEYS, find_tls
 from shardkv.errors import Closed, InvalidArgument, KeyTooLong, PermissionDenied, VersionMismatch
-from shardkv.file_errors import NoSuchFile, NotAFile
+from shardkv.file_errors import FileNotWritten, NoSuchFile, NotAFile
 from shardkv.limits import KEY_BYTES_MAX, MIB
 from shardkv.settings.sources import environment
 from shardkv.settings.tls import TlsFiles
@@ -574,8 +576,9 @@ class ShardKVFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec is 
 class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
     """An open file.
 
-    A file that is being written becomes visible atomically when it is closed. A file that is being
-    read keeps the content that it had when it was opened.
+    A file that is being written becomes visible atomically when it is closed, and is discarded if
+    it is garbage collected first. A file that is being read keeps the content that it had when it
+    was opened.
     """
 
     _reader: Any = None
@@ -583,8 +586,6 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
     _shared_store: _SharedStore | None = None
     """The shared store to release when the file is closed."""
     _is_discarded = False
-    _is_interrupted = False
-    """Whether a wrapper flushed its last bytes while an exception was leaving its `with` block."""
 
     def __init__(
         self,
@@ -630,12 +631,6 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
             data: bytes = self._reader.read(max(0, min(end, self.size) - start))
         return data
 
-    def write(self, data: Any) -> int:
-        if self._writer is not None and self._writer.is_left_by_error():
-            self._is_interrupted = True
-        size: int = super().write(data)
-        return size
-
     def _upload_chunk(self, final: bool = False) -> None:
         with self.buffer.getbuffer() as data:
             self._writer.write(data)
@@ -644,9 +639,9 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
 
     def commit(self) -> None:
         """Publish the file. An fsspec transaction calls this or `discard` when it ends."""
-        if self._is_interrupted:
+        if not self.closed:
             self.discard()
-        self.close()  # Some wrappers do not close the underlying file.
+            raise FileNotWritten(f"{self.path!r}: {NEVER_CLOSED}")
         if not self._is_discarded:
             self._publish()
 
@@ -662,7 +657,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
         self._release_store()
 
     def close(self) -> None:
-        if self.closed:
+        if self.closed or self._is_closed_by_finalizer():
             return
         if self._writer is not None and self._writer.is_left_by_error():
             self.discard()
@@ -681,16 +676,25 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
         else:
             self.discard()
 
+    def _dealloc_warn(self, wrapper: object) -> None:
+        if self._writer is not None:
+            self._writer._dealloc_warn(wrapper)
+
+    def _is_closed_by_finalizer(self) -> bool:
+        return self._writer is not None and self._writer._is_closed_by_finalizer()
+
     def __del__(self) -> None:
-        """Close the file, because some wrappers leave that to the garbage collector."""
+        """Discard a file that was never closed, because it may be incomplete."""
         if self._shared_store is None:
             return
-        end = self.discard if self.closed or self._is_interrupted else self.close
+        is_lost = self._writer is not None and not self._writer.closed
         # A store's own threads must not wait for it.
         if isinstance(threading.current_thread(), LoopThread | StorageThread):
-            threading.Thread(target=end).start()
+            threading.Thread(target=self.discard).start()
         else:
-            end()
+            self.discard()
+        if is_lost:
+            warnings.warn(NEVER_CLOSED, RuntimeWarning, stacklevel=2)
 
     def _release_store(self) -> None:
         if self._shared_store is None:
@@ -744,7 +748,7 @@ class _CompressedWriter(io.BufferedIOBase):
         return position
 
     def close(self) -> None:
-        if self.closed:
+        if self.closed or self._file._is_closed_by_finalizer():
             return
         try:
             self._compressor.close()
@@ -754,6 +758,12 @@ class _CompressedWriter(io.BufferedIOBase):
         finally:
             super().close()
             self._file.close()
+
+    def _dealloc_warn(self, wrapper: object) -> None:
+        self._file._dealloc_warn(wrapper)
+
+    def __del__(self) -> None:
+        """Replace the inherited finalizer, which would publish the file."""
 
 
 def _key_of(name: str) -> bytes:

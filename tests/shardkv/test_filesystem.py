@@ -4,7 +4,6 @@ import gc
 import gzip
 import io
 import os
-import pickle
 import signal
 import threading
 import time
@@ -126,7 +125,6 @@ Opened = Callable[[ShardKVFileSystem, dict[str, str]], Any]
         pytest.param(lambda fs, _: fs.open("f", "w"), id="text"),
         pytest.param(lambda fs, _: io.TextIOWrapper(fs.open("f", "wb")), id="a wrapper of Python"),
         pytest.param(lambda fs, _: fs.open("f", "wt", compression="gzip"), id="packed"),
-        pytest.param(lambda fs, _: gzip.open(fs.open("f", "wb"), "wt"), id="never closed"),  # noqa: SIM115
         pytest.param(lambda fs, _: fs.open("f", "a"), id="appended"),
         pytest.param(lambda _, o: fsspec.open("shardkv://f", "w", **o), id="by fsspec"),
         pytest.param(
@@ -188,11 +186,86 @@ def test_compressed_file_is_committed_on_close(fs: ShardKVFileSystem, kind: str)
     assert fs.open("packed", compression=kind).read() == b"data" * 1000
 
 
-def test_unclosed_file_is_committed_on_garbage_collection(fs: ShardKVFileSystem) -> None:
-    """Local files behave this way, and many programs rely on it."""
-    pickle.dump([1, 2], fs.open("pickled", "wb"))
+class ClosingWrapper:
+    """Closes its file when it is garbage collected, as pyarrow's `ParquetWriter` does."""
 
-    assert pickle.load(fs.open("pickled")) == [1, 2]
+    def __init__(self, file):
+        self.write, self.close = file.write, file.close
+
+    def __del__(self):
+        self.close()
+
+
+WRAPPERS = {
+    "binary": lambda file: file,
+    "text": io.TextIOWrapper,
+    "buffered": io.BufferedWriter,
+    "buffered text": lambda file: io.TextIOWrapper(io.BufferedWriter(file)),
+    "gzip": lambda file: gzip.GzipFile(fileobj=file, mode="wb"),
+    "finalizer": ClosingWrapper,
+}
+WRITERS = {
+    "kv.files": lambda fs, kv: kv.files.open("f", "wb"),
+    "fsspec": lambda fs, kv: fs.open("f", "wb"),
+    "appended": lambda fs, kv: fs.open("f", "ab"),
+    "compressed": lambda fs, kv: fs.open("f", "wb", compression="gzip"),
+}
+
+
+def write_to(file, text):
+    file.write(text if isinstance(file, io.TextIOBase) else text.encode())
+
+
+# In a cycle, a compressor may try to write its trailer after the file was discarded.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("in_cycle", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("wrapper", WRAPPERS)
+@pytest.mark.parametrize("writer", WRITERS)
+def test_unclosed_file_is_discarded_on_garbage_collection(fs, kv, writer, wrapper, in_cycle):
+    fs.pipe_file("f", b"old")
+    holder = [WRAPPERS[wrapper](WRITERS[writer](fs, kv))]
+    write_to(holder[0], "half of it")
+
+    with pytest.warns(RuntimeWarning, match="never closed"):
+        if in_cycle:
+            holder.append(holder)
+        del holder
+        if in_cycle:
+            gc.collect()
+
+    assert fs.cat_file("f") == b"old"
+
+
+@pytest.mark.parametrize("wrapper", ["text", "buffered", "finalizer"])
+@pytest.mark.parametrize("writer", ["kv.files", "fsspec", "compressed"])
+def test_owner_publishes_a_file_whose_wrapper_was_collected(fs, kv, writer, wrapper):
+    with WRITERS[writer](fs, kv) as file:
+        write_to(WRAPPERS[wrapper](file), f"{writer} {wrapper}")
+        file.write(b".")
+
+    with fs.open("f", compression="gzip" if writer == "compressed" else None) as file:
+        assert file.read() == f"{writer} {wrapper}.".encode()
+
+
+def test_finalizer_can_write_a_file_of_its_own(fs):
+    class Journal:
+        def __del__(self):
+            fs.pipe_file("journal", b"whole")
+
+    Journal()
+
+    assert fs.cat_file("journal") == b"whole"
+
+
+@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize("mode", ["w", "wb"])
+def test_transaction_does_not_publish_a_file_that_was_never_closed(fs, mode, compression):
+    fs.pipe_file("f", b"old")
+
+    with pytest.raises(shardkv.FileNotWritten, match="never closed"), fs.transaction:
+        write_to(fs.open("f", mode, compression=compression), "half of it")
+
+    assert fs.cat_file("f") == b"old"
 
 
 def test_appending_keeps_what_is_there(fs: ShardKVFileSystem) -> None:

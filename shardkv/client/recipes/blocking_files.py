@@ -8,7 +8,7 @@ import dis
 import io
 import sys
 import warnings
-import weakref
+from collections.abc import Iterator
 from threading import get_ident
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 BUFFER_BYTES: Final = CHUNK_BYTES
 WITH_EXCEPT_OPCODE: Final = dis.opmap["WITH_EXCEPT_START"]
 """The bytecode instruction that calls `__exit__` when an exception leaves a `with` block."""
+NEVER_CLOSED: Final = (
+    "a file opened for writing was never closed, so its content was discarded; use a `with` block"
+)
 
 
 class HasFiles(Protocol):
@@ -185,9 +188,9 @@ class FileWriter(io.BufferedIOBase):
         self._on_loop = on_loop
         self._buffer = bytearray()
         self._size = 0
-        self._is_abandoned = False
+        self._is_wrapper_finalizing = False
         self._prior_error = sys.exception()
-        self._reachable = weakref.ref(self)  # The collector clears it before any finalizer runs.
+        self._prior_finalizers = _running_finalizers()  # A finalizer may write a file of its own.
         self.version = 0
         """The new version of the key after the file is closed, and 0 before that."""
 
@@ -238,12 +241,16 @@ class FileWriter(io.BufferedIOBase):
         error = sys.exception()
         if error is None or error is self._prior_error:
             return False
-        frame: FrameType | None = sys._getframe()
-        while frame is not None:
-            if frame.f_code.co_code[frame.f_lasti] == WITH_EXCEPT_OPCODE:
-                return True
-            frame = frame.f_back
-        return False
+        return any(frame.f_code.co_code[frame.f_lasti] == WITH_EXCEPT_OPCODE for frame in _stack())
+
+    def _is_closed_by_finalizer(self) -> bool:
+        """Return whether this call of `close` comes from a wrapper that is garbage collected.
+
+        Such a call does not show that the content is complete, so it must leave the file open. The
+        file's owner may still close it, and otherwise `__del__` discards it.
+        """
+        is_finalizing, self._is_wrapper_finalizing = self._is_wrapper_finalizing, False
+        return is_finalizing or _running_finalizers() > self._prior_finalizers
 
     def close(self) -> None:
         """Publish the file atomically, and set `version`.
@@ -259,7 +266,7 @@ class FileWriter(io.BufferedIOBase):
                 interrupted.
             OutcomeUnknown: The file may or may not have been published.
         """
-        if self.closed or self._is_abandoned:  # `__del__` discards an abandoned file.
+        if self.closed or self._is_closed_by_finalizer():
             return
         if self.is_left_by_error():
             self.discard()
@@ -294,21 +301,23 @@ class FileWriter(io.BufferedIOBase):
             self.discard()
 
     def _dealloc_warn(self, wrapper: object) -> None:
-        """Note whether the file is garbage too. The finalizers of `io`'s wrappers call this.
-
-        They close the file next, which would publish it if they run before the file's finalizer.
-        """
-        if self._reachable() is None:
-            self._is_abandoned = True
+        """Note that the finalizer of one of `io`'s wrappers is about to close the file."""
+        self._is_wrapper_finalizing = True
 
     def __del__(self) -> None:
         """Discard a file that was never closed, because it may be incomplete."""
         if not self.closed:
-            warnings.warn(
-                "a file opened for writing was never closed, so its content was discarded; "
-                "use a `with` block",
-                RuntimeWarning,
-                stacklevel=2,
-                source=self,
-            )
+            warnings.warn(NEVER_CLOSED, RuntimeWarning, stacklevel=2, source=self)
             self.discard()
+
+
+def _running_finalizers() -> int:
+    return sum([frame.f_code.co_name == "__del__" for frame in _stack()])
+
+
+def _stack() -> Iterator[FrameType]:
+    """Yield the frames of the calling thread, from the innermost."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
