@@ -11,10 +11,9 @@ access to the store can run code on your servers.
 import pickle
 import threading
 from collections.abc import Iterable
-from itertools import islice
 from typing import Any
 
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, default_key_func
 
 import shardkv
 from shardkv import KEEP, Add, Delete, Version
@@ -29,6 +28,7 @@ class StoreCache(BaseCache):
     def __init__(self, location: str, params: dict[str, Any]) -> None:
         super().__init__(params)
         self._location = location
+        self._prefix = f"cache/{self.key_prefix}:"
 
     @property
     def _kv(self) -> shardkv.Store:
@@ -39,7 +39,9 @@ class StoreCache(BaseCache):
             return _clients[self._location]
 
     def _key(self, key: str, version: int | None) -> str:
-        return "cache/" + self.make_key(key, version=version)
+        """Return a key under `_prefix`, where `clear` finds it whatever KEY_FUNCTION returns."""
+        name: str = self.make_and_validate_key(key, version=version)
+        return ("cache/" if self.key_func is default_key_func else self._prefix) + name
 
     def _ttl(self, timeout: Any) -> float | None:
         """Return the TTL in seconds, or None for no expiry. Zero or less means already expired."""
@@ -84,7 +86,10 @@ class StoreCache(BaseCache):
 
     def incr(self, key: str, delta: int = 1, version: int | None = None) -> int:
         name = self._key(key, version)
-        done = self._if_there(name, Add(name, delta, ttl=KEEP))
+        try:
+            done = self._if_there(name, Add(name, delta, ttl=KEEP))
+        except shardkv.NotANumber as error:
+            raise TypeError(f"Key {key!r} does not hold a 64-bit integer") from error
         if done is None or done.numbers[0] is None:
             raise ValueError(f"Key {key!r} not found")
         return done.numbers[0]
@@ -106,9 +111,7 @@ class StoreCache(BaseCache):
 
     def clear(self) -> None:
         """Delete all keys with this cache's KEY_PREFIX."""
-        rows = self._kv.list(f"cache/{self.key_prefix}:")
-        while some := [Delete(row.key) for row in islice(rows, 100)]:
-            self._kv.batch(some)
+        self._kv.delete_prefix(self._prefix)
 
 
 def _dumped(value: Any) -> bytes:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from django.conf import settings
-from django.core.cache import caches
+from django.core.cache import CacheKeyWarning, caches
 from django.test import override_settings
 from flask import Flask, flash, session
 
@@ -150,7 +150,11 @@ def cache(kv: shardkv.Store) -> Any:
     example("django_cache")._clients[WHERE] = kv  # in place of `shardkv.connect`
     if not settings.configured:
         settings.configure(SECRET_KEY="test")
-    with override_settings(CACHES={"default": backend, "other": backend | {"KEY_PREFIX": "other"}}):
+    others = {
+        "other": backend | {"KEY_PREFIX": "other"},
+        "custom": backend | {"KEY_PREFIX": "own", "KEY_FUNCTION": lambda key, *_: key[::-1]},
+    }
+    with override_settings(CACHES={"default": backend, **others}):
         yield caches["default"]
 
 
@@ -199,6 +203,23 @@ def test_django_cache_clear_deletes_only_its_own_keys(cache: Any, kv: shardkv.St
 
     assert [row.key for row in kv.list("cache/")] == [b"cache/other:1:k"]
     assert kv.get("greeting") == b"stays"
+
+
+def test_django_cache_clear_finds_the_keys_of_a_key_function(cache: Any) -> None:
+    cache.set("neighbour", "stays")
+    caches["custom"].set("key", "goes")
+
+    caches["custom"].clear()
+
+    assert (caches["custom"].get("key"), cache.get("neighbour")) == (None, "stays")
+
+
+def test_django_cache_reports_misuse_as_other_backends_do(cache: Any) -> None:
+    with pytest.warns(CacheKeyWarning):
+        cache.set("a key with spaces", 1)
+    cache.set("text", "seven")
+    with pytest.raises(TypeError, match="'text'"):
+        cache.incr("text")
 
 
 def test_rate_limiter_rejects_until_window_ends(kv: shardkv.Store) -> None:
