@@ -76,25 +76,18 @@ def port_conflict_hint(advice: str) -> Iterator[None]:
 class WrapperCommand(click.Command):
     """A command that takes a name or key, followed by another program's command line.
 
-    Options in that command line are parsed as this command's own unless `--` precedes them. The
-    user gets a warning or error if `--` is missing.
+    An option in that command line could be meant for either program, so `--` must precede it.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         taken = self._trailing_options(args)
-        try:
-            rest = super().parse_args(ctx, args)
-        except click.NoSuchOption as error:
-            if error.option_name not in taken:
-                raise
-            raise click.UsageError(f"{error.format_message()} {_DASH_HINT}", ctx) from None
-        if taken:
-            click.echo(
-                f"{ctx.command_path}: interpreted {', '.join(taken)} as its own option; "
-                f"{_DASH_HINT}",
-                err=True,
+        if taken and not ctx.resilient_parsing:
+            raise click.UsageError(
+                f"{quoted(taken[0])} follows COMMAND; put -- before COMMAND to pass options to it, "
+                f"and put the options of `{ctx.command_path}` first",
+                ctx,
             )
-        return rest
+        return super().parse_args(ctx, args)
 
     @property
     def own_arguments(self) -> int:
@@ -119,9 +112,6 @@ class WrapperCommand(click.Command):
             if isinstance(option, click.Option) and not option.is_flag:
                 next(waiting, None)
         return taken
-
-
-_DASH_HINT: Final = "put -- before COMMAND to pass options to it"
 
 
 def key_bytes(text: str, *, escaped: bool = False) -> bytes:

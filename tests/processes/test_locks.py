@@ -92,12 +92,10 @@ def test_lock_holder_and_waiters_are_listed(cluster: Cluster) -> None:
 
 
 def test_child_command_options_require_a_double_dash(cluster: Cluster) -> None:
-    """Without `--`, shardkv may consume an option meant for the command, so it must say so."""
-    taken = cluster.cli("lock", "dashes", "echo", "--json", "x")
-    assert (taken.status, taken.out) == (0, b"x\n")
-    assert (
-        "interpreted --json as its own option" in taken.err and "put -- before COMMAND" in taken.err
-    )
+    """Without `--`, shardkv would consume an option that may be meant for the command."""
+    taken = cluster.cli("lock", "dashes", "echo", "--timeout", "5")
+    assert (taken.status, taken.out) == (2, b"")
+    assert "'--timeout'" in taken.err and "put -- before COMMAND" in taken.err
     assert cluster.cli("lock", "dashes", "--", "echo", "--json").out == b"--json\n"
     unknown = cluster.cli("lock", "dashes", "--ttl", "9", "echo", "-n")
     assert unknown.status == 2 and "'-n'" in unknown.err and "put -- before COMMAND" in unknown.err
