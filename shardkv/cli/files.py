@@ -1,5 +1,6 @@
 """`shardkv files`: upload, download, list and remove files of any size."""
 
+import codecs
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -171,7 +172,8 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
     """Download a file to PATH, or to standard output if PATH is `-` or omitted.
 
     The file appears at PATH only when it is complete, and replaces any existing file. Symbolic
-    links are followed. PATH can also be a device or a named pipe.
+    links are followed. PATH can also be a device or a named pipe. If standard output is a terminal,
+    unprintable characters are escaped as in `shardkv get`.
 
     If KEY ends with `/`, download every file under that prefix into the directory PATH. Keys that
     do not map to a path inside PATH, such as `../x`, are skipped, and the command then exits with
@@ -204,6 +206,12 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
 
 async def _get_stream(request: Request, key: bytes) -> None:
     async with request.store() as kv, kv.files.open(key, timeout=request.timeout) as source:
+        if sys.stdout.isatty():
+            decode = codecs.getincrementaldecoder("utf-8")("surrogateescape").decode
+            while piece := await source.read(PIECE_BYTES):
+                sys.stdout.write(output.for_terminal(decode(piece)))
+            sys.stdout.write(output.for_terminal(decode(b"", final=True)))
+            return
         try:
             await download_file(source, STANDARD_OUTPUT)
         except OSError as error:

@@ -23,6 +23,7 @@ from shardkv.cli.options import (
     single_option,
     write_options,
 )
+from shardkv.cli.output import for_terminal
 from shardkv.cli.ranges import explain_empty, optional_key, range_options
 from shardkv.cli.request import (
     BoundedInt,
@@ -237,8 +238,9 @@ def get(
 ) -> None:
     """Print the value of KEY to standard output, byte for byte.
 
-    On a terminal, text is followed by a newline, a Redis structure such as a hash is shown as the
-    commands that create it, and for other binary values only the size is shown.
+    On a terminal, text is followed by a newline, and unprintable characters other than newlines and
+    tabs are escaped as in `list`. A Redis structure such as a hash is shown as the commands that
+    create it, and for other binary values only the size is shown.
 
     Exits with status 1 if KEY does not exist, and 3 if no replica is fresh enough for a stale read.
     """
@@ -276,7 +278,7 @@ def get(
     if not sys.stdout.isatty():
         sys.stdout.buffer.write(row.value)
     elif _is_text(row.value):
-        sys.stdout.buffer.write(row.value.removesuffix(b"\n") + b"\n")
+        sys.stdout.write(for_terminal(row.value.decode()).removesuffix("\n") + "\n")
     elif (commands := _redis_commands(row.value)) is not None:
         click.echo("\n".join(commands))
     else:  # Binary output could leave the terminal unusable.
@@ -285,7 +287,7 @@ def get(
             f"shardkv get: {size} not shown; use `shardkv get {_shell_key(key, escaped)} > FILE`",
             err=True,
         )
-    sys.stdout.buffer.flush()
+    sys.stdout.flush()
 
 
 def _redis_commands(value: bytes) -> list[str] | None:
@@ -329,6 +331,8 @@ def _print_with_siblings(request: Request, name: bytes, typed: str) -> None:
 
 def _shell_key(key: str, escaped: bool) -> str:
     """Return the words that name the same key in a suggested command."""
+    if not key.isprintable():
+        key, escaped = shown(key_bytes(key, escaped=escaped), KEY_BYTES_MAX), True
     words = ["--escaped"] if escaped else []
     if key.startswith("-"):
         words.append("--")
@@ -454,7 +458,7 @@ def delete(
 Examples:
   shardkv get cart/7 --all
   shardkv merge cart/7 'tea, milk' --seen 5d41402abc4b2a76
-  shardkv merge cart/7 --as-it-is
+  shardkv merge cart/7 --as-it-is --seen 5d41402abc4b2a76
 """
 )
 @click.argument("key", type=click.UNPROCESSED)
@@ -467,8 +471,8 @@ Examples:
 @single_option(
     "--seen",
     metavar="WORD",
-    help="Token printed by `get --all`. Merge only if KEY and its siblings have not "
-    "changed since. By default, all current siblings are deleted.",
+    help="Token printed by `get --all`; required if KEY has siblings. The merge fails if KEY or "
+    "its siblings have changed since.",
 )
 @escaped_option
 @cluster_options

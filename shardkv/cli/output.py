@@ -117,6 +117,11 @@ def _escape(error: UnicodeError) -> tuple[str, int]:
     return "".join(map(escaped, error.object[error.start : error.end])), error.end
 
 
+def for_terminal(text: str) -> str:
+    """Escape the characters of stored text that could control a terminal, but keep its layout."""
+    return "".join([c if c.isprintable() or c in "\n\t" else escaped(c) for c in text])
+
+
 def _output() -> Output | None:
     """Return the `Output` underlying `sys.stdout`, or None if it was replaced, as in tests."""
     raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)

@@ -6,22 +6,17 @@ passes the siblings themselves. HTTP, gRPC and CLI callers pass a digest of them
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from hashlib import blake2b
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 from shardkv.client.engine.arguments import collection_items
 from shardkv.client.stores import KeyStore
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
-from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.lists import ListEntry
 from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
 from shardkv.types import KEEP, Delete, KeyVersion, Put, Row
 from shardkv.util.text import quoted
-
-SIBLINGS_MAX: Final = (TRANSACTION_OPERATIONS_MAX - 1) // 2
-"""Maximum number of siblings per merge transaction. Each needs a check and a delete."""
 
 
 class SiblingStore(Protocol):
@@ -80,33 +75,35 @@ async def merge_seen(
 ) -> tuple[KeyVersion, int]:
     """Merge a key with its siblings, and return its version and the number of siblings deleted.
 
-    Siblings that do not fit in the first transaction are deleted in further ones. If one of those
-    has changed, it and the remaining siblings are kept.
+    The merge is one transaction, and deletes only siblings that the caller has seen.
 
     Args:
         value: The merged value, or None to leave the key unchanged.
-        seen: The `Siblings.seen` digest that the caller read, or None to merge the current state.
+        seen: The `Siblings.seen` digest that the caller read, or None if it has seen no
+            siblings.
 
     Raises:
         SiblingsChanged: The digest has changed. Nothing was written.
+        InvalidArgument: The key has siblings, and `seen` is None. Nothing was written.
     """
     # Only checks the permission.
     await store.merge(key, None, (), if_version=None, timeout=timeout)
     found = await read_siblings(store, key, timeout)
     row = found.row
+    if seen is None and found.copies:
+        raise InvalidArgument(
+            "nothing was merged, because a merge deletes only siblings that you have seen; read "
+            "them with `shardkv get KEY --all`, and pass the --seen token that it prints"
+        )
     if seen is not None and seen != found.seen:
         raise SiblingsChanged(row.version)
-    batch = found.copies[:SIBLINGS_MAX]
     try:
-        version = await store.merge(key, value, batch, if_version=row.version, timeout=timeout)
+        version = await store.merge(
+            key, value, found.copies, if_version=row.version, timeout=timeout
+        )
     except (CheckFailed, VersionMismatch):
         raise SiblingsChanged(row.version) from None
-    count = len(batch)
-    with suppress(CheckFailed):
-        while batch := found.copies[count : count + SIBLINGS_MAX]:
-            await store.merge(key, None, batch, if_version=None, timeout=timeout)
-            count += len(batch)
-    return row.version if value is None else version, count
+    return row.version if value is None else version, len(found.copies)
 
 
 async def merge(

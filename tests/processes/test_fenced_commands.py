@@ -1,5 +1,7 @@
 """Tests that every command that writes keys works under `shardkv lock`, and only while it holds."""
 
+import json
+
 import pytest
 
 import shardkv
@@ -51,28 +53,32 @@ def contents(kv):
     ids=lambda text: text[:40],
 )
 def test_a_write_has_its_usual_effect_under_a_lock_and_none_after_it(cluster, command, arguments):
-    words = [
-        word.replace("DIR", str(cluster.directory)) for word in f"{command} {arguments}".split()
-    ]
+    def words():
+        line = f"{command} {arguments}"
+        if "SEEN" in line:
+            found = json.loads(cluster.cli("get", "k", "--all", "--json").out)
+            line = line.replace("SEEN", found["seen"])
+        return [word.replace("DIR", str(cluster.directory)) for word in line.split()]
+
     stdin = FULL[:1_000_000] if command == "batch" else FULL
     with shardkv.connect(cluster.endpoints) as kv:
         reset(kv)
         before = list(kv.list()), contents(kv)
-        late = cluster.cli(*words, stdin=stdin, SHARDKV_LOCK="7:{gone}/lock/0")
+        late = cluster.cli(*words(), stdin=stdin, SHARDKV_LOCK="7:{gone}/lock/0")
         assert late.status != 0 and "no longer held" in late.err + late.out.decode(), late
         assert (list(kv.list()), contents(kv)) == before
 
         with kv.lock("job") as held:
             (claim,) = kv.list("{job}/lock/")
             variable = lock_variable_value(claim.key, held.token)
-            fenced = cluster.cli(*words, stdin=stdin, SHARDKV_LOCK=variable)
+            fenced = cluster.cli(*words(), stdin=stdin, SHARDKV_LOCK=variable)
             assert fenced.status == 0, fenced
             held.delete("the lock is still held")
         effect = contents(kv)
         assert effect != before[1] or list(kv.list()) != before[0]
 
         reset(kv)
-        plain = cluster.cli(*words, stdin=stdin)
+        plain = cluster.cli(*words(), stdin=stdin)
         if plain.status:  # A plain transaction has a lower limit for one key.
             assert command == "txn" and "for one key" in plain.err
         else:

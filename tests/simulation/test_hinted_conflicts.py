@@ -9,7 +9,7 @@ import shardkv.node.hinted_handoff.queue
 from labrpc.admission.time_slice import TimeSlice
 from labrpc.errors import Refused
 from shardkv.client.clerk import Clerk
-from shardkv.client.siblings import merge_seen
+from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.errors import OutcomeUnknown
 from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.protocol import hinted_handoff
@@ -321,7 +321,7 @@ def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
         assert await sides.there.with_copies("cart/") == [OLD]
         assert (await sides.values(OLD), await deletions(sides, OLD)) == ((b"rum", [b""]), [True])
         assert sides.local_queue.counts["dropped"] == 1
-        await merge_seen(sides.there, OLD, None, None)
+        await merge_seen(sides.there, OLD, None, (await read_siblings(sides.there, OLD)).seen)
         assert await sides.values(OLD) == (b"rum", [])
 
     run_scenario(scenario)

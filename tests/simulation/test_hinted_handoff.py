@@ -11,7 +11,7 @@ import pytest
 import shardkv.node.hinted_handoff.queue
 import shardkv.node.hinted_handoff.view
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
-from shardkv.client.siblings import SIBLINGS_MAX, SiblingsChanged, merge_seen, read_siblings
+from shardkv.client.siblings import SiblingsChanged, merge_seen, read_siblings
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
 from shardkv.node.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_prefix
@@ -245,12 +245,13 @@ def test_continuously_written_key_is_still_handed_off() -> None:
 
 
 @pytest.mark.slow
-def test_merge_handles_more_siblings_than_fit_a_transaction() -> None:
+def test_merge_handles_more_siblings_than_fit_one_command() -> None:
     async def body(sides: Sides) -> None:
-        many = {f"{{cart/7}}/copy/{n:016x}": "salt" for n in range(2 * SIBLINGS_MAX + 1)}
+        many = {f"{{cart/7}}/copy/{n:016x}": "salt" for n in range(600)}
         await sides.there.put_many(many)
 
-        assert (await merge_seen(sides.there, b"cart/7", b"all", None))[1] == len(many)
+        seen = (await read_siblings(sides.there, b"cart/7")).seen
+        assert (await merge_seen(sides.there, b"cart/7", b"all", seen))[1] == len(many)
         assert await sides.values(b"cart/7") == (b"all", [])
 
     run_scenario(body)

@@ -7,7 +7,7 @@ WRITES = {
         *("k", "k file --report", "k --consistency one", "--prefix cart", "--start j --end l"),
         "--all-keys",
     ],
-    "merge": ["k w", "k --as-it-is"],
+    "merge": ["k w --seen SEEN", "k --as-it-is --seen SEEN"],
     "add": ["n", "n 5 --ttl 600"],
     "expire": ["k 600", "file 600", "full 600", "cart 600"],
     "persist": ["brief", "brief-file"],
