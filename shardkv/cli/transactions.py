@@ -1,19 +1,13 @@
-"""Transaction commands: `shardkv txn`, `add`, `snapshot` and `batch`.
-
-A batch cannot be atomic if it exceeds the size limits, or if it spans shards while a node runs a
-version without transactions. In those cases, the writes are sent as one batch per shard, and the
-output says so.
-"""
+"""Transaction commands: `shardkv txn`, `add`, `snapshot` and `batch`."""
 
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
-from copy import copy
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from shardkv.cli.failures import Exit, Failure, report_for
+from shardkv.cli.failures import Failure, report_for
 from shardkv.cli.keys import ttl_option, value_bytes
 from shardkv.cli.options import (
     escaped_option,
@@ -33,21 +27,11 @@ from shardkv.cli.request import (
     run_on_store,
     run_write,
 )
-from shardkv.errors import (
-    BatchCount,
-    BatchTooLong,
-    CheckFailed,
-    InvalidArgument,
-    NotOneShard,
-    OutcomeUnknown,
-    SessionExpired,
-    ShardKVError,
-)
+from shardkv.errors import CheckFailed, ShardKVError
 from shardkv.limits import INTEGER_MAX
 from shardkv.transactions import Add, AtLeast, Range, TxnCheck, TxnResult, TxnWrite, Value, Version
-from shardkv.types import Append, BatchOperation, Delete, Put
-from shardkv.util.error_codes import error_code
-from shardkv.util.text import quoted, text_fields
+from shardkv.types import Append, Delete, Put
+from shardkv.util.text import plural, quoted, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
@@ -75,16 +59,63 @@ def _repeatable(name: str, types: tuple[Any, ...], metavar: str, help_: str) -> 
 
 
 _WORD: Final = click.UNPROCESSED
+_ORDER: Final = "shardkv.order"
+
+
+class OrderedCommand(click.Command):
+    """A command that records the order of its parameters, which click groups by name."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        options = {
+            flag: one for one in self.params if isinstance(one, click.Option) for flag in one.opts
+        }
+        order = ctx.meta[_ORDER] = []
+        words, arguments = iter(args), 0
+        for word in words:
+            flag, equals, _ = word.partition("=")
+            if word == "--" and options:
+                options = {}  # Only arguments follow.
+            elif (option := options.get(flag)) is not None:
+                order.append(option.name)
+                for _ in range(0 if option.is_flag else option.nargs - len(equals)):
+                    next(words, None)
+            else:
+                arguments += 1
+                if arguments % 2:
+                    order.append("pairs")
+        return super().parse_args(ctx, args)
+
+
+def _writes_in_order(given: Mapping[str, Iterable[Any]]) -> list[TxnWrite]:
+    """Return the writes of an `OrderedCommand` in the order of its command line."""
+    operands = {name: iter(values) for name, values in given.items()}
+    writes: list[TxnWrite] = []
+    for name in click.get_current_context().meta[_ORDER]:
+        if name == "delete":
+            writes.append(Delete(key_bytes(next(operands[name]))))
+        elif name == "add":
+            key, number = next(operands[name])
+            writes.append(Add(key_bytes(key), number))
+        elif name in ("put", "pairs", "append"):
+            key, value = next(operands[name])
+            writes.append((Append if name == "append" else Put)(key_bytes(key), value_bytes(value)))
+    return writes
+
+
+def _check_one_stdin(pairs: Iterable[tuple[str, str]]) -> None:
+    if [value for _, value in pairs].count("-") > 1:
+        raise click.UsageError("only one value can be read from standard input")
 
 
 @click.command(
+    cls=OrderedCommand,
     epilog="""\b
 Examples:
   shardkv txn --if-version a 3 --put a 90 --add stock -1
   shardkv txn --if-at-least stock 1 --add stock -1 --put order/7 Ada
   shardkv txn --if-empty job/ --put finished yes
   shardkv txn --if-there leader            # only checks
-"""
+""",
 )
 @_repeatable(
     "if-version", (_WORD, BoundedInt(0, INTEGER_MAX)), "KEY N", "Require KEY to be at version N."
@@ -105,12 +136,13 @@ Examples:
 def txn(request: Request, consistency: str | None, **given: Any) -> None:
     """Atomically apply all writes if all checks (--if-...) pass. The keys can be in any shards.
 
-    Writes are applied in the order put, append, add, delete. Every option can be repeated. A
-    transaction is limited to 32,768 checks and writes and 16 MiB of keys and values. One value can
-    be `-`, which reads it from standard input.
+    Checks see the state before the transaction, and writes are applied in the order given. Every
+    option can be repeated. A transaction is limited to 32,768 checks and writes and 16 MiB of keys
+    and values. One value can be `-`, which reads it from standard input.
 
     Exits with status 1 if a check fails, and 3 if the outcome is unknown.
     """
+    _check_one_stdin([*given["if_value"], *given["put"], *given["append"]])
     checks: list[TxnCheck] = [
         *[Version(key_bytes(key), version) for key, version in given["if_version"]],
         *[Value(key_bytes(key), value_bytes(value)) for key, value in given["if_value"]],
@@ -119,22 +151,11 @@ def txn(request: Request, consistency: str | None, **given: Any) -> None:
         *[Version(key_bytes(key)) for key in given["if_there"]],
         *[Range(key_bytes(prefix)) for prefix in given["if_empty"]],
     ]
-    changes: list[TxnWrite] = [
-        *[Put(key_bytes(key), value_bytes(value)) for key, value in given["put"]],
-        *[Append(key_bytes(key), value_bytes(value)) for key, value in given["append"]],
-        *[Add(key_bytes(key), number) for key, number in given["add"]],
-        *[Delete(key_bytes(key)) for key in given["delete"]],
-    ]
+    changes = _writes_in_order(given)
     if not checks and not changes:
         raise click.UsageError("nothing to do: specify --put, --append, --add, --delete or a check")
-    if [value for _, value in (*given["if_value"], *given["put"], *given["append"])].count("-") > 1:
-        raise click.UsageError("only one value can be read from standard input")
-    done = _run_transaction(request, consistency, checks, changes)
-    results = list(zip(changes, done.versions, done.numbers, strict=True))
-    rows = [_write_fields(*result) for result in results]
-    lines = [_format_write(*result) for result in results]
-    text = "".join(f"{line}\n" for line in (lines or ["all checks passed"]))
-    print_result(request, {"done": True, "operations": rows}, text)
+    rows, text = _describe_writes(changes, _run_transaction(request, consistency, checks, changes))
+    print_result(request, {"done": True, "operations": rows}, text or "all checks passed\n")
 
 
 def _run_transaction(
@@ -253,267 +274,74 @@ def snapshot(
             sys.stdout.write(row_line(key, row.value))
 
 
-def _write_fields(
-    write: TxnWrite, version: int | None, number: int | None = None
-) -> dict[str, Any]:
-    """Convert a write and its result to JSON. `number` is the sum that an `Add` produced."""
-    assert isinstance(write.key, bytes), "keys must already be encoded as bytes"
-    fields = {"op": type(write).__name__.lower(), **text_fields("key", write.key)}
-    return {**fields, "version": version} | ({} if number is None else {"number": number})
-
-
-def _format_write(write: TxnWrite, version: int | None, number: int | None = None) -> str:
-    line = f"{type(write).__name__.lower()} {quoted(write.key)}"
-    line += "" if number is None else f"  {number}"
-    return f"{line}  version {version}" if version else line
-
-
-TAG_HINT: Final = "keys with the same {tag} are in the same shard: {user:7}name, {user:7}mail"
-
-
-class ShardBatch(NamedTuple):
-    """One shard's operations and their outcome. They are applied atomically."""
-
-    shard: int
-    operations: tuple[BatchOperation, ...]
-    versions: tuple[int, ...] = ()  # one per operation, on success
-    error: ShardKVError | None = None
-    is_cross_shard: bool = False
-    """Whether this part was atomic with the parts of all other shards."""
+def _describe_writes(
+    writes: Sequence[TxnWrite], done: TxnResult
+) -> tuple[list[dict[str, object]], str]:
+    """Return the results of a transaction's writes as JSON objects, and as lines of text."""
+    rows, text = [], ""
+    for write, version, number in zip(writes, done.versions, done.numbers, strict=True):
+        assert isinstance(write.key, bytes), "keys must already be encoded as bytes"
+        verb = type(write).__name__.lower()
+        row: dict[str, object] = {"op": verb, **text_fields("key", write.key), "version": version}
+        text += f"{verb} {quoted(write.key)}"
+        if number is not None:
+            row["number"] = number
+            text += f"  {number}"
+        text += f"  version {version}\n" if version else "\n"
+        rows.append(row)
+    return rows, text
 
 
 @click.command(
+    cls=OrderedCommand,
     epilog="""\b
 Examples:
   shardkv batch '{user:7}name' Ada '{user:7}mail' ada@example.org
   shardkv batch '{u}name' Ada --append '{u}log' 'named;' --delete '{u}draft'
   shardkv batch '{u}a' 90 '{u}b' 110 --if-version '{u}a' 3
   shardkv batch greeting hello farewell bye
-"""
+""",
 )
 @click.argument("pairs", nargs=-1, metavar="[KEY VALUE]...", type=click.UNPROCESSED)
-@click.option(
-    "--append", "appends", nargs=2, multiple=True, metavar="KEY VALUE",
-    type=click.UNPROCESSED, help="Append VALUE to the value of KEY, after the preceding writes.",
-)  # fmt: skip
-@click.option(
-    "--delete", "deletes", multiple=True, metavar="KEY",
-    type=click.UNPROCESSED, help="Delete KEY, after all other writes.",
-)  # fmt: skip
-@click.option(
-    "--if-version", "conditions", nargs=2, multiple=True, metavar="KEY N",
-    type=(str, BoundedInt(0, INTEGER_MAX)),
-    help="Apply the batch only if KEY is at version N before its first operation; 0 means "
-    "that KEY must not exist.",
-)  # fmt: skip
-@click.option("--atomic", is_flag=True, help="Fail unless the writes fit in one atomic batch.")
+@_repeatable("append", (_WORD, _WORD), "KEY VALUE", "Append VALUE to the value of KEY.")
+@_repeatable("delete", (_WORD,), "KEY", "Delete KEY.")
+@_repeatable(
+    "if-version",
+    (_WORD, BoundedInt(0, INTEGER_MAX)),
+    "KEY N",
+    "Apply the batch only if KEY is at version N before its first operation; 0 means that KEY "
+    "must not exist.",
+)
+@click.option("--atomic", is_flag=True, hidden=True, expose_value=False)  # Every batch is.
 @write_options
 @cluster_options
 def batch(
     request: Request,
     pairs: tuple[str, ...],
-    appends: tuple[tuple[str, str], ...],
-    deletes: tuple[str, ...],
-    conditions: tuple[tuple[str, int], ...],
-    atomic: bool,
+    if_version: tuple[tuple[str, int], ...],
     consistency: str | None,
+    **given: Any,
 ) -> None:
     """Set each KEY to its VALUE atomically.
 
-    A batch of up to 128 operations and 1 MiB of keys and values is atomic. A larger batch, or a
-    multi-shard batch while any node runs an older version, is atomic only within each shard, and
-    the output says so. A failed --if-version then stops only the writes to its shard. If a single
-    shard's writes exceed these limits, the whole batch is one transaction, with the limits of
-    `shardkv txn`. --atomic rejects all such batches instead.
-
-    One value can be `-`, which reads it from standard input.
+    The writes are applied in the order given, either all of them or none. A batch is a transaction
+    and has the limits of `shardkv txn`. One value can be `-`, which reads it from standard input.
 
     Exits with status 1 if the batch was rejected, and 3 if the outcome is unknown.
     """
-    if twice := [key for key, count in Counter(key for key, _ in conditions).items() if count > 1]:
+    if twice := [key for key, count in Counter(key for key, _ in if_version).items() if count > 1]:
         raise click.UsageError(f"--if-version was given twice for {quoted(twice[0])}")
-    operations = _operations(pairs, appends, deletes, dict(conditions))
-
-    async def send(store: "Clerk") -> tuple[ShardBatch, ...]:
-        parts = await _send_batches(store, operations, atomic=atomic)
-        if any(part.error is not None for part in parts):
-            print_result(request, _as_json(parts), _as_text(parts))
-            _raise_if_failed(parts)
-        return parts
-
-    parts = run_write(request, consistency, [one.key for one in operations], send)
-    print_result(request, _as_json(parts), _as_text(parts))
-
-
-def _operations(
-    pairs: Sequence[str],
-    appends: Sequence[tuple[str, str]],
-    deletes: Sequence[str],
-    conditions: dict[str, int],
-) -> list[BatchOperation]:
-    """Build the operations in order: puts, appends, deletes.
-
-    A key's condition is attached to its first operation.
-    """
     if len(pairs) % 2:
         raise click.UsageError(f"the last key, {quoted(pairs[-1])}, has no value")
-    values = [*pairs[1::2], *(value for _, value in appends)]
-    if values.count("-") > 1:
-        raise click.UsageError("only one value can be read from standard input")
-    left = dict(conditions)
-    found: list[BatchOperation] = [
-        Put(key_bytes(key), value_bytes(value), left.pop(key, None))
-        for key, value in zip(pairs[::2], pairs[1::2], strict=True)
-    ]
-    found += [
-        Append(key_bytes(key), value_bytes(value), left.pop(key, None)) for key, value in appends
-    ]
-    found += [Delete(key_bytes(key), left.pop(key, None)) for key in deletes]
-    if not found:
+    given["pairs"] = list(zip(pairs[::2], pairs[1::2], strict=True))
+    _check_one_stdin([*given["pairs"], *given["append"]])
+    unused: dict[bytes | str, int] = {key_bytes(key): version for key, version in if_version}
+    writes = [one._replace(if_version=unused.pop(one.key, None)) for one in _writes_in_order(given)]
+    if not writes:
         raise click.UsageError("nothing to do: specify KEY VALUE pairs, --append or --delete")
-    if left:
-        raise click.UsageError(
-            f"--if-version {quoted(next(iter(left)))} refers to a key that the batch does not write"
-        )
-    return found
-
-
-async def _send_batches(
-    store: "Clerk", operations: Sequence[BatchOperation], *, atomic: bool
-) -> tuple[ShardBatch, ...]:
-    """Send all operations as one batch if possible.
-
-    Otherwise send one batch per shard, sequentially, in the order in which the shards first appear.
-    A shard's operations are never split. If they exceed a batch, send one transaction instead.
-    """
-    from shardkv.client.write_plan import check_batch_operations  # Slow to import.
-
-    shards: Sequence[int] = await store.shards_of([one.key for one in operations])
-    by_shard: dict[int, list[BatchOperation]] = {}
-    for shard, one in zip(shards, operations, strict=True):
-        by_shard.setdefault(shard, []).append(one)
-    parts: list[ShardBatch] = []
-    try:
-        return _split_by_shard(operations, shards, await store.batch(operations))
-    except (NotOneShard, BatchCount, BatchTooLong):
-        if atomic:
-            raise
-    except ShardKVError as error:
-        return _split_by_shard(operations, shards, error)
-    try:
-        for shard_operations in by_shard.values():  # Validate all before the first is written.
-            check_batch_operations(shard_operations)
-    except InvalidArgument:
-        try:
-            return _split_by_shard(operations, shards, (await store.txn((), operations)).versions)
-        except ShardKVError as error:
-            return _split_by_shard(operations, shards, error)
-    for shard, shard_operations in by_shard.items():
-        part = ShardBatch(shard, tuple(shard_operations))
-        try:
-            parts.append(part._replace(versions=tuple(await store.batch(shard_operations))))
-        except ShardKVError as error:
-            parts.append(part._replace(error=error))
-    return tuple(parts)
-
-
-def _split_by_shard(
-    operations: Sequence[BatchOperation],
-    shards: Sequence[int],
-    outcome: Sequence[int] | ShardKVError,
-) -> tuple[ShardBatch, ...]:
-    """Split the outcome of an atomic batch by shard.
-
-    An error about one operation identifies it only in the part that contains it.
-    """
-    parts: list[ShardBatch] = []
-    for shard in dict.fromkeys(shards):
-        indexes = [at for at, each in enumerate(shards) if each == shard]
-        part = ShardBatch(shard, tuple([operations[at] for at in indexes]), is_cross_shard=True)
-        if isinstance(outcome, Sequence):
-            part = part._replace(versions=tuple([outcome[at] for at in indexes]))
-        else:
-            error = copy(outcome)
-            error.operation = indexes.index(at) if (at := outcome.operation) in indexes else None
-            part = part._replace(error=error)
-        parts.append(part)
-    return tuple(parts)
-
-
-def _as_text(parts: Sequence[ShardBatch]) -> str:
-    """Format the outcome of each shard's operations for display."""
-    lines = []
-    if len(parts) > 1 and not parts[0].is_cross_shard:
-        lines.append(f"not atomic as a whole: the keys span {len(parts)} shards ({TAG_HINT})")
-    elif len(parts) > 1:
-        lines.append(f"{len(parts)} shards, whole batch: {_outcome(parts[0])}")
-    for part in parts:
-        count = len(part.operations)
-        many = f"{count} operation" + ("s" if count > 1 else "")
-        why = "" if part.error is None else f": {_format_error(part)}"
-        lines.append(f"shard {part.shard}: {many}, {_outcome(part)}{why}")
-        lines += [f"  {_format_write(*each)}" for each in _operation_results(part)]
-    return "".join(f"{line}\n" for line in lines)
-
-
-def _outcome(part: ShardBatch) -> str:
-    if part.error is None:
-        return "applied atomically"
-    return "outcome unknown (all or nothing)" if _is_unknown(part.error) else "not applied"
-
-
-def _operation_results(part: ShardBatch) -> Iterable[tuple[BatchOperation, int | None]]:
-    """Return each operation with the key's resulting version, if known."""
-    return zip(part.operations, part.versions or (None,) * len(part.operations), strict=True)
-
-
-def _format_error(part: ShardBatch) -> str:
-    """Format a part's error, including the key if the error concerns one operation."""
-    assert part.error is not None
-    if part.error.operation is None:
-        return str(part.error)
-    key = part.operations[part.error.operation].key
-    return f"{quoted(key)}: {Exception.__str__(part.error)}"
-
-
-def _is_unknown(error: ShardKVError) -> bool:
-    return isinstance(error, OutcomeUnknown | SessionExpired)
-
-
-def _as_json(parts: Sequence[ShardBatch]) -> dict[str, Any]:
-    """Convert the outcome to JSON. A shard's `done` is null if its outcome is unknown."""
-    return {
-        "atomic": len(parts) == 1 or parts[0].is_cross_shard,
-        "done": all(part.error is None for part in parts),
-        "shards": [
-            {
-                "shard": part.shard,
-                "done": None if part.error and _is_unknown(part.error) else part.error is None,
-                "error": None if part.error is None else _format_error(part),
-                "code": None if part.error is None else error_code(type(part.error)),
-                "operations": [_write_fields(*each) for each in _operation_results(part)],
-            }
-            for part in parts
-        ],
-    }
-
-
-def _raise_if_failed(parts: Sequence[ShardBatch]) -> None:
-    """Raise `Failure` if any part failed. An unknown outcome determines the exit status."""
-    failed = [
-        (report_for(part.error), part.error.operation is not None, part)
-        for part in parts
-        if part.error is not None
-    ]
-    if not failed:
-        return
-    report, names_operation, part = max(
-        failed, key=lambda one: (one[0].status is Exit.UNKNOWN, one[1])
-    )
-    message = _format_error(part) if names_operation else report.message
-    if len(parts) > 1 and not part.is_cross_shard:
-        message = (
-            f"{len(parts) - len(failed)} of {len(parts)} shards succeeded and were not rolled "
-            f"back, {len(failed)} failed: {message}"
-        )
-    raise Failure(report.status, message, report.code, report.hint)
+    if unused:
+        key = quoted(next(iter(unused)))
+        raise click.UsageError(f"--if-version {key} refers to a key that the batch does not write")
+    rows, text = _describe_writes(writes, _run_transaction(request, consistency, [], writes))
+    text += f"{len(writes)} {plural('operation', len(writes))}, applied atomically\n"
+    print_result(request, {"atomic": True, "done": True, "operations": rows}, text)

@@ -147,20 +147,16 @@ def _an_import(cluster: Cluster, tmp_path: Path) -> None:
 
 
 def _batches(cluster: Cluster) -> None:
-    """Check that a batch within the limits is atomic, and that a larger one says it is not."""
+    """Check that a batch is atomic, whatever its size and shards."""
     pair = ("{pair}a", "1", "{pair}b", "2")
     assert b"2 operations, applied atomically\n" in ask(
         cluster, "batch", *pair, "--consistency", "all"
     )
     late = cluster.cli("batch", *pair, "--if-version", "{pair}b", "7")
     assert late.status == 1
-    assert b"not applied" in late.out
     assert "'{pair}b': the key is at version " in late.err
-    keys = [word for number in range(20) for word in (f"scattered {number}", "v")]
-    assert b" shards, whole batch: applied atomically\n" in ask(cluster, "batch", *keys, "--atomic")
     many = [word for number in range(129) for word in (f"scattered {number}", "v")]
-    assert "a batch must have 1 to 128 operations" in refusal(cluster, "batch", *many, "--atomic")
-    assert ask(cluster, "batch", *many).startswith(b"not atomic as a whole: the keys span ")
+    assert ask(cluster, "batch", *many).endswith(b"129 operations, applied atomically\n")
     response = json.loads(ask(cluster, "batch", "--delete", "{pair}a", "--json"))
     assert (response["atomic"], response["done"]) == (True, True)
     assert ask(cluster, "get", "{pair}b", "--consistency", "quorum") == b"2"

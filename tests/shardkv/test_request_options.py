@@ -404,7 +404,7 @@ def transaction_needs_its_range_to_hold_the_given_rows(case: Case) -> None:
 @check("put", "atomic")
 def atomic_batch_is_never_split(case: Case) -> None:
     many = [word for n in range(BATCH_OPERATIONS_MAX) for word in (f"{case.key}{n}", "v")]
-    case.fails("^batch-count", atomic=True, more_words=many)
+    case.fails(MISMATCH, atomic=True, if_version=7, more_words=many)
     assert case.keys_below() == {}
 
 
@@ -650,7 +650,8 @@ def merge_needs_the_state_that_was_seen(case: Case) -> None:
     assert (case.value(), case.kv.copies(case.key)) == ("5" if case.accepts("value") else OLD, [])
     if case.accepts("as_it_is"):
         add_sibling(case)
-        case.send(as_it_is=True, value=None, seen=None)
+        found = case.cluster.run(read_siblings, case.cluster.kv, case.key.encode())
+        case.send(as_it_is=True, value=None, seen=found.seen)
         assert (case.value(), case.kv.copies(case.key)) == (OLD, [])
 
 

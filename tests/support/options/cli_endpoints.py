@@ -32,7 +32,7 @@ NAMES = {
     "shows_ttl": "with_ttl", "seconds": "ttl", "place": "path", "kind": "format",
 }  # fmt: skip
 COMMAND_NAMES = {
-    "batch": {"pairs": "value", "appends": "value", "deletes": "key", "conditions": "if_version"},
+    "batch": {"pairs": "value", "append": "value", "delete": "key"},
     "txn": {
         "put": "value", "append": "value", "add": "number", "delete": "key",
         "if_version": "version", "if_value": "equals", "if_at_least": "at_least",
