@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.options import ReadOptions
 from shardkv.cli.request import Request
 from shardkv.errors import PermissionDenied, Unauthenticated
 from shardkv.protocol.lists import ListEntry
+from shardkv.util.error_codes import error_code
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -27,10 +29,13 @@ async def with_siblings(
     options: Mapping[str, Any],
     listing: AsyncIterator[ListEntry] | None = None,
 ) -> AsyncIterator[ListEntry]:
-    """Yield the keys with this prefix and then their siblings, or warn that those are missing.
+    """Yield the keys with this prefix and then their siblings.
 
     Args:
         listing: The keys with this prefix. Defaults to a plain listing.
+
+    Raises:
+        Failure: The keys may have siblings, which the user may not list.
     """
     from shardkv.client.export_listing import unlisted_siblings
 
@@ -45,11 +50,12 @@ async def with_siblings(
         if has_begun or isinstance(refusal, Unauthenticated):
             raise  # The user has lost access, so the listing was cut short.
         if await _accepts_hinted_writes(request, prefix):
-            click.echo(
-                "shardkv: warning: any siblings of these keys were left out, because listing them "
-                f"requires permission to read {quoted(b'{' + prefix)}",
-                err=True,
-            )
+            raise Failure(
+                Exit.REFUSED,
+                "these keys accept hinted writes and may have siblings, and listing those requires "
+                f"permission to read {quoted(b'{' + prefix)}",
+                error_code(PermissionDenied),
+            ) from refusal
 
 
 async def warn_of_unlisted(store: "Clerk", prefix: bytes, options: ReadOptions) -> None:
