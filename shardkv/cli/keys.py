@@ -89,13 +89,17 @@ class Ttl(TtlSeconds):
         return KEEP if text.lower() == KEEP.value else super().parse(text)
 
 
-ttl_option = single_option(
-    "--ttl",
-    type=Ttl(),
-    metavar="SECONDS",
-    help="Expire KEY after this time, such as 60, 5m or 0.5; `keep` preserves the current "
-    "TTL. By default, the key does not expire.",
-)
+def ttl_option(default: Keep | None) -> Callable[..., Any]:
+    """Declare `--ttl` for a write that by default keeps or removes the key's TTL."""
+    effect = "keeps its TTL" if default is KEEP else "does not expire"
+    return single_option(
+        "--ttl",
+        absent=default,
+        type=Ttl(),
+        metavar="SECONDS",
+        help="Expire KEY after this time, such as 60, 5m or 0.5; `keep` preserves the current "
+        f"TTL. By default, the key {effect}.",
+    )
 
 
 @click.command(
@@ -116,7 +120,7 @@ Examples:
     metavar="N",
     help="Write only if the key is at version N; 0 means that the key must not exist.",
 )
-@ttl_option
+@ttl_option(None)
 @_idempotency_key_option
 @escaped_option
 @hinted_handoff_option
@@ -171,7 +175,7 @@ Examples:
 )
 @click.argument("key", type=click.UNPROCESSED)
 @click.argument("value", type=click.UNPROCESSED)
-@ttl_option
+@ttl_option(KEEP)
 @_idempotency_key_option
 @escaped_option
 @write_options
@@ -180,7 +184,7 @@ def append(
     request: Request,
     key: str,
     value: str,
-    ttl: float | Keep | None,
+    ttl: float | Keep,
     request_id: str | None,
     escaped: bool,
     consistency: str | None,

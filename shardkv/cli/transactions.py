@@ -30,12 +30,11 @@ from shardkv.cli.request import (
 from shardkv.errors import CheckFailed, ShardKVError
 from shardkv.limits import INTEGER_MAX
 from shardkv.transactions import Add, AtLeast, Range, TxnCheck, TxnResult, TxnWrite, Value, Version
-from shardkv.types import Append, Delete, Put
+from shardkv.types import KEEP, Append, Delete, Keep, Put
 from shardkv.util.text import plural, quoted, text_fields
 
 if TYPE_CHECKING:
     from shardkv.client.clerk import Clerk
-    from shardkv.types import Keep
 
 
 class Number(BoundedInt):
@@ -205,7 +204,7 @@ Examples:
 )
 @click.argument("key", type=click.UNPROCESSED)
 @click.argument("number", metavar="[N]", type=Number(), default=1)
-@ttl_option
+@ttl_option(KEEP)
 @escaped_option
 @write_options
 @cluster_options
@@ -213,7 +212,7 @@ def add(
     request: Request,
     key: str,
     number: int,
-    ttl: "float | Keep | None",
+    ttl: float | Keep,
     escaped: bool,
     consistency: str | None,
 ) -> None:

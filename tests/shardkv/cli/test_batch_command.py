@@ -1,4 +1,4 @@
-"""Tests that `shardkv batch`, `txn` and `merge` write what their command lines say, or nothing."""
+"""Tests that `batch`, `txn`, `add` and `merge` write what their command lines say, or nothing."""
 
 import itertools
 
@@ -77,6 +77,19 @@ def test_condition_applies_to_the_first_write_of_its_key(cli):
     cli.run("batch --delete k k 1 --append k 2 --if-version k 0")
 
     assert cli.wait(cli.kv.get("k")) == b"12"
+
+
+@pytest.mark.parametrize(
+    "line", ["add k", "append k 1", "txn --add k 1", "txn --append k 1", "batch --append k 1"]
+)
+def test_adding_or_appending_keeps_the_ttl_that_a_put_removes(cli, line):
+    cli.run("put k 1 --ttl 600")
+
+    cli.run(line)
+    assert cli.json("expire k")["ttl"] == pytest.approx(600, abs=10)
+
+    cli.run("put k 1")
+    assert cli.json("expire k")["ttl"] is None
 
 
 @pytest.mark.parametrize("value", ["merged", "--as-it-is"])
