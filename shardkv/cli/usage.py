@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run_on_store
@@ -124,7 +125,7 @@ def hot(request: Request, prefix: str, only_shards: bool, limit: int, escaped: b
     """Show the busiest shards, and the busiest keys that start with PREFIX.
 
     Rates are estimated from a sample of the operations of about the last 10 seconds. If a node does
-    not report its traffic, the command prints the rest with a warning.
+    not report its traffic, the command prints the rest and exits with status 3.
     """
     if only_shards and prefix:
         raise click.UsageError("--shards shows the traffic of all keys, so omit PREFIX")
@@ -134,8 +135,8 @@ def hot(request: Request, prefix: str, only_shards: bool, limit: int, escaped: b
         print_json(hot_document(report, text_fields))
     else:
         sys.stdout.write(hot_text(report, limit))
-    for node, reason in report.missing.items():
-        click.echo(f"shardkv hot: partial result: {node} {reason}", err=True)
+    if missing := "; ".join(f"{node} {reason}" for node, reason in report.missing.items()):
+        raise Failure(Exit.UNKNOWN, f"partial result: {missing}", "Unavailable")
 
 
 def usage_text(report: UsageReport, limit: int) -> str:

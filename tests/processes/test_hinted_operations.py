@@ -11,6 +11,7 @@ import pytest
 
 import shardkv
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from tests.support.auth_setup import add_user, protect
 from tests.support.hinted_nodes import HINTED_SETTINGS, hinted_key_counts
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
@@ -32,6 +33,27 @@ def test_commands_on_a_prefix_include_its_siblings(cluster: Cluster, tmp_path: P
         assert cluster.cli("export", "basket/", str(tmp_path)).out.startswith(b"4 keys")
         assert cluster.cli("import", str(tmp_path / "keys.jsonl"), "--prefix", "old/").status == 0
         assert kv.with_copies("old/basket/") == [b"old/basket/1", b"old/basket/{a}"]
+
+
+@pytest.mark.release
+def test_a_restricted_user_gets_all_siblings_or_an_error(tmp_path: Path) -> None:
+    with running(tmp_path, groups=1, settings=HINTED_SETTINGS) as cluster:
+        with shardkv.connect(cluster.endpoints) as kv:
+            kv.put_many({"cart/7": "own", **{f"{{cart/7}}/copy/{n:016x}": "" for n in range(600)}})
+        protect(cluster)
+        token = add_user(cluster, "web", "--write", "cart/", "--write", "plain/")
+
+        def as_web(*words):
+            return cluster.cli(*words, "--token-file", str(token))
+
+        for words in (("list", "cart/", "--all"), ("export", "cart/", str(tmp_path / "out"))):
+            ended = as_web(*words)
+            assert ended.status == 1 and "permission to read '{cart/'" in ended.err, ended
+        assert not (tmp_path / "out" / "keys.jsonl").exists()
+        assert as_web("list", "plain/", "--all").status == 0
+
+        seen = json.loads(as_web("get", "cart/7", "--all", "--json").out)["seen"]
+        assert b"600 siblings merged" in as_web("merge", "cart/7", "all", "--seen", seen).out
 
 
 def test_get_all_names_a_sibling_that_is_a_delete(cluster: Cluster) -> None:

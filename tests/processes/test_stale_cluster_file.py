@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import subprocess
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +12,8 @@ import pytest
 import shardkv
 from shardkv.cli.main import run
 from shardkv.datadir import cluster_file, node_directory
+from tests.support.ports import free_port
+from tests.support.processes import PROGRAM, environment
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +81,16 @@ def test_a_command_refuses_another_cluster(cluster, write, line, capfd):
 
     assert run(line.split()) == 1
     assert "not the cluster of" in capfd.readouterr().err
+
+
+@pytest.mark.release
+def test_a_redis_gateway_refuses_another_cluster(cluster):
+    write_cluster_file(cluster, OTHER_ID)
+    command = [*PROGRAM, "redis", "--listen", f"127.0.0.1:{free_port()}"]
+
+    ended = subprocess.run(command, capture_output=True, env=environment(), timeout=20, check=False)
+
+    assert ended.returncode == 1 and b"not the cluster of" in ended.stderr
 
 
 def test_acting_as_a_node_refuses_another_cluster(cluster, capfd):

@@ -872,7 +872,10 @@ def hot_waits_for_a_node_only_until_its_timeout(case: Case) -> None:
     node = case.cluster.sim.nodes["n3"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(node.transport._handlers, HOT, lambda _: asyncio.Event().wait())
-        case.send(timeout=0.2)
+        if case.endpoint.name == "cli hot":
+            case.fails("^unavailable.*partial result", timeout=0.2)
+        else:
+            case.send(timeout=0.2)
     assert 0.15 <= case.seconds < 0.5
 
 
