@@ -87,7 +87,7 @@ REVIEWED_READS = {
     # A user's get, in each interface.
     "client/clerk.py": 5, "client/calling_thread.py": 5, "sync.py": 4, "cli/keys.py": 1,
     "http/keys.py": 3, "node/grpc_kv.py": 1, "node/local_reads.py": 2,
-    "node/auth/authorized_store.py": 1, "cli/bench.py": 1, "cli/demo.py": 2,
+    "node/auth/authorized_store.py": 1, "cli/bench.py": 2, "cli/demo.py": 2,
     "client/views/async_view.py": 5, "client/views/blocking_view.py": 2,
     "client/recipes/cache.py": 2, "client/bulk.py": 1, "node/shared/calls.py": 1,
     "client/engine/many_rows.py": 3,

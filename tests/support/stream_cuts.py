@@ -108,7 +108,7 @@ def running_world(directory: Path, patch: pytest.MonkeyPatch) -> Iterator[World]
         yield world.trial.kv
 
     async def accepts_hinted_writes(*_: Any) -> bool:
-        return True
+        return False  # Otherwise any denial fails the listing, wherever it occurs.
 
     patch.setattr(asyncio, "to_thread", on_the_loop)  # The simulator has no threads.
     patch.setattr("shardkv.cli.request._run_in_new_loop", world.run)
