@@ -87,7 +87,7 @@ def test_the_check_finds_a_counter_that_gets_its_ttl_in_a_second_call():
 def test_an_inline_call_works_and_survives_faults(call):
     def process(kv):
         names = {"kv": kv, "key": "key", "keys": ["key"], "n": 1, "ttl": 60, "name": "name"}
-        names |= {"prefix": "k", "codec": "text", "function": lambda t: t.put("key", "2")}
+        names |= {"prefix": "k/", "codec": "text", "function": lambda t: t.put("key", "2")}
         names |= {"checks": [], "writes": [shardkv.Add("key", 1)], "version": kv.put("key", "1")}
         with kv.files.open("file", "wb") as file:
             file.write(b"data")

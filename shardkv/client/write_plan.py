@@ -7,7 +7,7 @@ key on the caller's thread. This module performs no I/O.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from itertools import starmap
 from typing import Any, Final, NamedTuple
@@ -331,11 +331,6 @@ def batch_request(
     digest = _digest(idempotency_key, once)
     writes = tuple(starmap(_to_batch_write, enumerate(to_operations(operations, "operations"))))
     return WriteRequest(Shape.BATCH, writes, (), digest, check_session(session, cluster))
-
-
-def check_batch_operations(operations: Sequence[object]) -> None:
-    """Raise `InvalidArgument` if a batch could not be sent, whatever its shards are."""
-    check_batch(_batch_writes(batch_request(operations, None, None, None, b"")))
 
 
 def txn_request(

@@ -18,8 +18,8 @@ def write_quorum_mismatches(found: Survey, settings: Mapping[str, NodeSettings])
         for name, status in found.seen.items()
         if status is not None and status.client in settings
     }
-    strictest = max(quorums.values(), default=0) if all(quorums.values()) else 0
-    other, required = (strictest, strictest) if strictest else ("unset", "all")
+    voters = max([len(group.voters) for _, group in leaders_of(found.seen)], default=0)
+    highest = max([quorum or voters for quorum in quorums.values()], default=0)
     unreachable = [
         f"write_quorum is {quorum}, above the number of voters of group {group.gid} "
         f"({len(group.voters)}), so writes with consistency all fail; lower it or add replicas"
@@ -28,8 +28,8 @@ def write_quorum_mismatches(found: Survey, settings: Mapping[str, NodeSettings])
         and (quorum := max(quorums.get(one.node, 0) for one in group.voters)) > len(group.voters)
     ]
     return unreachable + [
-        f"write_quorum is {quorum} on {name}, but {other} on another node; a write with "
-        f"consistency all can succeed on fewer than {required} replicas while {name} is the leader"
+        f"write_quorum is {quorum} on {name}, but another node requires {highest}; a write with "
+        f"consistency all can succeed on fewer than {highest} replicas while {name} leads its group"
         for name, quorum in quorums.items()
-        if quorum != strictest
+        if 0 < quorum < highest
     ]

@@ -315,7 +315,7 @@ def enter_and_leave(manager: Any) -> None:
 
 
 DERIVED: dict[str, tuple[Callable[..., Any], Callable[[Any], object]]] = {
-    "view": (lambda kv, name: kv.view(name), len),
+    "view": (lambda kv, name: kv.view(f"{name}/"), len),
     "lock": (lambda kv, name: kv.lock(name), enter_and_leave),
     "lease": (lambda kv, name: kv.lease(), enter_and_leave),
     "watch": (lambda kv, name: kv.watch(name, existing=True), next),

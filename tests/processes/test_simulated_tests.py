@@ -48,7 +48,7 @@ HANDLES = {
     "Lease": lambda kv, enter: enter(kv.lease(3600)),
     "Cache": lambda kv, enter: enter(kv.cache("")),
     "Watch": lambda kv, enter: enter(kv.watch("unchanged")),
-    "ViewWatch": lambda kv, enter: enter(kv.view("unchanged").watch()),
+    "ViewWatch": lambda kv, enter: enter(kv.view("unchanged/").watch()),
     "FileReader": lambda kv, enter: enter(kv.files.open("file")),
     "FileWriter": lambda kv, enter: enter(kv.files.open("new file", "wb")),
 }

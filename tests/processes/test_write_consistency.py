@@ -63,7 +63,7 @@ def test_every_write_command_with_a_consistency_option_is_tested():
 
 
 @pytest.mark.timing  # A node reports a missed quorum just before the caller's deadline.
-@pytest.mark.parametrize("write_quorum", [0, 3])
+@pytest.mark.parametrize("write_quorum", [0, 2])
 def test_all_interfaces_honor_the_write_quorum_while_a_node_is_down(write_quorum, tmp_path):
     settings = {"SHARDKV_WRITE_QUORUM": str(write_quorum)}
     with running(tmp_path, settings=settings) as cluster, shardkv.connect(cluster.endpoints) as db:
@@ -74,7 +74,7 @@ def test_all_interfaces_honor_the_write_quorum_while_a_node_is_down(write_quorum
             db.delete("k", if_version=version + 1, consistency="all")
         cluster.kill("n3")
         db.put("k", "v")
-        is_strict = write_quorum == 3
+        is_strict = write_quorum == 0
 
         for write in (lambda **o: db.put("p", "v", ttl=60, **o), lambda **o: db.delete("p", **o)):
             with ExitStack() as stack:
@@ -102,7 +102,7 @@ def test_all_interfaces_honor_the_write_quorum_while_a_node_is_down(write_quorum
         assert typed(client, "Get", kv.GetRequest(key=b"g", consistency=kv.ALL)) is None
 
 
-def test_server_flag_sets_the_write_quorum_and_status_reports_a_node_that_lacks_it(tmp_path):
+def test_server_flag_sets_the_write_quorum_and_status_reports_a_node_with_a_lower_one(tmp_path):
     base = free_base_port(3)
     clients = [f"127.0.0.1:{base + 10 * number}" for number in range(3)]
 
@@ -120,11 +120,11 @@ def test_server_flag_sets_the_write_quorum_and_status_reports_a_node_that_lacks_
             peer = f"127.0.0.1:{base + 10 * number + 1}"
             variables = environment(
                 SHARDKV_PEER=peer, SHARDKV_HTTP="off", SHARDKV_BALLAST_BYTES="0"
-            )
+            ) | ({"SHARDKV_WRITE_QUORUM": "2"} if quorum == 2 else {})
             nodes.append(stack.enter_context(subprocess.Popen([*PROGRAM, *words], env=variables)))
             stack.callback(nodes[-1].kill)
         wait_for(lambda: cli("-consistency=all", "put", "k", "v").status == 0, "3 replicas", 90)
-        assert b"write_quorum is 0 on n2, but 3" in cli("status").out
+        assert b"write_quorum is 2 on n2, but another node requires 3" in cli("status").out
 
         nodes[2].kill()
 

@@ -15,9 +15,9 @@ _ROWS = (
         Edit(SERVER, "else progress.match", "else progress.next - 1"),
     ),
     (
-        "D51", "the leader ignores its write quorum",
-        "test_write_quorum_fails_a_write_that_too_few_replicas_confirm",
-        Edit(SERVER, "self._write_quorum = write_quorum", "self._write_quorum = 0"),
+        "D51", "the leader skips a voter that is down by default",
+        "test_write_fails_if_too_few_replicas_confirm_it",
+        Edit(SERVER, "self._write_quorum or len(voters)", "self._write_quorum"),
     ),
     (
         "D52", "a group confirms a write for a shard that has left it",

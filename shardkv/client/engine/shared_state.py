@@ -7,7 +7,7 @@ engines also share their sessions (`Operations._sessions_in`).
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from random import Random
 from typing import Final, Protocol
@@ -79,7 +79,7 @@ class SharedState:
         """The W3C `traceparent` of each operation that has a span, or "" if it is not sampled."""
         self.storage_alarm: Callable[[], str] = lambda: ""
         """Returns the damage for which an embedded store rejects writes, if there is any."""
-        self.endpoints: list[str] = []
+        self.endpoints: Sequence[str] = ()
         """The addresses or the directory that the client was given. An embedded store has none."""
         self.failure = ""
         """Why the client has stopped, or "" if it is running or the program closed it."""

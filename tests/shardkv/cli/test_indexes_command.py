@@ -148,7 +148,7 @@ def test_a_user_sees_only_the_indexes_of_prefixes_that_it_may_read():
 
     async def scenario(world) -> None:
         world.change(reader)
-        for prefix in ("app/a/", "app/", "ap", "user/"):
+        for prefix in ("app/a/", "app/", "ap/", "user/"):
             await world.ops.view(prefix).create_index("x")
         client = world.clerk(reader)._internals
 

@@ -40,9 +40,5 @@ def test_nodes_with_a_lower_write_quorum_are_reported() -> None:
         seen={name: SimpleNamespace(client=name, replicas=()) for name in NODES}
     )
     settings = {name: NodeSettings(tuple(each.items())) for name, each in NODES.items()}
-    first, second = write_quorum_mismatches(survey, settings)
-    assert "is 2 on n1, but unset" in first and "is 3 on n2, but unset" in second
-
-    del settings["n3"]
     (only,) = write_quorum_mismatches(survey, settings)
-    assert "is 2 on n1, but 3" in only
+    assert "is 2 on n1, but another node requires 3" in only
