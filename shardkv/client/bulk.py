@@ -35,6 +35,7 @@ from shardkv.client.engine.priority import PRIORITY
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX
 from shardkv.client.internals import ClientInternals
+from shardkv.client.open_caches import invalidate_written
 from shardkv.client.scope import fences_of
 from shardkv.client.txn.optimistic import current_transaction
 from shardkv.client.txn.transaction import ChunkPending
@@ -236,7 +237,10 @@ class Wave:
             sum(map(self._sizes.__getitem__, chunk)),
         )
         pending.read_session = self._session
-        done: TxnResult = await self._client.engine_for(pending.writes).run(pending, seconds)
+        try:
+            done: TxnResult = await self._client.engine_for(pending.writes).run(pending, seconds)
+        finally:
+            invalidate_written(self._client.caches, pending.writes)
         self._client.hints.record_writes(pending.writes, done.versions)
         return done.versions
 

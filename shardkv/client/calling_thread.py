@@ -55,6 +55,7 @@ from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.follower_reads import REPLY_SECONDS, FollowerReads
 from shardkv.client.loop_thread import Inbox
+from shardkv.client.open_caches import invalidate_written
 from shardkv.client.scope import current_scopes, fences_of
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.client.txn.joined import refuse_in_transaction
@@ -306,6 +307,9 @@ class CallingThread:
             except UniqueCheckNeeded as rejection:
                 seconds = seconds_left(client, timeout, monotonic() - started)
                 return self._on_loop(retry_unique, client, plan, rejection, seconds)
+            finally:
+                if client.caches:
+                    invalidate_written(client.caches, request.writes)
         except ShardKVError as error:
             error.operation = None  # A single write needs no index.
             raise

@@ -36,6 +36,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.hinted_client import HintedClient
 from shardkv.client.listing import ReadArguments
+from shardkv.client.open_caches import OpenCache
 from shardkv.client.scope import fences_of
 from shardkv.client.selection import select
 from shardkv.client.txn.key_queues import KeyQueues
@@ -153,6 +154,8 @@ class ClientInternals:
         """The indexes that a query has compared with its model (`indexes/agreement.py`)."""
         self.provisional_versions: Iterator[int] = count(PROVISIONAL_MIN)
         self.hints = HintedClient(engine, nodes, rng)
+        self.caches: frozenset[OpenCache] = frozenset()
+        """The open caches. The set is replaced instead of changed, so any thread may iterate it."""
         self.cached_row: Callable[[bytes], Row | None] | None = None
         """Returns a key's current row if a shared store has it in shared memory. Thread-safe."""
         self.close_callback: Callable[[], Awaitable[object]] | None = None

@@ -213,6 +213,9 @@ class RangeDelete:
         except ShardKVError as error:
             error.deleted = self._deleted
             raise
+        finally:
+            for cache in self._store._internals.caches:
+                cache._invalidate_all(self._keys.contains)
         return self._deleted
 
     async def _servers_select(self, shard: ShardId) -> bool:

@@ -22,6 +22,7 @@ from shardkv.client import blocking
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.indexes.catalogs import IndexClient
 from shardkv.client.listing import ListPage
+from shardkv.client.open_caches import OpenCache
 from shardkv.client.txn.optimistic import Transaction, TransactionInternals, TransactionStore
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import Keep, KeyVersion, Row, RowWithTtl
@@ -83,6 +84,7 @@ class KeyInternals(TransactionInternals, ClassifierInternals, Protocol):
     """The members of `ClientInternals` that views, imports and range deletes need."""
 
     rng: Random
+    caches: frozenset[OpenCache]
 
     async def read_in_scope(self, key: bytes, timeout: Timeout) -> Row: ...
 
@@ -123,6 +125,7 @@ class RecipeInternals(KeyInternals, Protocol):
     @property
     def config(self) -> ShardConfig | None: ...
     def shard_of(self, key: bytes) -> ShardId: ...
+    async def get_ttl(self, key: bytes, *, timeout: Timeout) -> "TtlResult": ...
     async def read_stale_row(self, key: bytes, timeout: Timeout) -> Row: ...
     async def renew_ttls(self, keys: Versions, timeout: Timeout) -> Keys: ...
     async def set_ttls(self, keys: Versions, ms: int | None, *, timeout: Timeout) -> Keys: ...

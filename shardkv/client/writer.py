@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.hinted_client import HintedClient
+from shardkv.client.open_caches import OpenCache, invalidate_written
 from shardkv.client.scope import current_scopes, fences_of
 from shardkv.client.txn.optimistic import current_transaction
 from shardkv.client.txn.ranges import RangeRead
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 
         hints: HintedClient
         loop: asyncio.AbstractEventLoop
+        caches: frozenset[OpenCache]
 
         @property
         def has_starting_watches(self) -> bool: ...
@@ -105,18 +107,22 @@ async def send(client: WriteClient, plan: WritePlan, timeout: float | None) -> W
     """Send a plan until it is decided. A new unique value raises `UniqueCheckNeeded`."""
     route, request, _, _ = plan
     pending = to_pending(plan, client.loop.create_future(), client.new_ticket)
-    if route is MUTATION:
-        version = await client.engine.run(pending, timeout)
-        client.hints.record_write(pending.key, version, pending.op is _DELETE)
-        written: Written = _new(Written, ((version,), (), ""))
-        return written
-    if route is Route.HINTED:
-        version, node = await client.hints.write(pending, timeout)
-        return Written((version,), (), node)
-    if isinstance(pending, TransactionPending):
-        written = await _transact(client, request, pending, timeout)
-    else:
-        written = Written(tuple(await client.engine.run(pending, timeout)))
+    try:
+        if route is MUTATION:
+            version = await client.engine.run(pending, timeout)
+            client.hints.record_write(pending.key, version, pending.op is _DELETE)
+            written: Written = _new(Written, ((version,), (), ""))
+            return written
+        if route is Route.HINTED:
+            version, node = await client.hints.write(pending, timeout)
+            return Written((version,), (), node)
+        if isinstance(pending, TransactionPending):
+            written = await _transact(client, request, pending, timeout)
+        else:
+            written = Written(tuple(await client.engine.run(pending, timeout)))
+    finally:
+        if client.caches:
+            invalidate_written(client.caches, request.writes)
     client.hints.record_writes(request.writes, written.versions)
     return written
 

@@ -167,12 +167,11 @@ _ROWS = (
     ),
     (
         "W23", "a cache keeps a value that it read before its own write", CACHE,
-        Edit("shardkv.client.recipes.cache", "if not read.is_invalidated and self", "if self"),
+        Edit("shardkv.client.recipes.cache", "entry.until = -inf", "pass"),
     ),
     (
         "W24", "a cache read after a write joins a read from before it", CACHE,
-        Edit("shardkv.client.recipes.cache", "is_good = not read.is_invalidated and ",
-            "is_good = "),
+        Edit("shardkv.client.recipes.cache", "is_good = called <= entry.until", "is_good = True"),
     ),
 )  # fmt: skip
 

@@ -8,6 +8,7 @@ from shardkv.client.blocking import BlockingWrapper, Cleanup, LoopCaller, blocki
 from shardkv.client.dropped_stores import StoreHandle, WhenFreed
 from shardkv.client.recipes import cache as caches
 from shardkv.client.recipes.cache import Default
+from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.errors import Closed
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ class Cache:
     ) -> bytes | Default:
         cache = self._wrapped
         name = cache.name_of(key)
+        caller_scopes()  # A lock may have been entered in a copy of this context.
         value = (cache.kept(name) or self._on_loop(cache.read, name, timeout)).value
         return default if value is None else value
 

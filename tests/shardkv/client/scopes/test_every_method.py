@@ -53,7 +53,6 @@ REFUSED = names(
     " delete_prefix delete_range renew wait_for_replicas watch cache lock",
     view="clear list_page remaining watch create_index drop_index indexes",
     writer="write close",
-    cache="put delete",
     lease="put delete",
 )
 REFUSED_OPTIONS = ("idempotency_key", "delimiter", "mode")
