@@ -210,6 +210,13 @@ async def leased(cluster: TtlCluster, ttl: float, keys: int = 12) -> Lease:
     return lease
 
 
+async def keeps_all_keys(lease: Lease, keys: int = 12) -> bool:
+    """Return whether all keys of `leased` exist, and the lease has stopped reporting a loss."""
+    lease.lost.clear()
+    await asyncio.sleep(2.0)
+    return await lease._clerk.count("leased ") == keys and not lease.lost.is_set()
+
+
 def outlives_outage(seconds: float) -> bool:
     """Return whether a lease survives an outage in which no group has a quorum.
 
@@ -224,13 +231,13 @@ def outlives_outage(seconds: float) -> bool:
             cluster.network.cut(one.address, other.address)
             cluster.network.cut(other.address, one.address)
         await asyncio.sleep(seconds)
-        assert not lease.lost.is_set(), "no group could have reported the lease as lost"
+        assert lease.lost.is_set(), "the client cannot tell this outage from being cut off"
         cluster.network.heal()
         await asyncio.sleep(60.0)
-        lost = lease.lost.is_set()
+        is_kept = await keeps_all_keys(lease)
         await lease.close()
         cluster.observer.finish()
-        return not lost
+        return is_kept
 
     return run(main(), seed="ten minutes")
 
@@ -270,10 +277,10 @@ def keeps_leases(seed: int, seconds: float = 40.0) -> bool:
             moving.cancel()
             await nemesis.heal(None)
             await asyncio.sleep(30.0)
-        lost = lease.lost.is_set()
+        is_kept = await keeps_all_keys(lease)
         await lease.close()
         cluster.observer.finish()
-        return not lost
+        return is_kept
 
     return run(main(), seed=f"leases {seed}")
 

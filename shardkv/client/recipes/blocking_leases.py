@@ -19,9 +19,9 @@ class Lease:
     background and deleted at the end of the block.
 
     Attributes:
-        lost: A `threading.Event` that is set if one of the keys has expired or was deleted or
-            overwritten by another client, if the user may no longer renew it, or if the cluster was
-            replaced.
+        lost: A `threading.Event` that is set if one of the keys was deleted or overwritten by
+            another client, or may have expired because no renewal has succeeded for 90% of the TTL.
+            It is also set if the user may no longer renew a key, or if the cluster was replaced.
     """
 
     _on_loop: LoopCaller  # That of the process that entered the block.

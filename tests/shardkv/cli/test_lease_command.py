@@ -8,6 +8,7 @@ import pytest
 from shardkv import OutcomeUnknown, aio
 from shardkv.cli import locks
 from shardkv.types import KeyVersion
+from tests.support.one_node import in_virtual_time, one_node
 
 
 def test_lease_keeps_its_key_after_a_lost_reply_but_not_after_a_takeover(
@@ -25,7 +26,7 @@ def test_lease_keeps_its_key_after_a_lost_reply_but_not_after_a_takeover(
                 version = await put(key, value)
                 tried.append(version)
                 if len(tried) == 1:
-                    del lease._held.versions[key]
+                    lease._held.remove(key, version)
                     raise OutcomeUnknown("no answer")
                 return version
 
@@ -45,3 +46,16 @@ def test_lease_keeps_its_key_after_a_lost_reply_but_not_after_a_takeover(
 
     asyncio.run(main())
     assert "taken over by another client" in capsys.readouterr().err
+
+
+@in_virtual_time
+async def test_a_key_that_survived_an_outage_is_not_mistaken_for_a_takeover():
+    async with one_node(1) as node, node.kv.lease(ttl=5) as lease:
+        await lease.put(b"here", b"me")
+        keeping = asyncio.ensure_future(locks._restore_on_expiry(node.kv, lease, b"here", b"me"))
+        lease.lost.set()  # As after 90% of the TTL without a response.
+        await asyncio.sleep(1)
+        await node.kv.delete("here")
+        await asyncio.sleep(5)
+        assert await node.kv.get("here") == b"me"
+        keeping.cancel()

@@ -13,6 +13,7 @@ from shardkv.client.recipes import leases
 from shardkv.client.recipes.leases import HeldKeys, Lease
 from shardkv.errors import Unavailable
 from shardkv.types import KeyVersion
+from tests.support.both_clients import done, entered, on_both_clients
 from tests.support.recipe_store import Keys
 
 TTL = 20.0
@@ -22,9 +23,9 @@ def test_key_is_lost_only_if_lease_has_not_rewritten_it() -> None:
     """A renewal of version 5 has reported that the key is missing at that version."""
     for now, writing in product((None, 4, 5, 6), (0, 1, 2)):
         held = HeldKeys()
-        held.record_write(b"other", KeyVersion(1))
+        held.record_write(b"other", KeyVersion(1), 0.0)
         if now is not None:
-            held.record_write(b"a", KeyVersion(now))
+            held.record_write(b"a", KeyVersion(now), 0.0)
         for _ in range(writing + 1):
             held.begin_write(b"a")
         held.end_write(b"a")
@@ -38,7 +39,7 @@ def test_key_is_lost_only_if_lease_has_not_rewritten_it() -> None:
 def test_lease_tracks_highest_version_of_concurrent_writes() -> None:
     held = HeldKeys()
     for version in (3, 7, 5):
-        held.record_write(b"a", KeyVersion(version))
+        held.record_write(b"a", KeyVersion(version), 0.0)
 
     assert held.versions == {b"a": 7}
 
@@ -50,6 +51,7 @@ class Clerk(Keys):
         super().__init__(Random(1), failure_rate=0.0)
         self.silent: set[int] = set()
         self.most = 0
+        self.clock = self.loop.time
 
     def shard_of(self, key: bytes) -> ShardId:
         return ShardId(key[-1] % 3)
@@ -100,6 +102,45 @@ def test_keys_live_through_outages_shorter_than_their_ttl(monkeypatch: pytest.Mo
         assert clerk.there() == {b"key 0"}
 
     run(main(), seed=1)
+
+
+@pytest.mark.parametrize("began", range(10))
+def test_loss_is_reported_before_a_key_of_a_cut_off_client_expires(began: int) -> None:
+    """It is reported again if the program clears the event, until the key is rewritten."""
+
+    async def main() -> None:
+        clerk = Clerk()
+        async with Lease(clerk, TTL) as lease:  # type: ignore[arg-type]
+            await lease.put(b"0", b"cut off")
+            await lease.put(b"1", b"renewed")
+            await asyncio.sleep(began)
+            clerk.silent = {0}
+            async with asyncio.timeout(TTL):
+                await lease.lost.wait()
+            assert clerk.there() == {b"0", b"1"}
+
+            lease.lost.clear()
+            await asyncio.sleep(2)
+            assert lease.lost.is_set()
+
+            clerk.silent = set()
+            await lease.put(b"0", b"back")
+            lease.lost.clear()
+            await asyncio.sleep(3 * TTL)
+            assert clerk.there() == {b"0", b"1"} and not lease.lost.is_set()
+
+    run(main(), seed=1)
+
+
+@on_both_clients
+async def test_delete_spares_the_value_of_a_successor(kv):
+    async with entered(kv.lease()) as lease:
+        await done(lease.put("own", "me"))
+        await done(lease.put("primary", "me"))
+        await done(kv.put("primary", "successor"))
+        for key in ("own", "primary", "primary"):  # The lease no longer holds the last one.
+            await done(lease.delete(key))
+        assert await done(kv.get_many(["own", "primary"])) == {"own": None, "primary": b"successor"}
 
 
 def test_continuously_rewritten_key_is_not_reported_lost() -> None:
