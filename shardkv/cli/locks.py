@@ -165,10 +165,11 @@ async def _list_locks(request: Request) -> None:
 
 async def _show_queue(request: Request, name: bytes) -> int:
     """Print a lock's queue, holder first, and return its length."""
-    from shardkv.client.recipes.lock_queue import claim_prefix, sort_claims
+    from shardkv.client.recipes.lock_queue import claim_prefix
+    from shardkv.client.recipes.locks import list_claims
 
     async with request.store() as store:
-        claims = sort_claims([row async for row in store.list(claim_prefix(name), values=True)])
+        claims = await list_claims(store, claim_prefix(name), None)
     for at, claim in enumerate(claims):
         value = claim.value or b""
         if request.as_json:
@@ -299,6 +300,9 @@ async def _restore_on_expiry(store: "Clerk", lease: "Lease", key: bytes, value: 
         await lease.lost.wait()
         try:
             row = await internals_of(store).read_row(key)
+            if row.version == lease._held.versions.get(key):  # It has survived an outage.
+                lease.lost.clear()
+                continue
             if row.version and not (may_be_ours and row.value == value):
                 click.echo(
                     f"shardkv lease: {quoted(key)} was taken over by another client", err=True

@@ -137,15 +137,16 @@ def test_leader_reports_lock_queue_status() -> None:
 
     async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         one = clerks[0]
-        for name in ("1", "2"):
-            await one.put("{q}/" + name, "x", ttl=60)
-        asked = b"{q}/"
-        assert await one._internals.queue_status(asked, b"{q}/1", 1) is QueueStatus.FIRST
+        asked = b"{q}/lock/"
+        first, second, third = [asked + digit * 32 for digit in (b"1", b"2", b"3")]
+        for claim in (first, second):
+            await one.put(claim, "x", ttl=60)
+        assert await one._internals.queue_status(asked, first, 1) is QueueStatus.FIRST
         begun = asyncio.get_running_loop().time()
-        assert await one._internals.queue_status(asked, b"{q}/2", 1) is QueueStatus.BEHIND
+        assert await one._internals.queue_status(asked, second, 1) is QueueStatus.BEHIND
         assert 1 <= asyncio.get_running_loop().time() - begun < 1.1
-        assert await one._internals.queue_status(asked, b"{q}/3", 9) is QueueStatus.ABSENT
-        waiting = asyncio.ensure_future(one._internals.queue_status(asked, b"{q}/2", 9))
+        assert await one._internals.queue_status(asked, third, 9) is QueueStatus.ABSENT
+        waiting = asyncio.ensure_future(one._internals.queue_status(asked, second, 9))
         await asyncio.sleep(0.5)
         leaders = [server for server in _servers(cluster) if server.rsm.is_leader]
         for server in leaders:

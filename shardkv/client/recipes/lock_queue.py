@@ -3,7 +3,9 @@
 A lock is a queue of *claims*: keys under `{name}/lock/`, one for each client that wants the lock.
 Each claim has a TTL and is renewed by its client. Within a shard, every new put gets a higher
 version, so the versions define a FIFO order and the claim with the lowest version *holds* the lock.
-If a client dies, its claim expires and the next claim becomes the first.
+If a client dies, its claim expires and the next claim becomes the first. Clients in other
+languages may name their claims freely, so any key there with a TTL is a claim. A key that has
+neither a TTL nor the form that this client gives its claims is not in the queue.
 
 **Mutual exclusion.** A claim holds the lock once it has been seen to be first. All claims with
 lower versions precede it in the log, so a listing after the put shows those that still exist. Later

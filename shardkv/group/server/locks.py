@@ -36,6 +36,7 @@ from shardkv.group.server.service import decode_or_refuse
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, after_prefix, row_version
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import MIB
+from shardkv.protocol.internal_keys import LOCK_CLAIM, form_of
 from shardkv.protocol.kv import Status
 from shardkv.protocol.locks import (
     QUEUE,
@@ -124,7 +125,7 @@ class QueueService:
 def _find_predecessor(
     server: GroupServer, shard: ShardId, request: QueueRequest
 ) -> QueueStatus | bytes:
-    """Return the row key of the key's predecessor, or the key's status if it has none.
+    """Return the key's predecessor, or the key's status if it has none.
 
     The caller must act on the result within the same event loop iteration.
     """
@@ -153,7 +154,12 @@ def _find_predecessor(
     own_version = row_version(row_key, row)
     versions = [(row_version(key, each), key) for key, each in queue.rows]
     earlier = [each for each in versions if each[0] < own_version]
-    return max(earlier, default=(0, QueueStatus.FIRST))[1]
+    if not earlier:
+        return QueueStatus.FIRST
+    _, predecessor = max(earlier)
+    # Any other key may be an ordinary one, for which the client must not wait (`lock_queue.py`).
+    is_claim = form_of(predecessor) is LOCK_CLAIM
+    return predecessor if is_claim else QueueStatus.UNKNOWN
 
 
 def _indexed_keys(server: GroupServer, prefix: bytes) -> list[bytes] | None:
