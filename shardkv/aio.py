@@ -368,6 +368,7 @@ async def connected(
     sender: str = NAME,
     lazy: bool = False,
     store: "SharedStore | None" = None,
+    fenced: bool = True,
 ) -> AsyncIterator[Clerk]:
     """Implement `connect`, with credentials that are already parsed.
 
@@ -377,6 +378,7 @@ async def connected(
         sender: The name that the client sends in handshakes.
         lazy: Whether to connect at the first call instead.
         store: The local store that `endpoints` names, if it may have to be created.
+        fenced: Whether the locks of an enclosing `shardkv lock` fence the client's writes.
     """
     addresses = endpoints = parse_endpoints(endpoints)
     if simulation_hooks.check_endpoints is not None:
@@ -384,7 +386,10 @@ async def connected(
     timeout = _check_default_timeout(timeout)
     with fork_safe():  # An embedded store does not need it.
         from labrpc.address_book import AddressBook
+        from shardkv.client.fenced_by_env import enclosing_locks, is_under_lock
 
+    fenced = fenced and is_under_lock()
+    lazy = lazy and not fenced  # The cluster's ID decides which locks apply.
     book = AddressBook()  # The controller client fills it for all transports.
     closing = AsyncExitStack()  # closes in reverse order
     log_in: Callable[[], Awaitable[Connection]]
@@ -426,15 +431,24 @@ async def connected(
     closing.push_async_callback(internals_of(clerk).stop)
     internals_of(clerk).engine.shared.endpoints = endpoints
     if store is not None:
-        internals_of(clerk).set_compactor(partial(store.compact, transport))
-        internals_of(clerk).engine.shared.view.local_outage = store.outage
-        internals_of(clerk).engine.shared.storage_alarm = store.storage_alarm
-        if tracer_provider is None:  # A traced get must reach the engine, which records its span.
-            internals_of(clerk).cached_row = store.rows.get
+        _use_shared_store(clerk, store, found, is_traced=tracer_provider is not None)
     try:
+        if fenced:
+            closing.enter_context(enclosing_locks(internals_of(clerk), found.cluster))
         yield clerk
     finally:
         await run_shielded(closing.aclose())
+
+
+def _use_shared_store(
+    clerk: Clerk, store: "SharedStore", connection: "Connection", *, is_traced: bool
+) -> None:
+    client = internals_of(clerk)
+    client.set_compactor(partial(store.compact, connection.transport))
+    client.engine.shared.view.local_outage = store.outage
+    client.engine.shared.storage_alarm = store.storage_alarm
+    if not is_traced:  # A traced get must reach the engine, which records its span.
+        client.cached_row = store.rows.get
 
 
 def _credentials_for(

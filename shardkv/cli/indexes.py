@@ -10,7 +10,7 @@ from shardkv.cli.confirmation import confirm, yes_option
 from shardkv.cli.failures import Exit, Failure, report_for, usage_error
 from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.progress_line import progress_line
-from shardkv.cli.request import LOCK, Request, cluster_options, print_result, run_on_store
+from shardkv.cli.request import Request, cluster_options, print_result, run_on_store
 from shardkv.client.indexes.builds import PrefixIndexes
 from shardkv.client.indexes.reports import DROPPING, IndexReport, find_indexes, measure_indexes
 from shardkv.client.internals import internals_of
@@ -81,7 +81,7 @@ def indexes(
             check_fields(fields)
     except InvalidArgument as error:
         raise click.UsageError(str(error)) from None
-    if env.environment().get(LOCK):
+    if env.environment().get(env.LOCK):
         raise usage_error("an index cannot be dropped under `shardkv lock`, which cannot fence it")
     if fields:
         _drop(request, name, fields, unique, is_confirmed=yes)

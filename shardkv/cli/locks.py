@@ -10,10 +10,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raft.host.background import cancel_and_wait, start_background_task
-from shardkv.cli.fenced_by_env import ALL_LOCKS, all_locks_value, lock_variable_value
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
 from shardkv.cli.request import (
-    LOCK,
     BoundedInt,
     Request,
     Seconds,
@@ -27,6 +25,12 @@ from shardkv.cli.run_command import (
     no_deadline,
     run_while,
     with_signals,
+)
+from shardkv.client.fenced_by_env import (
+    ALL_LOCKS,
+    all_locks_value,
+    is_under_lock,
+    lock_variable_value,
 )
 from shardkv.client.internals import internals_of
 from shardkv.errors import LockLost, LockTimeout, ShardKVError
@@ -106,10 +110,10 @@ def lock(
 
     Without COMMAND, show the lock's holder and waiters. Without NAME, list all held locks.
 
-    The lock is granted in FIFO order. Writes by `shardkv` commands inside COMMAND are fenced: they
-    are applied only if the lock is still held. If the lock may have been lost, COMMAND and its
-    descendants receive SIGTERM, and then SIGKILL before another client can acquire the lock.
-    Signals sent to `shardkv lock` are forwarded to COMMAND.
+    The lock is granted in FIFO order. Writes by `shardkv` commands and Python clients inside
+    COMMAND are fenced: they are applied only if the lock is still held. If the lock may have been
+    lost, COMMAND and its descendants receive SIGTERM, and then SIGKILL before another client can
+    acquire the lock. Signals sent to `shardkv lock` are forwarded to COMMAND.
 
     Exits with the status of COMMAND, with 1 if the lock was not acquired or was lost, or with 128
     plus the signal number if terminated by a signal. Without COMMAND, exits with status 1 if the
@@ -196,7 +200,7 @@ async def _run_with_lock(
     """
     from shardkv.client.internals import internals_of
 
-    inherited = env.environment().get(ALL_LOCKS, "") if env.environment().get(LOCK) else ""
+    inherited = env.environment().get(ALL_LOCKS, "") if is_under_lock() else ""
     async with request.store() as store:
         lock = store.lock(name, wait=wait, ttl=ttl, value=os.fsencode(value))
         held = await lock.acquire()
@@ -204,7 +208,7 @@ async def _run_with_lock(
         code = None
         try:
             variables = {
-                LOCK: lock_variable_value(held.claim, held.token),
+                env.LOCK: lock_variable_value(held.claim, held.token),
                 ALL_LOCKS: all_locks_value(inherited, internals_of(store).cluster, held),
                 **request.child_env(),
             }

@@ -13,12 +13,9 @@ import re
 import shlex
 import sys
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import (
-    ExitStack,
     asynccontextmanager,
-    contextmanager,
-    nullcontext,
 )
 from dataclasses import dataclass
 from functools import wraps
@@ -212,11 +209,14 @@ class Request:
         addresses = self.targets()
         try:
             async with aio.connected(
-                addresses, self.timeout, self.tls(), again=self.retries_connect, login=self.login()
+                addresses,
+                self.timeout,
+                self.tls(),
+                again=self.retries_connect,
+                login=self.login(),
+                fenced=writes,
             ) as clerk:
-                is_fenced = writes and env.environment().get(LOCK)
-                with _lock_scopes(clerk) if is_fenced else nullcontext():
-                    yield clerk
+                yield clerk
         except Unavailable as error:
             if not error.silent:
                 raise
@@ -245,23 +245,6 @@ class Request:
         file = secret_files.path_of(self.token_file, "--token-file").absolute()
         clear = credentials.allows_cleartext_login(env.environment())
         return credentials.Login(file=file, allow_cleartext=clear)
-
-
-LOCK: Final = "SHARDKV_LOCK"
-"""The variable that `shardkv lock` sets; see `fenced_by_env.py`."""
-
-
-@contextmanager
-def _lock_scopes(clerk: "Clerk") -> Iterator[None]:
-    from shardkv.cli.fenced_by_env import ALL_LOCKS, enclosing_locks  # These are slow to import.
-    from shardkv.client.internals import internals_of
-    from shardkv.client.scope import LockScope
-
-    client, variables = internals_of(clerk), env.environment()
-    with ExitStack() as scopes:
-        for lock in enclosing_locks(variables[LOCK], variables.get(ALL_LOCKS, ""), client.cluster):
-            scopes.enter_context(LockScope(client, lock, is_explicit=True))
-        yield
 
 
 class PathType(click.Path):

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from shardkv.cli.failures import Failure
-from shardkv.cli.fenced_by_env import for_environment
 from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes, row_fields, row_line
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run
 from shardkv.cli.run_command import (
@@ -18,6 +17,7 @@ from shardkv.cli.run_command import (
     run_while,
     with_signals,
 )
+from shardkv.client.fenced_by_env import for_environment
 from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX
 from shardkv.util.text import shown
 

@@ -56,7 +56,7 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.follower_reads import REPLY_SECONDS, FollowerReads
 from shardkv.client.loop_thread import Inbox
 from shardkv.client.open_caches import invalidate_written
-from shardkv.client.scope import current_scopes, fences_of
+from shardkv.client.scope import current_scopes, fences_of, process_scopes
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.client.txn.optimistic import read_any_row, reject_file_head
@@ -293,7 +293,7 @@ class CallingThread:
         client = self._client
         try:
             is_sure = True
-            if caller_scopes():
+            if caller_scopes() or process_scopes:
                 request = request._replace(fences=fences_of(client))
                 if (transaction := current_transaction(client, is_read=False)) is not None:
                     return transaction._write(plan_write(request, is_joined=True).request)

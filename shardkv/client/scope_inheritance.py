@@ -27,6 +27,7 @@ from typing import Any, Final
 from shardkv.client.scope import (
     LockScope,
     Outside,
+    ProcessOnly,
     Scope,
     blocked_thread,
     current_scopes,
@@ -114,7 +115,7 @@ def _submit_job(
     *arguments: Any,
     **options: Any,
 ) -> Any:
-    with Outside():  # A worker that starts for this job will also run unrelated ones.
+    with ProcessOnly():  # A worker that starts for this job will also run unrelated ones.
         return submit(pool, partial(_run_in, scopes, job), *arguments, **options)
 
 

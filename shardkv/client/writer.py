@@ -18,7 +18,7 @@ from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.hinted_client import HintedClient
 from shardkv.client.open_caches import OpenCache, invalidate_written
-from shardkv.client.scope import current_scopes, fences_of
+from shardkv.client.scope import current_scopes, fences_of, process_scopes
 from shardkv.client.txn.optimistic import current_transaction
 from shardkv.client.txn.ranges import RangeRead
 from shardkv.client.txn.transaction import TransactionPending
@@ -68,7 +68,7 @@ async def write(client: WriteClient, request: WriteRequest, timeout: float | Non
     """Plan and execute a write in the caller's scopes. Raise the errors of `Store.txn`."""
     routing = None
     try:
-        if current_scopes():
+        if current_scopes() or process_scopes:
             fences = *fences_of(client, has_writes=bool(request.writes)), *request.fences
             request = request._replace(fences=tuple(dict.fromkeys(fences)))
             if (transaction := current_transaction(client, is_read=False)) is not None:

@@ -165,6 +165,7 @@ class ClusterStore:
                 again=False,
                 login=login,
                 sender=sender,
+                fenced=False,
             ) as kv:
                 yield StoreSession(kv, ask), identity
         finally:

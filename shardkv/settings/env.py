@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from typing import Final
 
 PREFIX: Final = "SHARDKV_"
+LOCK: Final = "SHARDKV_LOCK"
+"""The variable that `shardkv lock` sets; see `client/fenced_by_env.py`."""
 
 
 def environment() -> Mapping[str, str]:

@@ -5,7 +5,7 @@ import json
 import pytest
 
 import shardkv
-from shardkv.cli.fenced_by_env import lock_variable_value
+from shardkv.client.fenced_by_env import lock_variable_value
 from shardkv.limits import VALUE_BYTES_MAX
 from tests.support.fenced_commands import WRITES
 from tests.support.internal_rows import ID, collection

@@ -258,6 +258,48 @@ def test_a_write_under_nested_locks_is_fenced_by_both(cluster: Cluster) -> None:
     assert cluster.cli("get", "nested").out.strip() == b"early"
 
 
+PYTHON_JOB = """
+import asyncio, sys
+from concurrent.futures import ThreadPoolExecutor
+import shardkv
+
+def refused(write, *arguments):
+    try:
+        write(*arguments)
+    except shardkv.LockLost:
+        return True
+
+async def put(key):
+    async with shardkv.aio.connect(lazy=True) as kv:
+        await kv.put(key, "1")
+
+with shardkv.connect() as kv, shardkv.connect(sys.argv[1]) as other, ThreadPoolExecutor(1) as pool:
+    kv.put("python/early", "1")
+    with kv.lock("python inner"):
+        pool.submit(kv.get, "python/early").result()  # This starts the pool's only worker.
+    with shardkv.outside():
+        kv.delete(next(kv.list("{python}/lock/")).key)
+    other.put("in another store", "1")
+    assert refused(kv.put, "python/put", "1")
+    assert refused(kv.put_many, {"python/a": "1", "python/b": "1"})
+    assert refused(kv.delete_prefix, "python/")
+    assert refused(pool.submit(kv.put, "python/pool", "1").result)
+    assert refused(asyncio.run, put("python/asyncio"))
+print("all refused")
+"""
+
+
+def test_a_python_program_is_fenced_in_the_cluster_of_the_lock(cluster, tmp_path):
+    shardkv.open(tmp_path / "other", shared=True).close()
+    command = sys.executable, "-c", PYTHON_JOB, str(tmp_path / "other")
+    with locked(cluster, "python", "--ttl", "600", "--", *command) as job:
+        out, err = job.communicate(timeout=50)
+    shardkv.wait_until_closed(tmp_path / "other")
+    assert out == "all refused\n", err
+    with shardkv.connect(cluster.endpoints) as kv:
+        assert [row.key for row in kv.list("python/")] == [b"python/early"]
+
+
 def test_a_lock_in_another_store_does_not_fence(cluster: Cluster, tmp_path: Path) -> None:
     shardkv.open(tmp_path / "other", shared=True).close()
     script = f"{SHARDKV} lock --endpoints {tmp_path / 'other'} inner -- {SHARDKV} put elsewhere 1"

@@ -7,6 +7,7 @@ import asyncio
 import json
 import re
 from collections.abc import Iterator
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -17,6 +18,8 @@ from click.testing import CliRunner
 from shardkv import KEEP, aio
 from shardkv.cli import locks, request
 from shardkv.cli.main import SECTIONS, run, shardkv
+from shardkv.client.fenced_by_env import enclosing_locks
+from shardkv.settings import env
 from tests.support.options.cluster import ABSENT_CLAIM, Cluster
 from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Reply, json_reply
 
@@ -145,16 +148,22 @@ def _send(
         except TimeoutError:
             return 0
 
+    @asynccontextmanager
+    async def connected(_: Any, timeout: float, *__: Any, fenced: bool, **___: Any) -> Any:
+        async with cluster.connect(timeout) as kv:
+            with enclosing_locks(kv._internals, b"") if fenced and lock else nullcontext():
+                yield kv
+
     async def run_child(_: Any, command: tuple[str, ...], *__: Any, **___: Any) -> int:
         assert command == ("child",)
         await during()
         return 0
 
     with pytest.MonkeyPatch.context() as patch, CliRunner().isolation() as (out, err, *_):
-        patch.setattr(aio, "connected", lambda _, timeout, *__, **___: cluster.connect(timeout))
+        patch.setattr(aio, "connected", connected)
         patch.setattr(request, "_run_in_new_loop", partial(cluster.run, until_interrupted))
         patch.setattr(locks, "run_while", run_child)
-        patch.setenv(request.LOCK, lock)
+        patch.setenv(env.LOCK, lock)
         status = run(
             [*map(str, words), "--endpoints", "simulated.invalid:1", *["--json"] * as_json, *child]
         )

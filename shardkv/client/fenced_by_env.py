@@ -1,4 +1,4 @@
-"""Fencing for the writes of commands that run under `shardkv lock`.
+"""Fencing for the writes of commands and Python programs that run under `shardkv lock`.
 
 `shardkv lock` exports its claim in SHARDKV_LOCK as the fencing token (the claim's version), a colon
 and the claim's key. Scripts therefore need no extra option, and a step that runs after the lock was
@@ -11,16 +11,20 @@ A write is fenced by those of them that belong to its cluster, unless SHARDKV_LO
 
 import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
-from shardkv.client.scope import Fence
+from shardkv.client.scope import Fence, LockScope, process_scopes
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KEY_BYTES_MAX
+from shardkv.settings import env
 from shardkv.util.text import quoted, shown, unescaped
 
 ESCAPED: Final = "/escaped"
 ALL_LOCKS: Final = "SHARDKV_ALL_LOCKS"
 """Holds a word for each enclosing lock: the cluster's ID in hex, the token and the claim in hex."""
+_WORD: Final = re.compile(r"([0-9a-f]*):([0-9]+):((?:[0-9a-f]{2})+)")
 
 
 def lock_variable_value(claim: bytes, token: int) -> str:
@@ -33,12 +37,28 @@ def all_locks_value(inherited: str, cluster: bytes, lock: Fence) -> str:
     return f"{inherited} {cluster.hex()}:{lock.token}:{lock.claim.hex()}".lstrip()
 
 
-def enclosing_locks(innermost: str, all_locks: str, cluster: bytes) -> list[Fence]:
-    """Return the locks that the two variables name for a cluster, outermost first."""
-    last = parse_lock_variable(innermost)
-    words = re.findall(rf"\b{cluster.hex()}:([0-9]+):((?:[0-9a-f]{{2}})+)\b", all_locks)
-    locks = [Fence(bytes.fromhex(claim), int(token)) for token, claim in words]
-    return [*[lock for lock in locks if lock.claim != last.claim], last]
+def is_under_lock() -> bool:
+    """Return whether this process runs under `shardkv lock`."""
+    return bool(env.environment().get(env.LOCK))
+
+
+@contextmanager
+def enclosing_locks(client: object, cluster: bytes) -> Iterator[None]:
+    """Fence a client's writes, in every thread, with the locks that the environment names."""
+    variables = env.environment()
+    innermost = parse_lock_variable(variables[env.LOCK])
+    words = _WORD.findall(variables.get(ALL_LOCKS, ""))
+    named = [(owner, Fence(bytes.fromhex(claim), int(token))) for owner, token, claim in words]
+    locks = [lock for owner, lock in named if owner == cluster.hex()]
+    if not any(lock.claim == innermost.claim for _, lock in named):  # Its cluster is unknown.
+        locks.append(innermost)
+    scopes = [LockScope(client, lock, is_explicit=True) for lock in locks]
+    process_scopes.extend(scopes)
+    try:
+        yield
+    finally:
+        for scope in scopes:
+            process_scopes.remove(scope)
 
 
 def for_environment(key: bytes) -> str:
