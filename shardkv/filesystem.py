@@ -40,7 +40,7 @@ from shardkv.client import credentials
 from shardkv.client.clerk import TIMEOUT_SECONDS
 from shardkv.client.loop_thread import LoopThread
 from shardkv.client.recipes.blocking_files import NEVER_CLOSED
-from shardkv.client.recipes.files import FileInfo
+from shardkv.client.recipes.files import FileInfo, reraise_unwritten
 from shardkv.client_environment import TLS_KEYS, find_tls
 from shardkv.errors import Closed, InvalidArgument, KeyTooLong, PermissionDenied, VersionMismatch
 from shardkv.file_errors import FileNotWritten, NoSuchFile, NotAFile
@@ -661,7 +661,7 @@ class File(AbstractBufferedFile):  # type: ignore[misc]  # fsspec is untyped
             return
         if self._writer is not None and self._writer.is_left_by_error():
             self.discard()
-            return
+            reraise_unwritten()
         try:
             super().close()
         except BaseException:

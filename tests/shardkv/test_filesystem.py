@@ -166,15 +166,17 @@ def test_exception_in_text_wrapper_discards_the_write(kv: shardkv.Store) -> None
     assert kv.files.open("own").read() == b"old"
 
 
-def test_close_inside_except_block_commits_the_file(fs: ShardKVFileSystem) -> None:
+def test_close_inside_except_block_is_not_silently_ignored(fs: ShardKVFileSystem) -> None:
+    fs.pipe_file("f", b"old")
     file = fs.open("f", "wb")
-    try:
-        file.write(b"all")
-        next(iter(()))
-    except StopIteration:
-        file.close()
+    with pytest.raises(KeyError, match="file was not written"):
+        try:
+            file.write(b"half")
+            raise KeyError
+        except KeyError:
+            file.close()
 
-    assert fs.cat_file("f") == b"all"
+    assert fs.cat_file("f") == b"old"
 
 
 @pytest.mark.parametrize("kind", ["gzip", "bz2", "xz", "zip"])

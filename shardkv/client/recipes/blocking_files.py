@@ -4,7 +4,6 @@
 round trips to the loop's thread.
 """
 
-import dis
 import io
 import sys
 import warnings
@@ -23,8 +22,6 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
 BUFFER_BYTES: Final = CHUNK_BYTES
-WITH_EXCEPT_OPCODE: Final = dis.opmap["WITH_EXCEPT_START"]
-"""The bytecode instruction that calls `__exit__` when an exception leaves a `with` block."""
 NEVER_CLOSED: Final = (
     "a file opened for writing was never closed, so its content was discarded; use a `with` block"
 )
@@ -233,15 +230,8 @@ class FileWriter(io.BufferedIOBase):
         """Do nothing. The content becomes visible only when the file is closed."""
 
     def is_left_by_error(self) -> bool:
-        """Return whether an exception raised since the file was opened is leaving a `with` block.
-
-        In that case, wrappers such as `io.TextIOWrapper` close the underlying file as if it were
-        complete. They do not pass the exception on, so this method inspects the call stack.
-        """
-        error = sys.exception()
-        if error is None or error is self._prior_error:
-            return False
-        return any(frame.f_code.co_code[frame.f_lasti] == WITH_EXCEPT_OPCODE for frame in _stack())
+        """Return whether an exception raised since the file was opened is being handled."""
+        return files.is_handling_new_error(self._prior_error)
 
     def _is_closed_by_finalizer(self) -> bool:
         """Return whether this call of `close` comes from a wrapper that is garbage collected.
@@ -255,9 +245,11 @@ class FileWriter(io.BufferedIOBase):
     def close(self) -> None:
         """Publish the file atomically, and set `version`.
 
-        If a wrapper such as `io.TextIOWrapper` closes the file because an exception is leaving its
-        `with` block, the file is discarded instead. Closing can raise the same errors as
-        `Store.put`.
+        If an exception that was raised since the file was opened is being handled, as in a
+        `finally` or `except` block, the content may be incomplete. The file is then discarded, and
+        that exception is raised again with a note.
+
+        Closing can also raise the same errors as `Store.put`.
 
         Raises:
             FileExists: The mode is `"xb"` and the key exists.
@@ -270,7 +262,7 @@ class FileWriter(io.BufferedIOBase):
             return
         if self.is_left_by_error():
             self.discard()
-            return
+            files.reraise_unwritten()
         self._refuse_in_transaction()
         try:
             if self._buffer:
