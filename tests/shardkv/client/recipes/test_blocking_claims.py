@@ -297,7 +297,10 @@ def test_an_interrupted_put_is_deleted_even_if_the_delete_overtakes_it(
 
 
 def run_with_action(
-    work: Callable[[], object], step: int, action: Callable[[], object], files: str = "/recipes/"
+    work: Callable[[], object],
+    step: int,
+    action: Callable[[], object],
+    files: str = "/client/recipes/",
 ) -> bool:
     """Call `action` before one of the product's lines in `files`. Return False if none is left."""
     steps, has_acted = count(), []
@@ -352,7 +355,7 @@ def check_interrupts(client: Client, path: str, error: type[BaseException], file
 @pytest.mark.patches
 @pytest.mark.parametrize("path", ["free", "early release", "no wait"])
 def test_an_interrupt_at_any_line_of_the_lock_leaves_no_claim(client: Client, path: str) -> None:
-    check_interrupts(client, path, TimeoutError, "/recipes/")
+    check_interrupts(client, path, TimeoutError, "/client/recipes/")
 
 
 @pytest.mark.release
