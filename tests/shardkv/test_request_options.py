@@ -41,6 +41,7 @@ TESTED_ELSEWHERE = {
     "http/test_action_options.py": r"http (POST /cluster/|GET /events )",
     "client/views/test_blocking_view.py": r"\w+ view\.(update (other|named)|within transaction)$",
     "client/indexes/test_builds.py": r"\w+ view\.(create_index|drop_index|indexes|where) ",
+    "http/test_key_watches.py": r"http GET /watch Last-Event-ID$",
     "http/test_users.py": r"http POST /login (name|secret)$",
     "client/test_multi_key_transfer.py": r"(asyncio|blocking) import_file skip_incomplete$",
 }
