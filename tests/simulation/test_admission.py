@@ -14,7 +14,7 @@ from labrpc.admission.time_slice import Shed, TimeSlice
 from labrpc.calls import CALLER, Caller
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv import OutcomeUnknown, Overloaded, RequestShed, Unavailable
+from shardkv import KEEP, OutcomeUnknown, Overloaded, RequestShed, Unavailable
 from shardkv.client.engine import shared_state
 from shardkv.group.server.service import StoreService
 from shardkv.protocol.kv import Get, Status, decode_reply, encode_frame
@@ -219,7 +219,7 @@ def test_a_write_that_was_held_beyond_its_deadline_is_not_proposed(play):
     play(scenario)
 
 
-@pytest.mark.parametrize("ttl", [None, 600])
+@pytest.mark.parametrize("ttl", [KEEP, 600])
 def test_a_commit_that_is_slower_than_any_attempt_is_acknowledged(play, ttl):
     async def scenario(scene, kv):
         append = partial(kv.append, "key", "+", ttl=ttl)
