@@ -169,9 +169,11 @@ class ControllerClient:
 
     # Reads
 
-    async def newest(self, *, timeout: float | None = None) -> View:
+    async def newest(
+        self, *, timeout: float | None = None, attempt_seconds: float = ATTEMPT_SECONDS
+    ) -> View:
         """Return the newest configuration and the current directory. The read is linearizable."""
-        return await self._fetch_view(NEWEST, timeout)
+        return await self._fetch_view(NEWEST, timeout, attempt_seconds)
 
     async def query(
         self, number: int | None = None, *, timeout: float | None = None
@@ -446,9 +448,13 @@ class ControllerClient:
 
     # Requests and retries
 
-    async def _fetch_view(self, number: int, timeout: float | None) -> View:
+    async def _fetch_view(
+        self, number: int, timeout: float | None, attempt_seconds: float = ATTEMPT_SECONDS
+    ) -> View:
         body = encode_query(Query(number))
-        payload = await self._call_with_retries(QUERY, body, self._deadline(timeout))
+        payload = await self._call_with_retries(
+            QUERY, body, self._deadline(timeout), attempt_seconds
+        )
         return self._record_view(_parse_view(payload))
 
     def _record_view(self, view: View) -> View:

@@ -167,6 +167,8 @@ RPCS: Final[Mapping[str, Rpc]] = {
         AccessRule.OPERATE, Startup.DEFERRED, audited=True, request=admin.Empty
     ),
     # Backup
+    backup.POINT: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
+    backup.PIN: Rpc(AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=backup.MakePoint),
     backup.HOLD: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.RELEASE: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.LOG: Rpc(AccessRule.BACKUP, Startup.DEFERRED),

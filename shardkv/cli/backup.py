@@ -5,7 +5,6 @@ import os
 import sys
 import time
 from datetime import UTC, datetime
-from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -257,9 +256,8 @@ async def _take_backup(
         for line in await backup_warnings(conn):
             report(line)
         settings = await fetch_settings(conn)
-        creator = BackupCreator(
-            conn.transport, client, RateLimit(rate * MIB), report, _yield_cpu_to_nodes
-        )
+        os.nice(NICENESS)
+        creator = BackupCreator(conn.transport, client, RateLimit(rate * MIB), report)
         watch = asyncio.get_running_loop().create_task(_report_bytes_read(creator))
         try:
             cut = await creator.read_cut(writer, settle_seconds=wait)
@@ -282,11 +280,6 @@ async def _take_backup(
         if why:
             report(f"the backup is complete, but its time was not recorded for monitoring: {why}")
         return manifest, pruned
-
-
-@cache
-def _yield_cpu_to_nodes() -> None:
-    os.nice(NICENESS)
 
 
 async def _prune(newest: Path, keep: int) -> retention.PruneResult:

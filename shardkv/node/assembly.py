@@ -31,7 +31,6 @@ from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.cluster.backup.service import BackupService
-from shardkv.cluster.backup.transaction_pause import pause_transactions
 from shardkv.cluster.recovery.replay import concerns_shards, replay_log
 from shardkv.cluster.recovery.service import RecoveryService
 from shardkv.group.migration.driver import MigrationDriver
@@ -65,7 +64,7 @@ from shardkv.node.registration import Registrar
 from shardkv.node.stored_sizes import StoredSizes
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
-from shardkv.protocol.backup import LeaderState, MigratingShard
+from shardkv.protocol.backup import MigratingShard
 from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.monitoring import Moves
 from shardkv.protocol.recovery import ShardState, ShardStates
@@ -156,7 +155,7 @@ class GroupServices:
             self.service, self.reads, owners, ChunkOwners(self._get_gc_clerk)
         )
         self.controller: ControllerServer | None = None
-        self.backups = BackupService(host, self, rng)
+        self.backups = BackupService(host, self, lambda: self.feed.view, rng)
         self.recovery = RecoveryService(host, self, self.client, self.feed, host.boot)
         self._controller_rsm: ReplicatedStateMachine | None = None
         self.groups: dict[GroupId, _Group] = {}
@@ -510,11 +509,6 @@ class GroupServices:
                 for shard, record in known
             ),
         )
-
-    async def pause_transactions(self, gid: GroupId, seconds: float) -> LeaderState | None:
-        """See `shardkv.cluster.backup.service.Groups`."""
-        group = self.groups.get(gid)
-        return None if group is None else await pause_transactions(group.server, seconds)
 
     def migrating_shards(self, gid: GroupId) -> tuple[MigratingShard, ...]:
         """Return a group's incoming and outgoing shards."""

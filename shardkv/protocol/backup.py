@@ -1,10 +1,11 @@
 """Messages of the `backup.*` RPCs, through which a backup reads the state of replicas.
 
+- `MakePoint` -> `PointMade`. A node makes a point, using the next two RPCs. With `PIN` instead of
+  `POINT`, it also pins the groups' snapshots. Added after 0.9.0.
 - `HoldGroups` -> `Positions`. A node briefly stops proposing in groups that it leads, and reports
   what they have applied. Added in 0.6.0.
 - `ReleaseGroups` -> `Commits`. It resumes, and confirms what they had committed. Added in 0.6.0.
-- `PauseTransactions` -> `LeaderState`. A group's leader temporarily stops starting cross-group
-  transactions, and reports its state.
+- `PAUSE_TRANSACTIONS` is always refused. Up to 0.9.0, it began a backup that was not one instant.
 - `OpenSnapshot` -> `SnapshotOpened`. The node holds a snapshot of the replica's current state for a
   limited time. The reply contains the ID of a stream that reads it.
 - `NextChunk` -> the bytes of a chunk, in the format that a follower receives
@@ -26,6 +27,8 @@ from typing import Final, NamedTuple
 
 from shardkv.protocol.recovery import ShardState
 
+POINT: Final = "backup.point"
+PIN: Final = "backup.pin"
 HOLD: Final = "backup.hold"
 RELEASE: Final = "backup.release"
 PAUSE_TRANSACTIONS: Final = "backup.still"
@@ -41,12 +44,17 @@ RETAIN: Final = "backup.retain"
 
 REVOKED: Final = "ABORTED"
 """The code with which `NEXT` reports that the node has revoked the snapshot to free space."""
+MISSED: Final = "ABORTED"
+"""The code with which `POINT` and `PIN` report a hold that ended too early, or a failed pin."""
 CHUNK_BYTES_MAX: Final = 128 * 1024
 """Maximum total size of the rows in a chunk, although a chunk always has at least one row.
 
 Reading a chunk blocks the node's clients for about 1 ms.
 """
 HOLD_MS_MAX: Final = 400
+"""The longest hold that is not stretched (`cluster/backup/holds.py`)."""
+POINT_SECONDS: Final = 15.0
+"""The time limit of `POINT` and `PIN`."""
 
 
 class NamedGroup(NamedTuple):
@@ -85,35 +93,6 @@ class Commits(NamedTuple):
     indexes: tuple[int, ...]  # in the order of the request
 
 
-class PauseTransactions(NamedTuple):
-    """Request to pause new cross-group transactions for `ms` ms, or to resume them if 0."""
-
-    gid: int
-    ms: int
-
-
-class PendingParticipant(NamedTuple):
-    """A prepared participant of an unfinished transaction."""
-
-    shard: int
-    home: int  # the home shard (coordinator)
-
-
-class LeaderState(NamedTuple):
-    """The state of a group's leader, read after a read barrier.
-
-    If two replies are identical and show neither a prepared participant nor a migrating shard, the
-    group held no prepared participant at any time between them.
-    """
-
-    level: int  # feature level; cross-group transactions require 3
-    term: int
-    number: int  # the configuration that the group has applied
-    migrating: int  # the number of incoming and outgoing shards
-    parts_prepared: int
-    waiting: tuple[PendingParticipant, ...]
-
-
 class OpenSnapshot(NamedTuple):
     """Request for a snapshot of this node's replica that includes every acknowledged write."""
 
@@ -140,6 +119,25 @@ class SnapshotOpened(NamedTuple):
     newest_term: int  # the highest term that the replica has seen
     number: int  # the configuration that the group has applied; for the controller, its newest
     migrating: tuple[MigratingShard, ...]
+
+
+class PointGroup(NamedTuple):
+    gid: int
+    uuid: bytes
+    leader: str  # the name of its leader's node
+    source: str  # the name of the node on which `PIN` pins its snapshot
+
+
+class MakePoint(NamedTuple):
+    """Request for positions of these groups that were all current at one instant."""
+
+    groups: tuple[PointGroup, ...]
+    misses: int  # how many attempts have ended with `MISSED` since the last point
+
+
+class PointMade(NamedTuple):
+    positions: tuple[Position, ...]  # in the order of the request
+    snapshots: tuple[SnapshotOpened, ...]  # likewise, or empty for `POINT`
 
 
 class NextChunk(NamedTuple):

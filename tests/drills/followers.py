@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from shardctrler.last_backup import last_point_time
-from shardkv.protocol.backup import HOLD, POINT_DONE
+from shardkv.protocol.backup import HOLD, POINT, POINT_DONE
 from tests.drills.model import (
     BAD_STOP,
     CRASH,
@@ -55,7 +55,7 @@ class Follower(Process):
         return await super().blocking_call(function, *arguments)
 
     def on_call(self, cluster: bytes, method: str) -> None:
-        if method == HOLD:
+        if method in (HOLD, POINT):
             self._hold = self._world.now(), cluster
         elif method == POINT_DONE:
             self._reported.append(self.points[-1] if self.points else None)

@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import json
 import signal
 import subprocess
 import threading
@@ -172,10 +171,9 @@ def test_points_begin_during_a_rolling_upgrade_and_survive_a_recovery(tmp_path: 
     settings = {"PYTHONPATH": version_of(RELEASE_0_5, tmp_path / "old")[-1]}
     with running(tmp_path / "cluster", groups=2, settings=settings) as cluster:
         del cluster.settings["PYTHONPATH"]
-        inexact = cluster.cli("backup", str(tmp_path / "inexact"), "--json")
-        assert (
-            "not a point-in-time snapshot" in inexact.err and not json.loads(inexact.out)["exact"]
-        )
+        failed = cluster.cli("backup", str(tmp_path / "single"), "--wait", "1")
+        assert failed.status and "before 0.6.0" in failed.err, failed
+        assert not (tmp_path / "single").exists()
         with following(cluster, history.directory) as process:
             with ordered_writer(cluster) as written:
                 log = history.directory.with_suffix(".log")

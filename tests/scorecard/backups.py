@@ -30,7 +30,7 @@ _ROWS = (
     (
         "L04", "a point is accepted although a commit index changed",
         EXACT + "a_write_between_hold_and_release_voids_the_point",
-        Edit("shardkv.cluster.backup.points", "commits[gid] != position.index", "False"),
+        Edit("shardkv.cluster.backup.point_rounds", "commits[group] != position.index", "False"),
     ),
     (
         "L05", "a leader confirms a commit index in another term",
@@ -48,17 +48,17 @@ _ROWS = (
         "L07", "a hold lasts as long as the backup asks",
         EXACT + "a_hold_ends_by_itself_however_often_it_is_requested",
         Edit("shardkv.cluster.backup.holds",
-             "call_later(seconds, self.end)", "call_later(2, self.end)"),
+             "call_later(seconds, self.end)", "call_later(9, self.end)"),
     ),
     (
         "L08", "holds have no budget",
         EXACT + "holds_take_a_bounded_share_of_the_time",
-        Edit("shardkv.cluster.backup.holds", "if self._budget < seconds:", "if False:"),
+        Edit("shardkv.cluster.backup.holds", "self._budget < seconds / self._stretch", "False"),
     ),
     (
         "L09", "groups are held for one that has no quorum",
         EXACT + "no_group_is_held_while_another_has_no_quorum",
-        Edit("shardkv.cluster.backup.points", "_positions(groups, 0)", "_positions(groups, 400)"),
+        Edit("shardkv.cluster.backup.point_rounds", "_positions(0)", "_positions(400)"),
     ),
     (
         "L10", "a frozen shard is backed up although its destination has taken over",
@@ -78,7 +78,7 @@ _ROWS = (
     (
         "L13", "a backup's snapshots need not have the indexes of its point",
         EXACT + "a_snapshot_must_have_the_index_of_the_point",
-        Edit("shardkv.cluster.backup.create", "if source.last != point.entries[gid]:", "if False:"),
+        Edit("shardkv.cluster.backup.point_rounds", "pinned.index != position.index", "False"),
     ),
     (
         "L14", "a segment need not continue its predecessor",
@@ -159,7 +159,7 @@ _ROWS = (
     (
         "L28", "a node holds writes for a point that another node cannot afford",
         EXACT + "no_node_holds_while_another_has_no_budget",
-        Edit("shardkv.cluster.backup.points", "<= self._budget_ms", ">= 0"),
+        Edit("shardkv.cluster.backup.point_rounds", "<= self._budget_ms", ">= 0"),
     ),
     (
         "L29", "a restarted backup deletes any file that ends in .partial",
@@ -176,16 +176,6 @@ _ROWS = (
         "RV2", "a restore ignores earlier restores",
         VERSIONS + "versions_rise_in_any_order_of_events[0]",
         Edit("shardkv.cluster.backup.restore", "in found if one", "in ()"),
-    ),
-    (
-        "T26", "the fallback backup starts while participants are prepared",
-        EXACT + "the_fallback_waits_for_prepared_participants",
-        Edit("shardkv.cluster.backup.staggered", "in paused.waiting:", "in ():"),
-    ),
-    (
-        "T31", "the fallback backup does not recheck that transactions stayed paused",
-        EXACT + "the_fallback_notices_a_transaction_between_its_snapshots",
-        Edit("shardkv.cluster.backup.staggered", "if has_txns and await", "if False and await"),
     ),
 )  # fmt: skip
 

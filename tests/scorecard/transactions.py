@@ -5,7 +5,6 @@ state machines and coordinator without a network or Raft.
 """
 
 from collections.abc import Callable, Generator, Iterator, Sequence
-from functools import partial
 from typing import Any
 
 import pytest
@@ -52,8 +51,7 @@ from shardkv.transactions import TxnResult
 from shardkv.types import Answer, Code
 from shardkv.types import Row as Row_
 from tests.scorecard.trials import Row, Trial, _quietly, tests
-from tests.simulation import test_backup_transactions as backup_tests
-from tests.support import cross_group_model, simulated_backups
+from tests.support import cross_group_model
 from tests.support.simulated_transactions import transferred
 
 SEEDS = 60
@@ -403,13 +401,6 @@ def transfers() -> Iterator[Trial]:
         yield Trial(f"transfers, seed {seed}", lambda s=seed: _quietly(transferred, s))
 
 
-def backups() -> Iterator[Trial]:
-    """Yield runs with delays, which widen the gap between the groups' snapshots."""
-    take = partial(simulated_backups.take_backups, backups=20, faults=("delay",))
-    for seed in range(SEEDS):
-        yield Trial(f"backups, seed {seed}", partial(_quietly, take, seed))
-
-
 def never_resolve(patch: pytest.MonkeyPatch) -> None:
     """Leaders find old prepared participants but do not resolve them."""
     patch.setattr(TransactionResolver, "_start_resolving", lambda self, left, work: work.close())
@@ -500,8 +491,6 @@ def rows() -> list[Row]:
         Row("T18", "old sessions decide outcomes after data loss", old_sessions_decide, ("test",),
             tests("tests/shardkv/group/statemachine/test_two_phase_commit.py::"
                   "test_recovered_home_rejects_a_late_commit_from_an_old_session")),
-        Row("T19", "a backup does not pause new transactions", backup_tests.skip_transaction_pause,
-            ("X7",), backups),
         Row("T20", "transactions of dead clients are never resolved", never_resolve, ("test",),
             tests("tests/simulation/test_transaction_scenarios.py")),
         Row("T21", "the first of two checks on a key releases the shared lock",

@@ -8,18 +8,16 @@ from pathlib import Path
 import pytest
 
 from labrpc.errors import Unknown
-from shardkv.cluster.backup.rows import check_cut
 from shardkv.protocol import admin
-from shardkv.protocol.backup import HOLD, LOG, NEXT, OPEN, PAUSE_TRANSACTIONS, RELEASE, HoldGroups
-from tests.support.backup_runs import Scene, quiet_cluster
+from shardkv.protocol.backup import HOLD, LOG, NEXT, OPEN, PIN, POINT, RELEASE, HoldGroups
+from tests.support.backup_runs import Scene, intercept, quiet_cluster
 from tests.support.following import History
 from tests.support.memory_backups import MemorySink, check_point
 from tests.support.one_node import in_virtual_time
 
 STEPS = {
-    "full": (HOLD, OPEN, RELEASE, NEXT),
-    "fallback": (PAUSE_TRANSACTIONS, OPEN),
-    "point": (HOLD, RELEASE, LOG),
+    "full": (PIN, HOLD, OPEN, RELEASE, NEXT),
+    "point": (POINT, HOLD, RELEASE, LOG),
 }
 
 
@@ -35,7 +33,7 @@ async def join_or_leave(scene: Scene, step: int) -> None:
         await scene.controller.join([scene.cluster.joining(3)])
 
 
-@pytest.mark.smoke("full-outage", "full-new configuration", "fallback-outage")
+@pytest.mark.smoke("full-outage", "full-new configuration")
 @pytest.mark.slow
 @pytest.mark.parametrize("disturbance", ["outage", "write", "new configuration"])
 @pytest.mark.parametrize("kind", STEPS)
@@ -46,10 +44,8 @@ async def test_a_backup_survives_a_disturbance_at_any_step(kind, disturbance, tm
         history.clock_rate = 1000  # Points are labeled in whole seconds.
         remaining, lost = 0, None
 
-        async def disturbed(to, method, body, *, timeout):
+        async def disturb(node, method, body):
             nonlocal remaining, lost
-            if kind == "fallback" and method == HOLD:
-                method = "unknown"
             if (method, body) == lost:  # The first retry fails too.
                 lost = None
                 raise Unknown("lost")
@@ -60,19 +56,18 @@ async def test_a_backup_survives_a_disturbance_at_any_step(kind, disturbance, tm
                 await (write if disturbance == "write" else join_or_leave)(scene, step)
             if kind == "point" and method == HOLD and not admin.decode(HoldGroups, body).ms:
                 await scene.kv.append(b"first 5", b"x")  # once before the hold, and once after it
+
+        async def disturbed(to, method, body, *, timeout):
+            await disturb(None, method, body)
             return await call(to, method, body, timeout=timeout)
 
         async def back_up() -> None:
             sink = MemorySink()
             cut = await scene.creator().read_cut(sink, settle_seconds=5)
-            assert cut.exact == (kind == "full")
             assert cut.number == cut.contents[0].config.number
             assert scene.cluster.nodes["n1"].assembly.backups.streams == 0
-            if cut.exact:
-                indexes = {gid: group.last.index for gid, group in cut.groups.items()}
-                check_point(scene.cluster, indexes, sink.keys(sink.settle(cut)))
-            else:
-                check_cut(cut.contents)
+            indexes = {gid: group.last.index for gid, group in cut.groups.items()}
+            check_point(scene.cluster, indexes, sink.keys(sink.settle(cut)))
 
         async def add_point() -> None:
             before = len(history.points)
@@ -84,6 +79,7 @@ async def test_a_backup_survives_a_disturbance_at_any_step(kind, disturbance, tm
             assert keys[b"first 5"] + b"x" == await scene.kv.get(b"first 5")
 
         scene.transport.call = disturbed
+        intercept(scene, disturb)
         async with aclosing(history.follower(scene.access(), 0)) as follower, asyncio.timeout(30):
             if kind == "point":
                 await follower.start(resume=False)

@@ -36,6 +36,7 @@ from shardkv.protocol.backup import (
     LOG,
     NEXT,
     OPEN,
+    POINT,
     POINT_DONE,
     RELEASE,
     RETAIN,
@@ -206,7 +207,7 @@ async def test_a_failing_target_holds_no_writer_and_loses_no_entry(scene, histor
         scene.transport.methods.clear()
         await write_many_entries(scene, b"late")
         await asyncio.sleep(6)
-        assert HOLD not in scene.transport.methods
+        assert not {HOLD, POINT} & {*scene.transport.methods}
         history.target.error = None
         point = await history.next_point()
 
@@ -334,12 +335,11 @@ async def test_a_point_may_need_several_pages_and_segments(scene, history, patch
     call, written = scene.transport.call, []
 
     async def write_around_point(to, method, body, *, timeout):
-        reply = await call(to, method, body, timeout=timeout)
-        if method == HOLD and not admin.decode(HoldGroups, body).ms:  # before and after the hold
+        if method in (POINT, HOLD):  # before the point, and before the controller's position
             for _ in range(6):
                 written.append(b"key %d" % len(written))
                 await scene.kv.put(written[-1], bytes(100))
-        return reply
+        return await call(to, method, body, timeout=timeout)
 
     scene.transport.call = write_around_point
     async with history.following(scene.access()):

@@ -9,33 +9,39 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.sim.loop import run
-from raft.host.background import cancel_and_wait
 from raft.host.rsm import encode_entry
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.cluster.backup import holds
 from shardkv.cluster.backup.cluster import TryAgain
 from shardkv.cluster.backup.create import BackupFailed
-from shardkv.cluster.backup.points import PointMaker, WritesContinued
+from shardkv.cluster.backup.points import PointMaker
 from shardkv.cluster.backup.settling import InconsistentShard, find_holders
-from shardkv.cluster.backup.staggered import pin_staggered
 from shardkv.group.statemachine.phases import Phase
 from shardkv.limits import KIB
+from shardkv.protocol import admin
 from shardkv.protocol.backup import (
     HOLD,
     HOLD_MS_MAX,
+    OPEN,
+    PIN,
     RELEASE,
     Commits,
     HoldGroups,
+    MakePoint,
     NamedGroup,
+    PointGroup,
+    PointMade,
     Positions,
     ReleaseGroups,
+    SnapshotOpened,
 )
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.recovery import ShardState
 from shardkv.types import Put
-from tests.support.backup_runs import Scene, quiet_cluster, turmoil
+from tests.support.backup_runs import Scene, intercept, key_in, quiet_cluster, turmoil
 from tests.support.memory_backups import MemorySink, check_point, instant_of
+from tests.support.one_node import in_virtual_time
 from tests.support.seeds import some
 
 G1 = (NamedGroup(1, b""),)
@@ -48,9 +54,8 @@ async def checked_backup(scene: Scene, seen: Counter[str]) -> dict:
     seen["prepared"] += any(found.prepared for found in contents)
     seen.update({phase.name for found in contents for _, phase in found.phases})
     keys = sink.keys(sink.settle(cut))
-    if cut.exact:
-        check_point(scene.cluster, {gid: one.last.index for gid, one in cut.groups.items()}, keys)
-        seen["exact"] += 1
+    check_point(scene.cluster, {gid: one.last.index for gid, one in cut.groups.items()}, keys)
+    seen["exact"] += 1
     return keys
 
 
@@ -84,18 +89,17 @@ def in_quiet_cluster(test):
     return in_virtual_time
 
 
-def key_in(scene: Scene, gid: int, stem: bytes = b"key") -> bytes:
-    keys = (b"%b %d" % (stem, number) for number in range(1000))
-    return next(
-        key
-        for key in keys
-        if scene.kv._internals.config.owner(scene.kv._internals.shard_of(key)) == gid
-    )
-
-
 async def hold(scene: Scene, ms: int = HOLD_MS_MAX) -> Positions:
     to = scene.cluster.leader(1).address
     return await scene.access().call(to, HOLD, Positions, HoldGroups(G1, ms))
+
+
+def write_before(scene: Scene, step: str, gid: int, timeout: float = 10) -> None:
+    async def write(node, method, body) -> None:
+        if method == step:
+            await scene.kv.put(key_in(scene, gid), b"", timeout=timeout)
+
+    intercept(scene, write)
 
 
 async def seconds_to_put(scene: Scene) -> float:
@@ -189,11 +193,10 @@ def test_a_shard_is_taken_from_its_only_current_copy(states, holder: int | None)
 
 @in_quiet_cluster
 async def test_a_write_between_hold_and_release_voids_the_point(scene: Scene) -> None:
-    async def outlast_the_hold(_) -> None:
-        await scene.kv.put(key_in(scene, 1), b"")
+    write_before(scene, RELEASE, 1)
 
-    with pytest.raises(WritesContinued, match="group 1"):
-        await PointMaker(scene.access()).make(await scene.access().survey(), outlast_the_hold)
+    with pytest.raises(TryAgain, match="group 1 did not pause"):
+        await PointMaker(scene.access()).make(await scene.access().survey())
 
 
 @pytest.mark.slow
@@ -210,54 +213,51 @@ async def test_a_survey_prefers_the_leader_with_the_latest_term(scene: Scene) ->
     assert mixed.leader(1, b"")[0] == scene.cluster.leader(1).address != old.address
 
 
-def test_the_fallback_notices_a_group_that_joined_after_its_survey() -> None:
-    async def main() -> None:
-        async with quiet_cluster("joined", nodes=1) as scene:
-            survey = await scene.access().survey()
-            await scene.controller.join([scene.cluster.joining(3)])
-            await asyncio.sleep(2)
+@in_quiet_cluster
+async def test_the_hold_grows_after_a_miss(scene: Scene) -> None:
+    async def stall(node, method, body) -> None:
+        if method == RELEASE:
+            writes.create_task(scene.kv.put(key_in(scene, 1), b""))
+            await asyncio.sleep(0.15)
 
-            with pytest.raises(TryAgain, match="is at configuration"):
-                await pin_staggered(scene.access(), survey, {})
+    intercept(scene, stall)
+    maker, survey = PointMaker(scene.access()), await scene.access().survey()
 
-    run(main(), seed="joined")
-
-
-def test_the_hold_grows_to_fit_a_slow_link() -> None:
-    async def main() -> None:
-        async with quiet_cluster("slow link", nodes=1) as scene:
-            call, survey = scene.transport.call, await scene.access().survey()
-            maker = PointMaker(scene.access())
-
-            async def delayed(to, method, body, *, timeout):
-                reply = await call(to, method, body, timeout=timeout)
-                writes.create_task(scene.kv.put(b"key", b""))
-                await asyncio.sleep(0.11)
-                return reply
-
-            scene.transport.call = delayed
-            async with asyncio.TaskGroup() as writes:
-                with pytest.raises(WritesContinued):
-                    await maker.make(survey)
-                await maker.make(survey)
-
-    run(main(), seed="slow link")
+    async with asyncio.TaskGroup() as writes:
+        with pytest.raises(TryAgain, match="did not pause"):
+            await maker.make(survey)
+        await maker.make(survey)
 
 
 @in_quiet_cluster
 async def test_a_snapshot_must_have_the_index_of_the_point(scene: Scene) -> None:
-    creator = scene.creator()
-    make = creator._points.make
+    access = scene.access()
+    survey = await access.survey()
+    for node in scene.cluster.nodes.values():
 
-    async def pin_too_late(survey, while_held):
-        point = await make(survey)
-        await scene.kv.put(key_in(scene, 1), b"")
-        await while_held(point._replace(entries={g: point.entries[g] for g in (1, 2)}))
-        return point
+        async def call(to, method, body, *, timeout, inner=node.assembly.transport.call):
+            reply = await inner(to, method, body, timeout=timeout)
+            if method != OPEN:
+                return reply
+            opened = admin.decode(SnapshotOpened, reply)
+            return admin.encode(opened._replace(index=opened.index - 1))
 
-    creator._points.make = pin_too_late
+        node.assembly.transport.call = call
 
-    assert not (await creator.read_cut(MemorySink(), settle_seconds=5)).exact
+    with pytest.raises(TryAgain, match="did not pause"):
+        await PointMaker(access).make(survey, {})
+
+
+@pytest.mark.parametrize(
+    ("leaders", "error"), [(["backup"], "not registered"), (["n1", "n2"], "more than once")]
+)
+@in_virtual_time
+async def test_a_node_refuses_a_point_of_unknown_nodes_or_repeated_groups(leaders, error) -> None:
+    async with quiet_cluster("refusals", nodes=1) as scene:
+        request = MakePoint(tuple(PointGroup(1, b"", name, name) for name in leaders), 0)
+
+        with pytest.raises(Refused, match=error):
+            await scene.access().call("n1", PIN, PointMade, request)
 
 
 @in_quiet_cluster
@@ -298,7 +298,8 @@ async def test_a_hold_ends_by_itself_however_often_it_is_requested(scene: Scene)
     await hold(scene, 60_000)
     seconds, _ = await asyncio.gather(seconds_to_put(scene), keep_asking())
 
-    assert holds.HOLD_SECONDS_MAX / 2 < seconds < holds.HOLD_SECONDS_MAX + 0.05
+    longest = holds.STRETCH_MAX * holds.HOLD_SECONDS_MAX
+    assert longest / 2 < seconds < longest + 0.05
 
 
 @in_quiet_cluster
@@ -316,6 +317,17 @@ async def test_holds_take_a_bounded_share_of_the_time(scene: Scene) -> None:
     instant_of(scene.cluster, {gid: entry.index for gid, entry in point.entries.items()})
 
 
+@pytest.mark.slow
+@in_quiet_cluster
+async def test_stretched_holds_have_a_budget_too(scene: Scene) -> None:
+    delays = []
+    for _ in range(4):
+        await hold(scene, 3 * HOLD_MS_MAX)
+        delays.append(await seconds_to_put(scene))
+
+    assert [round(delay / holds.HOLD_SECONDS_MAX) for delay in delays] == [3, 3, 0, 0]
+
+
 @in_quiet_cluster
 async def test_no_node_holds_while_another_has_no_budget(scene: Scene) -> None:
     """Otherwise the nodes take turns to spend their budgets, and a point may take an hour."""
@@ -326,12 +338,10 @@ async def test_no_node_holds_while_another_has_no_budget(scene: Scene) -> None:
     access = scene.access()
     survey = await access.survey()
 
-    async def write(_) -> None:
-        async with asyncio.timeout(0.05):
-            await scene.kv.put(key_in(scene, 2), b"")
+    write_before(scene, RELEASE, 2, timeout=0.05)
 
-    with pytest.raises(WritesContinued, match="used up"):
-        await PointMaker(access).make(survey, write)
+    with pytest.raises(TryAgain, match="used up"):
+        await PointMaker(access).make(survey, {})
 
 
 @in_quiet_cluster
@@ -366,63 +376,9 @@ async def test_no_group_is_held_while_another_has_no_quorum(scene: Scene) -> Non
         await making
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("obstacle", ["before 0.6.0", "pause"])
-def test_a_backup_that_cannot_be_one_instant_says_so(obstacle: str) -> None:
-    async def main() -> None:
-        async with quiet_cluster("inexact") as scene:
-            call, lines, sink = scene.transport.call, [], MemorySink()
-
-            async def hindered(to, method, body, *, timeout):
-                if method == RELEASE:
-                    await scene.kv.put_many({key_in(scene, gid): b"" for gid in (1, 2)})
-                is_unknown = method == HOLD and "0.6.0" in obstacle
-                return await call(to, "unknown" if is_unknown else method, body, timeout=timeout)
-
-            scene.transport.call = hindered
-
-            cut = await scene.creator(lines.append).read_cut(sink, settle_seconds=10)
-
-            assert not cut.exact
-            assert b"first 1" in sink.keys(sink.settle(cut))
-            assert any(
-                "not a point-in-time snapshot" in line and obstacle in line for line in lines
-            )
-
-    run(main(), seed="inexact")
-
-
 @in_quiet_cluster
-async def test_the_fallback_waits_for_prepared_participants(scene: Scene) -> None:
-    writes = [Put(key_in(scene, gid), b"") for gid in (1, 2)]
-    await scene.kv.txn([], writes)
-    await asyncio.sleep(3)
-    survey, doomed = await scene.access().survey(), scene.cluster.client()[0]
-    writing = asyncio.ensure_future(doomed.txn([], writes))
-    machines = [*scene.cluster.machines(1), *scene.cluster.machines(2)]
-    while not any(list(machine.prepared_parts()) for machine in machines):  # noqa: ASYNC110
-        await asyncio.sleep(0.0001)
-    nodes = [node.address for node in scene.cluster.nodes.values()]
-    scene.cluster.network.isolate(scene.cluster.client_addresses[-1], nodes)
+async def test_an_older_command_cannot_capture_the_groups_one_after_another(scene: Scene) -> None:
+    with pytest.raises(Refused, match="upgrade shardkv") as refusal:
+        await scene.transport.call("n1", "backup.still", admin.encode((1, 2000)), timeout=1)
 
-    with pytest.raises(TryAgain, match="to resolve a transaction"):
-        await pin_staggered(scene.access(), survey, {})
-    await cancel_and_wait(writing)
-
-
-@in_quiet_cluster
-async def test_the_fallback_notices_a_transaction_between_its_snapshots(scene: Scene) -> None:
-    writes = [Put(key_in(scene, gid), b"") for gid in (1, 2)]
-    await scene.kv.txn([], writes)
-    access = scene.access()
-    open_snapshot = access.open_snapshot
-
-    async def open_late(survey, gid, uuid):
-        if gid == 2:
-            await scene.kv.txn([], writes)  # It waits until the pause expires.
-        return await open_snapshot(survey, gid, uuid)
-
-    access.open_snapshot = open_late
-
-    with pytest.raises(TryAgain, match="transactions were in flight"):
-        await pin_staggered(access, await access.survey(), {})
+    assert refusal.value.code != "UNIMPLEMENTED", "which that command takes for consent"

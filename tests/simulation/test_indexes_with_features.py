@@ -64,10 +64,10 @@ async def keep_writing(users) -> None:
         await users.put(f"u{number % 5}", {"email": number})
 
 
-async def restored(scene, cut, sink):
+async def restored(scene, cut, sink, exact=True):
     await scene.kv.close()
     new = SimCluster(RngStreams("restored"), nodes=1, replicas=1, groups=2, nshards=6)
-    await restore_cut(scene.cluster, new, cut, sink.chunks)
+    await restore_cut(scene.cluster, new, cut, sink.chunks, exact)
     return new.client()[0]
 
 
@@ -96,7 +96,7 @@ async def test_only_a_backup_that_is_not_one_instant_restores_a_suspended_index(
         await indexed(scene.kv)
         sink = MemorySink()
         cut = sink.settle(await scene.creator().read_cut(sink, settle_seconds=3.0))
-        kv = await restored(scene, cut._replace(exact=is_exact), sink)
+        kv = await restored(scene, cut, sink, is_exact)
 
     users = kv.view("user/")
     with pytest.raises(UniqueViolation if is_exact else NoIndex):

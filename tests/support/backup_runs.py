@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager, suppress
 from random import Random
 from typing import NamedTuple
 
+from labrpc.errors import Refused
 from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
@@ -15,7 +16,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.cluster.backup.cluster import ClusterAccess
 from shardkv.cluster.backup.create import BackupCreator
 from shardkv.cluster.healing.cluster_view import HealPolicy
-from shardkv.protocol.backup import HOLD, OPEN, RELEASE
+from shardkv.protocol.backup import HOLD, OPEN, PIN, POINT, RELEASE
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.history import History
@@ -29,7 +30,10 @@ CHANGES = ("changes", "transfer")
 
 
 class Stalling:
-    """A backup process's transport, which stalls before some of the calls that make a point."""
+    """A backup process's transport, which stalls before some of the calls that make a point.
+
+    While it does, every second node seems too old to make the point for the process.
+    """
 
     def __init__(self, transport, rng: Random) -> None:
         self.inner, self._rng = transport, rng
@@ -41,6 +45,8 @@ class Stalling:
 
     async def call(self, to, method, body, *, timeout):
         self.methods.append(method)
+        if method in (PIN, POINT) and self.stall_rate and self._rng.random() < 0.5:
+            raise Refused("UNIMPLEMENTED", f"unknown method {method}")
         if method in (HOLD, OPEN, RELEASE) and self._rng.random() < self.stall_rate:
             await asyncio.sleep(self._rng.uniform(0, 0.7))
         return await self.inner.call(to, method, body, timeout=timeout)
@@ -57,6 +63,30 @@ class Scene(NamedTuple):
 
     def creator(self, report=lambda line: None) -> BackupCreator:
         return BackupCreator(self.transport, self.controller, RateLimit(1e9), report)
+
+
+def intercept(scene: Scene, before) -> None:
+    """Await `before(node, method, body)` before each call with which a node makes a point."""
+
+    def wrap(node, inner):
+        async def call(to, method, body, *, timeout):
+            if method in (HOLD, OPEN, RELEASE):
+                await before(node, method, body)
+            return await inner(to, method, body, timeout=timeout)
+
+        return call
+
+    for node in scene.cluster.nodes.values():
+        node.assembly.transport.call = wrap(node, node.assembly.transport.call)
+
+
+def key_in(scene: Scene, gid: int, stem: bytes = b"key") -> bytes:
+    keys = (b"%b %d" % (stem, number) for number in range(1000))
+    return next(
+        key
+        for key in keys
+        if scene.kv._internals.config.owner(scene.kv._internals.shard_of(key)) == gid
+    )
 
 
 @asynccontextmanager

@@ -20,7 +20,6 @@ EMPTY_CUT = ConsistentCut(
     4,
     {0: GroupCut(bytes(16), EntryId(1, 1), 1, ("n1",), GroupSummary(1, None, (), 0, 0))},
     3,
-    True,
 )
 """The cut of a cluster without groups."""
 
@@ -42,7 +41,7 @@ class Embedded(NamedTuple):
             writer.end(gid)
             groups[gid] = GroupCut(replica.uuid, last, last.term, ("n1",), reader.contents)
         config = groups[0].contents.config
-        cut = ConsistentCut(config.number, len(config.shards), groups, 1, exact=True)
+        cut = ConsistentCut(config.number, len(config.shards), groups, 1)
         writer.finish(cut, cluster=bytes(16), made="2027-03-01T00:00:00Z")
         return directory
 

@@ -19,6 +19,7 @@ from shardkv.group.statemachine.rows import (
     generation_prefix,
     record_shard,
 )
+from shardkv.protocol.indexes import ENTRY
 from shardkv.types import Row
 from simulator.cluster import SimCluster
 
@@ -91,5 +92,7 @@ def check_point(
             if index <= indexes[gid] if gid in indexes else state.since <= instant:
                 expected[key] = (state.value, state.version)
     expected = {key: state for key, state in expected.items() if state[0] is not None}
-    wrong = sorted(key for key in {*expected, *found} if expected.get(key) != found.get(key))
+    # The model has no entries of indexes, which the state machines derive.
+    keys = {*expected, *(key for key in found if not key.startswith(ENTRY))}
+    wrong = sorted(key for key in keys if expected.get(key) != found.get(key))
     assert not wrong, f"P4: {wrong[0]} is {found.get(wrong[0])}, not {expected.get(wrong[0])}"

@@ -8,7 +8,6 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
 from shardkv.cluster.backup.create import BackupCreator, BackupFailed, ConsistentCut
-from shardkv.cluster.backup.points import NodeTooOld
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
@@ -27,11 +26,6 @@ def keys_in(cut: ConsistentCut, memory: MemorySink) -> dict[bytes, bytes]:
 def make_cluster(seed: str) -> SimCluster:
     heal = HealPolicy(heal=False, uneven_seconds=1e6)
     return SimCluster(RngStreams(seed), groups=3, nshards=NSHARDS, heal=heal)
-
-
-class FallbackBackupCreator(BackupCreator):
-    async def _pin_at_point(self, *_: object) -> None:
-        raise NodeTooOld("the test treats the nodes as old")
 
 
 def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int:
@@ -63,7 +57,7 @@ def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int
         kept: list[dict[bytes, list[str]]] = []
         for _ in range(backups):
             memory = MemorySink()
-            taker = FallbackBackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
+            taker = BackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
             try:
                 cut = await taker.read_cut(memory, settle_seconds=10.0)
             except (BackupFailed, ShardCtrlerError):

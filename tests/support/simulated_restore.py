@@ -50,7 +50,11 @@ async def restore_backup(
 
 
 async def restore_cut(
-    old: SimCluster, new: SimCluster, cut: ConsistentCut, chunks: Mapping[GroupId, list[bytes]]
+    old: SimCluster,
+    new: SimCluster,
+    cut: ConsistentCut,
+    chunks: Mapping[GroupId, list[bytes]],
+    exact=True,
 ) -> None:
     """Like `restore_backup`, for a settled backup of `old` that was taken at any earlier time."""
     assert not any(node.starts for node in new.nodes.values()), (
@@ -62,7 +66,7 @@ async def restore_cut(
         node.kill()
     indexes = {gid: group.last.index for gid, group in cut.groups.items()}
     new.oracle.inherit(old.oracle, indexes)
-    config = await _create_first_replicas(new, cut, chunks)
+    config = await _create_first_replicas(new, cut, chunks, exact)
     async with asyncio.timeout(TIMEOUT_SECONDS):
         for node in new.nodes.values():
             await node.start()
@@ -95,7 +99,7 @@ async def _take_backup(cluster: SimCluster, sink: MemorySink) -> ConsistentCut:
 
 
 async def _create_first_replicas(
-    cluster: SimCluster, cut: ConsistentCut, chunks: Mapping[GroupId, list[bytes]]
+    cluster: SimCluster, cut: ConsistentCut, chunks: Mapping[GroupId, list[bytes]], exact: bool
 ) -> ShardConfig:
     """Write each group to the drive of its first node, and return the new configuration."""
     rng = cluster.chance.rng(f"restore/{cut.number}")
@@ -125,7 +129,7 @@ async def _create_first_replicas(
                 config = rewrite_restored_rows(rows, groups, addresses)
             else:
                 assert config is not None
-                rewrite_group(rows, config, is_one_instant=cut.exact)
+                rewrite_group(rows, config, is_one_instant=exact)
                 cluster.oracle.on_restored(gid, index, config, rows)
 
         cluster.watchers[gid].on_restored(last)

@@ -133,9 +133,10 @@ class Operator:
         """Return an operator that also queries these nodes."""
         return Operator(self._transport, {**more, **self.nodes})
 
-    async def observe(self) -> Statuses:
-        """Fetch the status of every node."""
-        answers = await asyncio.gather(*(self._fetch_status(*node) for node in self.nodes.items()))
+    async def observe(self, seconds: float = STATUS_SECONDS) -> Statuses:
+        """Fetch the status of every node that responds within `seconds`."""
+        calls = [self._fetch_status(node, to, seconds) for node, to in self.nodes.items()]
+        answers = await asyncio.gather(*calls)
         self._seen = dict(zip(self.nodes, answers, strict=True))
         return self._seen
 
@@ -161,9 +162,9 @@ class Operator:
             self._transport, self.nodes[node], BEAT_2, FullHeartbeat, seconds=STATUS_SECONDS
         )
 
-    async def _fetch_status(self, node: str, to: str) -> NodeStatus | None:
+    async def _fetch_status(self, node: str, to: str, seconds: float) -> NodeStatus | None:
         try:
-            status = await self._call(to, admin.STATUS, Empty(), NodeStatus, STATUS_SECONDS)
+            status = await self._call(to, admin.STATUS, Empty(), NodeStatus, seconds)
         except (RpcError, admin.BadAdmin) as error:
             log.debug("no status from %s: %s", to, error)
             return None

@@ -10,7 +10,7 @@ from labrpc.transport import Address, Transport
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.client import ControllerClient
 from shardctrler.types import View
-from shardkv.cluster.admin.operator import Operator
+from shardkv.cluster.admin.operator import STATUS_SECONDS, Operator
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Statuses
@@ -26,6 +26,8 @@ from shardkv.protocol.backup import (
 from shardkv.util.backoff import RateLimit
 
 CALL_SECONDS: Final = 5.0
+QUERY_SECONDS: Final = 3.0
+"""How long to wait for one replica of the controller, which may be far away."""
 CLOSE_SECONDS: Final = 1.0
 KEEPALIVE_SECONDS: Final = 20.0
 KEEPALIVES_MAX: Final = 30
@@ -97,12 +99,15 @@ class ClusterAccess:
 
     async def survey(self) -> Survey:
         """Ask the controller and all nodes. Raise `ShardCtrlerError` without the controller."""
-        view = await self._controller.newest()
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        view = await self._controller.newest(attempt_seconds=QUERY_SECONDS)
+        seconds = STATUS_SECONDS + min(loop.time() - began, QUERY_SECONDS)
         addresses = {node: at for node, at in view.directory.client_addresses().items() if at}
         for gid in view.config.groups:
             for member in view.directory.members(gid):
                 addresses.setdefault(str(member.node), member.address)
-        return Survey(view, await Operator(self.transport, addresses).observe(), addresses)
+        return Survey(view, await Operator(self.transport, addresses).observe(seconds), addresses)
 
     async def call(self, to: str, method: str, kind: type[T], request: tuple[Any, ...]) -> T:
         """Send a request to a node. Raise `RpcError` or `BadAdmin` if it fails."""

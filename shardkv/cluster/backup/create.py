@@ -1,13 +1,9 @@
 """Online backup: pin a snapshot of every group, and read them.
 
-**The snapshots are from one instant.** They are pinned while a point is being made (`points.py`),
-and must have its indexes. Pinned snapshots are immutable, so the cluster continues while they are
-read. Migrations and transactions that were in progress are then finished in the copy
-(`settle_cut`).
-
-If nodes are too old for that, or their holds keep ending too early, the backup falls back to
-`staggered.py`, whose snapshots are consistent but milliseconds apart. `ConsistentCut.exact` tells
-which method was used.
+**The snapshots are from one instant.** They are pinned while a point is being made
+(`point_rounds.py`), and without a point there is no backup. Pinned snapshots are immutable, so the
+cluster continues while they are read. Migrations and transactions that were in progress are then
+finished in the copy (`settle_cut`).
 
 If a replica fails during the read, all snapshots are retaken. A failure never leaves anything that
 could be mistaken for a backup (`files.py`).
@@ -27,10 +23,9 @@ from raft.types import EntryId, GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.backup.cluster import ClusterAccess, SnapshotSource, Survey, TryAgain
-from shardkv.cluster.backup.points import LastEntries, NodeTooOld, PointMaker, WritesContinued
+from shardkv.cluster.backup.points import PointMaker
 from shardkv.cluster.backup.rows import BackupDamaged, GroupSummary, RowReader
 from shardkv.cluster.backup.settling import ALL_ROWS, settle
-from shardkv.cluster.backup.staggered import pin_staggered
 from shardkv.errors import ShardKVError
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.backup import CHUNK_BYTES_MAX, REVOKED
@@ -43,8 +38,6 @@ REVOCATIONS_MAX: Final = 1
 """How often the backup starts over after a node has revoked its snapshot to free space. The first
 revocation may have freed enough, but after that, every further snapshot would be revoked too.
 """
-MISSES_MAX: Final = 5
-"""The number of holds that may end too early before the backup also tries the fallback."""
 
 
 class BackupFailed(ShardKVError):
@@ -82,7 +75,6 @@ class ConsistentCut(NamedTuple):
     nshards: int
     groups: Mapping[GroupId, GroupCut]
     nodes: int  # the number of registered nodes
-    exact: bool  # whether the snapshots are from one instant
 
     @property
     def contents(self) -> dict[GroupId, GroupSummary]:
@@ -109,7 +101,7 @@ class ConsistentCut(NamedTuple):
 def settle_cut(
     cut: ConsistentCut, rows: Mapping[GroupId, Reader], sink: ChunkSink
 ) -> ConsistentCut:
-    """Rewrite the unsettled groups of an exact cut in `sink`, and return the settled cut.
+    """Rewrite the unsettled groups of a cut in `sink`, and return the settled cut.
 
     Args:
         rows: The rows of each data group. They must stay readable while `sink` replaces them.
@@ -146,7 +138,6 @@ class BackupCreator:
     Args:
         rate: The limit on bytes read per second, across all groups.
         progress: Called with occasional progress lines.
-        on_pinned: Called when the snapshots are pinned, so that no writer waits for this process.
     """
 
     def __init__(
@@ -155,13 +146,11 @@ class BackupCreator:
         controller: ControllerClient,
         rate: RateLimit,
         progress: Callable[[str], None],
-        on_pinned: Callable[[], object] = lambda: None,
     ) -> None:
         self._cluster = ClusterAccess(transport, controller, rate)
         self._points = PointMaker(self._cluster)
         self._progress = progress
-        self._on_pinned = on_pinned
-        self._misses = self._revocations = 0
+        self._revocations = 0
         self.bytes = 0  # bytes read for the current cut
 
     async def read_cut(self, sink: ChunkSink, *, settle_seconds: float) -> ConsistentCut:
@@ -183,24 +172,18 @@ class BackupCreator:
             sources: dict[GroupId, SnapshotSource] = {}
             try:
                 survey = await self._cluster.survey()
-                obstacle = await self._pin(survey, sources)
+                await self._pin(survey, sources)
                 cuts, is_reading = cuts + 1, True
-                self._on_pinned()
                 groups = await self._read_all(sources, sink)
-                if is_inexact := bool(obstacle) and len(groups) > 2:
-                    self._progress(
-                        "warning: this backup is not a point-in-time snapshot, because "
-                        f"{obstacle}. It contains only whole transactions, but it may contain a "
-                        "write and miss an earlier write to another group"
-                    )
                 config, directory = survey.view
-                nshards, nodes = len(config.shards), len(directory.nodes)
-                return ConsistentCut(config.number, nshards, groups, nodes, not is_inexact)
+                return ConsistentCut(
+                    config.number, len(config.shards), groups, len(directory.nodes)
+                )
             except TryAgain as again:
                 reason = str(again)
                 if is_reading and cuts < CUTS_MAX:
                     # The read may have taken hours, so restart the wait.
-                    deadline, self._misses = loop.time() + settle_seconds, 0
+                    deadline = loop.time() + settle_seconds
             finally:
                 await self._cluster.close_snapshots(sources.values())
             if loop.time() >= deadline:
@@ -213,36 +196,9 @@ class BackupCreator:
                 self._progress(f"waiting: {reason}")
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _pin(self, survey: Survey, sources: dict[GroupId, SnapshotSource]) -> str:
-        """Pin all snapshots. Return why the fallback was needed, or "" if it was not."""
-        try:
-            await self._pin_at_point(survey, sources)
-        except (NodeTooOld, WritesContinued) as error:
-            self._misses += 1
-            if isinstance(error, WritesContinued) and self._misses < MISSES_MAX:
-                raise
-            await self._cluster.close_snapshots(sources.values())
-            sources.clear()
-            await pin_staggered(self._cluster, survey, sources)
-            return str(error)
-        return ""
-
-    async def _pin_at_point(self, survey: Survey, sources: dict[GroupId, SnapshotSource]) -> None:
-        async def pin(gid: GroupId, point: LastEntries) -> None:
-            uuid = point.leaders[gid].status.uuid
-            sources[gid] = await self._cluster.open_snapshot(survey, gid, uuid)
-
-        async def pin_all(point: LastEntries) -> None:
-            pins = [pin(gid, point) for gid in point.entries]
-            for outcome in await asyncio.gather(*pins, return_exceptions=True):
-                if outcome is not None:
-                    raise outcome
-
-        point = await self._points.make(survey, pin_all)
-        for gid, source in sources.items():
-            if source.last != point.entries[gid]:
-                raise WritesContinued(f"group {gid} did not pause its writes for long enough")
-        await pin(CONTROLLER, point)
+    async def _pin(self, survey: Survey, sources: dict[GroupId, SnapshotSource]) -> None:
+        await self._points.make(survey, sources)
+        sources[CONTROLLER] = await self._cluster.open_snapshot(survey, CONTROLLER, b"")
         if sources[CONTROLLER].opened.number != survey.view.config.number:
             raise TryAgain("the configuration changed")
 

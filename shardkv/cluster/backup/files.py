@@ -193,7 +193,7 @@ class BackupWriter:
             nodes=cut.nodes,
             settings=settings,
             rotated_as=self._rotated_as,
-            exact=cut.exact,
+            exact=True,
             highest_config=highest_config,
         )
         # An earlier cut may have included a group that has since left.

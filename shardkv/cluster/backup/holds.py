@@ -1,9 +1,12 @@
-"""The node side of a point (`points.py`): briefly hold proposals, and confirm commit indexes.
+"""A leader's part in a point (`point_rounds.py`): briefly hold proposals, and confirm commits.
 
 **Invariant (P3): a backup delays writers only within limits that the node enforces.** A hold ends
-by itself after at most `HOLD_SECONDS_MAX`, and no request extends it. All holds on a node together
-last at most `HOLD_SHARE` of the time, plus `BURST_SECONDS`. Beyond that, a request is answered
-without a hold, which still yields a point if nothing is written meanwhile.
+by itself after the requested time, and no request extends it. Holds of up to `HOLD_SECONDS_MAX`
+together last at most `HOLD_SHARE` of the time, plus `BURST_SECONDS`. Beyond that, a request is
+answered without a hold, which still yields a point if nothing is written meanwhile.
+
+Distant nodes need longer holds. A request may therefore *stretch* its hold, by up to `STRETCH_MAX`,
+and then uses the budget that much more slowly.
 """
 
 import asyncio
@@ -31,6 +34,7 @@ from shardkv.protocol.backup import (
 from shardkv.protocol.recovery import ShardState
 
 HOLD_SECONDS_MAX: Final = HOLD_MS_MAX / 1000
+STRETCH_MAX: Final = 10
 HOLD_SHARE: Final = 0.01
 BURST_SECONDS: Final = 1.0
 BARRIER_SECONDS: Final = 2.0
@@ -56,6 +60,7 @@ class HoldService:
         self._loop = asyncio.get_running_loop()
         self._held: list[ReplicatedStateMachine] = []
         self._expiry: asyncio.TimerHandle | None = None
+        self._stretch = 1.0
         self._budget = BURST_SECONDS
         self._budget_at = self._loop.time()
 
@@ -64,7 +69,7 @@ class HoldService:
         if not request.ms:
             await _pass_barriers(groups)
         else:
-            seconds = min(request.ms / 1000, HOLD_SECONDS_MAX)
+            seconds = min(request.ms / 1000, STRETCH_MAX * HOLD_SECONDS_MAX)
             self._start(groups, seconds)
             deadline = self._loop.time() + seconds
             # Entries that are in flight would change the commit index during the hold.
@@ -98,7 +103,8 @@ class HoldService:
     def _start(self, groups: list[LocalGroup], seconds: float) -> None:
         if self._expiry is None:
             self._update_budget()
-            if self._budget < seconds:
+            self._stretch = max(seconds / HOLD_SECONDS_MAX, 1.0)
+            if self._budget < seconds / self._stretch:
                 return
             self._expiry = self._loop.call_later(seconds, self.end)
         for _, rsm in groups:
@@ -117,7 +123,7 @@ class HoldService:
 
     def _update_budget(self) -> None:
         now = self._loop.time()
-        rate = HOLD_SHARE if self._expiry is None else HOLD_SHARE - 1
+        rate = HOLD_SHARE if self._expiry is None else HOLD_SHARE - 1 / self._stretch
         self._budget = min(self._budget + rate * (now - self._budget_at), BURST_SECONDS)
         self._budget_at = now
 

@@ -1,61 +1,38 @@
-"""Make a *point*: one log index per group, all of them current at the same instant.
+"""The backup's side of a point: choose the groups, and have a node make it (`point_rounds.py`).
 
-1. Every leader passes a read barrier, so that no group is held for one that has no quorum.
-2. All leaders *hold* their proposals, and report their applied index (`holds.py`).
-3. Once all have replied, they are *released*. Each notes its commit index, resumes, and passes a
-   read barrier in the same term.
-4. The point is accepted only if no index has changed.
-
-**Invariant (P1): a point is the committed state at one instant.** Let T be any instant between
-steps 2 and 3. Each index was committed before T. At the release, its leader had committed nothing
-more, and the barrier shows that no other leader had (`raft/core/reads.py`). A write takes effect
-when its entry commits, and a transaction when the entry of its home shard (coordinator) does. The
-point is therefore the prefix of the store's serial order that ends at T.
-
-**Invariant (P2): no timer or clock decides whether a point is valid.** The hold only makes the
-comparison likely to succeed. A single group needs no hold, because each of its indexes was once
-current.
+A single group needs no hold, because each of its indexes was once current.
 
 The groups are chosen from information that may be out of date. That is safe because a point is
-also accepted only if it has the current copy of every shard (`settling.find_holders`).
+accepted only if it has the current copy of every shard (`settling.find_holders`).
 """
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import Mapping
+from typing import NamedTuple
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.types import CONTROLLER, NO_GROUP
 from shardkv.access.rules import from_rpc_refusal
-from shardkv.cluster.backup.cluster import ClusterAccess, Survey, TryAgain
+from shardkv.cluster.backup.cluster import ClusterAccess, SnapshotSource, Survey, TryAgain
+from shardkv.cluster.backup.point_rounds import PointRounds
 from shardkv.cluster.backup.settling import InconsistentShard, find_holders
+from shardkv.diagnosis.ask_nodes import call_node, is_unsupported
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus
 from shardkv.protocol.backup import (
     HOLD,
-    HOLD_MS_MAX,
-    RELEASE,
-    Commits,
+    MISSED,
+    PIN,
+    POINT,
+    POINT_SECONDS,
     HoldGroups,
+    MakePoint,
     NamedGroup,
+    PointGroup,
+    PointMade,
     Position,
     Positions,
-    ReleaseGroups,
 )
-
-HOLD_MS_MIN: Final = 100
-
-T = TypeVar("T")
-Reply = TypeVar("Reply", bound=tuple[Any, ...])
-
-
-class WritesContinued(TryAgain):
-    """A group committed an entry during the attempt, usually because its hold had ended."""
-
-
-class NodeTooOld(TryAgain):
-    """A leader runs a version before 0.6.0, which cannot make points."""
 
 
 class Leader(NamedTuple):
@@ -92,128 +69,102 @@ def find_leaders(survey: Survey) -> dict[GroupId, Leader]:
 
 
 class PointMaker:
-    """Makes points. It asks for twice as long a hold as the last one needed."""
+    """Makes points.
+
+    After a hold has ended too early or a pin has failed, the next attempt asks for a longer hold
+    and pins the snapshots on the leaders, because a follower may be too far behind.
+    """
 
     def __init__(self, cluster: ClusterAccess) -> None:
         self._cluster = cluster
-        self._hold_ms = HOLD_MS_MIN
-        self._budget_ms = 0  # the lowest budget of the nodes in this attempt
+        self._misses = 0
 
     async def make(
-        self, survey: Survey, while_held: Callable[[LastEntries], Awaitable[None]] | None = None
+        self, survey: Survey, sources: dict[GroupId, SnapshotSource] | None = None
     ) -> LastEntries:
         """Return a point, which includes every write that was acknowledged before the call.
 
         The controller's index is read afterward, so it knows every configuration in the groups.
 
         Args:
-            while_held: Called with the data groups' indexes during the hold, to pin snapshots.
+            sources: If given, it receives a snapshot of each data group at the point. The caller
+                must close them, even after an error.
 
         Raises:
             TryAgain: No point was made.
         """
         leaders = find_leaders(survey)
         groups = {gid: leader for gid, leader in leaders.items() if gid != CONTROLLER}
-        self._budget_ms = 2 * HOLD_MS_MAX
-        positions = await self._positions(groups, 0)
-        _check_shards(survey, positions)
-        if len(groups) > 1 or while_held is not None:
-            positions = await self._hold_and_release(groups, positions, while_held)
-            _check_shards(survey, positions)
-        positions |= await self._positions({CONTROLLER: leaders[CONTROLLER]}, 0)
+        if len(groups) > 1:
+            positions = await self._hold_and_release(survey, groups, sources)
+        else:
+            positions = {gid: await self._position(leader) for gid, leader in groups.items()}
+            if sources is not None:
+                for gid, (_, status) in groups.items():
+                    sources[gid] = await self._cluster.open_snapshot(survey, gid, status.uuid)
+        try:
+            find_holders(survey.view.config, {gid: one.shards for gid, one in positions.items()})
+        except InconsistentShard as error:
+            raise TryAgain(str(error)) from None
+        positions[CONTROLLER] = await self._position(leaders[CONTROLLER])
         if positions[CONTROLLER].number != survey.view.config.number:
             raise TryAgain("the configuration changed")
-        return _last_entries(positions, leaders)
+        entries = {gid: EntryId(Index(one.index), Term(one.term)) for gid, one in positions.items()}
+        return LastEntries(entries, leaders)
 
     async def _hold_and_release(
         self,
-        groups: dict[GroupId, Leader],
-        positions: dict[GroupId, Position],
-        while_held: Callable[[LastEntries], Awaitable[None]] | None,
+        survey: Survey,
+        leaders: Mapping[GroupId, Leader],
+        sources: dict[GroupId, SnapshotSource] | None,
     ) -> dict[GroupId, Position]:
-        """Return confirmed positions.
+        names = {address: node for node, address in survey.addresses.items()}
+        replicas = {
+            gid: leader if self._misses else survey.replicas(gid, leader.status.uuid)[0]
+            for gid, leader in leaders.items()
+        }
+        groups = tuple(
+            PointGroup(gid, status.uuid, names[to], names[replicas[gid][0]])
+            for gid, (to, status) in leaders.items()
+        )
+        made = await self._ask_a_node(survey, MakePoint(groups, self._misses), sources is not None)
+        self._misses = 0
+        if sources is not None:
+            for (gid, (to, status)), opened in zip(replicas.items(), made.snapshots, strict=True):
+                sources[gid] = SnapshotSource(gid, to, opened, tuple(v.node for v in status.voters))
+        return dict(zip(leaders, made.positions, strict=True))
 
-        If any node lacks the budget, none is asked to hold, because the others would waste
-        theirs. The given positions are then confirmed, which succeeds if nothing was written.
-        """
-        loop = asyncio.get_running_loop()
-        began, ms = loop.time(), HOLD_MS_MAX if while_held else self._hold_ms
-        # A continuous backup leaves enough for one full backup.
-        is_affordable = ms + (0 if while_held else HOLD_MS_MAX) <= self._budget_ms
+    async def _ask_a_node(self, survey: Survey, request: MakePoint, pins: bool) -> PointMade:
+        """Have a leader's node run the rounds, or run them here if it is too old for that."""
+        transport, to = self._cluster.transport, survey.addresses[request.groups[0].leader]
         try:
-            if is_affordable:
-                positions = await self._positions(groups, ms)
-            if while_held is not None:
-                await while_held(_last_entries(positions, groups))
-        except TryAgain:
-            await asyncio.gather(self._release(groups), return_exceptions=True)  # Holds expire.
-            raise
-        if is_affordable:
-            self._hold_ms = min(max(round(2000 * (loop.time() - began)), HOLD_MS_MIN), HOLD_MS_MAX)
-        commits = await self._release(groups)
-        if moved := [gid for gid, position in positions.items() if commits[gid] != position.index]:
-            raise WritesContinued(
-                f"group {moved[0]} did not pause its writes for long enough"
-                if is_affordable
-                else "backups have used up the time for which the nodes pause writes"
-            )
-        return positions
-
-    async def _positions(
-        self, leaders: Mapping[GroupId, Leader], ms: int
-    ) -> dict[GroupId, Position]:
-        async def ask(to: Address, names: tuple[NamedGroup, ...]) -> Iterable[Position]:
-            reply = await self._call(to, HOLD, Positions, HoldGroups(names, ms))
-            self._budget_ms = min(self._budget_ms, reply.budget_ms)
-            return reply.groups
-
-        return await _ask_leaders(leaders, ask)
-
-    async def _release(self, leaders: Mapping[GroupId, Leader]) -> dict[GroupId, int]:
-        async def ask(to: Address, names: tuple[NamedGroup, ...]) -> Iterable[int]:
-            return (await self._call(to, RELEASE, Commits, ReleaseGroups(names))).indexes
-
-        return await _ask_leaders(leaders, ask)
-
-    async def _call(
-        self, to: Address, method: str, kind: type[Reply], request: tuple[Any, ...]
-    ) -> Reply:
-        try:
-            return await self._cluster.call(to, method, kind, request)
+            method = PIN if pins else POINT
+            return await call_node(transport, to, method, PointMade, request, seconds=POINT_SECONDS)
         except (RpcError, BadAdmin) as error:
-            if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
-                raise NodeTooOld(f"the node at {to} runs a version before 0.6.0") from None
-            denial = from_rpc_refusal(error) if isinstance(error, Refused) else None
-            raise denial or TryAgain(f"{to}: {error}") from None
+            self._misses += isinstance(error, Refused) and error.code == MISSED
+            if not is_unsupported(error):
+                raise _failure(to, error) from None
+        # This also tells a caller without the permission from a node that does not know the call.
+        await self._position(find_leaders(survey)[CONTROLLER])
+        try:
+            return await PointRounds(transport, survey.addresses, request, pins=pins).run()
+        except Refused as error:
+            self._misses += error.code == MISSED
+            raise TryAgain(
+                f"{error.message}; run the backup closer to the nodes, or upgrade them"
+            ) from None
+
+    async def _position(self, leader: Leader) -> Position:
+        request = HoldGroups((NamedGroup(leader.status.gid, leader.status.uuid),), 0)
+        try:
+            return (await self._cluster.call(leader.to, HOLD, Positions, request)).groups[0]
+        except (RpcError, BadAdmin) as error:
+            raise _failure(leader.to, error) from None
 
 
-async def _ask_leaders(
-    leaders: Mapping[GroupId, Leader],
-    ask: Callable[[Address, tuple[NamedGroup, ...]], Awaitable[Iterable[T]]],
-) -> dict[GroupId, T]:
-    """Send one request to each node, all at once, and wait for every outcome."""
-    by_node: dict[Address, list[NamedGroup]] = {}
-    for gid, (to, status) in leaders.items():
-        by_node.setdefault(to, []).append(NamedGroup(gid, status.uuid))
-    calls = [ask(to, tuple(names)) for to, names in by_node.items()]
-    replies = await asyncio.gather(*calls, return_exceptions=True)
-    found: dict[GroupId, T] = {}
-    for names, reply in zip(by_node.values(), replies, strict=True):
-        if isinstance(reply, BaseException):
-            raise reply
-        found.update(zip([GroupId(name.gid) for name in names], reply, strict=True))
-    return found
-
-
-def _check_shards(survey: Survey, positions: Mapping[GroupId, Position]) -> None:
-    try:
-        find_holders(survey.view.config, {gid: one.shards for gid, one in positions.items()})
-    except InconsistentShard as error:
-        raise TryAgain(str(error)) from None
-
-
-def _last_entries(
-    positions: Mapping[GroupId, Position], leaders: dict[GroupId, Leader]
-) -> LastEntries:
-    entries = {gid: EntryId(Index(one.index), Term(one.term)) for gid, one in positions.items()}
-    return LastEntries(entries, leaders)
+def _failure(to: str, error: RpcError | BadAdmin) -> Exception:
+    if not isinstance(error, Refused):
+        return TryAgain(f"{to}: {error}")
+    if error.code == "UNIMPLEMENTED":
+        return TryAgain(f"the node at {to} runs a version before 0.6.0, which cannot make points")
+    return from_rpc_refusal(error) or TryAgain(f"{to}: {error.message}")

@@ -11,7 +11,8 @@ database snapshot without yielding to the event loop.
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from random import Random
 from typing import Final, Protocol
 
@@ -24,7 +25,9 @@ from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import Capture
 from raft.types import GroupId, Index
+from shardctrler.types import View
 from shardkv.cluster.backup.holds import HoldService, LocalGroup, barrier_timeout
+from shardkv.cluster.backup.point_rounds import PointRounds
 from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.backup import (
     CHUNK_BYTES_MAX,
@@ -34,17 +37,20 @@ from shardkv.protocol.backup import (
     NEXT,
     OPEN,
     PAUSE_TRANSACTIONS,
+    PIN,
+    POINT,
+    POINT_SECONDS,
     RELEASE,
     RETAIN,
     REVOKED,
     CloseSnapshot,
     HoldGroups,
-    LeaderState,
+    MakePoint,
     MigratingShard,
     NamedGroup,
     NextChunk,
     OpenSnapshot,
-    PauseTransactions,
+    PointMade,
     ReadLog,
     ReleaseGroups,
     RetainLogs,
@@ -74,14 +80,6 @@ class Groups(Protocol):
         """Return the shards that are migrating to or from the group."""
         ...
 
-    async def pause_transactions(self, gid: GroupId, seconds: float) -> LeaderState | None:
-        """Pause cross-group transactions (`transaction_pause.py`), or return None if not leader.
-
-        Raises:
-            RaftError: Leadership cannot be confirmed at the moment.
-        """
-        ...
-
 
 class _Stream:
     """A pinned snapshot and its read position."""
@@ -100,13 +98,18 @@ class BackupService:
     """The handler of a node's `backup.*` RPCs.
 
     Args:
+        view: Returns the controller's state as this node knows it, if it does.
         rng: The source of stream IDs, which are random so that they do not repeat after a restart.
     """
 
-    def __init__(self, host: Host, groups: Groups, rng: Random) -> None:
+    def __init__(
+        self, host: Host, groups: Groups, view: Callable[[], View | None], rng: Random
+    ) -> None:
         self._host = host
         self._groups = groups
+        self._view = view
         self._rng = rng
+        self._making_point = asyncio.Lock()  # One point's release would end another's hold.
         self._streams: dict[int, _Stream] = {}
         self._holds = HoldService(self._find)
 
@@ -119,7 +122,10 @@ class BackupService:
         """Register the RPC handlers."""
         transport.serve(HOLD, rpc_handler(HoldGroups, self._holds.hold))
         transport.serve(RELEASE, rpc_handler(ReleaseGroups, self._holds.release))
-        transport.serve(PAUSE_TRANSACTIONS, rpc_handler(PauseTransactions, self._handle_pause))
+        for method, pins in ((POINT, False), (PIN, True)):
+            handler = partial(self._handle_point, transport, pins=pins)
+            transport.serve(method, rpc_handler(MakePoint, handler))
+        transport.serve(PAUSE_TRANSACTIONS, _refuse_staggered_backup)
         transport.serve(OPEN, rpc_handler(OpenSnapshot, self._handle_open))
         transport.serve(NEXT, rpc_handler(NextChunk, self._handle_next_chunk))
         transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._handle_close))
@@ -132,13 +138,19 @@ class BackupService:
         for number in list(self._streams):
             self._release_stream(number)
 
-    async def _handle_pause(self, request: PauseTransactions) -> LeaderState:
-        gid = GroupId(request.gid)
-        async with barrier_timeout(gid):
-            paused = await self._groups.pause_transactions(gid, request.ms / 1000)
-        if paused is None:
-            raise Refused("UNAVAILABLE", f"this node is not the leader of group {gid}")
-        return paused
+    async def _handle_point(
+        self, transport: Transport, request: MakePoint, *, pins: bool
+    ) -> PointMade:
+        """Make a point. A request names nodes, so that it cannot direct calls anywhere else."""
+        if len({group.gid for group in request.groups}) < len(request.groups):
+            raise Refused("INVALID_ARGUMENT", "a group is named more than once")
+        view = self._view()
+        addresses = {} if view is None else view.directory.client_addresses()
+        try:
+            async with asyncio.timeout(POINT_SECONDS), self._making_point:
+                return await PointRounds(transport, addresses, request, pins=pins).run()
+        except TimeoutError:
+            raise Refused("UNAVAILABLE", "timed out making a point") from None
 
     def _find(self, name: NamedGroup) -> LocalGroup:
         gid = GroupId(name.gid)
@@ -242,3 +254,11 @@ class BackupService:
         if stream is not None:
             stream.timer.cancel()
             stream.capture.close()
+
+
+async def _refuse_staggered_backup(_: bytes) -> bytes:
+    """Stop an older command, which would take an unknown RPC to mean "no transactions"."""
+    raise Refused(
+        "FAILED_PRECONDITION",
+        "the backup would not be from one instant; upgrade shardkv on the machine that takes it",
+    )

@@ -9,7 +9,7 @@
   record, which exists from the commit point until every participant has finished (X5). Otherwise it
   aborts. The restored home shard rejects a late `Commit`, because a restore skips session numbers.
 
-Both arguments need all states to be from the same instant (`points.py`).
+Both arguments need all states to be from the same instant (`point_rounds.py`).
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -34,8 +34,8 @@ from shardkv.util.text import quoted, shown
 
 NODE_PREFIX: Final = "node "
 """Prefix of the name of a caller that authenticated as a node. User names contain no spaces."""
-_OMITTED_FIELDS: Final = ("boot", "uuid")
-_BACKUP_METHODS: Final = (backups.OPEN, backups.DONE, backups.POINT_DONE)
+_OMITTED_FIELDS: Final = ("boot", "uuid", "groups", "misses")
+_BACKUP_METHODS: Final = (backups.PIN, backups.OPEN, backups.DONE, backups.POINT_DONE)
 _RECORD_TEXTS: Final = {
     Reserved.DEFAULT_FACTOR: "set the default replication factor to {number}",
     Reserved.GROUP_FACTOR: "set the replication factor of group {index} to {number}",

@@ -71,6 +71,8 @@ backup.hold          BACKUP   DEFERRED
 backup.log           BACKUP   DEFERRED
 backup.next          BACKUP   DEFERRED
 backup.open          BACKUP   DEFERRED      audited
+backup.pin           BACKUP   DEFERRED      audited
+backup.point         BACKUP   DEFERRED
 backup.point_done    BACKUP   DEFERRED      audited
 backup.release       BACKUP   DEFERRED
 backup.retain        BACKUP   DEFERRED

@@ -237,7 +237,7 @@ async def extract(
         contents = write_group(sink, gid, last, rows.range(*ALL_ROWS))
         uuid = bytes.fromhex(group.uuid)
         groups[gid] = GroupCut(uuid, last, member.newest_term, member.nodes, contents)
-    cut = ConsistentCut(replay.config.number, header.nshards, groups, header.point.nodes, True)
+    cut = ConsistentCut(replay.config.number, header.nshards, groups, header.point.nodes)
     return cut, header
 
 

@@ -73,8 +73,8 @@ class ProposalFilter:
 
     Shard ownership and key locks are checked here only to save log space; the state machine checks
     them again on apply. Key-to-shard routing and free disk space are checked only here. The filter
-    also rejects commands above the group's feature level, defers `Prepare` while a backup starts,
-    and lets older requests on a range go first (`reservations.py`). Each replica has one instance.
+    also rejects commands above the group's feature level, and lets older requests on a range go
+    first (`reservations.py`). Each replica has one instance.
 
     Args:
         rows: Returns the rows that the state machine has applied.
@@ -91,17 +91,11 @@ class ProposalFilter:
         self._machine = machine
         self._routing = routing
         self._rows = rows
-        self._loop = asyncio.get_running_loop()
-        self.fairness = RangeFairness(machine, rows, self._loop.time)
+        self.fairness = RangeFairness(machine, rows, asyncio.get_running_loop().time)
         self._reservations = self.fairness.reservations
         self.losses = LossGate(machine, rows, cluster_level)
-        self._paused_until = 0.0  # loop time in seconds
         self.on_prepare: Callable[[TransactionId], None] | None = None
         """Called for each `Prepare` that arrives, which shows that its client is alive."""
-
-    def pause_transactions(self, seconds: float) -> None:
-        """Block new cross-group transactions for `seconds` while a backup starts."""
-        self._paused_until = self._loop.time() + seconds
 
     def check(self, command: ClientRequest, *, has_disk_space: bool = True) -> Result | None:
         """Return the rejection for a command, or None if it may be proposed.
@@ -136,11 +130,8 @@ class ProposalFilter:
             return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
         if isinstance(command, Reserve):
             return self.fairness.reserve(command)
-        if isinstance(command, Prepare):
-            if self.on_prepare is not None:
-                self.on_prepare(command.id)
-            if self._loop.time() < self._paused_until:
-                return LOCKED  # only new parts are deferred; existing ones can still finish
+        if isinstance(command, Prepare) and self.on_prepare is not None:
+            self.on_prepare(command.id)
         if isinstance(command, Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare):
             conflict = self._check_conflicts(command)
             if conflict is not None and machine.is_fresh(self._rows(), command):
