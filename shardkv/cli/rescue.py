@@ -51,10 +51,11 @@ def rescue(
     """Copy every readable key in DIR, with its version and TTL, to a new embedded store.
 
     DIR is an embedded or shared store that cannot be opened, or the directory of a stopped node.
-    It is only read. Each key that could not be rescued is listed with the reason.
+    It is only read. Indexes are built again. Each key that could not be rescued is listed with the
+    reason.
 
-    Exits with status 0 if nothing was lost, and 6 if NEW was created but lacks some data. With any
-    other status, NEW was not created.
+    Exits with status 0 if nothing was lost, and 6 if NEW was created but may lack some data or
+    an index is not ready. With any other status, NEW was not created.
     """
     from shardkv.rescue import run
 

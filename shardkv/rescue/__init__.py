@@ -6,7 +6,8 @@
 4. `replay.py` applies the rest of the log (`stopped_log.py`) with the ordinary state machine.
    `shards.py` selects the shards, and `settling.py` finishes their prepared transactions.
 5. `contents.py` yields their rows, without placeholders and without incomplete files or Redis
-   collections. `new_store.py` installs them as a restore does. `run.py` connects these steps.
+   collections. `new_store.py` installs them as a restore does.
+6. `indexes.py` builds the indexes again. `run.py` connects these steps.
 
 **Invariant: every key in the new store has its latest state, or the report says otherwise.** The
 report names the key if it can, otherwise its range, and otherwise the log entry that was lost.

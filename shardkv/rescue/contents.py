@@ -17,10 +17,10 @@ from shardkv.file_errors import FileDamaged
 from shardkv.group.statemachine import rows as layout
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 from shardkv.protocol import files
-from shardkv.protocol.indexes import prefix_of
+from shardkv.protocol.indexes import Index, prefix_of
 from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, segment_key
 from shardkv.rescue import rows as salvaged
-from shardkv.rescue.indexes import find_indexes, suspended_rows
+from shardkv.rescue.indexes import find_indexes, unbuilt_rows
 from shardkv.rescue.metadata import report_lost_idempotency_records
 from shardkv.rescue.report import LostKey, Reason, Report
 from shardkv.rescue.rows import kind_of, placeholder_in
@@ -55,6 +55,7 @@ class Contents:
         *,
         keeps_uncertain: bool,
     ) -> None:
+        self.indexes: list[Index] = []
         self._shards = shards
         self._routing = SlotRouting(nshards)
         self._report = report
@@ -78,14 +79,14 @@ class Contents:
                 report_lost_idempotency_records(self._report)
 
     def add_indexes(self, rows: Rows) -> None:
-        """Store and report what remains of the indexes, once all other rows have been copied."""
-        shards = self._shards.values()
-        indexes, warnings = find_indexes(
-            [shard.held for shard in shards],
-            ChainMap(*[shard.replay.rows.unknown_catalogs for shard in shards]),
+        """Store the indexes without their entries, once all other rows have been copied."""
+        shards, report = self._shards.values(), self._report
+        unknown_catalogs = ChainMap(*[shard.replay.rows.unknown_catalogs for shard in shards])
+        self.indexes = find_indexes([shard.held for shard in shards], unknown_catalogs, report)
+        unbuilt = unbuilt_rows(
+            self.indexes, self._routing.nshards, keeps_readers=report.is_complete
         )
-        self._report.warnings += warnings
-        for shard, key, value in suspended_rows(indexes, self._routing.nshards):
+        for shard, key, value in unbuilt:
             base = layout.generation_prefix(shard, GENERATION) + layout.DATA
             rows.put(base + key, layout.encode_row(1, value))
 

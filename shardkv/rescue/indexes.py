@@ -1,17 +1,20 @@
-"""What a rescue knows about indexes. It copies none of their rows, and reports their definitions.
+"""What a rescue does with indexes. It copies none of their rows, and builds them again.
 
 A lost record would leave its entries behind, and a lost guard would let a duplicate in, so only a
-new build is safe. Until then, the new store has each unique index as a suspended one, which rejects
-new values. The replay still maintains the indexes, because commands depend on them: a unique index
+new build is safe. A unique index starts it as a suspended one, so it accepts no duplicate even if
+the build fails. The replay still maintains the indexes, because commands depend on them: an index
 rejects some writes, and a query in a transaction checks a range of entries.
-new build is safe. The replay still maintains the indexes, because commands depend on them: an
-index rejects some writes, and a query in a transaction checks a range of entries.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Final
 
 from shardctrler.types import ShardId
+from shardkv.client.indexes.builds import PrefixIndexes
+from shardkv.client.internals import internals_of
 from shardkv.client.txn.ranges import shards_of
+from shardkv.errors import DiskFull, UniqueViolation
 from shardkv.group.statemachine.indexes import PARSED_ROW_BYTES_MAX
 from shardkv.group.statemachine.rows import (
     CONFIG_KEY,
@@ -20,7 +23,8 @@ from shardkv.group.statemachine.rows import (
     after_prefix,
 )
 from shardkv.group.statemachine.shard import HeldShard
-from shardkv.protocol.index_advice import create_call, describe_index, suspension_notice
+from shardkv.node.embedded import open_node
+from shardkv.protocol.index_advice import create_call, describe_index
 from shardkv.protocol.index_fields import starts_like_an_object
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import (
@@ -37,9 +41,14 @@ from shardkv.protocol.indexes import (
     with_kind,
 )
 from shardkv.rescue.accesses import Access
+from shardkv.rescue.report import Report
 from shardkv.rescue.rows import SalvagedRows, placeholder_in
 from shardkv.routing import SlotRouting
 from shardkv.util.text import quoted
+
+BUILD_STEP_SECONDS: Final = 600.0
+"""The timeout of each request of a build, which a slow disk must not reach."""
+_BUILDING: Final = IndexState.BUILDING
 
 
 class IndexDoubts:
@@ -141,37 +150,58 @@ class IndexDoubts:
 
 
 def find_indexes(
-    shards: Sequence[HeldShard], unknown_catalogs: Mapping[bytes, bytes]
-) -> tuple[list[Index], list[str]]:
-    """Return the indexes of the old store, and the warnings about them."""
+    shards: Sequence[HeldShard], unknown_catalogs: Mapping[bytes, bytes], report: Report
+) -> list[Index]:
+    """Return the indexes of the old store. Of two with the same fields, the ready one counts."""
     indexes = [index for held in shards for index in held.indexes.by_head.values()]
-    warnings = []
     for prefix in sorted(unknown_catalogs.keys() - {index.prefix for index in indexes}):
         indexes += decode_catalog(prefix, unknown_catalogs[prefix][ROW_OVERHEAD_BYTES:] or None)
-        warnings.append(
-            f"the current list of the indexes of {quoted(prefix)} is lost, so those named here may "
-            "be outdated or incomplete; create the ones that your programs use"
+        report.add_loss(
+            f"the current list of the indexes of {quoted(prefix)} is lost, so the new store may "
+            "lack some or have dropped ones; create the ones that your programs use"
         )
-    distinct = {(each.prefix, each.fields, each.is_unique): each for each in indexes}
-    for prefix, fields, is_unique in distinct:
-        warnings.append(
-            suspension_notice(prefix, fields)
-            if is_unique
-            else f"{describe_index(prefix, fields, False)} was not copied; create it again with "
-            f"{create_call(prefix, fields, False)}"
-        )
-    return [*distinct.values()], warnings
+    indexes.sort(key=lambda each: (each.state is IndexState.READY, each.state is not _BUILDING))
+    return [*{(each.prefix, each.fields, each.is_unique): each for each in indexes}.values()]
 
 
-def suspended_rows(
-    indexes: Sequence[Index], nshards: int
+def unbuilt_rows(
+    indexes: Sequence[Index], nshards: int, *, keeps_readers: bool
 ) -> Iterator[tuple[ShardId, bytes, bytes]]:
-    """Yield the shard, key and value of each row of the unique indexes, ready for a rebuild."""
-    unique = [each.in_state(IndexState.SUSPENDED) for each in indexes if each.is_unique]
-    for prefix in {each.prefix for each in unique}:
-        catalog = [each for each in unique if each.prefix == prefix]
+    """Yield the shard, key and value of each row of the indexes, as at the start of a build.
+
+    Args:
+        keeps_readers: Whether the records are those that were compared with the models.
+    """
+    for prefix in {each.prefix for each in indexes}:
+        catalog = [_unbuilt(each, keeps_readers) for each in indexes if each.prefix == prefix]
         for shard in shards_of(prefix, SlotRouting(nshards), nshards):
             tag = shard_tags(nshards)[shard]
             yield shard, row_head(CATALOG, prefix) + tag, encode_catalog(catalog)
             for index in catalog:
                 yield shard, with_kind(PROGRESS, index.head) + tag, b""
+
+
+def _unbuilt(old: Index, keeps_readers: bool) -> Index:
+    state = IndexState.SUSPENDED if old.is_unique and old.state is not _BUILDING else _BUILDING
+    readers = old.readers if keeps_readers else ()
+    return Index(old.prefix, old.id, old.fields, old.is_unique, state, old.definitions, readers)
+
+
+async def build_indexes(store: Path, indexes: Sequence[Index], report: Report) -> None:
+    """Build the indexes of a new store, except those whose first build had not finished."""
+    if not (wanted := [index for index in indexes if index.state is not _BUILDING]):
+        return
+    async with open_node(store, timeout=BUILD_STEP_SECONDS) as node:
+        for index in wanted:
+            builds = PrefixIndexes(internals_of(node.clerk), index.prefix)
+            try:
+                if await builds.finish_build(index.id):
+                    continue
+                problem = "a rescued record does not fit it"
+            except (UniqueViolation, DiskFull) as error:
+                problem = str(error)
+            names = index.prefix, index.fields, index.is_unique
+            report.add_loss(
+                f"{describe_index(*names)} answers no queries until you correct this and call "
+                f"{create_call(*names)}: {problem}"
+            )

@@ -77,7 +77,7 @@ class Report:
     losses: list[str] = field(default_factory=list)
     """Losses that cannot be attributed to keys."""
     warnings: list[str] = field(default_factory=list)
-    """Limits that are not caused by damage."""
+    """Explanations of the result. Anything that is skipped or guessed is a loss instead."""
 
     @property
     def is_complete(self) -> bool:

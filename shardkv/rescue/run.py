@@ -22,6 +22,7 @@ from shardkv.group.statemachine.epochs import config_of_version
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.rescue import new_store
 from shardkv.rescue.contents import Contents
+from shardkv.rescue.indexes import build_indexes
 from shardkv.rescue.replay import Replay
 from shardkv.rescue.report import LOST_KEYS_FILE, Report
 from shardkv.rescue.settling import settle
@@ -97,7 +98,7 @@ async def _build(
     report, store = Report(), staging / _UNFINISHED
     async with open_source(directory, staging / "scratch", report) as source:
         replays = await replay_groups(source, gid, report, keeps_uncertain=keeps_uncertain)
-        shards = select_shards(replays, report)
+        shards = select_shards(replays, report, is_one_group=gid is not None)
         nshards, config = replays[0].machine.nshards, _new_config(replays)
         await settle(replays, shards, config)
         await asyncio.to_thread(new_store.create_directory, store, nshards)
@@ -110,6 +111,7 @@ async def _build(
             sync_file(lost_keys.fileno())
     settings.rename(store / SETTINGS_FILE)
     sync_directory(store)
+    await build_indexes(store, contents.indexes, report)
     return report
 
 

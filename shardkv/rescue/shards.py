@@ -2,19 +2,21 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import islice
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from raft import file_checks
+from raft.core.codec import decode_membership
 from raft.core.membership import members
 from raft.disk import records
 from raft.disk.data_store import ReplicaData
 from raft.disk.state_rows import PROGRESS, rows_prefix
 from raft.disk.table_gaps import TableGaps
 from raft.errors import DataUnusable
-from raft.types import Entry, GroupId
+from raft.types import Entry, EntryKind, GroupId
 from shardctrler.codec import decode_config
 from shardctrler.types import CONTROLLER, ShardId
-from shardkv.datadir import shard_count
+from shardkv.datadir import access_file, shard_count
 from shardkv.datadir.node_directory import NODES_FILE
 from shardkv.group.statemachine import rows as layout
 from shardkv.group.statemachine.phases import Phase
@@ -83,14 +85,20 @@ async def replay_groups(
             f"{shown(source.directory)}: neither the log nor the rows of a data group remain"
         )
     if any(True for _ in source.log.rows(records.APPLICATION)):
-        report.warnings.append(
-            "undelivered hinted writes are not copied; `shardkv ctl salvage` delivers them"
-        )
+        report.add_loss("undelivered hinted writes are not copied; run `shardkv ctl salvage`")
+    if _has_users(source.directory):
+        report.add_loss("users are not copied, so the new store requires no authentication")
     return [
         await _replay_group(source, each, incarnation, report, keeps_uncertain)
         for each, incarnation in replicas.items()
         if gid in (None, each)
     ]
+
+
+def _has_users(directory: Path) -> bool:
+    """Return whether a node has a user table, even a damaged one."""
+    users = access_file.read(directory)
+    return bool((directory / access_file.FILE).stat().st_size if users is None else users.version)
 
 
 def _find_replicas(source: Source, report: Report) -> dict[GroupId, int]:
@@ -118,7 +126,8 @@ async def _replay_group(
     rows = SalvagedRows(source, rows_prefix(gid, state.install), keeps_uncertain=keeps_uncertain)
     nshards = _count_shards(source, rows)
     start = source.log.start(gid).meta
-    is_embedded = gid == GROUP and _is_only_member(source, gid)
+    is_only_member = _is_only_member(source, gid, state)
+    is_embedded = gid == GROUP and is_only_member and _is_embedded_node(source)
     inexact_shards = repair_metadata(rows, gid, nshards, report, is_embedded=is_embedded)
     replay = Replay(gid, nshards, rows, inexact_shards, report)
     entries = source.log.entries(gid, state.applied)
@@ -134,9 +143,9 @@ async def _replay_group(
         for entry in entries:
             replay.mark_writes(entry)
             await rows.pause()
-    if not is_embedded:
+    if not is_only_member:
         unconfirmed = max(0, source.log.last(gid).index - state.applied)
-        report.warnings.append(
+        report.add_loss(
             f"group {gid}: log entries applied without proof that they were committed: "
             f"{unconfirmed}. They may include writes that were never acknowledged. If this replica "
             "was behind, acknowledged writes are missing; rescue the one that led the group last"
@@ -144,15 +153,23 @@ async def _replay_group(
     return replay
 
 
-def _is_only_member(source: Source, gid: GroupId) -> bool:
-    """Return whether this is the group of an embedded store that no other node has joined."""
+def _is_embedded_node(source: Source) -> bool:
+    """Return whether this is an embedded store that no other node has joined."""
     identity = source.log.get(records.IDENTITY_KEY)
     if identity is not None and records.decode_identity(identity).node != NODE:
         return False
+    return not file_checks.exists(source.directory / NODES_FILE)
+
+
+def _is_only_member(source: Source, gid: GroupId, state: _State) -> bool:
+    """Return whether the group has no other replica, which might have a different log."""
     memberships = [source.log.start(gid).meta.membership, ReplicaData(source.data, gid).membership]
-    return not file_checks.exists(source.directory / NODES_FILE) and all(
-        len(members(membership)) <= 1 for membership in memberships
-    )
+    memberships += [
+        decode_membership(entry.data)
+        for entry in source.log.entries(gid, state.applied)
+        if isinstance(entry, Entry) and entry.kind is EntryKind.MEMBERSHIP
+    ]
+    return all(len(members(membership)) <= 1 for membership in memberships)
 
 
 def _find_state(source: Source, gid: GroupId, incarnation: int) -> _State:
@@ -199,7 +216,9 @@ def _count_shards(source: Source, rows: SalvagedRows) -> int:
     return saved
 
 
-def select_shards(replays: Sequence[Replay], report: Report) -> dict[ShardId, RescuedShard]:
+def select_shards(
+    replays: Sequence[Replay], report: Report, *, is_one_group: bool
+) -> dict[ShardId, RescuedShard]:
     """Return the newest complete copy of each shard, and report migrations and gaps."""
     selected: dict[ShardId, RescuedShard] = {}
     for shard in sorted(_copies(replays), key=lambda shard: shard.held.record.taken_in):
@@ -209,12 +228,10 @@ def select_shards(replays: Sequence[Replay], report: Report) -> dict[ShardId, Re
         record, chosen = shard.held.record, selected.get(shard.id, shard)
         if record.phase in _MIGRATIONS and chosen == shard:
             outcome = _MIGRATIONS[record.phase].format(peer=record.peer)
-            report.warnings.append(
-                f"shard {shard.id} of group {shard.replay.machine.gid}: {outcome}"
-            )
+            report.add_loss(f"shard {shard.id} of group {shard.replay.machine.gid}: {outcome}")
     nshards = replays[0].machine.nshards
     if len(selected) < nshards:
-        report.warnings.append(
+        (report.warnings if is_one_group else report.losses).append(
             f"the new store has {len(selected)} of {nshards} {plural('shard', nshards)}. Files and "
             "Redis collections whose keys are in other shards may have parts here, which an export "
             "does not include"

@@ -14,6 +14,7 @@ from labrpc.system.processes import describe_lock_holder
 from raft import file_checks
 from raft.disk import records
 from raft.disk.leveldb import LevelDB
+from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_opening import open_database
 from raft.disk.leveldb_options import LOG_OPTIONS
 from raft.disk.process import is_damage
@@ -83,14 +84,17 @@ def locked(directory: Path) -> Iterator[None]:
 async def open_source(directory: Path, scratch: Path, report: Report) -> AsyncIterator[Source]:
     """Open copies of a locked directory's databases in `scratch`, and report losses of the log."""
     async with AsyncExitStack() as stack:
-        original, copy = directory / LOG_DATABASE, scratch / LOG_DATABASE
-        log_gaps = stack.enter_context(closing(_copy_log(original, copy, report)))
-        stopped_log = stack.enter_context(closing(StoppedLog(copy, original, log_gaps)))
+        stopped_log = _open_log(directory / LOG_DATABASE, scratch / LOG_DATABASE, report, stack)
         _check_log(directory, stopped_log, report)
 
         original, copy = directory / DATA_DATABASE, scratch / DATA_DATABASE
         gaps = stack.enter_context(closing(copy_database(original, copy, with_wal=False)))
-        data = LevelDB.open(copy, trust_log=False, on_failure=lambda _: None)
+        try:
+            data = LevelDB.open(copy, trust_log=False, on_failure=lambda _: None)
+        except DataUnusable as error:
+            if not isinstance(error.__cause__, binding().CorruptionError):
+                raise
+            raise DataUnusable(_damaged_manifest(original)) from error
         stack.push_async_callback(data.close)
         data.can_create_files = lambda: False  # The copy is not worth flushing or reclaiming.
         # A revived row must not be readable merely because its freed file was not deleted yet.
@@ -99,19 +103,32 @@ async def open_source(directory: Path, scratch: Path, report: Report) -> AsyncIt
         yield Source(directory, stopped_log, data, gaps)
 
 
-def _copy_log(original: Path, copy: Path, report: Report) -> TableGaps:
-    """Copy the log database. If it cannot be read at all, create an empty one instead."""
+def _open_log(original: Path, copy: Path, report: Report, stack: AsyncExitStack) -> StoppedLog:
+    """Open a copy of the log database. If it cannot be read at all, use an empty one instead."""
+
+    def opened(gaps: TableGaps) -> StoppedLog:
+        stack.callback(gaps.close)
+        return stack.enter_context(closing(StoppedLog(copy, original, gaps)))
+
     try:
-        return copy_database(original, copy, with_wal=True)
+        return opened(copy_database(original, copy, with_wal=True))
     except DataUnusable as error:
         if not is_damage(error.__cause__):
             raise
         report.add_loss(f"the log cannot be opened: {str(error).partition('. ')[0]}")
+    except binding().CorruptionError:
+        report.add_loss(f"the log cannot be opened: {_damaged_manifest(original)}")
     if file_checks.exists(copy):
         shutil.rmtree(copy)
     copy.mkdir(parents=True)
     open_database(copy, LOG_OPTIONS, create=True).close()
-    return TableGaps(original, (), ())
+    return opened(TableGaps(original, (), ()))
+
+
+def _damaged_manifest(database: Path) -> str:
+    """Name the cause if LevelDB finds a copy corrupt. Its tables and its WAL cannot be that."""
+    name = (database / "CURRENT").read_text("ascii").strip()
+    return f"{database / name}: file is damaged"
 
 
 def _check_log(directory: Path, stopped_log: StoppedLog, report: Report) -> None:

@@ -183,7 +183,7 @@ def test_one_group_of_a_stopped_node_is_rescued_exported_and_imported(tmp_path: 
 
         assert whole.status == 0 and rows_of(tmp_path / "whole").keys() == {*keys, "file"}
         assert group.status == 6 and lost_in(new) == {"file": Reason.SPANS_GROUPS}
-        assert b"without proof that they were committed" in group.out
+        assert b"warning: the new store has" in group.out
         assert rows_of(new).keys() == set(own)
         cluster.start()
         assert cluster.cli("delete", "--prefix", "key/").status == 0

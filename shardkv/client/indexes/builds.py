@@ -89,6 +89,10 @@ class _Copies(NamedTuple):
             each for each in self.indexes if (each.fields, each.is_unique) == (fields, is_unique)
         ]
 
+    def unfinished(self, id_: bytes) -> Index | None:
+        found = [each for each in self.indexes if each.state is not IndexState.READY]
+        return next((each for each in found if each.id == id_), None)
+
 
 class PrefixIndexes:
     """One call of `create_index`, `drop_index` or `indexes`, which `View` documents.
@@ -236,6 +240,22 @@ class PrefixIndexes:
             ]
             if await self._replace(copies, [*others, *restarted]):
                 return unique
+
+    async def finish_build(self, id_: bytes) -> bool:
+        """Make an index ready without a model. Return False if a record does not fit it.
+
+        Raises:
+            UniqueViolation: Two records have the same value.
+        """
+        while index := (copies := await self._read_copies()).unfinished(id_):
+            if index.state.has_all_entries:
+                await self._verify(copies, index)
+            elif not await self._run_steps(id_):
+                return False
+            else:
+                state = IndexState.RECHECKING if index.is_unique else IndexState.READY
+                await self._advance(copies, index, state)
+        return True
 
     async def _verify(self, copies: _Copies, index: Index) -> None:
         """Make an index ready, or raise `UniqueViolation`. That drops one that is `enforced`."""

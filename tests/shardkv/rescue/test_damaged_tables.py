@@ -162,6 +162,27 @@ def test_a_lost_manifest_fails_the_rescue_and_leaves_nothing(
     assert list(tmp_path.iterdir()) == [old]
 
 
+@pytest.mark.parametrize("database", ["log", "data"])
+@pytest.mark.parametrize("step", some([16, 1], 1))
+def test_a_damaged_byte_of_a_manifest_is_named(database: str, step: int, tmp_path: Path) -> None:
+    """Only that of the data may fail the rescue."""
+    with shardkv.open(tmp_path / "store", shards=1) as kv:
+        kv.put_many({key: FIRST[key] for key in KEYS[:20]})
+        expected = rows_in(kv)
+    flush(tmp_path / "store", trims_log=True)
+    (manifest,) = (tmp_path / "store" / database).glob("MANIFEST-*")
+    intact = manifest.read_bytes()
+    for at in range(10 % step, len(intact), step):
+        manifest.write_bytes(intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :])
+        try:
+            report = rescue(tmp_path / "store", tmp_path / f"{at}")
+        except DataUnusable as error:
+            assert database == "data" and str(manifest) in str(error), (at, error)
+        else:
+            assert report.is_complete or str(manifest) in "".join(report.losses), (at, report)
+            assert rows_of(tmp_path / f"{at}") == expected, at
+
+
 def test_a_rejected_range_check_does_not_pass_because_its_key_is_lost(tmp_path: Path) -> None:
     live, new = tmp_path / "live", tmp_path / "new"
     with shardkv.open(live, shards=SHARDS) as kv:

@@ -381,7 +381,7 @@ def test_a_prepared_transaction_ends_as_its_home_shard_decided(
 
 
 @pytest.mark.parametrize("is_frozen", [False, True], ids=["moving", "frozen"])
-def test_an_outgoing_shard_is_copied_with_a_warning(is_frozen: bool, tmp_path: Path) -> None:
+def test_an_outgoing_shard_is_copied_but_may_be_outdated(is_frozen: bool, tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     with shardkv.open(old, shards=2) as kv:
         kv.put_many({"a": "1", "b": "2"})
@@ -392,10 +392,10 @@ def test_an_outgoing_shard_is_copied_with_a_warning(is_frozen: bool, tmp_path: P
     if is_frozen:
         append_to_log(old, Freeze(0, config.number, transfer))
 
-    (warning,) = rescue(old, new).warnings
+    (loss,) = rescue(old, new).losses
 
-    assert warning.startswith("shard 0 of group 1") and "group 2" in warning
-    assert ("frozen" in warning) == is_frozen
+    assert loss.startswith("shard 0 of group 1") and "group 2" in loss
+    assert ("frozen" in loss) == is_frozen
     assert rows_of(new) == expected
 
 

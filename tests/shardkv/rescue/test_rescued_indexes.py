@@ -1,8 +1,10 @@
-"""Rescues of stores with indexes. Their rows are not copied, but logged commands depend on them."""
+"""Rescues of stores with indexes. They are built again, and logged commands depend on them."""
 
 import json
+import re
 import shutil
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -11,7 +13,6 @@ import pytest
 
 import shardkv
 from shardkv import Put
-from shardkv.protocol.indexes import ENTRY, GUARD
 from shardkv.rescue.report import Reason
 from shardkv.rescue.run import rescue
 from shardkv.routing import SlotRouting
@@ -74,12 +75,11 @@ def check(indexed: Indexed, old: Path, new: Path):
     with shardkv.open(new) as kv:
         found = rows_in(kv)
         users = kv.view("user/")
-        assert users.indexes() == [(("email",), True, "suspended")]
-        assert not [*kv.list(ENTRY), *kv.list(GUARD)]
-        with pytest.raises(shardkv.NoIndex, match="create_index"):
-            users["duplicate"] = record(2000)
-        users.create_index("email", unique=True)
+        assert {state for *_, state in users.indexes()} == {"ready"}
+        with pytest.raises(shardkv.UniqueViolation):
+            users["duplicate"] = next(iter(users.values()))
         assert len([*users.where(email__gte=0)]) == kv.count("user/")
+        assert len([*users.where(team__gte=0)]) == kv.count("user/")
     assert report.keys == len(found) and not [key for key in lost if "shardkv" in key]
     for key, (value, version) in found.items():
         assert value == indexed.rows[key][0] and version >= indexed.rows[key][1], key
@@ -90,15 +90,55 @@ def check(indexed: Indexed, old: Path, new: Path):
     return report
 
 
-def test_the_report_names_the_indexes_to_create(indexed: Indexed, tmp_path: Path) -> None:
+def test_the_new_store_has_the_indexes(indexed: Indexed, tmp_path: Path) -> None:
     report = check(indexed, indexed.path, tmp_path / "new")
 
     assert report.is_complete and rows_of(tmp_path / "new") == indexed.rows
-    assert [text.partition(" with ")[2] for text in report.warnings] == [
-        "kv.view('user/').create_index('email', unique=True)",
-        "kv.view('user/').create_index('team')",
-        "kv.view('user/').create_index('text')",
-    ]
+    with shardkv.open(tmp_path / "new") as kv:
+        assert sorted(index[:2] for index in kv.view("user/").indexes()) == [
+            (("email",), True),
+            (("team",), False),
+            (("text",), False),
+        ]
+
+
+@dataclass
+class Member:
+    email: str
+    team: int
+
+
+def test_revived_records_that_break_an_index_are_reported(tmp_path: Path) -> None:
+    """A damaged table hides that Ada was deleted before Bob took her address."""
+    old, new = tmp_path / "old", tmp_path / "new"
+    with shardkv.open(old, shards=1) as kv:
+        kv.view("user/")["ada"] = {"email": "taken", "team": "none"}
+    flush(old, trims_log=True)
+    first_tables = {*(old / "data").glob("*.ldb")}
+    with shardkv.open(old) as kv:
+        kv.delete("user/ada")
+    flush(old, trims_log=True)
+    (delete,) = {*(old / "data").glob("*.ldb")} - first_tables
+    with shardkv.open(old) as kv:
+        kv.view("user/", Member).create_index("email", unique=True)
+        kv.view("user/", Member).create_index("team")
+        kv.view("user/", Member)["bob"] = Member("taken", 1)
+    flush(old, trims_log=True)
+    delete.write_bytes(b"")
+
+    report = rescue(old, new, keeps_uncertain=True)
+
+    losses = "\n".join(report.losses)
+    assert re.search(r"create_index\('email', unique=True\).*user/ada", losses), losses
+    assert "create_index('team'): a rescued record does not fit" in losses
+    with shardkv.open(new) as kv:
+        users = kv.view("user/", Member)
+        with pytest.raises(shardkv.UniqueViolation):
+            users["eve"] = Member("taken", 2)
+        del users["ada"]
+        users.create_index("email", unique=True)
+        users.create_index("team")
+        assert [*users.where(team=1).keys()] == ["bob"]
 
 
 def damaged(indexed: Indexed, tmp_path: Path, text: bytes, pattern: str = "*.ldb") -> Path:
@@ -143,10 +183,9 @@ def test_damage_that_takes_only_entries_loses_nothing(tmp_path: Path) -> None:
 def test_a_lost_catalog_lets_no_rejected_duplicate_in(indexed: Indexed, tmp_path: Path) -> None:
     old = damaged(indexed, tmp_path, b"\xa5email\xc3\xa5ready")
 
-    report = check(indexed, old, tmp_path / "new")
+    check(indexed, old, tmp_path / "new")
 
     assert any(key.startswith("duplicate", 5) for key in lost_in(tmp_path / "new"))
-    assert "create_index('email', unique=True)" in "".join(report.warnings)
 
 
 def with_misfits(tmp_path: Path, shards: int) -> tuple[Path, dict]:
@@ -176,7 +215,7 @@ def test_a_lost_catalog_lets_no_rejected_misfit_in(shards: int, tmp_path: Path) 
 
     report = rescue(old, tmp_path / "new")
 
-    assert "'user/'" in "".join(report.warnings)
+    assert ("indexes of 'user/' is lost" in "".join(report.losses)) == (shards == 1)
     found, lost = rows_of(tmp_path / "new"), lost_in(tmp_path / "new")
     assert found.keys() <= rows.keys()
     assert any(key.startswith("user/put") for key in lost)
