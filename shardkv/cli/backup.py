@@ -14,10 +14,9 @@ from raft import file_checks
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
-from shardkv.cli.backup_settings import fetch_settings, report
+from shardkv.cli.backup_settings import fetch_settings, report, report_omissions
 from shardkv.cli.connection import connect_controller
-from shardkv.cli.failures import refused
-from shardkv.cli.hinted_writes import backup_warnings
+from shardkv.cli.failures import Exit, refused
 from shardkv.cli.nodes import base_port_option
 from shardkv.cli.options import single_option
 from shardkv.cli.request import (
@@ -38,6 +37,7 @@ from shardkv.cluster.backup.history.times import EXAMPLES
 from shardkv.cluster.backup.manifest import Manifest
 from shardkv.cluster.backup.snapshot_file import settle_files
 from shardkv.limits import MIB
+from shardkv.settings.backup_settings import validate_settings
 from shardkv.util.backoff import RateLimit
 
 RATE_DEFAULT: Final = 24
@@ -52,6 +52,11 @@ EVERY_DEFAULT: Final = 10.0
 KEEP_DAYS_MAX: Final = 36_500
 ACTIONS: Final = {"verify": ("DIR",), "list": ("DIR",), "extract": ("DIR", "NEW_DIR")}
 """The arguments of each action."""
+STAGGERED: Final = (
+    "not a point-in-time snapshot: the groups were captured one after another, so the data may "
+    "contain a write and miss an earlier one to another group"
+)
+"""The description of such a backup, which releases up to 0.9.0 could take."""
 
 
 @click.command(
@@ -120,12 +125,12 @@ def backup(
     every: float | None,
     keep_days: int | None,
     at: str | None,
-) -> None:
+) -> int:
     """Back up a running cluster to DIR, which must be new or empty.
 
     The cluster keeps serving reads and writes. The backup is the store's state at one instant, and
-    contains every write that was acknowledged before it started, except undelivered hinted writes,
-    which the command reports.
+    contains every write that was acknowledged before it started. If a node holds undelivered hinted
+    writes, the backup is written without them, and the command exits with status 6.
 
     With --keep, DIR holds a series of backups. Old ones are deleted only after the new one is
     complete, and only if --keep created them for the same cluster. Only intact backups count. If
@@ -166,8 +171,8 @@ def backup(
         raise click.UsageError("--every must be at least 1 second")
     directory = PathType().convert(places[-1], None, None)
     if not form:
-        _back_up_once(request, directory, rate, wait, keep)
-    elif action == "verify" and not _is_history(places[0]):
+        return _back_up_once(request, directory, rate, wait, keep)
+    if action == "verify" and not _is_history(places[0]):
         _verify(request, directory)
     elif action == "list" and not _is_history(places[0]) and retention.list_backups(directory):
         _list_backups(request, directory)
@@ -177,13 +182,14 @@ def backup(
         if follow:
             backup_history.follow(request, places[0], rate, every or EVERY_DEFAULT, keep_days)
         elif is_upload:
-            backup_history.upload(request, places[0], rate, wait, keep_days)
+            return backup_history.upload(request, places[0], rate, wait, keep_days)
         elif action == "extract":
             _print_summary(request, directory, backup_history.extract(places[0], directory, at))
         elif action == "list":
             backup_history.list_points(request, places[0])
         else:
             backup_history.verify(request, places[0])
+    return Exit.DONE
 
 
 def _is_history(place: str) -> bool:
@@ -234,28 +240,28 @@ def _list_backups(request: Request, directory: Path) -> None:
 
 def _back_up_once(
     request: Request, directory: Path, rate: int, wait: float, keep: int | None
-) -> None:
+) -> int:
     if keep is None:
         writer = files.BackupWriter(directory.absolute())
     else:
         writer = retention.start_backup(directory.absolute(), time.time())
     try:
-        manifest, pruned = run(_take_backup(request, writer, rate, wait, keep))
+        manifest, pruned, is_partial = run(_take_backup(request, writer, rate, wait, keep))
     except BaseException:
         writer.abandon()
         raise
     place = directory if keep is None else directory / writer.directory.name
     _print_summary(request, place, manifest, pruned)
+    return Exit.PARTIAL if is_partial else Exit.DONE
 
 
 async def _take_backup(
     request: Request, writer: files.BackupWriter, rate: int, wait: float, keep: int | None
-) -> tuple[Manifest, retention.PruneResult | None]:
+) -> tuple[Manifest, retention.PruneResult | None, bool]:
     async with connect_controller(request, "backup") as (client, conn):
         conn.require_backup_permission()
-        for line in await backup_warnings(conn):
-            report(line)
         settings = await fetch_settings(conn)
+        is_partial = await report_omissions(conn, settings)
         os.nice(NICENESS)
         creator = BackupCreator(conn.transport, client, RateLimit(rate * MIB), report)
         watch = asyncio.get_running_loop().create_task(_report_bytes_read(creator))
@@ -268,6 +274,8 @@ async def _take_backup(
             manifest = writer.finish(cut, cluster=conn.cluster, made=created, settings=settings)
         finally:
             await cancel_and_wait(watch)
+        if is_partial:  # It must not displace a complete backup, or silence the alerts.
+            return manifest, None, True
         # The backup is complete, so later problems are only warnings. A scheduler would retry a
         # failure, and each retry would replace one more old backup with a copy of the present.
         pruned = None if keep is None else await _prune(writer.directory, keep)
@@ -279,7 +287,7 @@ async def _take_backup(
             why = await report_completion(conn.transport, nodes, time.time(), report)
         if why:
             report(f"the backup is complete, but its time was not recorded for monitoring: {why}")
-        return manifest, pruned
+        return manifest, pruned, False
 
 
 async def _prune(newest: Path, keep: int) -> retention.PruneResult:
@@ -341,7 +349,7 @@ def _print_summary(
             f"{group.bytes} bytes"
         )
     if not manifest.is_one_instant:
-        lines.append("not a point-in-time snapshot: the groups were captured one after another")
+        lines.append(STAGGERED)
     if pruned is not None:
         lines += [f"pruned {name}" for name in pruned.removed]
     sys.stdout.write("\n".join(lines) + "\n")
@@ -398,7 +406,7 @@ def restore(
     above_version: int | None,
     base_port: int | None,
     as_json: bool,
-) -> None:
+) -> int:
     """Restore the backup in DIR to a new cluster, which you then start with `shardkv up`.
 
     The whole backup is verified before anything is written. The new cluster has its own ID, so it
@@ -406,7 +414,8 @@ def restore(
 
     The new cluster keeps the replication factor and the settings that the old cluster's guarantees
     depended on, such as hinted_handoff_prefixes. To run it in containers or on several machines,
-    copy each node's directory there and start `shardkv auto` as usual.
+    copy each node's directory there and start `shardkv auto` as usual. The exit status is 6 if this
+    version does not know one of those settings.
     """
     from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 
@@ -428,6 +437,8 @@ def restore(
         progress,
     )
     progress(f"restored {manifest.keys} keys of cluster {manifest.cluster}, from {manifest.made}")
+    if not manifest.is_one_instant:
+        progress(f"warning: {STAGGERED}. Unique indexes are suspended; see `shardkv indexes`")
     for line in retention.unrelated_warnings(directory, manifest):
         progress(line)
     gids = sorted(GroupId(gid) for gid in restored.groups)
@@ -438,6 +449,7 @@ def restore(
                 "nodes": list(restored.nodes),
                 "groups": gids,
                 "keys": manifest.keys,
+                "exact": manifest.is_one_instant,
             }
         )
     else:
@@ -448,3 +460,5 @@ def restore(
     click.echo(f"node directories: {', '.join(restored.nodes)}", err=True)
     click.echo("for separate machines, see docs/disaster-recovery.md#i-lost-the-cluster", err=True)
     click.echo(f"start it with: shardkv up --data {data}", err=True)
+    saved = manifest.settings or {}
+    return Exit.DONE if saved.keys() <= validate_settings(saved).keys() else Exit.PARTIAL

@@ -21,10 +21,9 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.process import error_text
 from raft.errors import DataUnusable, StorageFailed
 from raft.ports import Disk
-from shardkv.cli.backup_settings import fetch_settings, report
+from shardkv.cli.backup_settings import fetch_settings, report, report_omissions
 from shardkv.cli.connection import connect_controller
 from shardkv.cli.failures import Exit, Failure, refused, report_for, usage_error
-from shardkv.cli.hinted_writes import backup_warnings
 from shardkv.cli.request import Request, print_json, run
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup.cluster import ClusterAccess
@@ -71,7 +70,7 @@ def follow(request: Request, place: str, rate: int, every: float, keep_days: int
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, stop)
         try:
-            async with deadline, _started(request, place, rate, every, keep_days) as follower:
+            async with deadline, _started(request, place, rate, every, keep_days) as (follower, _):
                 return await follower.run(lambda: deadline.when() is not None)
         except Exception as error:
             if deadline.expired() and follower and (point := follower.final_point):
@@ -88,27 +87,31 @@ def follow(request: Request, place: str, rate: int, every: float, keep_days: int
     report(f"stopped; the last point is {format_time(run(work()))}")
 
 
-def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | None) -> None:
+def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | None) -> int:
     """Run `backup URL`, which writes a series with a single point."""
 
-    async def work() -> tuple[str, int, int | None]:
-        async with _started(request, url, rate, None, keep_days) as follower:
+    async def work() -> tuple[str, int, int | None, bool]:
+        async with _started(request, url, rate, None, keep_days) as (follower, is_partial):
             writer = follower.current
             point = await follower.take_one(wait)
-            return writer.name, point, writer.initial_keys
+            return writer.name, point, writer.initial_keys, is_partial
 
-    series, point, keys = run(work())
+    series, point, keys, is_partial = run(work())
     if request.as_json:
         print_json({"series": series, "made": format_time(point), "exact": True, "keys": keys})
     else:
         sys.stdout.write(f"backup {series}: created {format_time(point)}, {keys} keys\n")
+    return Exit.PARTIAL if is_partial else Exit.DONE
 
 
 @contextlib.asynccontextmanager
 async def _started(
     request: Request, place: str, rate: int, every: float | None, keep_days: int | None
-) -> AsyncIterator[Follower]:
-    """Start a backup that makes a point `every` so many seconds, or once if that is None."""
+) -> AsyncIterator[tuple[Follower, bool]]:
+    """Start a backup that makes a point `every` so many seconds, or once if that is None.
+
+    Also yield whether its first point will lack something.
+    """
     offload = partial(asyncio.get_running_loop().run_in_executor, DaemonExecutor())
     async with contextlib.AsyncExitStack() as stack:
         warning = "no new point: still waiting for the target or the cluster in order to start"
@@ -120,8 +123,8 @@ async def _started(
             tag = await with_deadline(offload(partial(stack.enter_context, target.locked())))
         client, conn = await stack.enter_async_context(connect_controller(request, "backup"))
         conn.require_backup_permission()
-        for line in await backup_warnings(conn):
-            report(line)
+        settings = partial(fetch_settings, conn, cache(report))  # Each warning appears once.
+        is_partial = await report_omissions(conn, await settings())
         env = Environment(
             cluster=ClusterAccess(conn.transport, client, RateLimit(rate * MIB)),
             cluster_id=conn.cluster.hex(),
@@ -129,7 +132,7 @@ async def _started(
             offload=offload,
             wall_clock=time.time,
             rng=SystemRandom(),
-            settings=partial(fetch_settings, conn, cache(report)),  # Each warning appears once.
+            settings=settings,
             report=report,
             tag=tag,
         )
@@ -138,7 +141,7 @@ async def _started(
         stack.push_async_callback(follower.aclose)
         await follower.start(resume=every is not None and isinstance(target, LocalTarget))
         timer.cancel()
-        yield follower
+        yield follower, is_partial
 
 
 def _target(place: str) -> Target:

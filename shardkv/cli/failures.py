@@ -6,7 +6,7 @@
     3 timeout; the message says whether the outcome is unknown or the cluster is unavailable
     4 this node's data or identity is unusable
     5 a resource (a lock or a port) is already in use
-    6 `rescue` created a store, but it lacks some data
+    6 a copy, such as a backup or a rescued store, was created, but it may lack some data
 
 Tracebacks are not printed by default. For an unexpected error, the message says how to get one.
 """

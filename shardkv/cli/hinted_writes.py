@@ -18,6 +18,7 @@ from shardkv.settings.values import EVERY_KEY
 from shardkv.util.text import plural
 
 POLL_SECONDS: Final = 0.2
+OMITTED: Final = "not in this backup: "
 
 ProgressCallback = Callable[[str], None]
 
@@ -60,7 +61,7 @@ async def backup_warnings(conn: ClusterConnection) -> list[str]:
     """Return warnings about acknowledged writes that a backup starting now would miss."""
     found = await conn.survey()
     queues = await hinted_writes_by_node(conn, found)
-    omitted = [f"not in this backup: {line}" for one in queues.values() for line in one.warnings]
+    omitted = [OMITTED + line for one in queues.values() for line in one.warnings]
     return omitted + [line for node in found.silent for line in _unresponsive_warning(node, queues)]
 
 

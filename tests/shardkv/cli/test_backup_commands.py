@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from labrpc.errors import Unknown
 from raft.disk.data_store import ReplicaData
 from raft.disk.records import NodeIdentity
 from shardctrler.codec import decode_config
@@ -23,6 +24,9 @@ from shardkv.cluster.backup.history.targets import LocalTarget
 from shardkv.cluster.backup.replication import pending_plan
 from shardkv.datadir import access_file, cluster_file, node_directory
 from shardkv.group.statemachine.rows import CONFIG_KEY, decode_config_row
+from shardkv.protocol import admin
+from shardkv.protocol.backup import SETTINGS
+from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings import sources
 from simulator.node import CLUSTER
 from tests.support import users
@@ -370,3 +374,50 @@ def test_a_restore_has_the_requested_layout_the_old_users_and_a_new_identity(cli
         asyncio.run(check(node))
     assert "not empty" in cli.run("restore full --data new", 1).err
     assert "conflicts" in cli.run("restore full --data other --names a --nodes 2", 2).err
+
+
+def change_manifest(backup: str, **changes) -> None:
+    changed = replace(files.read_manifest(Path(backup)), **changes)
+    Path(backup, manifest.NAME).write_bytes(manifest.encode(changed))
+
+
+@pytest.mark.slow
+def test_a_staggered_backup_restores_but_not_as_one_instant(cli: SimulatedCli) -> None:
+    cli.run("backup old")
+    change_manifest("old", exact=False)
+
+    restored = cli.run("restore old --data new --json")
+
+    assert json.loads(restored.out)["exact"] is False
+    assert "not a point-in-time snapshot" in restored.err
+    assert "not a point-in-time snapshot" in cli.run("backup verify old").out
+
+
+@pytest.mark.slow
+def test_a_restore_that_drops_a_setting_is_partial(cli: SimulatedCli) -> None:
+    cli.run("backup newer")
+    change_manifest("newer", settings={"from_a_later_version": ("true",)})
+
+    assert "NOT restored" in cli.run("restore newer --data new", 6).err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("omitted", ["hinted writes", "settings"])
+def test_a_backup_that_lacks_something_is_partial_and_displaces_none(cli, omitted: str) -> None:
+    cli.run("backup backups --keep 1")
+    cli.wait(asyncio.sleep(2))
+    call, recorded = cli.scene.transport.call, recorded_times(cli)
+
+    async def omitting(to, method, body, *, timeout):
+        if (omitted, method) == ("settings", SETTINGS):
+            raise Unknown("lost")
+        if (omitted, method) == ("hinted writes", HINT_STATUS):
+            return admin.encode(HintQueueStatus("n1", ("cart/",), keys=1))
+        return await call(to, method, body, timeout=timeout)
+
+    cli.scene.transport.call = omitting
+
+    assert omitted in cli.run("backup backups --keep 1", 6).err
+    assert len(cli.json("backup list backups")["backups"]) == 2
+    assert recorded_times(cli) == recorded
+    assert omitted in cli.run(f"backup {URL}", 6).err
