@@ -10,7 +10,7 @@ import shardkv
 import shardkv.aio
 from tests.support.auth_setup import add_user, protect
 from tests.support.certs import Authority, variables
-from tests.support.one_of_everything import assert_is_copy, filled
+from tests.support.one_of_everything import KINDS, assert_is_copy, filled
 from tests.support.ports import free_base_port
 from tests.support.processes import Cluster, run, run_program, running
 
@@ -62,7 +62,8 @@ def test_each_copy_of_a_secured_cluster_behaves_like_it(tmp_path: Path) -> None:
 
     async def check_store() -> None:
         async with shardkv.aio.open(tmp_path / "rescued") as kv:
-            await assert_is_copy(kv, has_lock=True)
+            # The lease and the lock were released before the crash.
+            await assert_is_copy(kv, {*KINDS} - {"lease"}, has_lock=False)
 
     rescued = run_program("rescue", str(old.nodes["n1"].data), "--to", str(tmp_path / "rescued"))
     assert rescued.status == 6, rescued
