@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import json
 import signal
 import subprocess
 import threading
@@ -18,9 +19,9 @@ import shardkv
 from shardkv.cluster.backup.history import catalog
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.following import History
-from tests.support.processes import PROGRAM, Cluster, free_base_port, running, wait_for
+from tests.support.processes import PROGRAM, Cluster, environment, free_base_port, running, wait_for
 from tests.support.redis_gateways import gateway, is_served, program
-from tests.support.versions import RELEASE_0_5, version_of
+from tests.support.versions import RELEASE_0_5, RELEASE_0_9, version_of
 
 pytestmark = pytest.mark.release
 CHAIN = [b"chain/%d" % number for number in range(12)]
@@ -235,3 +236,25 @@ def test_misuse_is_refused_before_anything_is_written(words, status, message, cl
 
     assert done.status == status and message in done.err, done
     assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.timeout(180)
+def test_both_versions_back_up_throughout_an_upgrade_from_0_9(tmp_path: Path) -> None:
+    old = version_of(RELEASE_0_9, tmp_path / "old")
+    with running(tmp_path / "cluster", groups=2, settings={"PYTHONPATH": old[-1]}) as cluster:
+        del cluster.settings["PYTHONPATH"]
+        protect(cluster)
+        token = str(add_user(cluster, "backups", "--backup"))
+        env = environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints), SHARDKV_TOKEN_FILE=token)
+        for name in (None, *cluster.nodes):
+            if name is not None:
+                cluster.kill(name)
+                cluster.restart(name)
+                cluster.wait_until_healthy()
+            # After the last restart, the old version cannot read the rows of the new feature level.
+            for number, version in enumerate([PROGRAM] if name == "n3" else [PROGRAM, old]):
+                words = [*version, "backup", f"{name}-{number}", "--json"]
+                done = subprocess.run(
+                    words, env=env, cwd=tmp_path, capture_output=True, check=False
+                )
+                assert done.returncode == 0 and json.loads(done.stdout)["exact"], done.stderr

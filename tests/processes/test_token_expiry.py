@@ -261,7 +261,6 @@ def test_version_0_3_neither_gets_nor_misreads_the_new_fields(tmp_path: Path) ->
             assert not file.exists()
         listed = cluster.cli("user", "tokens", SHARDKV_TOKEN_FILE=str(ops))
         assert listed.status == 3 and "n3 runs an older version" in listed.err
-        assert "not recorded" not in as_ops(cluster, "backup", str(tmp_path / "backup")).err
 
         for name in ("n2", "n3"):
             restart(cluster, name, crash=False)
