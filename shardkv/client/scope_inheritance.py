@@ -146,25 +146,15 @@ def _run_in(
 # A lock that is entered in a copied context
 
 
-def attach_lock(scope: LockScope) -> Callable[[], None]:
-    """Enter a lock's scope, also for the caller of a copied context.
-
-    Returns:
-        A function that ends the block. Any thread may call it.
-    """
+def attach_lock(scope: LockScope) -> None:
+    """Enter a lock's scope, also for the caller of a copied context."""
     pass_scopes_to_new_work()
     scope.enter()
-    runners = _entered.runners
     if (awaited := _awaited_future()) is None:
-        runners[scope] = _runner()
+        scope.runners = _entered.runners
+        scope.runners[scope] = _runner()
     else:  # This callback precedes the one that resumes the task.
         awaited.get_loop().call_soon_threadsafe(_enter_for_waiters, awaited, scope)
-
-    def end_block() -> None:
-        runners.pop(scope, None)
-        scope.end_block()
-
-    return end_block
 
 
 def _adopt_own_locks() -> None:

@@ -142,11 +142,7 @@ class OwnedShards:
         self.chunks_staged = 0
         """The number of chunks that this object has staged. It is not replicated state."""
         self.parts_prepared = 0
-        """The number of transaction parts prepared here since the process started.
-
-        While this counter and the leader are unchanged, no cross-group transaction has started in
-        this group (`backup/staggered.py`).
-        """
+        """The number of transaction parts prepared here since the process started."""
         self._clear()
 
     @property

@@ -23,6 +23,7 @@ from labrpc.errors import Refused
 from shardkv import Closed, Forked, InvalidArgument, LockLost, LockTimeout, Store
 from shardkv.client.engine import operation
 from shardkv.client.recipes import locks
+from shardkv.client.scope import current_scopes
 from shardkv.protocol.kv import KV, KV_3
 from shardkv.protocol.locks import QUEUE
 from tests.support.interleaving import before_every_line
@@ -348,6 +349,7 @@ def check_interrupts(client: Client, path: str, error: type[BaseException], file
         if not run_with_action(work, step, interrupt, files):
             break
         assert not raised, f"the interrupt at step {step} was swallowed"
+        assert not [each for each in current_scopes() if each.applies], f"step {step}"
         client.wait_until_released()
     assert step > 30
 
