@@ -28,10 +28,6 @@ PIECE_BYTES: Final = 512 * KIB
 NAME_SHOWN_CHARACTERS_MAX: Final = 512
 
 
-class NothingToWrite(OSError):
-    """A directory entry that is not a regular file and has no contents to upload."""
-
-
 class Skipped(NamedTuple):
     """A file or key that was skipped."""
 
@@ -40,8 +36,6 @@ class Skipped(NamedTuple):
     reason: str
     kind: str
     """The category under which it is grouped in the summary."""
-    is_lost: bool = True
-    """Whether it had contents that should have been written."""
 
     def __str__(self) -> str:
         return f"'{self.name}': {self.reason}"
@@ -53,7 +47,7 @@ def skipped_for(name: bytes, error: Exception) -> Skipped:
     match error:
         case OSError():
             why = error.strerror or str(error)
-            return Skipped(display_name, why, why, is_lost=not isinstance(error, NothingToWrite))
+            return Skipped(display_name, why, why)
         case ValueTooLong():
             return Skipped(display_name, str(error), f"larger than {VALUE_BYTES_MAX} bytes")
         case _:
@@ -87,7 +81,7 @@ def walk(directory: Path, on_error: Callable[[OSError], None]) -> Iterator[Path]
             yield Path(base) / name
         for place in (Path(base) / name for name in subdirectories):
             if file_checks.is_symlink(place):
-                on_error(NothingToWrite(0, "symbolic link to a directory", str(place)))
+                on_error(OSError(0, "symbolic link to a directory", str(place)))
 
 
 async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: int) -> None:
@@ -136,13 +130,12 @@ async def upload_file(
         advance: Called with the size of each chunk.
 
     Raises:
-        NothingToWrite: The path is not a regular file. A pipe might never reach EOF.
-        OSError: The file cannot be read.
+        OSError: The file cannot be read, or is not a regular file. A pipe might never reach EOF.
     """
     handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(handle, "rb", buffering=0) as stream:
         if not stat.S_ISREG(os.fstat(handle).st_mode):
-            raise NothingToWrite(0, "not a regular file", str(path))
+            raise OSError(0, "not a regular file", str(path))
         async with files.open(key, "wb", timeout=seconds) as out:
             while piece := await asyncio.to_thread(stream.read, PIECE_BYTES):
                 await out.write(piece)

@@ -108,7 +108,7 @@ def put(request: Request, source: str, prefix: str) -> None:
     The key is PREFIX followed by the file's name or, for a directory, by its relative path. For
     standard input (`-`), a pipe or a device, PREFIX is the whole key.
 
-    Symbolic links to directories inside the tree are not followed. Unreadable files are skipped,
+    Symbolic links to directories, special files and unreadable files inside the tree are skipped,
     and the command then exits with status 1.
     """
     start = os.fsencode(prefix)
@@ -134,7 +134,7 @@ def put(request: Request, source: str, prefix: str) -> None:
         raise usage_error(f"{shown_path(source)}: no such file or directory")
     totals = run(_transfer_all(request, jobs, _put_one, skipped), write=True)
     _print_summary(request, *totals, skipped)
-    if any(one.is_lost for one in skipped):
+    if skipped:
         raise refused("some files were not uploaded")
 
 

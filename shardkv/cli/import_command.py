@@ -7,7 +7,7 @@ import stat
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,7 +18,6 @@ import click
 from raft import file_checks
 from shardkv.cli.failures import Exit, Failure, refused, report_for, usage_error
 from shardkv.cli.file_transfer import (
-    NothingToWrite,
     Skipped,
     progress,
     run_workers,
@@ -29,10 +28,10 @@ from shardkv.cli.file_transfer import (
 )
 from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, cluster_options, print_json, run
-from shardkv.client.interchange.native import ExportRows, read_export, starts_with_header
+from shardkv.client.interchange.native import ExportRows, read_export
 from shardkv.client.interchange.omissions import Omission, warnings_for
 from shardkv.client.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
-from shardkv.client.interchange.source import Source, check_export, open_rereadable
+from shardkv.client.interchange.source import CheckedExport, Source, open_rereadable, validate
 from shardkv.client.interchange.writers import WRITERS
 from shardkv.errors import (
     InvalidArgument,
@@ -66,9 +65,6 @@ class ImportProgress:
     bytes: int = 0
     skipped: list[Skipped] = field(default_factory=list)
     seconds: float = 0.0
-    duplicates: int = 0
-    """Number of rows whose key appears on an earlier row."""
-    empty_keys: int = 0
     omitted: Counter[Omission] = field(default_factory=Counter)
 
 
@@ -111,6 +107,8 @@ Examples:
 @single_option(
     "--ttl-field", "--ttl-column", metavar="NAME", help="Field or column of the TTL in seconds."
 )
+@single_option("--skip-lines", type=click.IntRange(0), metavar="N", help="Lines above a CSV table.")
+@click.option("--keep-last", is_flag=True, help="Store the last row for a repeated key.")
 @click.option("--skip-empty-keys", is_flag=True, help="Skip and count rows with an empty key.")
 @click.option(
     "--skip-incomplete",
@@ -123,21 +121,20 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
     """Import a directory tree, an export, CSV or JSON.
 
     For a DIRECTORY, store every regular file under its relative path. Files up to 1 MiB become
-    values; larger ones become files, which you read with `shardkv files get`. Links to directories
-    and special files are ignored. Unreadable files are skipped, and the command then exits with
-    status 1.
+    values; larger ones become files, which you read with `shardkv files get`. Links to directories,
+    special files and unreadable files are skipped, and the command then exits with status 1.
 
     The summary counts the skipped files and names the first; --json lists all of them. Running the
     command again rewrites every key.
 
-    For a FILE written by `shardkv export`, or a DIRECTORY that contains only that file, write every
-    exported key and value. The keys get new versions. A truncated or modified export is rejected
-    before anything is written. Use `-` to read from standard input.
+    For a FILE written by `shardkv export`, or a DIRECTORY that contains only that file, create its
+    indexes and write its keys. The keys get new versions. A truncated or modified export is
+    rejected before anything is written. Use `-` to read from standard input.
 
-    Any other FILE is CSV, JSON Lines, a JSON array of records, or a JSON object that maps keys to
-    values. The format, encoding, separator and header are detected, and the fields default to
-    `key` and `value`. The whole file is checked first: an invalid row is reported by line number,
-    and nothing is written. The last row for a key wins, and a warning counts the duplicates.
+    Any other FILE is CSV, JSON Lines, a JSON array of records, a JSON object that maps keys to
+    values, or the output of `etcdctl get --prefix -w json` or `consul kv export`. The fields
+    default to `key` and `value`. The whole file is checked first. If a row is invalid or the file
+    is ambiguous, nothing is written, and the error names the cause and the option to use.
     """
     source = Path("/dev/stdin") if place == "-" else _resolve_export_path(Path(place))
     if place != "-" and not file_checks.exists(source):
@@ -151,16 +148,13 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
     else:
         what = "keys"
         with open_rereadable(0 if place == "-" else source) as file:
-            if starts_with_header(file, options):
-                work = _import_export(request, source, file, os.fsencode(prefix), options)
-            else:
-                rows = _validate_source(source, file, os.fsencode(prefix), options)
-                work = _import_rows(request, source, rows, os.fsencode(prefix), options)
+            checked = _validate(source, file, os.fsencode(prefix), options)
+            work = _import_file(request, source, file, checked, os.fsencode(prefix), options)
             tally = run(work, write=True)
-    _warn(warnings_for(tally.omitted))
+    for message in warnings_for(tally.omitted):
+        click.echo(f"shardkv import: warning: {message}", err=True)
     if request.as_json:
         counts = {f"{why.name.lower()}_left_out": count for why, count in tally.omitted.items()}
-        counts |= {"duplicates": tally.duplicates, "empty_keys": tally.empty_keys}
         print_json(
             {
                 "files": tally.files,
@@ -168,7 +162,7 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
                 "seconds": round(tally.seconds, 3),
                 "skipped": [str(one) for one in tally.skipped],
             }
-            | {name: count for name, count in counts.items() if count}
+            | counts
         )
     else:
         rate = tally.files / tally.seconds if tally.seconds else 0.0
@@ -177,8 +171,8 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
         )
     for line in summarize_skipped(tally.skipped):
         click.echo(f"shardkv import: {line}", err=True)
-    if lost := sum(one.is_lost for one in tally.skipped):
-        raise refused(f"import incomplete: {lost} {what} could not be written")
+    if tally.skipped:
+        raise refused(f"import incomplete: {len(tally.skipped)} {what} could not be written")
 
 
 def _resolve_export_path(source: Path) -> Path:
@@ -204,20 +198,32 @@ async def _import(request: Request, directory: Path, prefix: bytes) -> ImportPro
     return tally
 
 
-async def _import_export(
-    request: Request, source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions
+def _validate(
+    source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions
+) -> Source | CheckedExport:
+    try:
+        with _report_malformed(source):
+            return validate(file, source.name, prefix, options)
+    except InvalidArgument as error:
+        raise usage_error(str(error)) from None
+
+
+async def _import_file(
+    request: Request,
+    source: Path,
+    file: BinaryIO,
+    checked: Source | CheckedExport,
+    prefix: bytes,
+    options: ImportOptions,
 ) -> ImportProgress:
     from shardkv.client.import_export import prepare_import
 
-    try:
-        export = await asyncio.to_thread(check_export, file, prefix)
-    except MalformedFile as error:
-        raise refused(f"{shown(source)}: {error}; nothing was written") from None
     async with request.store(writes=True) as store:
         with _report_malformed(source):
-            writer = await prepare_import(store, export, prefix, options)
-        with progress(export.rows) as advance:
-            return await put_rows(store, read_export(file), writer, advance)
+            writer = await prepare_import(store, checked, prefix, options)
+        with progress(checked.rows) as advance:
+            rows = checked if isinstance(checked, Source) else read_export(file)
+            return await put_rows(store, rows, writer, advance)
 
 
 @contextmanager
@@ -232,40 +238,6 @@ def _report_malformed(source: Path) -> Iterator[None]:
                 f". To store the file itself, run: shardkv put KEY - < {shlex.quote(str(source))}"
             )
         raise Failure(Exit.REFUSED, message, MalformedFile.__name__) from None
-
-
-def _validate_source(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
-    """Check a whole CSV or JSON file, and print the assumptions that were needed to read it."""
-    assumptions: list[str] = []
-    try:
-        with _report_malformed(source):
-            rows = Source(file, source.name, prefix, options, assumptions.append)
-    except InvalidArgument as error:
-        raise usage_error(str(error)) from None
-    _warn(assumptions)
-    return rows
-
-
-def _warn(messages: Iterable[str]) -> None:
-    for message in messages:
-        click.echo(f"shardkv import: warning: {message}", err=True)
-
-
-async def _import_rows(
-    request: Request, source: Path, rows: Source, prefix: bytes, options: ImportOptions
-) -> ImportProgress:
-    from shardkv.client.import_export import duplicates_warning, prepare_import
-
-    async with request.store(writes=True) as store:
-        with _report_malformed(source):
-            writer = await prepare_import(store, rows, prefix, options)
-        if rows.duplicates:
-            _warn([duplicates_warning(rows)])
-        with progress(rows.rows) as advance:
-            tally = await put_rows(store, rows, writer, advance)
-    tally.files -= rows.duplicates
-    tally.duplicates, tally.empty_keys = rows.duplicates, rows.empty_keys
-    return tally
 
 
 async def put_rows(
@@ -375,15 +347,14 @@ def read_file(file: Path) -> bytes:
     """Read a regular file.
 
     Raises:
-        NothingToWrite: The path is not a regular file. A pipe might never reach EOF.
-        OSError: The file cannot be read.
+        OSError: The file cannot be read, or is not a regular file. A pipe might never reach EOF.
         ValueTooLong: The file is too large for a value. Its size is checked before reading.
     """
     handle = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     with os.fdopen(handle, "rb") as stream:
         details = os.fstat(handle)
         if not stat.S_ISREG(details.st_mode):
-            raise NothingToWrite(0, "not a regular file", str(file))
+            raise OSError(0, "not a regular file", str(file))
         if details.st_size > VALUE_BYTES_MAX:
             raise ValueTooLong(details.st_size)
         data = stream.read(VALUE_BYTES_MAX + 1)

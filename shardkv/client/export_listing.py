@@ -1,6 +1,7 @@
 """The listings that an export needs.
 
-One marks the keys without a TTL (`protocol/export_pages.py`), and one finds their siblings.
+One marks the keys without a TTL (`protocol/export_pages.py`). The others find their siblings and
+their indexes.
 """
 
 from collections.abc import AsyncIterator
@@ -10,8 +11,17 @@ from labrpc.calls import BULK
 from shardkv.client.listing import ListOptions, Lists, scan_visible
 from shardkv.client.stores import ExportSource
 from shardkv.client.user_keys import ExportFetcher
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.errors import PermissionDenied, Unauthenticated
+from shardkv.limits import INDEX_PREFIX_BYTES_MAX, KEY_BYTES_MAX
 from shardkv.protocol.hinted_handoff import original_of
+from shardkv.protocol.indexes import (
+    CATALOG,
+    Index,
+    IndexState,
+    decode_catalog,
+    prefix_of,
+    rows_under,
+)
 from shardkv.protocol.lists import ListEntry
 
 
@@ -42,3 +52,50 @@ async def unlisted_siblings(
         key = original_of(row.key)
         if key is not None and key.startswith(prefix) and not row.key.startswith(prefix):
             yield row
+
+
+async def siblings_for_export(
+    store: ExportSource, prefix: bytes, **read_options: Any
+) -> AsyncIterator[ListEntry]:
+    """Like `unlisted_siblings`, but need no permission if no node takes hinted writes there."""
+    has_begun = False
+    try:
+        async for row in unlisted_siblings(store, prefix, True, **read_options):
+            has_begun = True
+            yield row
+    except PermissionDenied as refusal:
+        is_cut_short = has_begun or isinstance(refusal, Unauthenticated)
+        if is_cut_short or await store._internals.accepts_hinted_writes(prefix):
+            raise
+
+
+async def indexes_for_export(
+    store: ExportSource, prefix: bytes, **read_options: Any
+) -> list[Index]:
+    """Return the indexes that are in force for keys with this prefix.
+
+    That includes the indexes of shorter prefixes, as far as the user may read those.
+    """
+    longest = prefix[:INDEX_PREFIX_BYTES_MAX]
+    starts = [longest[:end] for end in range(len(longest)) if not longest[:end][-1:].isalnum()]
+    for start in starts:
+        try:
+            return await _indexes_under(store, start, prefix, read_options)
+        except Unauthenticated:
+            raise
+        except PermissionDenied:
+            continue
+    return await _indexes_under(store, longest, prefix, read_options)
+
+
+async def _indexes_under(
+    store: ExportSource, start: bytes, prefix: bytes, read_options: dict[str, Any]
+) -> list[Index]:
+    found: dict[object, Index] = {}
+    async for row in store._internals.list_for_export(rows_under(CATALOG, start), **read_options):
+        indexed = prefix_of(row.key)
+        if indexed is not None and (indexed.startswith(prefix) or prefix.startswith(indexed)):
+            for index in decode_catalog(indexed, row.value):
+                if index.state is not IndexState.BUILDING:
+                    found.setdefault((indexed, index.fields, index.is_unique), index)
+    return [*found.values()]

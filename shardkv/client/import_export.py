@@ -8,23 +8,21 @@ import errno
 import os
 import warnings
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, BinaryIO, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from labrpc.calls import BULK
 from raft import file_checks
-from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.priority import prioritized
-from shardkv.client.export_filter import ExportFilter
-from shardkv.client.export_listing import unlisted_siblings
+from shardkv.client.export_listing import indexes_for_export, siblings_for_export
 from shardkv.client.import_pacing import ImportPacer
+from shardkv.client.indexes.builds import PrefixIndexes
 from shardkv.client.interchange import native
 from shardkv.client.interchange.omissions import Omission, is_plain, warnings_for
 from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag, as_keyword
-from shardkv.client.interchange.redis_segments import parse_head
 from shardkv.client.interchange.rows import (
     ExportResult,
     ImportOptions,
@@ -32,20 +30,16 @@ from shardkv.client.interchange.rows import (
     MalformedFile,
     Record,
 )
-from shardkv.client.interchange.source import CheckedExport, Source, check_export, open_rereadable
+from shardkv.client.interchange.source import CheckedExport, Source, open_rereadable, validate
 from shardkv.client.interchange.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
 from shardkv.client.recipes.files import Files
+from shardkv.client.row_export import FileSource, RowExporter, with_ttls
 from shardkv.client.row_import import ImportStore, RowImporter
-from shardkv.client.stores import ExportSource
-from shardkv.client.txn.ttl_client import NO_TTL
-from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, Unauthenticated
-from shardkv.file_errors import IsAFile
+from shardkv.client.stores import ViewInternals
+from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.limits import MIB
-from shardkv.protocol.export_pages import KnownTtlRow
-from shardkv.protocol.files import is_head
 from shardkv.protocol.hinted_handoff import original_of
-from shardkv.protocol.lists import ListEntry
-from shardkv.util.output_files import is_stream, open_output
+from shardkv.util.output_files import Output, is_stream, open_output
 from shardkv.util.text import quoted, shown
 
 BATCH_ROWS: Final = 1_024
@@ -56,19 +50,9 @@ class BulkStore(ImportStore, Protocol):
     """The members of `Clerk` that an import needs."""
 
     @property
-    def files(self) -> Files: ...
-
-
-class FileSource(ExportSource, Protocol):
-    """An `ExportSource` that also has stored files."""
-
+    def _internals(self) -> ViewInternals: ...
     @property
     def files(self) -> Files: ...
-
-
-class RowToExport(NamedTuple):
-    listed: ListEntry
-    ttl: float | None
 
 
 class Importer:
@@ -149,36 +133,31 @@ class Importer:
 async def prepare_import(
     store: BulkStore, source: Source | CheckedExport, prefix: bytes, options: ImportOptions
 ) -> RowImporter:
-    """Return the writer for the rows of a validated file. With `if_absent`, write its siblings.
+    """Return the writer for the rows of a validated file, after writing what must precede them.
+
+    The indexes come first, so that no imported record is ever without its unique constraints. With
+    `if_absent`, the siblings follow.
 
     Raises:
-        MalformedFile: The file has a large Redis collection that cannot be restored, or it repeats
-            a key although existing keys must stay unchanged.
+        MalformedFile: The file has a large Redis collection that cannot be restored.
     """
     keeps_segments = isinstance(source, CheckedExport) and source.keeps_segments
-    if options.if_absent and isinstance(source, Source) and source.duplicates:
-        raise MalformedFile(
-            f"{source.duplicates} rows repeat the key of an earlier row, which is ambiguous with "
-            f"{options.spell('if_absent', True)}; remove them"
-        )
     writer = RowImporter(store, prefix, source.survey, keeps_segments, if_absent=options.if_absent)
     await writer.prepare(
         reads_store=isinstance(source, CheckedExport),
         skip_incomplete=options.skip_incomplete,
         spell=options.spell,
     )
+    if isinstance(source, Source):
+        writer.omitted += Counter({Omission.EMPTY_KEYS: source.empty_keys})
+    else:
+        for index in source.indexes:
+            await PrefixIndexes(store._internals, prefix + index.prefix).create_like(index)
     if options.if_absent:
         rows = source if isinstance(source, Source) else source.records
         siblings = (row for row in rows if original_of(native.add_prefix(prefix, row.key)))
         await Importer(store, writer).write(siblings)
     return writer
-
-
-def duplicates_warning(source: Source) -> str:
-    return (
-        f"{source.duplicates} of the {source.rows} rows are duplicates of an earlier key; the last "
-        "row for each key wins"
-    )
 
 
 def _next_batch(records: Iterator[Record]) -> list[Record]:
@@ -192,127 +171,69 @@ def _next_batch(records: Iterator[Record]) -> list[Record]:
     return batch
 
 
-async def with_ttls(
-    store: ExportSource, rows: AsyncIterator[ListEntry]
-) -> AsyncIterator[RowToExport]:
-    """Add the remaining TTL to listed rows, and drop the keys that have expired since.
-
-    A `KnownTtlRow` needs no request. The version of any other row is checked, because a key that
-    expired after it was listed also has no TTL and would otherwise be exported as permanent.
-    """
-    page: list[ListEntry] = []
-    size = 0
-    async for row in rows:
-        if not page and isinstance(row, KnownTtlRow):
-            yield tuple.__new__(RowToExport, (row, row.ttl))  # Half the cost of the constructor.
-            continue
-        page.append(row)
-        size += len(row.value or b"")
-        if len(page) == BATCH_ROWS or size >= BATCH_BYTES:
-            for current in await _current_rows(store, page):
-                yield current
-            page, size = [], 0
-    for current in await _current_rows(store, page):
-        yield current
-
-
-async def _current_rows(store: ExportSource, page: Sequence[ListEntry]) -> list[RowToExport]:
-    async def current(row: ListEntry, is_reread: bool = False) -> RowToExport | None:
-        key = row.key
-        ttl_result = await store._internals.get_ttl(key)
-        if ttl_result is NO_TTL or ttl_result.version == row.version:
-            return RowToExport(
-                row, None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
-            )
-        if not ttl_result.version:
-            return None
-        # Separate reads may never agree on a busy key. The atomic read is not the first choice,
-        # because it rejects files and nodes before 0.3.0 do not support it.
-        if is_reread:
-            with suppress(IsAFile):
-                value, version, ttl = await store.get_with_ttl(key)
-                return None if value is None else RowToExport(ListEntry(key, version, value), ttl)
-        value, version = await store._internals.read_row(key)
-        return (
-            None if value is None else await current(ListEntry(key, version, value), is_reread=True)
-        )
-
-    rereads = (current(row) for row in page if not isinstance(row, KnownTtlRow))
-    with prioritized(BULK):
-        checked = iter(await gather_all(rereads))
-    rows = [
-        RowToExport(row, row.ttl) if isinstance(row, KnownTtlRow) else next(checked) for row in page
-    ]
-    return [row for row in rows if row is not None]
-
-
 async def export_rows(
-    store: ExportSource,
+    store: FileSource,
     prefix: bytes,
-    place: str | Path,
+    out: Output,
     format: str,
     *,
-    keep_ttl: bool,
-    overwrite: bool = False,
+    keep_ttl: bool = True,
+    values_only: bool = False,
     advance: Callable[[int, int], None] = lambda rows, size: None,
     spell: OptionSyntax = as_flag,
     **read_options: Any,
-) -> tuple[ExportResult, Counter[Omission]]:
-    """Write the keys with a prefix to a stream, or to a file that appears only when it is complete.
+) -> ExportResult:
+    """Export a prefix, for every interface and format. Finish `out`, or discard it on an error.
 
     Args:
         advance: Called with the number of rows and bytes so far.
         spell: Spells the options that errors recommend.
         read_options: The read options of `Clerk.list`.
-
-    Returns:
-        The result, and the number of other rows that were left out, by reason.
     """
-    writer = WRITERS[check_format(format)](spell)
-    if not overwrite:
-        _check_absent(place)
-    selection = ExportFilter(store, keep_ttl=keep_ttl)
-    count = size = skipped_files = 0
-    with ExitStack() as stack:
-        out = open_output(place)
-        stack.callback(out.discard)
-        buffer = bytearray(writer.begin())
-        async for row, ttl in with_ttls(
-            store, store._internals.list_for_export(prefix, **read_options)
-        ):
-            assert row.value is not None, "exported rows must include values"
-            if ttl is not None or not is_plain(row.key, row.value):
-                if is_head(row.value):
-                    skipped_files += 1
-                    continue
-                if not await selection.admits(row, ttl):
-                    continue
-                if parse_head(row.value) is not None:
-                    selection.omit(Omission.COLLECTIONS)
-                    continue
-            buffer += writer.row(row.key, row.value, ttl)
-            count += 1
-            if len(buffer) >= MIB:
-                await asyncio.to_thread(out.write, buffer)
-                size, buffer = size + len(buffer), bytearray()
-                advance(count, size)
-        try:
-            async for _ in unlisted_siblings(store, prefix, False, **read_options):
-                selection.omit(Omission.SIBLINGS)
-        except Unauthenticated:
-            raise
-        except PermissionDenied:
-            pass  # The export needs no permission beyond its prefix.
-        buffer += writer.end()
+    exporter = RowExporter(store, spell, keep_ttl=keep_ttl, values_only=values_only)
+    count = size = 0
+    buffer = bytearray()
+
+    async def flush() -> None:
+        nonlocal size, buffer
         await asyncio.to_thread(out.write, buffer)
+        size, buffer = size + len(buffer), bytearray()
+        advance(count, size)
+
+    with ExitStack() as stack:
+        stack.callback(out.discard)
+        writer = WRITERS[format](spell)
+        indexes = [] if values_only else await indexes_for_export(store, prefix, **read_options)
+        buffer += writer.begin(prefix, indexes)
+        keys = store._internals.list_for_export(prefix, **read_options)
+        for listing in (keys, siblings_for_export(store, prefix, **read_options)):
+            async for row, ttl in with_ttls(store, listing):
+                assert row.value is not None, "exported rows must include values"
+                if ttl is None and is_plain(row.key, row.value) and len(buffer) < MIB:
+                    buffer += writer.row(row.key, row.value, None, row.version)
+                    count += 1
+                    continue
+                async for each in exporter.complete(row, ttl):
+                    if isinstance(each, native.FilePart):
+                        buffer += writer.file_part(each)
+                        count += not each.at
+                    else:
+                        key, version, value = each.listed
+                        buffer += writer.row(key, value or b"", each.ttl, version)
+                        count += 1
+                    if len(buffer) >= MIB:
+                        await flush()
+        buffer += writer.end(count)
+        await flush()
         await asyncio.to_thread(out.finish)
-    result = ExportResult(count, size + len(buffer), selection.skipped_ttl, skipped_files)
-    return result, selection.omitted()
+    return ExportResult(count, size, exporter.skipped_ttl, exporter.skipped_files)
 
 
-def _check_absent(place: str | Path) -> None:
-    if not is_stream(place) and file_checks.lexists(place):
+def open_export(place: str | Path, *, overwrite: bool = False) -> Output:
+    """Open a stream, or a private file that appears only when it is complete."""
+    if not overwrite and not is_stream(place) and file_checks.lexists(place):
         raise FileExistsError(errno.EEXIST, "already exists; choose another name", str(place))
+    return open_output(place, mode=0o600)
 
 
 def _check_text(name: str, value: object) -> None:
@@ -321,13 +242,14 @@ def _check_text(name: str, value: object) -> None:
 
 
 async def export_file(
-    store: ExportSource,
+    store: FileSource,
     path: str | os.PathLike[str],
     prefix: bytes,
     format: str | None,
     *,
     keep_ttl: bool,
     overwrite: bool,
+    values_only: bool = False,
 ) -> ExportResult:
     """Implement `Clerk.export_file`."""
     _check_text("format", format)
@@ -335,14 +257,13 @@ async def export_file(
     format = format or FORMAT_OF_SUFFIX.get(place.suffix.lower())
     if format is None:
         raise InvalidArgument(
-            f"cannot tell the format from the name {quoted(place.name)}; use the extension .csv, "
-            ".jsonl or .json, or pass format="
+            f"cannot tell the format from the name {quoted(place.name)}; use the extension "
+            ".shardkv, .csv, .jsonl or .json, or pass format="
         )
-    result, omitted = await export_rows(
-        store, prefix, place, format, keep_ttl=keep_ttl, overwrite=overwrite, spell=as_keyword
+    kind, out = check_format(format), open_export(place, overwrite=overwrite)
+    return await export_rows(
+        store, prefix, out, kind, keep_ttl=keep_ttl, values_only=values_only, spell=as_keyword
     )
-    _warn(os.fspath(path), warnings_for(omitted))
-    return result
 
 
 async def import_file(
@@ -351,22 +272,18 @@ async def import_file(
     """Implement `Clerk.import_file`."""
     for option in ("format", "encoding", "separator", "key_field", "value_field", "ttl_field"):
         _check_text(option, getattr(options, option))
+    if (lines := options.skip_lines) is not None and (type(lines) is not int or lines < 0):
+        raise InvalidArgument(f"skip_lines must be a number of lines, not {lines!r:.40}")
     name = os.fspath(path)
     options = replace(options, spell=as_keyword)
-    assumptions: list[str] = []
     with ExitStack() as stack:
         file = await asyncio.to_thread(stack.enter_context, open_rereadable(name))
         try:
-            source = await asyncio.to_thread(
-                _validate, file, name, prefix, options, assumptions.append
-            )
+            source = await asyncio.to_thread(validate, file, name, prefix, options)
             writer = await prepare_import(store, source, prefix, options)
         except MalformedFile as error:
             error.args = (f"{shown(name)}: {error}; nothing was written",)
             raise
-        if isinstance(source, Source) and source.duplicates:
-            assumptions.append(duplicates_warning(source))
-        _warn(name, assumptions)
         importer = Importer(store, writer)
         try:
             rows = source if isinstance(source, Source) else native.read_export(file)
@@ -374,18 +291,6 @@ async def import_file(
         except (ShardKVError, OSError) as error:
             error.add_note(f"import incomplete: {importer.progress()}")
             raise
-    _warn(name, warnings_for(writer.omitted))
+    for message in warnings_for(writer.omitted):
+        warnings.warn(f"{shown(name)}: {message}", stacklevel=3)
     return ImportResult(importer.rows - writer.skipped_rows, importer.size)
-
-
-def _validate(
-    file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Callable[[str], None]
-) -> Source | CheckedExport:
-    if native.starts_with_header(file, options):
-        return check_export(file, prefix)
-    return Source(file, name, prefix, options, warn)
-
-
-def _warn(name: str, messages: Iterable[str]) -> None:
-    for message in messages:
-        warnings.warn(f"{shown(name)}: {message}", stacklevel=4)

@@ -153,6 +153,7 @@ class ClientInternals:
         self.verified_indexes: set[object] = set()
         """The indexes that a query has compared with its model (`indexes/agreement.py`)."""
         self.provisional_versions: Iterator[int] = count(PROVISIONAL_MIN)
+        self._nodes = nodes
         self.hints = HintedClient(engine, nodes, rng)
         self.caches: frozenset[OpenCache] = frozenset()
         """The open caches. The set is replaced instead of changed, so any thread may iterate it."""
@@ -342,6 +343,17 @@ class ClientInternals:
 
         options = self.lists.options(select(prefix), ReadArguments(True, consistency, max_age))
         return list_for_export(self.lists, options)
+
+    async def accepts_hinted_writes(self, prefix: bytes) -> bool:
+        """Return whether a known node accepts hinted writes for some keys with this prefix."""
+        from shardkv.diagnosis.survey import call_all
+        from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
+
+        nodes = self._nodes() if self._nodes else ()
+        replies = await call_all(self.engine.network.transport, nodes, HINT_STATUS, HintQueueStatus)
+        queues = [reply for reply in replies.values() if isinstance(reply, HintQueueStatus)]
+        covered = [each.encode() for queue in queues for each in queue.prefixes]
+        return any(each.startswith(prefix) or prefix.startswith(each) for each in covered)
 
     async def list_stored(
         self, prefix: bytes = b"", *, limit: int | None = None, values: bool = False

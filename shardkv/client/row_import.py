@@ -28,9 +28,8 @@ from typing import Final, Protocol
 from shardkv.client.bulk import PutRow
 from shardkv.client.deferred_puts import DeferredPuts
 from shardkv.client.engine.group_calls import gather_all
-from shardkv.client.export_filter import collection_home
 from shardkv.client.interchange.native import FilePart, add_prefix
-from shardkv.client.interchange.omissions import Omission, is_plain, omission_of
+from shardkv.client.interchange.omissions import Omission, is_internal, is_plain
 from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag
 from shardkv.client.interchange.redis_segments import (
     CollectionSurvey,
@@ -41,6 +40,7 @@ from shardkv.client.interchange.redis_segments import (
 )
 from shardkv.client.interchange.rows import IncompleteCollection, Record
 from shardkv.client.recipes.files import Files
+from shardkv.client.row_export import collection_home
 from shardkv.client.stores import KeyStore
 from shardkv.errors import CheckFailed, ShardKVError, Unavailable, UniqueViolation, VersionMismatch
 from shardkv.file_errors import FileExists
@@ -57,6 +57,7 @@ SINGLE_PUTS_MAX: Final = 128
 
 class ImportStore(KeyStore, Protocol):
     async def _put_each(self, rows: Iterable[PutRow]) -> Sequence[KeyVersion | ShardKVError]: ...
+    async def expire(self, key: bytes, ttl: float) -> bool: ...
 
 
 class RowImporter:
@@ -71,7 +72,7 @@ class RowImporter:
 
     Attributes:
         omitted: The number of rows that were not written, by reason.
-        skipped_rows: Their total, plus the segments of collections whose keys exist.
+        skipped_rows: Their total, plus the internal rows that were not written.
         deferred: The rows that a unique index has rejected so far. The caller writes them last.
     """
 
@@ -183,15 +184,14 @@ class RowImporter:
         collections = self._collections.get(key if segment is None else segment[0])
         if collections is not None:
             if not collections:
-                self.skipped_rows += 1
-                return False
+                return self._omit(None)
             if segment is not None:  # Each collection creates a home of its own.
                 for collection in collections.values():
                     if not await collection.add_segment(segment[1], value):
                         self._omit(Omission.EXISTING)
         elif segment is not None or self._survey.is_home(key):
             if not self._keeps_segments:
-                return self._omit(Omission.SEGMENTS)
+                return self._omit(None)
             with suppress(VersionMismatch):  # An existing row may belong to a live collection.
                 await self._store.put(key, value, if_version=0)
         elif (head := parse_head(value)) is not None:
@@ -206,12 +206,12 @@ class RowImporter:
         return True
 
     async def _put_value(self, key: bytes, value: bytes, ttl: float | None) -> bool:
-        if (why := omission_of(key, value, ttl)) is not None:
-            return self._omit(why)
+        if is_internal(key, value, ttl):
+            return self._omit(None)
         if home_of_key(key) is not None:  # Without its segments, a home looks like any other row.
             stored, _ = await self._store._internals.read_row(key)
             if stored is not None and await collection_home(self._store, key, stored):
-                return self._omit(Omission.SEGMENTS)
+                return self._omit(None)
         if not self._if_absent:
             await self._store.put(key, value, ttl=ttl)
             return True
@@ -259,11 +259,15 @@ class RowImporter:
             while await advance():
                 pass
             return self._omit(Omission.EXISTING)
+        if part.ttl is not None:
+            await self._store.expire(self._prefix + part.key, part.ttl)
         return True
 
-    def _omit(self, why: Omission) -> bool:
+    def _omit(self, why: Omission | None) -> bool:
+        """Count a row that is left out. An internal row has no reason that concerns the user."""
         self.skipped_rows += 1
-        self.omitted[why] += 1
+        if why is not None:
+            self.omitted[why] += 1
         return False
 
 

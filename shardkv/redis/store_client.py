@@ -8,11 +8,9 @@ from typing import Protocol
 from shardkv.client.clerk import for_each_key as for_each_key
 from shardkv.client.engine.arguments import to_bytes as to_bytes
 from shardkv.client.engine.operations import Operations
-from shardkv.client.import_export import RowToExport as RowToExport
 from shardkv.client.internals import internals_of as internals_of
 from shardkv.client.listing import ListPage
 from shardkv.client.stores import ExportInternals as ExportInternals
-from shardkv.client.stores import ExportSource as ExportSource
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy as RetryPolicy
 from shardkv.client.txn.optimistic import reject_file_head as reject_file_head

@@ -74,8 +74,8 @@ class Output(ABC):
             self.discard()
 
 
-def open_output(path: str | os.PathLike[str]) -> Output:
-    """Open a path for writing.
+def open_output(path: str | os.PathLike[str], *, mode: int = 0o666) -> Output:
+    """Open a path for writing. A new file gets `mode`, as limited by the umask.
 
     Raises:
         OSError: The path cannot be written, for example because it is a directory or belongs to
@@ -85,7 +85,7 @@ def open_output(path: str | os.PathLike[str]) -> Output:
         return _Stream(os.dup(number))
     target = _resolve_links(Path(path))
     if _is_replaceable(target):
-        return _Replacement(target)
+        return _Replacement(target, mode)
     return _Stream(target)
 
 
@@ -211,7 +211,7 @@ class _Replacement(Output):
     end instead, after enough space has been allocated.
     """
 
-    def __init__(self, target: Path) -> None:
+    def __init__(self, target: Path, mode: int) -> None:
         self._target = target
         self._sync = PeriodicSync()
         self._old: os.stat_result | None = None
@@ -221,7 +221,7 @@ class _Replacement(Output):
                 raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(target))
         self._temp_path: Path | None = target.with_name(PARTIAL + secrets.token_hex(6))
         # The file stays private until it has the old file's owner and group, which may be never.
-        mode = 0o666 if self._old is None else self._old.st_mode & 0o600
+        mode = mode if self._old is None else self._old.st_mode & 0o600
         try:
             self._file: IO[bytes] = open(  # noqa: SIM115  (`discard` closes it)
                 self._temp_path, "x+b", opener=lambda path, flags: os.open(path, flags, mode)

@@ -46,7 +46,7 @@ def test_directory_with_unusual_file_names_round_trips(cluster: Cluster, tmp_pat
     os.mkfifo(source / "pipe")
 
     put = cluster.cli("files", "put", str(source), "odd/")
-    assert put.status == 0, put.err
+    assert put.status == 1, put.err
     assert put.out.startswith(b"16 files, ")
     assert "not a regular file" in put.err
     assert cluster.cli("files", "get", "odd/", str(back)).status == 0

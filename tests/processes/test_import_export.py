@@ -11,9 +11,9 @@ from tests.support.processes import Cluster
 from tests.support.redis_keys import Keys
 
 
-@pytest.mark.parametrize("options", [("--format", "csv"), ("--format", "jsonl"), ("--keep-ttl",)])
+@pytest.mark.parametrize("options", [("--format", "csv"), ("--format", "jsonl"), ()])
 def test_keys_and_ttls_survive_an_export(cluster: Cluster, options: tuple[str, ...]) -> None:
-    prefix = f"exported-{options[-1]}/".encode()
+    prefix = f"exported-{'-'.join(options)}/".encode()
     values = {prefix + b"formula": b"=1+1", prefix + b"\xff": b"\0\xfe", prefix + b"'": b'"a\r\n'}
     with shardkv.connect(cluster.endpoints) as kv:
         kv.put_many(values)
@@ -27,19 +27,28 @@ def test_keys_and_ttls_survive_an_export(cluster: Cluster, options: tuple[str, .
         assert {row.key.removeprefix(b"again/"): row.value for row in rows} == values
         assert 0 < (kv.remaining(b"again/" + prefix + b"formula") or 0) <= 3600
         assert kv.remaining(b"again/" + prefix + b"'") is None
-    assert "skipped 1 keys that have a TTL" in cluster.cli("export", prefix, "-").err
+    permanent = cluster.cli("export", prefix, "-", "--no-keep-ttl", *options)
+    assert "skipped 1 keys that have a TTL" in permanent.err
 
 
 def test_the_summary_counts_keys_and_the_other_rows(cluster: Cluster) -> None:
-    rows = b'key\tvalue\na\t"1\na\t2"\n\t3\nb\n'
-    words = ("import", "-", "--prefix", "counted/", "--no-quotes", "--skip-empty-keys")
+    rows = b'key\tvalue\na\t"1\na\t2"\n\t3\nb\t\n'
+    words = (
+        "import",
+        "-",
+        "--prefix",
+        "counted/",
+        "--no-quotes",
+        "--skip-empty-keys",
+        "--keep-last",
+    )
 
     done = cluster.cli(*words, stdin=rows)
     summary = json.loads(cluster.cli(*words, "--json", stdin=rows).out)
 
-    assert done.out.startswith(b"2 keys, ")
-    assert "1 of the 3 rows are duplicates" in done.err
-    assert (summary["files"], summary["duplicates"], summary["empty_keys"]) == (2, 1, 1)
+    assert done.out.startswith(b"3 keys, ")
+    assert "skipped 1 rows with an empty key" in done.err
+    assert (summary["files"], summary["empty_keys_left_out"]) == (3, 1)
     assert cluster.cli("get", "counted/a").out == b'2"'
 
 
@@ -51,11 +60,11 @@ def test_a_large_collection_is_never_transferred_without_its_segments(cluster: C
         kv.put_many(source.stored)
         version = kv.get_row("bare/q").version
 
-        exported = cluster.cli("export", "bare/", "-", "--format", "jsonl")
+        exported = cluster.cli("export", "bare/", "-", "--format", "jsonl", "--values-only")
         refused = cluster.cli("import", "-", stdin=bare)
         skipped = cluster.cli("import", "-", "--skip-incomplete", stdin=bare)
 
-        assert exported.out == b"" and "skipped 1 large Redis collections" in exported.err
+        assert exported.out == b"" and "skipped 1 files and large Redis" in exported.err
         assert refused.status == 1 and "nothing was written" in refused.err
         assert skipped.out.startswith(b"0 keys, ") and "skipped 1 large" in skipped.err
         assert kv.get_row("bare/q").version == version
@@ -70,13 +79,15 @@ def test_spreadsheet_is_validated_before_any_row_is_imported(
     words = ("import", str(sheet), "--key-field", "Nr", "--value-field", "Ort", "--prefix", "ort/")
 
     sheet.write_bytes(f"{text}2;Weiß;Bonn;Nord\r\n".encode("cp1252"))
+    assert "--encoding" in cluster.cli(*words).err
+    words += ("--encoding", "windows-1252")
     refused = cluster.cli(*words)
     assert refused.status == 1
     assert "line 3" in refused.err and "nothing was written" in refused.err
     assert cluster.cli("list", "ort/").out == b""
 
     sheet.write_bytes(text.encode("cp1252"))
-    assert "Windows-1252" in cluster.cli(*words).err
+    assert cluster.cli(*words).status == 0
     assert cluster.cli("get", "ort/1").out == "Köln".encode()
 
     fenced = cluster.cli(*words, SHARDKV_LOCK="7:{gone}/lock/0")

@@ -9,6 +9,7 @@ from random import Random
 import fsspec
 import pytest
 
+import shardkv
 from shardkv import aio
 from shardkv.client import watches
 from shardkv.errors import PermissionDenied
@@ -24,7 +25,8 @@ KEYS = [f"web/{number}" for number in range(16)]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with running(tmp_path_factory.mktemp("prefixes"), groups=2) as cluster:
+    settings = {"SHARDKV_HINTED_HANDOFF_PREFIXES": "cart/"}
+    with running(tmp_path_factory.mktemp("prefixes"), groups=2, settings=settings) as cluster:
         protect(cluster)
         yield cluster
 
@@ -141,3 +143,19 @@ def test_fsspec_is_confined_to_the_users_prefix(cluster: Cluster, tmp_path: Path
                 fs.exists(other)
     finally:
         fs.close()
+
+
+def test_an_export_has_the_indexes_and_siblings_of_its_prefix_or_fails(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    token = add_user(cluster, "mover", "--write", "shop/", "--write", "cart/")
+    with shardkv.connect(cluster.endpoints, token=token) as kv:
+        kv.view("shop/user/").create_index("email", unique=True)
+        kv.export_file(tmp_path / "some.shardkv", "shop/user/a")
+        kv.import_file(tmp_path / "some.shardkv", "shop/copy/")
+        assert kv.view("shop/copy/shop/user/").indexes() == [(("email",), True, "ready")]
+
+        with pytest.raises(shardkv.PermissionDenied, match=r"\{cart/"):
+            kv.export_file(tmp_path / "carts.shardkv", "cart/")
+    ended = cluster.cli("export", "cart/", "-", SHARDKV_TOKEN_FILE=str(token))
+    assert ended.status == 1 and "{cart/" in ended.err

@@ -41,9 +41,9 @@ def test_a_prefix_delete_is_undone_on_a_live_cluster(cluster: Cluster, tmp_path:
         kv.delete_prefix("undo")
         kv.put("undo/rewritten", "new")
 
-        first = bring_back(cluster, tmp_path / "backup", "undo/")
+        first = bring_back(cluster, tmp_path / "backup", "undo/", "--no-keep-ttl")
         assert kv.get("undo/session") is None
-        second = bring_back(cluster, tmp_path / "backup", "undo/", "--keep-ttl")
+        second = bring_back(cluster, tmp_path / "backup", "undo/")
 
         assert (first["existing_left_out"], second["existing_left_out"]) == (1, 4)
         assert second["files"] == 1

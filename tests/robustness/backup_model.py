@@ -68,7 +68,7 @@ def restore_prefix(store: Store, number: int, prefix: str, keep_ttl: bool) -> No
     saved = store.points[number]
     for key, entry in saved.entries:
         left = entry.deadline
-        is_exported = left is None or (keep_ttl and left.latest > 0 and entry.kind != "file")
+        is_exported = left is None or (keep_ttl and left.latest > 0)
         if is_exported and key.startswith(prefix) and key not in store.entries:
             store.put(key, entry.kind, entry.value, _restarted(store, entry))
     store.siblings |= {each for each in saved.siblings if each[0].startswith(prefix)}

@@ -46,7 +46,7 @@ def remember_deadlines(patch: pytest.MonkeyPatch) -> None:
 
 
 def export_bare_heads(patch: pytest.MonkeyPatch) -> None:
-    Edit("shardkv.client.import_export", "parse_head(row.value) is not None", "False")(patch)
+    Edit("shardkv.client.row_export", "elif head is None:", "elif True:")(patch)
     Edit("shardkv.client.row_import", "(head := parse_head(value)) is not None", "False")(patch)
     Edit("shardkv.client.row_import", "in self._survey.heads.items():", "in ():")(patch)
 
@@ -161,15 +161,23 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     # Exports and overwrites
     "an export drops a collection whose segments are replaced": (
-        Edit("shardkv.redis.segment_export", "if version == row.version:", "if True:"),
+        Edit(
+            "shardkv.client.row_export",
+            "(current := await _read_again(store, key)) is None",
+            "head or (current := await _read_again(store, key)) is None",
+        ),
         (*LARGE, "exports"),
     ),
     "an export gives a replaced collection the TTL of the listed one": (
-        Edit("shardkv.redis.segment_export", "data, version, ttl = ", "data, version, _ = "),
+        Edit("shardkv.client.row_export", "row, ttl = current", "row, _ = current"),
         (*LARGE, "exports", "ttl", "files"),
     ),
     "an export drops a key that stops or starts being a file": (
-        Edit("shardkv.cli.export_command", "await add_replacement(row.key)", "pass"),
+        Edit(
+            "shardkv.client.row_export",
+            "(current := await _read_again(store, key)) is None",
+            "not head or (current := await _read_again(store, key)) is None",
+        ),
         ("exports", "files", "stalls"),
     ),
     # Moves and writes
@@ -260,7 +268,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "an export gives the listed value the TTL of a later one": (
         Edit(
-            "shardkv.client.import_export",
+            "shardkv.client.row_export",
             "ttl_result.version == row.version",
             "ttl_result.version",
         ),

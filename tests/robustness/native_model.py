@@ -267,27 +267,21 @@ def export(store: Store, prefix: str, format: str, keep_ttl: bool) -> list[str]:
         if e.deadline is None
         or (keep_ttl and (e.deadline.earliest > store.ended or key in written))
     }
-    if format == "native":
-        entries = {key: e for key, e in entries.items() if e.kind != "file" or not e.deadline}
-    elif format == "json" and store.observed == Error("bad-request"):
-        if not all(map(str.isascii, [*store.keys(prefix), *dict(store.siblings)])):
+    values = [store.entries[key] for key in store.keys(prefix)]
+    values = [e for e in values if keep_ttl or not e.deadline]
+    if format != "native" and store.observed == Error("bad-request"):
+        is_text = all(map(str.isascii, [*store.keys(prefix), *dict(store.siblings)]))
+        is_text = is_text and all(_is_text(e) and not e.deadline for e in values)
+        if any(e.kind == "file" for e in values) or (format == "json" and not is_text):
             raise store.observed
-        values = [store.entries[key] for key in store.keys(prefix)]
-        if any(keep_ttl if e.deadline else not _is_text(e) for e in values if e.kind != "file"):
-            raise store.observed
-    else:  # Large collections are skipped, and the model does not know which ones are large.
-        entries = {
-            key: entry
-            for key, entry in entries.items()
-            if entry.kind == "string" or (entry.kind != "file" and key in written)
-        }
-    has_siblings = format == "native" or not prefix
+    if format != "native" and any(e.kind == "file" for e in entries.values()):
+        raise Error("bad-request")
     store.exported = Export(
         tuple(
             (key, Entry(e.kind, e.value, e.deadline and store.remaining(e.deadline)))
             for key, e in entries.items()
         ),
-        frozenset(each for each in store.siblings if has_siblings and each[0].startswith(prefix)),
+        frozenset(each for each in store.siblings if each[0].startswith(prefix)),
     )
     return list(entries)
 

@@ -124,7 +124,7 @@ class RealDeployment:
         return done.out
 
     async def _export_native(self, _: Any, prefix: str, directory: Path, keep_ttl: bool) -> None:
-        await self._cli("export", prefix, str(directory), *["--keep-ttl"] * keep_ttl)
+        await self._cli("export", prefix, str(directory), *["--no-keep-ttl"] * (not keep_ttl))
 
     async def import_(self, prefix: str) -> None:
         await self._cli("import", str(self.clients.last_export), "--prefix", prefix)

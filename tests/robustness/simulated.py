@@ -23,10 +23,8 @@ from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.access.table import UserIndex, UserTable
 from shardkv.access.tokens import Credential
-from shardkv.cli.export_command import ExportWriter, write_rows
-from shardkv.client import import_export, range_delete
+from shardkv.client import import_export, range_delete, row_export
 from shardkv.client.clerk import Clerk
-from shardkv.client.export_listing import unlisted_siblings
 from shardkv.client.recipes import files
 from shardkv.errors import Unauthenticated
 from shardkv.group.migration import driver as migration_driver
@@ -52,6 +50,7 @@ from tests.robustness.model import Error
 from tests.robustness.steps import BACKUP_OPS, KEYS, Call, Plan, StallPoint
 from tests.support import redis_cluster
 from tests.support.blocking_process import BlockingProcess
+from tests.support.exports import export_directory
 from tests.support.http import SimFront, silent
 from tests.support.limited_users import AuthorizedCluster
 from tests.support.redis_keys import use_tiny_segments
@@ -87,7 +86,8 @@ def small_thresholds(plan: Plan) -> Iterator[pytest.MonkeyPatch]:
         patch.setattr(files, "INLINE_BYTES_MAX", 100)
         if rng.random() < 0.7:
             patch.setattr(migration_driver, "BATCH_ROWS", 2)
-            patch.setattr(import_export, "BATCH_ROWS", rng.choice([1, 3]))
+            patch.setattr(import_export, "BATCH_ROWS", rows := rng.choice([1, 3]))
+            patch.setattr(row_export, "PAGE_ROWS", rows)
             patch.setattr(range_delete, "FIRST_STEP_KEYS", 1)
             patch.setattr(range_delete, "STEP_KEYS", 2)
         if rng.random() < 0.5:  # A move takes several requests before it freezes the shard.
@@ -277,14 +277,7 @@ class SimulatedDeployment:
             raise Error(error.error_type or str(error)) from error
 
     async def _export_native(self, kv: Any, prefix: str, directory: Path, keep_ttl: bool) -> None:
-        async def rows() -> AsyncIterator[Any]:
-            async for row in kv._internals.list_for_export(encode(prefix)):
-                yield row
-            async for row in unlisted_siblings(kv, encode(prefix), True):
-                yield row
-
-        with ExportWriter(directory, encode(prefix), keep_ttl=keep_ttl) as writer:
-            await write_rows(kv, rows(), writer, keep_ttl=keep_ttl)
+        await export_directory(kv, encode(prefix), directory, keep_ttl=keep_ttl)
 
     async def hinted_put(self, key: str, value: str | None, rival: str | None) -> None:
         node, network = self.cluster.nodes["n1"], self.cluster.network

@@ -11,7 +11,7 @@ _PASSED_MAX: Final = {
     "write_file": {"request": 9, "write": 3, "commit": 0},
     "read_file": {"request": 3},
     "import_": {"request": 14, "write": 8, "commit": 0},
-    "export": {"request": 4},
+    "export": {"request": 6},
     "redis": {"request": 4, "commit": 0},
     "txn": {"request": 5, "commit": 1},
     "move_shard": {"request": 3},

@@ -76,7 +76,7 @@ _ROWS = (
     (
         "I15", "an import writes internal rows",
         KEYS + "an_import_writes_no_internal_row_that_a_file_has_by_itself",
-        "client.interchange.omissions", "return OMISSIONS[form]", "return None",
+        "client.interchange.omissions", "return form is not None and", "return False and",
     ),
     (
         "I16", "a cache keeps a row that its watch omits",

@@ -52,7 +52,7 @@ _ROWS = (
     (
         "Z06", "an export takes an expired token for a missing permission on the siblings",
         _cut("cli export-expiry"),
-        Edit("shardkv.cli.siblings", " or isinstance(refusal, Unauthenticated)", ""),
+        Edit("shardkv.client.export_listing", " or isinstance(refusal, Unauthenticated)", ""),
     ),
     (
         "Z07", "a listing succeeds with some of the siblings after its user lost permission",
@@ -60,9 +60,9 @@ _ROWS = (
         Edit("shardkv.cli.siblings", "has_begun = True", "pass"),
     ),
     (
-        "Z08", "a plain export stops counting the siblings that it omits when its token expires",
+        "Z08", "an export from Python omits the siblings when its token expires",
         _cut("aio export_file-expiry"),
-        Edit("shardkv.client.import_export", "except Unauthenticated:", "except ():"),
+        Edit("shardkv.client.export_listing", "if is_cut_short or ", "if "),
     ),
     (
         "Z09", "a failed read of a file moves the position",

@@ -8,7 +8,6 @@ import pytest
 from shardctrler.types import ShardId
 from shardkv.client.engine.range_step import StepPending
 from shardkv.client.import_export import import_file
-from shardkv.client.interchange.omissions import OMISSIONS
 from shardkv.client.interchange.rows import ImportOptions
 from shardkv.client.interchange.writers import WRITERS
 from shardkv.client.range_delete import RangeDeleteEngine
@@ -18,6 +17,7 @@ from shardkv.protocol import indexes
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import ReservedRange
+from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.internal_keys import FORMS, form_of
 from shardkv.protocol.lists import LIST
 from shardkv.protocol.ranges import LIST_RANGE, OTHERS_MAX
@@ -60,11 +60,10 @@ each_form = pytest.mark.parametrize("form", FORMS, ids=lambda form: form.name)
 
 
 @each_form
-def test_every_form_has_examples_and_a_way_to_report_its_rows(form):
+def test_every_form_has_examples(form):
     examples = [each for each in EXAMPLES if each.form is form]
 
     assert examples, "add an example of this form to tests/support/internal_rows.py"
-    assert (form in OMISSIONS) is any(each.is_internal for each in examples)
     assert form.level <= NEWEST_FORMAT
 
 
@@ -95,7 +94,7 @@ def test_the_features_store_no_row_that_the_table_lacks(monkeypatch):
 
             assert [row.key async for row in kv.list()] == [b"file", b"hash"]
             forms = {form_of(key) for key in await stored(kv)}
-            assert forms == {None, *OMISSIONS}
+            assert forms == {None, *(each.form for each in EXAMPLES if each.is_internal)}
 
     run_with_gateways(scenario, gateways=1)
 
@@ -571,26 +570,27 @@ PLACES = count()
 
 @each_form
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:.*skipped")
 @in_virtual_time
 async def test_an_export_and_import_gives_the_users_keys_and_whole_collections(form, tmp_path):
     async with filled() as source, filled(is_empty=True) as target:
         for keys in [each for each in selections_for(form) if each.prefix is not None]:
-            users = [key for key in USER_KEYS if keys.contains(key)]
+            users = [
+                key
+                for key in USER_KEYS
+                if keys.contains(original_of(key) or key) or keys.contains(key)
+            ]
             heads = [key for key in users if key in COLLECTIONS]
             for kind in (None, "jsonl") if keys.prefix else (None, "jsonl", "csv"):
                 path = await export(source.kv, keys.prefix, tmp_path / str(next(PLACES)), kind)
                 if path.stat().st_size:
                     await import_file(target.kv, path, b"", ImportOptions(format=kind))
 
-                expected = [key for key in users if kind is None or key not in heads]
-                assert [row.key async for row in target.kv.list()] == expected, (keys, kind)
-                internal = len(await stored(target.kv)) - len(expected)
-                assert internal == (0 if kind else 3 * len(heads)), (keys, kind)
+                assert [row.key async for row in target.kv.list()] == users, (keys, kind)
+                internal = len(await stored(target.kv)) - len(users)
+                assert internal == 3 * len(heads), (keys, kind)
                 await target.kv.delete_prefix("", all_keys=True)
 
 
-@pytest.mark.filterwarnings("ignore:.*skipped")
 @in_virtual_time
 async def test_an_import_writes_no_internal_row_that_a_file_has_by_itself(tmp_path):
     writer = WRITERS["jsonl"]()

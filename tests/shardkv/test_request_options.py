@@ -765,6 +765,8 @@ IMPORTS = [
     ({"key_field": "y", "value_field": "x"}, "x,key,value,y\n1,2,3,a\n", {"a": "1"}),
     ({"quotes": False}, 'key,value\na,"1"\n', {"a": '"1"'}),
     ({"skip_empty_keys": True}, "key,value\n,2\na,1\n", {"a": "1"}),
+    ({"keep_last": True}, "key,value\na,1\na,2\n", {"a": "2"}),
+    ({"skip_lines": 1}, "b,2\nkey,value\na,1\n", {"a": "1"}),
 ]
 
 
@@ -798,9 +800,18 @@ def export_honors_format_options(case: Case) -> None:
         case.send(path=path, overwrite=True)
         assert "key,value" in path.read_text()
     else:  # Without a format, the command writes a directory.
-        for keep_ttl in (True, None):
+        for keep_ttl in (False, None):
             case.send(path=(path := case.local_file("export")), keep_ttl=keep_ttl)
-            assert ('"value"' in (path / "keys.jsonl").read_text()) == bool(keep_ttl)
+            assert ('"value"' in (path / "keys.jsonl").read_text()) == (keep_ttl is None)
+
+
+@check("export_file", "values_only")
+def export_leaves_out_files_on_request(case: Case) -> None:
+    case.kv.put(case.key + "a", OLD)
+    with case.kv.files.open(case.key + "b", "wb") as file:
+        file.write(b"data")
+    case.send(path=(path := case.local_file("csv")), format="json", values_only=True)
+    assert json.loads(path.read_text()) == {case.key + "a": OLD}
 
 
 # Locks and leases

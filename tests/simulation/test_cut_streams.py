@@ -35,7 +35,7 @@ ERRORS = (ShardKVError, ShardCtrlerError, RpcError, Reported)
 ENDING_CUTS = (shutdown, revocation, expiry, permission_loss)
 """The cuts that a stream cannot survive, unless it is almost complete."""
 WITH_SIBLINGS = ("aio export_file", "cli list, with siblings", "cli export")
-"""A user who may not read the siblings gets the other keys, and from the CLI a warning.
+"""A user who may not read the siblings gets the other keys, if no node takes hinted writes there.
 
 Like `/events`, which needs no permission, these can succeed after the user has lost permission.
 """

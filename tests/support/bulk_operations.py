@@ -12,7 +12,7 @@ import pytest
 
 from labrpc.grpc import kv_pb2 as pb
 from labrpc.sim.chance import RngStreams
-from shardkv.cli.export_command import NAME, ExportWriter, write_rows
+from shardkv.cli.export_command import NAME
 from shardkv.client.import_export import export_file
 from shardkv.client.range_delete import selected_range
 from shardkv.client.scope import Fence, LockScope
@@ -20,6 +20,7 @@ from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.ranges import COUNT_USER_KEYS, LIST_LEVEL
 from simulator.cluster import SimCluster
+from tests.support.exports import export_directory
 from tests.support.http import SimFront
 from tests.support.internal_rows import (
     ID,
@@ -164,6 +165,5 @@ async def export(kv, prefix: bytes, place: Path, kind: str | None) -> Path:
     if kind is not None:
         await export_file(kv, place, prefix, kind, keep_ttl=True, overwrite=False)
         return place
-    with ExportWriter(place, prefix, keep_ttl=True) as writer:
-        await write_rows(kv, kv._internals.list_for_export(prefix), writer, keep_ttl=True)
+    await export_directory(kv, prefix, place)
     return place / NAME

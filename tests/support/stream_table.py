@@ -22,7 +22,6 @@ from shardkv import filesystem, sync
 from shardkv.cli import files as cli_files
 from shardkv.cli.main import _invoke
 from shardkv.client import blocking, blocking_lists, listing, range_delete, watches
-from shardkv.client.import_export import export_rows
 from shardkv.client.recipes import files
 from shardkv.cluster.backup import service as backup_service
 from shardkv.cluster.backup.create import BackupCreator
@@ -246,15 +245,15 @@ async def _(trial):
             return [(await file.read()).decode()]
 
 
-@stream("aio export_file", [*KEYS, f"{len(SIBLINGS)} siblings"])
+@stream("aio export_file", [*KEYS, *SIBLINGS])
 async def _(trial):
     path = trial.directory / "keys.jsonl"
     try:
-        _, omitted = await export_rows(trial.kv, b"key/", path, "jsonl", keep_ttl=True)
+        await trial.kv.export_file(path, b"key/")
     except Exception:
         expect_no_files(trial)
         raise
-    return [*exported_keys(path.read_text()), f"{omitted.total()} siblings"]
+    return exported_keys(path.read_text())
 
 
 @stream("aio watch", [*KEYS, CHANGED])

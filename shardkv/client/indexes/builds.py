@@ -43,6 +43,7 @@ from shardkv.client.indexes.catalogs import (
 )
 from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.client.views.records import IndexInfo
+from shardkv.client.views.schema import Schema
 from shardkv.errors import CheckFailed, InvalidArgument, NoIndex, NotIndexable
 from shardkv.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, IndexStep, Op
@@ -64,7 +65,6 @@ from shardkv.protocol.indexes import (
 
 if TYPE_CHECKING:
     from shardkv.client.views.fields import ViewField
-    from shardkv.client.views.schema import Schema
 
 FIRST_STEP_KEYS: Final = 16
 CONCURRENT_SHARDS: Final = 16
@@ -131,11 +131,22 @@ class PrefixIndexes:
             for index in copies.indexes
         ]
 
-    async def create(self, schema: "Schema[Any]", given: Sequence[object], unique: object) -> None:
+    async def create_like(self, index: Index) -> None:
+        """Create an index that another store has. A model's queries verify the records (A4)."""
+        schema = Schema[Any](b"", "json", None)  # No view may have some prefixes of older indexes.
+        await self.create(schema, index.fields, index.is_unique, index.definitions)
+
+    async def create(
+        self,
+        schema: "Schema[Any]",
+        given: Sequence[object],
+        unique: object,
+        definitions: tuple[Field, ...] = (),
+    ) -> None:
         refuse_in_transaction(self._client, "create_index")
         fields, is_unique = schema.index_fields(given), _check_flag(unique)
         names = tuple([field.name for field in fields])
-        wanted = tuple([field.definition for field in fields])
+        wanted = definitions or tuple([field.definition for field in fields])
         while True:
             copies = await self._read_copies()
             definitions = () if await self._has_older_nodes() else wanted

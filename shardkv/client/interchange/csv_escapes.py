@@ -53,6 +53,10 @@ def _escape(data: bytes) -> tuple[str, bool]:
     return text, False
 
 
+def may_be_escaped(cell: str) -> bool:
+    return cell.startswith((_BASE64, "'"))
+
+
 def unescape(cell: str) -> bytes:
     """Reverse an escape. A cell that was overwritten with plain text is taken literally.
 

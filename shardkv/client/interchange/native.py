@@ -1,16 +1,16 @@
 """The default format of `shardkv export`: JSON Lines with a trailing digest.
 
-    {"shardkv": "export", "format": 1, "prefix": "user/"}
+    {"shardkv": "export", "format": 3, "prefix": "user/", "indexes": [["...", "..."]]}
     {"key": "user/1", "value": "...", "version": 3}
     ...
     {"file": "video/a.mp4", "size": 3000000, "at": 0, "data_base64": "..."}
     {"end": true, "rows": 3, "digest": "..."}
 
-A stored file (`shardkv files`) takes one line per part, in order, and counts as one row. Older
-versions reject an export that contains files before they write anything.
+A stored file (`shardkv files`) takes one line per part, in order, and counts as one row.
 
-In format 2, a row may have `ttl_ms`, the key's remaining TTL. Older versions would ignore that
-field and make the key permanent, so the format number makes them reject the file.
+From format 2 on, a row may have `ttl_ms`, the key's remaining TTL. From format 3 on, so may the
+parts of a file, and the header may list each indexed prefix with its catalog, both in base64
+(`shardkv/protocol/indexes.py`). A reader rejects a newer format, whose additions it would lose.
 
 Keys and values that are not valid UTF-8 are base64-encoded as `key_base64` and `value_base64`. The
 last line has the row count and the BLAKE2b digest of all preceding lines, so `import` can reject a
@@ -26,7 +26,6 @@ import io
 import json
 from collections.abc import Generator, Iterator
 from contextlib import closing
-from dataclasses import replace
 from hashlib import blake2b
 from json import JSONDecodeError
 from json.encoder import encode_basestring_ascii as quote
@@ -36,15 +35,17 @@ from shardkv.client.interchange.rows import RECORD_CHARACTERS_MAX, ImportOptions
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, TTL_SECONDS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
-from shardkv.util import text_files
+from shardkv.protocol.indexes import Index, decode_catalog
+from shardkv.util.text_files import BOM
 
-FORMAT: Final = 1
-FORMAT_WITH_TTLS: Final = 2
+FORMAT: Final = 3
 KIND: Final = "export"
+NAME: Final = "shardkv"
+"""The name of this format in the `format` option."""
 _ORDER: Final = (
-    "shardkv", "format", "prefix", "prefix_base64",
-    "key", "key_base64", "value", "value_base64", "version", "ttl_ms",
-    "file", "file_base64", "size", "at", "data_base64", "end", "rows", "digest",
+    "shardkv", "format", "prefix", "prefix_base64", "indexes",
+    "key", "key_base64", "value", "value_base64", "version",
+    "file", "file_base64", "size", "at", "data_base64", "ttl_ms", "end", "rows", "digest",
 )  # fmt: skip
 _PLAIN_ROW: Final = ("key", "value", "version")
 
@@ -69,6 +70,7 @@ class FilePart(NamedTuple):
     """Size of the whole file in bytes."""
     data: bytes
     at: int
+    ttl: float | None = None
 
 
 ExportRows: TypeAlias = Iterator[ExportRow | ExpiringRow | FilePart]
@@ -94,10 +96,9 @@ def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> 
             return False
     except BadExport:
         return False
-    layout = replace(
-        options or ImportOptions(), skip_empty_keys=False, skip_incomplete=False, if_absent=False
-    )
-    if layout not in (ImportOptions(), ImportOptions(format="jsonl")):
+    options = options or ImportOptions()
+    is_other = options.describes_table or options.selects_fields or options.encoding
+    if is_other or options.format not in (None, "jsonl", NAME):
         raise InvalidArgument(
             "the file is a checksummed export, which has a fixed layout; remove the options that "
             "describe its format, encoding or fields"
@@ -105,10 +106,16 @@ def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> 
     return True
 
 
-def exported_prefix(file: BinaryIO) -> bytes:
-    """Return the prefix of the keys that an export was made of."""
+def read_header(file: BinaryIO) -> tuple[bytes, list[Index]]:
+    """Return the prefix of the keys that an export was made of, and their indexes."""
     with closing(_read_lines(file)) as lines:
-        return _field_bytes(_parse_header(next(lines, None)), "prefix", 1)
+        fields = _parse_header(next(lines, None))
+    try:
+        catalogs = [map(base64.b64decode, each) for each in fields.get("indexes", ())]
+        indexes = [index for prefix, row in catalogs for index in decode_catalog(prefix, row)]
+    except (TypeError, ValueError) as error:
+        raise BadExport(f"line 1 has an invalid index: {error}") from None
+    return _field_bytes(fields, "prefix", 1), indexes
 
 
 def canonical_line(fields: dict[str, Any]) -> bytes:
@@ -169,13 +176,13 @@ def read_export(file: BinaryIO) -> ExportRows:
 def _read_lines(file: BinaryIO) -> Generator[tuple[int, str], None, None]:
     """Yield each line that is not empty, with its number. Any Unicode encoding is accepted."""
     file.seek(0)
-    encoding = text_files.encoding_of(file.read(text_files.HEAD_BYTES))
+    encoding = json.detect_encoding(file.read(4))
     file.seek(0)
-    errors = "surrogateescape" if encoding == "utf-8" else "replace"
+    errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
     text = io.TextIOWrapper(file, encoding, errors)
     try:
         for number, line in enumerate(iter(lambda: text.readline(RECORD_CHARACTERS_MAX), ""), 1):
-            if content := line.lstrip(text_files.BOM).strip():
+            if content := line.lstrip(BOM).strip():
                 yield number, content
     finally:
         if not file.closed:
@@ -190,7 +197,7 @@ def _parse_header(first: tuple[int, str] | None) -> dict[str, Any]:
     fields = _parse_line(line, number)
     if fields.get("shardkv") != KIND:
         raise BadExport('it lacks the header line {"shardkv":"export",...}')
-    if fields.get("format") not in (FORMAT, FORMAT_WITH_TTLS):
+    if fields.get("format") not in range(1, FORMAT + 1):
         raise BadExport(f"unsupported export format {fields.get('format')!r:.20}; upgrade shardkv")
     return fields
 
@@ -200,7 +207,7 @@ def _parse_line(line: str, number: int) -> dict[str, Any]:
         line.encode()
         fields = json.loads(line)
     except UnicodeEncodeError:
-        raise BadExport(f"line {number} {text_files.BadEncoding('utf-8', number)}") from None
+        raise BadExport(f"line {number} is not UTF-8; save the file as UTF-8") from None
     except (ValueError, RecursionError) as error:
         why = f" ({error.msg}, column {error.colno})" if isinstance(error, JSONDecodeError) else ""
         raise BadExport(f"line {number} is truncated or is not valid JSON{why}") from None
@@ -218,12 +225,17 @@ def _parse_row(fields: dict[str, Any], number: int) -> ExportRow | ExpiringRow:
         )
     if len(value) > VALUE_BYTES_MAX:
         raise BadExport(f"line {number}: values are limited to {VALUE_BYTES_MAX} bytes")
+    ttl = _parse_ttl(fields, number)
+    return ExportRow(key, value) if ttl is None else ExpiringRow(key, value, ttl)
+
+
+def _parse_ttl(fields: dict[str, Any], number: int) -> float | None:
     if "ttl_ms" not in fields:
-        return ExportRow(key, value)
+        return None
     ms = fields["ttl_ms"]
     if type(ms) is not int or not 0 < ms <= TTL_SECONDS_MAX * 1000:
         raise BadExport(f"line {number} has an invalid TTL")
-    return ExpiringRow(key, value, ms / 1000)
+    return ms / 1000
 
 
 def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | None) -> FilePart:
@@ -240,7 +252,7 @@ def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | Non
         or (before is not None and (before.key, before.size) != (key, size))
     ):
         raise BadExport(f"line {number}: this file part does not continue the previous one")
-    return FilePart(key, size, data, at)
+    return FilePart(key, size, data, at, _parse_ttl(fields, number))
 
 
 def _field_bytes(fields: dict[str, Any], name: str, number: int) -> bytes:

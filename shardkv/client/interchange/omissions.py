@@ -1,47 +1,23 @@
-"""The rows that an export or import leaves out, because they would damage other data."""
+"""The rows that an export or import leaves out."""
 
 from collections import Counter
 from enum import Enum
 from typing import Final
 
-from shardkv.protocol import internal_keys
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.internal_keys import KeyFormat, RowKind, form_of
+from shardkv.protocol.internal_keys import RowKind, form_of
 from shardkv.protocol.redis_segments import MARK
+
+_RESERVED_PREFIXES: Final = (HEAD, MARK)
 
 
 class Omission(Enum):
-    """A reason to leave rows out. The value continues the words "skipped 3"."""
+    """Rows that an option tells an import to leave out. The value continues "skipped 3"."""
 
-    COLLECTIONS = (
-        "large Redis collections, which this format cannot hold; `shardkv export` includes them in "
-        "its default format"
-    )
+    EMPTY_KEYS = "rows with an empty key"
     INCOMPLETE = "large Redis collections whose segments are missing"
-    SEGMENTS = "internal rows of large Redis collections whose own keys are not included"
-    SIBLINGS = "siblings outside the prefix; `shardkv export` includes them in its default format"
-    CLAIMS = "lock claims, which are valid only for the clients that made them"
-    CHUNKS = "internal rows of stored files"
-    GATEWAY = "pub/sub messages and other internal rows of Redis gateways"
     EXISTING = "keys that already exist"
     SIBLINGS_OF_EXISTING = "siblings of keys that already exist"
-
-
-OMISSIONS: Final[dict[KeyFormat, Omission]] = {
-    # A chunk must keep the TTL that the writer or the garbage collector of its file gave it.
-    internal_keys.FILE_ROW: Omission.CHUNKS,
-    # Subscribers would receive an imported message again.
-    internal_keys.PUBSUB_ROW: Omission.GATEWAY,
-    internal_keys.SWEEPER: Omission.GATEWAY,
-    # Rewriting a claim changes its version, which takes the lock from its holder. Restoring a
-    # released claim blocks the lock until the claim expires.
-    internal_keys.LOCK_CLAIM: Omission.CLAIMS,
-    # These are exported and imported only together with their head.
-    internal_keys.SEGMENT: Omission.SEGMENTS,
-    internal_keys.HOME: Omission.SEGMENTS,
-}
-"""How the internal rows of each form are reported."""
-_RESERVED_PREFIXES: Final = (HEAD, MARK)
 
 
 def is_plain(key: bytes, value: bytes) -> bool:
@@ -49,12 +25,15 @@ def is_plain(key: bytes, value: bytes) -> bool:
     return form_of(key) is None and not value.startswith(_RESERVED_PREFIXES)
 
 
-def omission_of(key: bytes, value: bytes, ttl: float | None) -> Omission | None:
-    """Return why a row is never exported or imported by itself, or None if it may be."""
+def is_internal(key: bytes, value: bytes, ttl: float | None) -> bool:
+    """Return whether a row is never exported or imported by itself, just as no listing shows it.
+
+    Chunks and segments are transferred with their file or collection. Subscribers would receive an
+    imported message again. Rewriting a lock claim takes the lock from its holder, and restoring a
+    released one blocks the lock until the claim expires.
+    """
     form = form_of(key)
-    if form is None or form.classify(key, value, ttl is not None) is not RowKind.INTERNAL:
-        return None
-    return OMISSIONS[form]
+    return form is not None and form.classify(key, value, ttl is not None) is RowKind.INTERNAL
 
 
 def warnings_for(omitted: Counter[Omission]) -> list[str]:

@@ -1,10 +1,11 @@
 """The rows, options, results and errors that all file formats share."""
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TextIO
 
 from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag
 from shardkv.errors import InvalidArgument
@@ -17,9 +18,6 @@ WHOLE_RECORD: Final = "*"
 """The value field that stands for the whole record, as a JSON object."""
 _SECONDS: Final = re.compile(r"[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _NAMES_SHOWN_MAX: Final = 12
-
-Warn = Callable[[str], None]
-"""Reports an assumption about a file that the user should check."""
 
 
 class MalformedFile(InvalidArgument):
@@ -37,6 +35,19 @@ class MalformedFile(InvalidArgument):
 
 class UnknownFormat(MalformedFile):
     """The file is not in any format that can be imported."""
+
+
+class UnusedFields(MalformedFile):
+    """A row has fields that the import would drop, and no option says that it may."""
+
+    def __init__(self, names: Sequence[str], line: int, spell: OptionSyntax) -> None:
+        has_ttl = any(name.casefold() == "ttl" for name in names)
+        super().__init__(
+            f"the import would lose {format_names(names)}; store only the value with "
+            f"{spell('value_field', 'value')}, or the whole row as JSON with the field '*'"
+            + (f"; to make the keys expire, pass {spell('ttl_field', '')}" if has_ttl else ""),
+            line,
+        )
 
 
 class IncompleteCollection(MalformedFile):
@@ -70,7 +81,7 @@ class ExportResult(NamedTuple):
     skipped_ttl: int
     """The number of keys with a TTL that were left out because `keep_ttl` was false."""
     skipped_files: int
-    """The number of stored files (see `Store.files`) that were left out."""
+    """The number of files and large Redis collections that `values_only` left out."""
 
 
 class Record(NamedTuple):
@@ -84,7 +95,7 @@ class Record(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ImportOptions:
-    """How to read a file. None means that the reader decides. See `Clerk.import_file`."""
+    """How to read a file. None means that the file must show it. See `Clerk.import_file`."""
 
     format: str | None = None
     encoding: str | None = None
@@ -97,12 +108,14 @@ class ImportOptions:
     skip_empty_keys: bool = False
     skip_incomplete: bool = False
     if_absent: bool = False
+    keep_last: bool = False
+    skip_lines: int | None = None
     spell: OptionSyntax = field(default=as_flag, compare=False)
     """Spells the options that errors and warnings recommend."""
 
     @property
     def describes_table(self) -> bool:
-        return (self.separator, self.header, self.quotes) != (None, None, None)
+        return (self.separator, self.header, self.quotes, self.skip_lines) != (None,) * 4
 
     @property
     def selects_fields(self) -> bool:
@@ -122,22 +135,12 @@ def parse_ttl(text: str, line: int) -> float | None:
     )
 
 
-def encode_utf8(text: str, line: int) -> bytes:
-    """Encode a key or value."""
-    try:
-        return text.encode()
-    except UnicodeEncodeError:
-        raise MalformedFile(
-            "a string contains an unpaired surrogate, which UTF-8 cannot encode", line
-        ) from None
-
-
-def format_ignored(names: Sequence[str], spell: OptionSyntax) -> str:
-    """Format the names of unused fields for a warning."""
-    has_ttl = any(name.strip().casefold() == "ttl" for name in names)
-    if has_ttl:
-        return f"{format_names(names)}; to make the keys expire, pass {spell('ttl_field', '')}"
-    return format_names(names)
+def read_lines(text: TextIO) -> Iterator[str]:
+    """Yield the lines of a file, and raise `MalformedFile` at one that no record could fill."""
+    for line, content in enumerate(iter(partial(text.readline, RECORD_CHARACTERS_MAX + 1), ""), 1):
+        if len(content) > RECORD_CHARACTERS_MAX:
+            raise MalformedFile("the line is longer than 8 MiB; values are limited to 1 MiB", line)
+        yield content
 
 
 def format_names(names: Iterable[str]) -> str:

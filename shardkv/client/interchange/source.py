@@ -3,7 +3,8 @@
 import os
 import shutil
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import PurePath
@@ -11,24 +12,23 @@ from typing import BinaryIO, Final, NamedTuple, cast
 
 from shardkv.client.interchange import native
 from shardkv.client.interchange.csv_reader import CsvReader
-from shardkv.client.interchange.duplicates import count_duplicates
-from shardkv.client.interchange.encoding import detect_encoding, open_text
-from shardkv.client.interchange.json_reader import JsonReader, inspect_first_object
-from shardkv.client.interchange.json_scanner import Scanner
-from shardkv.client.interchange.omissions import is_plain, omission_of
+from shardkv.client.interchange.duplicates import check_distinct
+from shardkv.client.interchange.encoding import open_text
+from shardkv.client.interchange.json_reader import JsonReader
+from shardkv.client.interchange.omissions import is_internal, is_plain
 from shardkv.client.interchange.redis_segments import CollectionSurvey, parse_segment
 from shardkv.client.interchange.rows import (
     ImportOptions,
     MalformedFile,
     Record,
     UnknownFormat,
-    Warn,
 )
 from shardkv.client.interchange.writers import FORMAT_OF_SUFFIX, check_format
 from shardkv.errors import InvalidArgument
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.files import is_head
 from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
+from shardkv.protocol.indexes import Index
 from shardkv.util.text import quoted
 
 _NEUTRAL_SUFFIXES: Final = ("", ".txt")
@@ -56,7 +56,6 @@ class Source:
 
     Attributes:
         rows: The number of rows to import.
-        duplicates: The number of rows whose key appears on an earlier row.
         empty_keys: The number of rows that are skipped because their key is empty.
         survey: The large Redis collections among the rows.
 
@@ -65,21 +64,24 @@ class Source:
         InvalidArgument: An option is invalid.
     """
 
-    def __init__(
-        self, file: BinaryIO, name: str, prefix: bytes, options: ImportOptions, warn: Warn
-    ) -> None:
-        self._records = _open_reader(file, PurePath(name).suffix.lower(), options, warn)
-        self.rows = 0
-        self.empty_keys = 0
+    def __init__(self, file: BinaryIO, name: str, prefix: bytes, options: ImportOptions) -> None:
+        self._records = _open_reader(file, PurePath(name).suffix.lower(), options)
+        self.rows = self.empty_keys = 0
         self.survey = CollectionSurvey()
-        self.duplicates = count_duplicates(self._checked_keys(prefix, options, warn))
+        keys = self._checked_keys(prefix, options)
+        if not options.keep_last:
+            check_distinct(keys, options.spell)
+        elif options.if_absent:
+            both = f"{options.spell('keep_last', True)} and {options.spell('if_absent', True)}"
+            raise InvalidArgument(f"{both} contradict each other; remove one")
+        else:
+            deque(keys, maxlen=0)
 
     def __iter__(self) -> Iterator[Record]:
         return (record for record in self._records if record.key)
 
-    def _checked_keys(self, prefix: bytes, options: ImportOptions, warn: Warn) -> Iterator[bytes]:
-        """Validate and survey every row, and yield the keys of those that are not internal."""
-        has_ttl, first_empty = False, 0
+    def _checked_keys(self, prefix: bytes, options: ImportOptions) -> Iterator[tuple[bytes, int]]:
+        """Validate and survey every row, and yield the key and line of all but internal ones."""
         for line, key, value, ttl in self._records:
             if not key:
                 if not options.skip_empty_keys:
@@ -89,18 +91,12 @@ class Source:
                     )
                     raise MalformedFile(reason, line)
                 self.empty_keys += 1
-                first_empty = first_empty or line
                 continue
             self.rows += 1
-            has_ttl = has_ttl or ttl is not None
-            if _survey_row(self.survey, prefix, key, value, line) or (
-                parse_segment(key, value) is None and omission_of(key, value, ttl) is None
+            if _survey_row(self.survey, prefix, key, value, line) or not (
+                self.survey.is_home(key) or is_internal(key, value, ttl)
             ):
-                yield key
-        if count := self.empty_keys:
-            warn(f"skipped {count} rows with an empty key, the first on line {first_empty}")
-        if options.ttl_field is not None and not has_ttl:
-            warn(f"no row has a TTL in the field {quoted(options.ttl_field)}")
+                yield key, line
 
 
 class CheckedExport(NamedTuple):
@@ -111,6 +107,16 @@ class CheckedExport(NamedTuple):
     keeps_segments: bool
     """Whether to restore segments without a head. With 0.3.0, a user exported them separately."""
     records: Iterator[Record]  # reads the export again, without its files
+    indexes: Sequence[Index]
+
+
+def validate(
+    file: BinaryIO, name: str, prefix: bytes, options: ImportOptions
+) -> Source | CheckedExport:
+    """Check a whole file of any format, or raise `MalformedFile`."""
+    if native.starts_with_header(file, options):
+        return check_export(file, prefix)
+    return Source(file, name, prefix, options)
 
 
 def check_export(file: BinaryIO, prefix: bytes) -> CheckedExport:
@@ -129,12 +135,13 @@ def check_export(file: BinaryIO, prefix: bytes) -> CheckedExport:
             else:
                 _survey_row(survey, prefix, row.key, row.value, None)
                 rows += 1
-        keeps_segments = not prefix and native.exported_prefix(file).startswith(b"{")
+        exported_prefix, indexes = native.read_header(file)
     except native.BadExport as error:
         raise MalformedFile(str(error)) from None
     values = (row for row in native.read_export(file) if not isinstance(row, native.FilePart))
     records = (Record(0, *row) for row in values)
-    return CheckedExport(rows, survey, keeps_segments, records)
+    keeps_segments = not prefix and exported_prefix.startswith(b"{")
+    return CheckedExport(rows, survey, keeps_segments, records, indexes)
 
 
 def _survey_row(
@@ -165,53 +172,28 @@ def _survey_row(
     return False
 
 
-def _open_reader(
-    file: BinaryIO, suffix: str, options: ImportOptions, warn: Warn
-) -> Iterable[Record]:
-    kind = None if options.format is None else check_format(options.format)
+def _open_reader(file: BinaryIO, suffix: str, options: ImportOptions) -> Iterable[Record]:
+    named = "csv" if suffix == ".tsv" else FORMAT_OF_SUFFIX.get(suffix)
+    kind = named if options.format is None else check_format(options.format)
     is_table = options.describes_table
-    if (
-        kind is None
-        and not is_table
-        and suffix not in (*FORMAT_OF_SUFFIX, ".tsv", *_NEUTRAL_SUFFIXES)
-    ):
+    if kind == native.NAME:
+        raise MalformedFile('it lacks the header line {"shardkv":"export",...}')
+    if kind is None and not is_table and suffix not in _NEUTRAL_SUFFIXES:
         raise UnknownFormat(
             f"the extension {quoted(suffix)} is unknown; if this is CSV, JSON Lines or JSON, pass "
             f"{options.spell('format', '')}"
         )
-    encoding = detect_encoding(file, options.encoding, warn, options.spell)
-    kind = kind or _detect_format(file, encoding, suffix, options)
-    if kind != "csv":
-        if is_table:
-            raise InvalidArgument(f"separator, header and quotes apply to CSV, not to {kind}")
-        return JsonReader(file, encoding, options, warn, lines=kind == "jsonl")
-    if suffix == ".tsv" and options.separator is None:
-        with open_text(file, encoding) as text:
-            if "\t" in text.readline(KEY_BYTES_MAX + 3):
-                options = replace(options, separator="\t")
-    return CsvReader(file, encoding, options, warn)
-
-
-def _detect_format(file: BinaryIO, encoding: str, suffix: str, options: ImportOptions) -> str:
-    with open_text(file, encoding) as text:
-        first = Scanner(text).peek()
-    named = "csv" if suffix == ".tsv" else FORMAT_OF_SUFFIX.get(suffix)
-    if named == "jsonl":  # An export of no keys is empty.
-        return named
-    if not first:  # This is more often a failed pipeline than an empty data set.
+    with open_text(file, options) as text:
+        start = text.read(KEY_BYTES_MAX + 3).lstrip() or text.read(1)
+    # An empty file is more often a failed pipeline than an empty data set.
+    if not start and kind != "jsonl" and options.format != "csv":
         raise UnknownFormat(
             f"it is empty; if it is an export of no keys, pass {options.spell('format', 'jsonl')}"
         )
-    if named == "csv" or (named is None and (first not in "[{" or options.describes_table)):
-        return "csv"
-    found = inspect_first_object(file, encoding)
-    is_line = found.is_record and found.is_one_line
-    if found.has_more or (named is None and (is_line or options.selects_fields)):
-        return "jsonl"
-    if found.is_record and not options.selects_fields:
-        raise MalformedFile(
-            "the object could be one record with a key and a value, or map each of its names to a "
-            f"value; pass {options.spell('format', 'jsonl')} for one record, or "
-            f"{options.spell('format', 'json')} for one key per name"
-        )
-    return "json"
+    if kind == "csv" or (kind is None and (is_table or start[0] not in "[{")):
+        if suffix == ".tsv" and options.separator is None and "\t" in start.partition("\n")[0]:
+            options = replace(options, separator="\t")
+        return CsvReader(file, options)
+    if is_table:
+        raise InvalidArgument(f"separator, header, quotes and lines apply to CSV, not to {kind}")
+    return JsonReader(file, options, kind)

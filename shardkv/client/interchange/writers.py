@@ -1,47 +1,102 @@
-"""Encode keys as CSV, JSON Lines or one JSON object. Importing the result restores them exactly."""
+"""Encode keys in each format. Importing the result restores them exactly."""
 
+import base64
 import csv
 import io
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from hashlib import blake2b
 from json.encoder import encode_basestring_ascii as quote
-from typing import Final
+from typing import Any, Final
 
-from shardkv.client.interchange import csv_escapes
+from shardkv.client.interchange import csv_escapes, native
 from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag
 from shardkv.errors import InvalidArgument
+from shardkv.protocol.indexes import Index, encode_catalog
 from shardkv.util.text import quoted, text_fields
 from shardkv.util.text_files import BOM
 
-FORMAT_OF_SUFFIX: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".json": "json"}
+FORMAT_OF_SUFFIX: Final = {
+    ".csv": "csv",
+    ".jsonl": "jsonl",
+    ".ndjson": "jsonl",
+    ".json": "json",
+    ".shardkv": native.NAME,
+}
 _QUOTE, _COMMA = b'",'  # Searching bytes for an integer is ten times as fast as for a substring.
 
 
 class Writer(ABC):
-    """The encoder of one export. The file is `begin()`, each `row()` and `end()`, concatenated."""
+    """The encoder of one export. The file is the results of its methods, concatenated.
+
+    Each method raises `InvalidArgument` for data that the format cannot hold.
+    """
+
+    _OPENING = b""
 
     def __init__(self, spell: OptionSyntax = as_flag) -> None:
         self._spell = spell
 
-    def begin(self) -> bytes:
-        return b""
+    def begin(self, prefix: bytes = b"", indexes: Sequence[Index] = ()) -> bytes:
+        if indexes:
+            raise self._unfit(f"{quoted(indexes[0].prefix)} has an index", "values_only", True)
+        return self._OPENING
 
     @abstractmethod
-    def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
-        """Encode a key, or raise `InvalidArgument` if the format cannot represent it."""
+    def row(self, key: bytes, value: bytes, ttl: float | None, version: int = 0) -> bytes: ...
 
-    def end(self) -> bytes:
+    def file_part(self, part: native.FilePart) -> bytes:
+        raise self._unfit(f"{quoted(part.key)} is a stored file", "values_only", True)
+
+    def end(self, rows: int = 0) -> bytes:
         return b""
+
+    def _unfit(self, what: str, option: str, value: bool | str) -> InvalidArgument:
+        return InvalidArgument(
+            f"{what}, which this format cannot hold; pass {self._spell('format', native.NAME)} for "
+            f"a complete copy, or {self._spell(option, value)}"
+        )
+
+
+class NativeWriter(Writer):
+    """The checksummed format that `native.py` describes. It holds everything."""
+
+    def __init__(self, spell: OptionSyntax = as_flag) -> None:
+        super().__init__(spell)
+        self._digest = blake2b(digest_size=16)
+
+    def begin(self, prefix: bytes = b"", indexes: Sequence[Index] = ()) -> bytes:
+        header = {"shardkv": native.KIND, "format": native.FORMAT, **text_fields("prefix", prefix)}
+        catalogs = [[_base64(each.prefix), _base64(encode_catalog([each]))] for each in indexes]
+        return self._line(header | ({"indexes": catalogs} if catalogs else {}))
+
+    def row(self, key: bytes, value: bytes, ttl: float | None, version: int = 0) -> bytes:
+        expiry = "" if ttl is None else f',"ttl_ms":{round(ttl * 1000)}'
+        line = json_line(key, value, f',"version":{version}{expiry}')
+        self._digest.update(line)
+        return line
+
+    def file_part(self, part: native.FilePart) -> bytes:
+        place = {"size": part.size, "at": part.at, "data_base64": _base64(part.data)}
+        expiry = {} if part.ttl is None else {"ttl_ms": round(part.ttl * 1000)}
+        return self._line({**text_fields("file", part.key), **place, **expiry})
+
+    def end(self, rows: int = 0) -> bytes:
+        return self._line({"end": True, "rows": rows, "digest": self._digest.hexdigest()})
+
+    def _line(self, fields: dict[str, Any]) -> bytes:
+        line = native.canonical_line(fields)
+        self._digest.update(line)
+        return line
 
 
 class CsvWriter(Writer):
     """RFC 4180 in UTF-8. Without the byte order mark, Excel would assume a legacy code page."""
 
-    def begin(self) -> bytes:
-        return BOM.encode() + _csv_line(csv_escapes.COLUMNS)
+    _OPENING = f"{BOM}{','.join(csv_escapes.COLUMNS)}\r\n".encode()
 
-    def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
+    def row(self, key: bytes, value: bytes, ttl: float | None, version: int = 0) -> bytes:
         if ttl is None and csv_escapes.is_harmless(key) and csv_escapes.is_harmless(value):
             return b"%b,%b,,\r\n" % (_csv_cell(key), _csv_cell(value))
         cells = csv_escapes.escape_row(key, value)
@@ -50,41 +105,33 @@ class CsvWriter(Writer):
 
 
 class JsonLinesWriter(Writer):
-    def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
+    def row(self, key: bytes, value: bytes, ttl: float | None, version: int = 0) -> bytes:
         return json_line(key, value, "" if ttl is None else f',"ttl":{ttl}')
 
 
 class JsonObjectWriter(Writer):
     """One object that maps keys to strings. It has no place for TTLs or binary data."""
 
-    def __init__(self, spell: OptionSyntax = as_flag) -> None:
-        super().__init__(spell)
-        self._comma = ""
+    _OPENING = b"{"
+    _comma = ""
 
-    def begin(self) -> bytes:
-        return b"{"
-
-    def row(self, key: bytes, value: bytes, ttl: float | None) -> bytes:
+    def row(self, key: bytes, value: bytes, ttl: float | None, version: int = 0) -> bytes:
         if ttl is not None:
-            raise InvalidArgument(
-                f"key {quoted(key)} has a TTL, which a JSON object cannot hold; use the jsonl or "
-                f"csv format, or skip such keys with {self._spell('keep_ttl', False)}"
-            )
+            raise self._unfit(f"key {quoted(key)} has a TTL", "keep_ttl", False)
         try:
             member = f"{self._comma}\n  {quote(key.decode())}: {quote(value.decode())}"
         except UnicodeDecodeError:
-            raise InvalidArgument(
-                f"key {quoted(key)} or its value is not UTF-8, which a JSON object cannot hold; "
-                "use the jsonl or csv format"
-            ) from None
+            what = f"key {quoted(key)} or its value is not UTF-8"
+            raise self._unfit(what, "format", "jsonl") from None
         self._comma = ","
         return member.encode()
 
-    def end(self) -> bytes:
+    def end(self, rows: int = 0) -> bytes:
         return b"\n}\n"
 
 
 WRITERS: Final[dict[str, type[Writer]]] = {
+    native.NAME: NativeWriter,
     "csv": CsvWriter,
     "jsonl": JsonLinesWriter,
     "json": JsonObjectWriter,
@@ -94,7 +141,9 @@ WRITERS: Final[dict[str, type[Writer]]] = {
 def check_format(name: str) -> str:
     """Return the name of a format, or raise `InvalidArgument` if it is unknown."""
     if name not in WRITERS:
-        raise InvalidArgument(f"format must be csv, jsonl or json, not {quoted(str(name))}")
+        raise InvalidArgument(
+            f"format must be shardkv, csv, jsonl or json, not {quoted(str(name))}"
+        )
     return name
 
 
@@ -106,6 +155,10 @@ def json_line(key: bytes, value: bytes, more: str) -> bytes:
         fields = text_fields("key", key) | text_fields("value", value)
         members = json.dumps(fields, separators=(",", ":"))[1:-1]
     return f"{{{members}{more}}}\n".encode()
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()
 
 
 def _csv_cell(text: bytes) -> bytes:

@@ -132,6 +132,9 @@ class BackupReader:
         for row in self._scan(prefix):
             yield row
 
+    async def accepts_hinted_writes(self, prefix: bytes) -> bool:
+        return False
+
     async def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[ListEntry]:
         """Yield the keys with this prefix, except internal rows."""
         for row in self._scan(prefix):

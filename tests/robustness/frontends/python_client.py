@@ -1,7 +1,6 @@
 """The front ends for the Python client and its typed views."""
 
 import asyncio
-import warnings
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -225,15 +224,13 @@ class Python:
             await state.export_native(self._kv, prefix, path, keep_ttl)
             path /= "keys.jsonl"
         else:
-            with warnings.catch_warnings(action="ignore", category=UserWarning):
-                await self._kv.export_file(path, encode(prefix), keep_ttl=keep_ttl)
+            await self._kv.export_file(path, encode(prefix), keep_ttl=keep_ttl)
         state.last_export = path
         return exported_keys(path, format)
 
     async def import_(self, prefix: str) -> None:
         assert self._state.last_export is not None
-        with warnings.catch_warnings(action="ignore", category=UserWarning):
-            await self._kv.import_file(self._state.last_export, prefix)
+        await self._kv.import_file(self._state.last_export, prefix)
 
     async def write_file(self, key: str, content: str, if_version: int | None) -> None:
         async with self._kv.files.open(encode(key), "wb", if_version=if_version) as file:

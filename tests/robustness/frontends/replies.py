@@ -73,14 +73,14 @@ def exported_keys(path: Path, format: str) -> list[str]:
         return visible(map(str.encode, json.loads(text)))
     if format == "csv":
         cells = [row["key"] for row in csv.DictReader(io.StringIO(text, newline=""))]
-        return visible(map(_unescape, cells))
-    records = map(json.loads, text.encode().splitlines())
-    keys = visible(
-        {json_bytes(each, "key") or json_bytes(each, "file") for each in records} - {b""}
-    )
-    if format == "native":  # It holds the segments of its collections.
-        return [key for key in keys if key in BYSTANDERS or not RESERVED.fullmatch(key)]
-    return keys
+        keys = visible({*map(_unescape, cells)})
+    else:
+        records = map(json.loads, text.encode().splitlines())
+        keys = visible(
+            {json_bytes(each, "key") or json_bytes(each, "file") for each in records} - {b""}
+        )
+    # The file also holds the segments of its collections.
+    return [key for key in keys if key in BYSTANDERS or not RESERVED.fullmatch(key)]
 
 
 def _unescape(cell: str) -> bytes:

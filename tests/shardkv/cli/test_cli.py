@@ -728,13 +728,3 @@ def test_an_error_names_the_last_component_of_a_long_path(
 
     assert status != 0
     assert "directory/missing" in err
-
-
-def test_export_warns_if_its_directory_is_named_like_a_file(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    path = "directory/" * 40 + "keys.csv"
-
-    _, _, err = run_cli(capsys, "export", "", path, "--from", "missing")
-
-    assert "directory/keys.csv is used as a directory; add --format csv" in err

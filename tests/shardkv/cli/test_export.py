@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
+import shardkv
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv import aio
-from shardkv.cli.export_command import NAME, PARTIAL, ExportWriter, _NewFile
+from shardkv.cli.export_command import NAME, PARTIAL, _NewFile
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.file_transfer import walk
 from shardkv.cli.import_command import ImportProgress, _resolve_export_path, put_rows
@@ -23,6 +24,7 @@ from shardkv.errors import DiskFull
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import KeyVersion
+from tests.support.exports import ExportWriter
 from tests.support.platforms import needs_linux
 
 ODD = [
@@ -107,7 +109,7 @@ def touched(file: Path) -> list[tuple[str, bytes]]:
         ("a value changed", data.replace(b"value 1", b"value 7")),
         ("unexpected data after", data + b"{}\n"),
         ("the first line is gone", b"".join(lines[1:])),
-        ("it is of another format", data.replace(b'"format":1', b'"format":2')),
+        ("it is of another format", data.replace(b'"format":3', b'"format":9')),
         ("it is empty", b""),
         ("it is no JSON", b"\x7fELF\x00\xff"),
         ("a line is a number", b"7\n"),
@@ -275,8 +277,9 @@ def test_export_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_export_writes_to_a_file_descriptor_path(tmp_path: Path) -> None:
-    with (tmp_path / "f").open("w+b", buffering=0) as file:
-        write(Path(f"/dev/fd/{file.fileno()}"), [(b"a", b"1")])
+    with (tmp_path / "f").open("w+b", buffering=0) as file, shardkv.open(":memory:") as kv:
+        kv.put("a", "1")
+        kv.export_file(f"/dev/fd/{file.fileno()}", format="shardkv")
 
     assert read(tmp_path / "f") == [(b"a", b"1")]
 

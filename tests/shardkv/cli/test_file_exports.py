@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.cli.export_command import NAME, ExportWriter, _add_file
+from shardkv.cli.export_command import NAME
 from shardkv.cli.import_command import put_files, put_rows
 from shardkv.client.interchange.native import BadExport, FilePart, read_export
 from shardkv.client.interchange.redis_segments import CollectionSurvey
@@ -14,6 +14,7 @@ from shardkv.client.row_import import RowImporter
 from shardkv.node.embedded import open_store
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import KeyVersion
+from tests.support.exports import ExportWriter, export_directory
 
 LONG = os.urandom(1_300_000)
 
@@ -34,14 +35,7 @@ async def _there_and_back(tmp_path: Path) -> None:
         assert await kv.get("in/short") == b"value"
         async with kv.files.open("none", "wb"):
             pass
-        with ExportWriter(tmp_path / "out", b"") as writer:
-            async for row in kv.list(values=True):
-                if row.key in (b"in/long", b"in/longer", b"none"):
-                    await _add_file(kv, row.key, writer)
-                else:
-                    writer.add(row)
-            await _add_file(kv, b"gone meanwhile", writer)
-        assert writer.rows == 5
+        assert (await export_directory(kv, b"", tmp_path / "out")).rows == 5
 
         with (tmp_path / "out" / NAME).open("rb") as file:
             assert len([*read_export(file)]) > 5

@@ -224,7 +224,7 @@ def test_a_misfit_stops_an_import_without_the_advice_to_repeat_it(cli, tmp_path)
 
 
 @pytest.mark.parametrize("source", ["", "--from {}/backup"])
-def test_only_records_travel_and_an_import_verifies_them_in_batches(
+def test_no_entry_is_exported_and_an_import_verifies_them_in_batches(
     cli, tmp_path, monkeypatch, source
 ):
     cli.run(f"backup {tmp_path}/backup")
@@ -249,4 +249,4 @@ def test_only_records_travel_and_an_import_verifies_them_in_batches(
     with pytest.raises(shardkv.UniqueViolation):
         cli.wait(cli.users.put("other", USERS["u3"]))
     cli.run(f"import {tmp_path}/all/keys.jsonl --prefix copy/")
-    assert len(states(cli)) == 2
+    assert len(states(cli)) == 4

@@ -38,7 +38,7 @@ def stored(kv):
 def load(kv, directory, rows, **fields):
     lines = [json.dumps({"key": key, "value": value, **fields}) for key, value in rows]
     (directory / "rows.jsonl").write_text("\n".join(lines))
-    return kv.import_file(directory / "rows.jsonl")
+    return kv.import_file(directory / "rows.jsonl", keep_last=True)
 
 
 @pytest.mark.parametrize("order", [1, -1])

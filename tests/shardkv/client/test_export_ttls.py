@@ -1,4 +1,4 @@
-"""Tests that every export format preserves a TTL to the millisecond, or counts the key it skips."""
+"""Tests that every export format preserves a TTL to the millisecond, unless asked not to."""
 
 import asyncio
 from pathlib import Path
@@ -6,12 +6,13 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.cli.export_command import NAME, ExportWriter, write_rows
+from shardkv.cli.export_command import NAME
 from shardkv.client.interchange import native
 from shardkv.client.interchange.rows import ExportResult, ImportOptions
 from shardkv.client.interchange.source import Source
 from shardkv.limits import TTL_SECONDS_MAX
 from shardkv.protocol.kv import TtlResult
+from tests.support.exports import export_directory
 
 MS_MAX = int(TTL_SECONDS_MAX * 1000)
 LEFT_MS = {b"%d" % ms: ms for ms in (0, 1, 2, 499, 999, 1000, 1001, 2**32, MS_MAX - 1, MS_MAX)}
@@ -25,11 +26,9 @@ async def export(kv: aio.Store, path: Path, *, keep_ttl: bool) -> tuple[ExportRe
     if path.suffix:
         result = await kv.export_file(path, keep_ttl=keep_ttl)
         with path.open("rb") as file:
-            source = Source(file, path.name, b"", ImportOptions(), pytest.fail)
+            source = Source(file, path.name, b"", ImportOptions())
             return result, {row.key: row.ttl for row in source}
-    with ExportWriter(path, b"", keep_ttl=keep_ttl) as writer:
-        listing = kv._internals.list_for_export(b"")
-        result, _ = await write_rows(kv, listing, writer, keep_ttl=keep_ttl)
+    result = await export_directory(kv, b"", path, keep_ttl=keep_ttl)
     with (path / NAME).open("rb") as file:
         rows = [row for row in native.read_export(file) if not isinstance(row, native.FilePart)]
     return result, {row.key: getattr(row, "ttl", None) for row in rows}
@@ -55,6 +54,6 @@ def test_ttls_at_their_boundaries(
             for name in ("native", "out.csv", "out.jsonl"):
                 result, ttls = await export(kv, tmp_path / name, keep_ttl=keep_ttl)
                 assert ttls == {b"permanent": None, **kept}, name
-                assert result.skipped_ttl == len(LEFT_MS) - len(kept), name
+                assert result.skipped_ttl == (0 if keep_ttl else len(LEFT_MS) - 1), name
 
     asyncio.run(main())

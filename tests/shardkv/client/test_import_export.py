@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -9,14 +10,16 @@ import pytest
 
 import shardkv
 from shardkv import aio
-from shardkv.cli.export_command import NAME, ExportWriter
+from shardkv.cli.export_command import NAME
 from shardkv.client.bulk import PutRow
-from shardkv.client.import_export import BATCH_ROWS, with_ttls
+from shardkv.client.import_export import BATCH_ROWS
 from shardkv.client.interchange.native import FilePart
 from shardkv.client.internals import ClientInternals
+from shardkv.client.row_export import with_ttls
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import KeyVersion
+from tests.support.exports import ExportWriter
 
 FORMATS = Path(__file__).parents[2] / "formats"
 
@@ -35,7 +38,7 @@ def test_keys_and_ttls_are_restored(kv: shardkv.Store, tmp_path: Path, name: str
     with kv.files.open("a/file", "wb") as file:
         file.write(b"data")
 
-    exported = kv.export_file(tmp_path / name, "a/")
+    exported = kv.export_file(tmp_path / name, "a/", values_only=True)
 
     assert exported == (2, (tmp_path / name).stat().st_size, 0, 1)
     assert kv.import_file(tmp_path / name, "b/") == (2, 3)
@@ -84,27 +87,25 @@ def test_a_failed_export_leaves_the_destination_alone(kv: shardkv.Store, tmp_pat
 
 
 def test_an_invalid_last_row_prevents_all_writes(kv: shardkv.Store, tmp_path: Path) -> None:
-    (tmp_path / "in.csv").write_text("key,value\n" + "a,1\n" * 1000 + "b,2,3\n")
+    rows = "".join(f"{number},1\n" for number in range(1000))
+    (tmp_path / "in.csv").write_text(f"key,value\n{rows}b,2,3\n")
 
     with pytest.raises(shardkv.MalformedFile, match="nothing was written") as caught:
         kv.import_file(tmp_path / "in.csv")
 
     assert caught.value.line == 1002
+    assert kv.count() == 0
+
+
+def test_the_last_row_for_a_key_wins_only_on_request(kv: shardkv.Store, tmp_path: Path) -> None:
+    (tmp_path / "in.csv").write_text("".join(f"a,{number}\n" for number in range(1100)))
+
+    with pytest.raises(shardkv.MalformedFile, match="keep_last=True"):
+        kv.import_file(tmp_path / "in.csv", header=False)
     assert "a" not in kv
 
-
-def test_import_warns_of_guessed_header_and_last_duplicate_wins(
-    kv: shardkv.Store, tmp_path: Path
-) -> None:
-    (tmp_path / "in.csv").write_text("".join(f"a,{number}\n" for number in range(1000)))
-
-    with pytest.warns(UserWarning, match="row|line") as caught:
-        kv.import_file(tmp_path / "in.csv")
-
-    guess, duplicates = (str(warning.message) for warning in caught)
-    assert "header=True or header=False" in guess
-    assert "999 of the 1000 rows are duplicates" in duplicates
-    assert kv.get("a") == b"999"
+    kv.import_file(tmp_path / "in.csv", header=False, keep_last=True)
+    assert kv.get("a") == b"1099"
 
 
 def test_a_checksummed_export_is_imported_with_its_files(kv: shardkv.Store, tmp_path: Path) -> None:
@@ -125,6 +126,20 @@ def test_earlier_exports_can_be_imported(kv: shardkv.Store, name: str, expires: 
 
     assert kv.get("user/t") == b"=1+1"
     assert (kv.remaining("user/t") is not None) == expires
+
+
+@dataclass
+class User:
+    email: str
+    plan: str = "free"
+
+
+def test_an_export_of_format_3_has_its_indexes_and_the_ttl_of_a_file(kv: shardkv.Store) -> None:
+    kv.import_file(FORMATS / "export-3.jsonl")
+
+    assert kv.view("user/").indexes() == [(("email",), True, "ready"), (("plan",), False, "ready")]
+    assert kv.view("user/", User).where(plan="free").first()[0] == "ada", "the default applies"
+    assert kv.remaining("file") > 3000
 
 
 @pytest.mark.slow
@@ -166,7 +181,7 @@ def test_advice_names_keywords_and_leaves_quoted_data_alone(
 ) -> None:
     (tmp_path / "in.csv").write_text("key,value,--format,ttl\na,1,2,3\n")
 
-    with pytest.warns(UserWarning, match="ignored: .--format., .*pass ttl_field=$"):
+    with pytest.raises(shardkv.MalformedFile, match=r"lose .--format., .*pass ttl_field=;"):
         kv.import_file(tmp_path / "in.csv")
 
 

@@ -13,17 +13,16 @@ import pytest
 
 import shardkv
 from shardkv import aio
-from shardkv.cli.export_command import NAME, ExportWriter, write_rows
-from shardkv.client.interchange.omissions import warnings_for
+from shardkv.cli.export_command import NAME
 from shardkv.client.interchange.redis_segments import parse_head
 from shardkv.client.interchange.writers import WRITERS
 from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.protocol.hinted_handoff import ID_BYTES
-from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis.data.values import decode_value, pack_effects
 from shardkv.types import KeyVersion
+from tests.support.exports import ExportWriter, export_directory
 from tests.support.redis_keys import Keys, needed
 from tests.support.redis_large import stored, tiny  # noqa: F401
 
@@ -31,8 +30,8 @@ pytestmark = pytest.mark.usefixtures("tiny")
 ITEMS = [b"item-%03d" % number for number in range(30)]
 HOME = b"{q}/list/00000000000000ff"
 SIBLING = b"/copy/" + b"00" * ID_BYTES
-any_format = pytest.mark.parametrize("kind", ["native", *WRITERS])
-binary_formats = pytest.mark.parametrize("kind", ["native", "csv", "jsonl"])
+any_format = pytest.mark.parametrize("kind", WRITERS)
+binary_formats = pytest.mark.parametrize("kind", ["shardkv", "csv", "jsonl"])
 
 
 @pytest.fixture
@@ -68,23 +67,15 @@ def warned() -> Iterator[list[str]]:
     messages += [str(warning.message).partition(": ")[2] for warning in caught]
 
 
-async def export(kv: aio.Store, place: Path, kind: str, prefix: bytes = b"") -> tuple[Path, str]:
-    """Export with TTLs, and return the file and the warnings."""
-    if kind == "native":
-        with ExportWriter(place, prefix, keep_ttl=True) as writer:
-            _, omitted = await write_rows(
-                kv, kv._internals.list_for_export(prefix), writer, keep_ttl=True
-            )
-        return place / NAME, "\n".join(warnings_for(omitted))
-    with warned() as messages:
-        await kv.export_file(place / f"out.{kind}", prefix)
-    return place / f"out.{kind}", "\n".join(messages)
+async def export(kv: aio.Store, place: Path, kind: str, prefix: bytes = b"") -> Path:
+    await kv.export_file(place / f"out.{kind}", prefix)
+    return place / f"out.{kind}"
 
 
 def old_export(place: Path, kind: str, rows: Mapping[bytes, bytes], ttl: int | None = None) -> Path:
     """Write rows unfiltered and in key order, as earlier versions did."""
-    if kind == "native":
-        with ExportWriter(place, b"", keep_ttl=True) as out:
+    if kind == "shardkv":
+        with ExportWriter(place, b"") as out:
             for key in sorted(rows):
                 out.add(ListEntry(key, KeyVersion(1), rows[key]), ttl)
         return place / NAME
@@ -124,24 +115,23 @@ async def versions(kv: aio.Store) -> dict[bytes, int]:
     return {row.key: row.version async for row in kv.list()}
 
 
-@pytest.mark.smoke("q-json-legacy_list")
+@pytest.mark.smoke("q-csv-legacy_list")
 @pytest.mark.slow
 @any_list
-@pytest.mark.parametrize("kind", WRITERS)
+@binary_formats
 @pytest.mark.parametrize("prefix", [b"", b"q"])
 @on_store
-async def test_a_plain_export_skips_and_counts_large_collections(
+async def test_an_export_has_its_large_collections(
     kv: aio.Store, tmp_path: Path, make: MakeList, kind: str, prefix: bytes
 ) -> None:
-    await kv.put_many(make() | large_list("qé".encode()) | {b"q1": b"1"})
+    await kv.put_many(make() | large_list("qé".encode()))
 
-    path, said = await export(kv, tmp_path, kind, prefix)
+    await kv.import_file(await export(kv, tmp_path, kind, prefix), "new/")
 
-    assert said.startswith("skipped 2 large Redis collections") and "\n" not in said
-    assert await kv.import_file(path) == (1, 1)
+    assert await items_of(kv, b"new/q") == await items_of(kv, "new/qé".encode()) == ITEMS
 
 
-@pytest.mark.smoke("one-native-legacy_list")
+@pytest.mark.smoke("one-shardkv-legacy_list")
 @pytest.mark.slow
 @any_list
 @binary_formats
@@ -215,28 +205,26 @@ async def test_segments_without_a_head_are_neither_exported_nor_imported(
 ) -> None:
     rows = {key: value for key, value in large_list().items() if key != b"q"}
 
-    with warned() as messages:
-        await kv.import_file(old_export(tmp_path, kind, rows))
+    await kv.import_file(old_export(tmp_path, kind, rows))
     assert await stored(kv) == {}
 
     await kv.put_many(rows)
-    path, said = await export(kv, tmp_path / "new" if kind == "native" else tmp_path, kind)
+    path = await export(kv, tmp_path, kind)
     assert await kv.import_file(path) == (0, 0)
-    assert [said] == messages and said.startswith(f"skipped {len(rows)} internal rows")
 
 
+@pytest.mark.parametrize("key", [b"q", b"copied"])
 @on_store
-async def test_a_damaged_collection_is_left_out_of_an_export(kv: aio.Store, tmp_path: Path) -> None:
+async def test_a_damaged_collection_fails_an_export(kv: aio.Store, tmp_path: Path, key) -> None:
     rows = large_list()
-    del rows[max(rows)]
-    await kv.put_many(rows | {b"copied": rows[b"q"], b"a": b"1"})
+    if key == b"q":
+        del rows[max(rows)]
+    await kv.put_many(rows | {key: rows[b"q"], b"a": b"1"})
 
-    path, said = await export(kv, tmp_path, "native")
-    with warned():
-        await kv.import_file(path, "new/")
+    with pytest.raises(shardkv.InvalidArgument, match=f"'{key.decode()}'.*values_only=True"):
+        await export(kv, tmp_path, "shardkv")
 
-    assert said == "skipped 2 large Redis collections whose segments are missing"
-    assert [row.key async for row in kv.list("new/")] == [b"new/a"]
+    assert (await kv.export_file(tmp_path / "out.shardkv", values_only=True)).rows == 1
 
 
 @any_format
@@ -254,12 +242,11 @@ async def test_keys_that_only_look_internal_are_ordinary(
         b"{x}/lock/" + b"0" * 32: b"permanent",
     }
     await kv.put_many(rows)
-    path, said = await export(kv, tmp_path, kind)
+    path = await export(kv, tmp_path, kind)
     await kv.put_many(dict.fromkeys(rows, b"changed"))
 
     await kv.import_file(path, prefix)
 
-    assert said == ""
     assert (await stored(kv)).items() >= {prefix + key: rows[key] for key in rows}.items()
 
 
@@ -271,12 +258,10 @@ async def test_a_lock_is_neither_taken_from_its_holder_nor_restored(
     async with kv.lock("job"):
         before = await versions(kv)
         old = old_export(tmp_path, kind, await stored(kv), ttl=60)
-        new, said = await export(kv, tmp_path / "new" if kind == "native" else tmp_path, kind)
-        with pytest.warns(UserWarning, match="skipped 1 lock claims"):
-            assert (await kv.import_file(old)).rows == 0
+        new = await export(kv, tmp_path, kind)
+        assert (await kv.import_file(old)).rows == 0
         assert await versions(kv) == before
 
-    assert said.startswith("skipped 1 lock claims")
     assert await kv.import_file(new) == (0, 0)
 
 
@@ -284,22 +269,13 @@ async def test_a_lock_is_neither_taken_from_its_holder_nor_restored(
 @on_store
 async def test_siblings_stay_with_their_key(kv: aio.Store, tmp_path: Path, kind: str) -> None:
     await kv.put_many({b"cart": b"1", b"{cart}" + SIBLING: b"2"})
-    path, _ = await export(kv, tmp_path, kind)
+    path = await export(kv, tmp_path, kind, b"cart")
 
     await kv.import_file(path, "new/")
 
     assert [row.value for row in await kv.copies("new/cart")] == [b"2"]
     with pytest.raises(shardkv.MalformedFile, match="'cart' has siblings"):
         await kv.import_file(path, "}")
-
-
-@on_store
-async def test_a_plain_export_counts_the_siblings_outside_its_prefix(
-    kv: aio.Store, tmp_path: Path
-) -> None:
-    await kv.put_many({b"cart": b"1", b"{cart}" + SIBLING: b"2"})
-
-    assert (await export(kv, tmp_path, "csv", b"cart"))[1].startswith("skipped 1 siblings")
 
 
 @pytest.mark.slow
@@ -312,30 +288,13 @@ async def test_the_rows_of_a_file_are_not_transferred_separately(
         await file.write(b"x" * 20_000)
     internal = {row.key: b"stale" async for row in kv.list(HIDDEN)}
 
-    _, said = await export(kv, tmp_path, kind, HIDDEN)
-    with pytest.warns(UserWarning, match="skipped 2 internal rows of stored files"):
-        await kv.import_file(old_export(tmp_path / "a", "native", internal))
+    assert await kv.import_file(await export(kv, tmp_path, kind, HIDDEN)) == (0, 0)
+    await kv.import_file(old_export(tmp_path / "a", "shardkv", internal))
     with pytest.raises(shardkv.MalformedFile, match="reserved for files"):
-        await kv.import_file(old_export(tmp_path / "b", "native", {b"file": HEAD}))
+        await kv.import_file(old_export(tmp_path / "b", "shardkv", {b"file": HEAD}))
 
-    assert said == "skipped 2 internal rows of stored files"
     async with kv.files.open("file") as source:
         assert await source.read() == b"x" * 20_000
-
-
-@on_store
-async def test_a_key_that_is_due_but_not_yet_expired_is_counted(
-    kv: aio.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await kv.put("lease", "1", ttl=60)
-    get_ttl = kv._internals.get_ttl
-
-    async def after_an_election(key: bytes) -> TtlResult:
-        return (await get_ttl(key))._replace(left_ms=0)
-
-    monkeypatch.setattr(kv._internals, "get_ttl", after_an_election)
-
-    assert await kv.export_file(tmp_path / "out.jsonl") == (0, 0, 1, 0)
 
 
 @pytest.mark.smoke("19")
@@ -365,13 +324,13 @@ async def test_an_export_has_only_the_segments_that_its_heads_need(
 ) -> None:
     rows = large_list(b"~q")  # Its segments are listed before it.
     await kv.put_many(rows | {min(rows) + b"/1": rows[max(filter(is_segment_key, rows))]})
-    path, said = await export(kv, tmp_path, "native")
+    path = await export(kv, tmp_path, "shardkv")
     await kv.delete_many(await stored(kv))
 
     assert (await kv.import_file(path)).rows == len(rows)
 
     restored = await stored(kv)
-    assert said == "" and restored.keys() == needed(restored) | {b"~q"}
+    assert restored.keys() == needed(restored) | {b"~q"}
 
 
 @pytest.mark.parametrize(
@@ -379,7 +338,7 @@ async def test_an_export_has_only_the_segments_that_its_heads_need(
 )
 @on_store
 async def test_export_includes_a_key_that_changes_its_kind_after_it_is_listed(
-    kv: aio.Store, tmp_path: Path, before: str, after: str
+    kv: aio.Store, tmp_path: Path, before: str, after: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def write(kind: str) -> None:
         await kv.delete_prefix("q")
@@ -389,15 +348,18 @@ async def test_export_includes_a_key_that_changes_its_kind_after_it_is_listed(
         else:
             await kv.put_many(large_list() if kind == "list" else {b"q": b"content"})
 
-    async def listing() -> AsyncIterator[ListEntry]:
-        await write(before)
-        rows = [row async for row in kv._internals.list_for_export(b"q")]
-        await write(after)
+    await write(before)
+    list_for_export = kv._internals.list_for_export
+
+    async def listing(prefix: bytes) -> AsyncIterator[ListEntry]:
+        rows = [row async for row in list_for_export(prefix)]
+        if prefix == b"q":
+            await write(after)
         for row in rows:
             yield row
 
-    with ExportWriter(tmp_path, b"q") as writer:
-        await write_rows(kv, listing(), writer, keep_ttl=False)
+    monkeypatch.setattr(kv._internals, "list_for_export", listing)
+    await export_directory(kv, b"q", tmp_path)
     await kv.delete_prefix("q")
     await kv.import_file(tmp_path / NAME)
 

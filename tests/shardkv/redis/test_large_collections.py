@@ -9,7 +9,7 @@ from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis import committer, evaluation, row_reader, segment_gc
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.values import pack_effects
-from shardkv.redis.segment_export import SegmentExporter
+from tests.support.exports import row_exporter
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, needed, use_tiny_segments
 
@@ -131,7 +131,7 @@ async def test_export_is_consistent_while_the_collection_changes(world: World) -
     await client.ask(["RPUSH", "q", *MEMBERS[:300]])
     (head,) = [row async for row in world.kv.list("q", values=True)]
 
-    async for row, _ in SegmentExporter(world.kv).complete(head, None):
+    async for row, _ in row_exporter(world.kv).complete(head, None):
         if not exported:
             await client.ask("LTRIM q 100 199")
             await asyncio.sleep(1)

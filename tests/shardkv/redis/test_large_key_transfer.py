@@ -11,10 +11,8 @@ import pytest
 
 from labrpc.transport import Address
 from shardkv import aio
-from shardkv.cli.export_command import ExportWriter
 from shardkv.cli.failures import Failure
 from shardkv.cli.import_command import put_rows
-from shardkv.client.export_filter import ExportFilter
 from shardkv.client.interchange.redis_segments import CollectionSurvey
 from shardkv.client.interchange.rows import MalformedFile
 from shardkv.client.row_import import RowImporter
@@ -23,11 +21,11 @@ from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.lists import ListEntry
 from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys
-from shardkv.redis.segment_export import SegmentExporter
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from tests.support import redis_cluster
 from tests.support.clerks import on_the_loop
+from tests.support.exports import ExportWriter, row_exporter
 from tests.support.memory_backups import MemorySink
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, needed
@@ -118,11 +116,10 @@ def test_backup_contains_consistent_collections(seed: int, monkeypatch: pytest.M
 
 
 async def exported(world: World, prefix: str = "") -> list[Row]:
-    selection, exporter = ExportFilter(world.kv, keep_ttl=False), SegmentExporter(world.kv)
+    exporter = row_exporter(world.kv)
     return [
         (row.key, row.value or b"")
         async for listed in world.kv._internals.list_stored(prefix.encode(), values=True)
-        if await selection.admits(listed, None)
         async for row, _ in exporter.complete(listed, None)
     ]
 
@@ -281,7 +278,7 @@ async def test_a_collection_that_is_replaced_during_its_export_has_the_new_ttl(
     await world.client().ask("DEL q", "SET q new EX 60")
     assert not await leaked(world.kv)
 
-    ((row, ttl),) = [each async for each in SegmentExporter(world.kv).complete(head, None)]
+    ((row, ttl),) = [each async for each in row_exporter(world.kv).complete(head, None)]
 
     assert row.value == b"new" and ttl is not None and 50 < ttl <= 60
 
@@ -298,7 +295,7 @@ async def test_an_import_keeps_other_keys_that_look_like_segments(world: World) 
 def test_the_python_api_imports_a_collection_with_its_ttl(tmp_path: Path) -> None:
     source, items = Keys(), [member.encode() for member in MEMBERS]
     source.ask(b"RPUSH", b"q", *items)
-    with ExportWriter(tmp_path / "out", b"", keep_ttl=True) as writer:
+    with ExportWriter(tmp_path / "out", b"") as writer:
         for key, value in sorted(source.stored.items(), reverse=True):
             writer.add(ListEntry(key, 1, value), 1000 if key == b"q" else None)
 

@@ -1,11 +1,11 @@
-"""Tests that an import obeys a byte order mark (BOM), else `--encoding`, else the first bytes."""
+"""Tests that an import obeys a byte order mark (BOM), else `--encoding`, and never guesses."""
 
 import io
 
 import pytest
 
-from shardkv.client.interchange.encoding import CHUNK, detect_encoding, open_text
-from shardkv.client.interchange.rows import MalformedFile
+from shardkv.client.interchange.encoding import open_text
+from shardkv.client.interchange.rows import ImportOptions, MalformedFile
 
 BOM = "\ufeff"
 TEXT = "key,value\nKäse,1\n"
@@ -14,8 +14,7 @@ LEGACY = ("windows-1252", "cp850", "mac-roman")
 
 
 def decode(data: bytes, chosen: str | None) -> str:
-    file = io.BytesIO(data)
-    with open_text(file, detect_encoding(file, chosen, warn=pytest.fail)) as text:
+    with open_text(io.BytesIO(data), ImportOptions(encoding=chosen)) as text:
         return text.read()
 
 
@@ -32,22 +31,21 @@ def test_without_a_bom_the_byte_order_is_detected(actual: str) -> None:
         assert decode(TEXT.encode(actual), chosen) == TEXT, chosen
 
 
-def test_without_a_bom_the_chosen_encoding_overrides_detection() -> None:
-    for chosen in LEGACY:
-        for actual in (chosen, *UNICODE):
-            data = TEXT.encode(actual)
-            assert decode(data, chosen) == data.decode(chosen), (actual, chosen)
+def test_only_the_option_selects_a_legacy_code_page() -> None:
+    for encoding in LEGACY:
+        assert decode(TEXT.encode(encoding), encoding) == TEXT
+        with pytest.raises(MalformedFile, match=r"line 2: .*--encoding"):
+            decode(TEXT.encode(encoding), None)
 
 
 @pytest.mark.parametrize("actual", UNICODE)
-def test_a_declared_encoding_is_never_replaced_by_a_guess(actual: str) -> None:
+def test_a_truncated_character_is_reported_with_its_line(actual: str) -> None:
     for bom, chosen in ((BOM, None), (BOM, "windows-1252"), ("", actual)):
-        with pytest.raises(MalformedFile, match=f"not valid {actual}") as raised:
+        with pytest.raises(MalformedFile, match=f"not valid {actual[:6].rstrip('-')}") as raised:
             decode(f"{bom}key,value\na,caf".encode(actual) + b"\xe9", chosen)
         assert raised.value.line == 2
 
 
-def test_utf_8_at_a_chunk_boundary_rules_out_windows_1252() -> None:
-    for start in range(CHUNK - 2, CHUNK + 1):
-        with pytest.raises(MalformedFile, match="cannot be determined"):
-            decode(b"caf\xe9".ljust(start) + "é".encode(), None)
+def test_utf_16_needs_a_byte_order() -> None:
+    with pytest.raises(MalformedFile, match="not valid utf-16"):
+        decode("日本,1".encode("utf-16-le"), "utf-16")

@@ -3,13 +3,13 @@
 import io
 import json
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import product
 from typing import Any
 
 import pytest
 
 from shardkv.client.interchange import csv_escapes, native, source
-from shardkv.client.interchange.json_scanner import Scanner
 from shardkv.client.interchange.omissions import is_plain
 from shardkv.client.interchange.rows import ImportOptions, MalformedFile
 from shardkv.client.interchange.writers import CsvWriter, JsonLinesWriter
@@ -62,28 +62,17 @@ def outcome(read: Callable[[], object]) -> object:
         return str(error)
 
 
-def read_json(text: str, prefix: bytes = b"") -> object:
-    warnings: list[str] = []
-    file, options = io.BytesIO(text.encode()), ImportOptions(format="jsonl")
-    found = source.Source(file, "rows", prefix, options, warnings.append)
-    return [*found], found.duplicates, warnings
+def read_json(text: str, prefix: bytes = b"", **options: Any) -> object:
+    file = io.BytesIO(text.encode())
+    return [*source.Source(file, "rows.jsonl", prefix, ImportOptions(**options))]
 
 
-@pytest.mark.slow
-def test_json_records_are_read_as_by_the_general_code(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_json_records_are_read_as_by_the_general_code() -> None:
     values = ['"a"', '""', '"\\ud800"', '"\\u00e9\\n"', "1.50", "-0", "null", "NaN", "[1]", "{}"]
-    records = [f'{{"key": {key},\n"value":{value}}}' for key, value in product(values, values)]
-    records += [f'{{"key":"k","value":"v","ttl":{ttl}}}' for ttl in (*values, '"5"', "1e1")]
-    records += ['{"key":"k","value":"v","value":"w"}', '{"value":"v","key":"k"}', "{}", '"ab"', "1"]
-    records += ['[["key","k"],["value","v"]]', '{"key":"k","value":"v","x":"y"}', '{"key":"k"']
-    last = '{"key":"last","value":"v"}'
-    files = [form % (each, last) for each in records for form in ("%s\n%s", "[%s,\n%s]")]
-    files.append("\n".join([last] * 3000))  # Some records cross the end of the scanner's buffer.
+    for key, value in product(values, values):
+        read = partial(read_json, f'{{"key": {key},"value":{value}}}')
 
-    fast = [outcome(lambda text=text: read_json(text)) for text in files]
-    monkeypatch.setattr(Scanner, "flat_object", lambda *_: None)
-
-    assert fast == [outcome(lambda text=text: read_json(text)) for text in files]
+        assert outcome(read) == outcome(partial(read, key_field="key"))
 
 
 def test_the_prefix_counts_toward_the_length_of_a_plain_key() -> None:

@@ -9,25 +9,25 @@ from random import Random
 
 import pytest
 
-from shardkv.cli.export_command import NAME, ExportWriter, write_rows
+from shardkv.cli.export_command import NAME
 from shardkv.cli.failures import Failure
 from shardkv.cli.import_command import put_rows
-from shardkv.client.export_listing import unlisted_siblings
-from shardkv.client.import_export import export_rows, prepare_import
+from shardkv.client.import_export import export_file, prepare_import
 from shardkv.client.interchange.native import read_export
 from shardkv.client.interchange.omissions import Omission
 from shardkv.client.interchange.redis_segments import parse_head
-from shardkv.client.interchange.rows import ImportOptions, MalformedFile
+from shardkv.client.interchange.rows import ImportOptions
 from shardkv.client.interchange.source import check_export
 from shardkv.cluster.backup import snapshot_file
 from shardkv.cluster.backup.files import read_manifest
 from shardkv.cluster.backup.reader import BackupReader
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.cluster.backup.snapshot_file import SnapshotFile
-from shardkv.errors import Unavailable
+from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.protocol.files import HIDDEN, is_head
 from shardkv.protocol.hinted_handoff import ID_BYTES, original_of, sibling_prefix
 from tests.support.embedded_backups import embedded_store
+from tests.support.exports import export_directory
 from tests.support.redis_keys import Keys
 from tests.support.redis_large import tiny  # noqa: F401
 from tests.support.seeds import some
@@ -69,20 +69,13 @@ async def fill(kv, rng, share=1.0):
 
 
 async def export(source, place: Path, prefix: bytes, keep_ttl: bool = True):
-    async def rows():
-        async for row in source._internals.list_for_export(prefix):
-            yield row
-        async for row in unlisted_siblings(source, prefix, True):
-            yield row
-
-    with ExportWriter(place, prefix, keep_ttl=keep_ttl) as writer:
-        result, omitted = await write_rows(source, rows(), writer, keep_ttl=keep_ttl)
-    return place / NAME, (result.rows, result.skipped_ttl, omitted)
+    result = await export_directory(source, prefix, place, keep_ttl=keep_ttl)
+    return place / NAME, (result.rows, result.skipped_ttl)
 
 
-def lines_of(export_file: Path):
+def lines_of(path: Path):
     """Return an export's rows, with TTLs rounded to minutes."""
-    lines = [json.loads(line) for line in export_file.read_text().splitlines()[:-1]]
+    lines = [json.loads(line) for line in path.read_text().splitlines()[:-1]]
     return [{**line, "ttl_ms": round(line.get("ttl_ms", 0) / 60_000)} for line in lines]
 
 
@@ -136,7 +129,15 @@ def test_an_export_from_a_backup_equals_one_from_the_store(seed: int, tmp_path: 
                         assert (lines_of(read[0]), read[1]) == (lines_of(live[0]), live[1]), prefix
                     tables = [tmp_path / "live.csv", tmp_path / "backup.csv"]
                     results = [
-                        await export_rows(source, b"user/", table, "csv", keep_ttl=False)
+                        await export_file(
+                            source,
+                            table,
+                            b"user/",
+                            None,
+                            keep_ttl=False,
+                            overwrite=False,
+                            values_only=True,
+                        )
                         for source, table in zip((store.kv, backup), tables, strict=True)
                     ]
                     assert results[0] == results[1]
@@ -225,7 +226,7 @@ def test_only_absent_keys_get_their_siblings_back(kind, prefix, tmp_path: Path) 
             rows = dict.fromkeys([*absent, *merged[:-1], *map(sibling_of, absent + merged)], b"old")
             await kv.put_many(rows)
             if kind == "csv":
-                await export_rows(kv, b"", path := tmp_path / "rows.csv", "csv", keep_ttl=False)
+                await kv.export_file(path := tmp_path / "rows.csv")
             else:
                 path, _ = await export(kv, tmp_path, b"")
             await kv.delete_many(list(rows))
@@ -300,8 +301,8 @@ def test_a_table_with_repeated_keys_is_refused_with_if_absent(tmp_path: Path) ->
 
     async def main():
         async with embedded_store() as store:
-            with pytest.raises(MalformedFile, match=r"repeat.*if_absent=True"):
-                await store.kv.import_file(tmp_path / "rows.csv", if_absent=True)
+            with pytest.raises(InvalidArgument, match=r"keep_last=True and if_absent=True"):
+                await store.kv.import_file(tmp_path / "rows.csv", if_absent=True, keep_last=True)
             assert await store.kv.count() == 0
 
     asyncio.run(main())
@@ -329,7 +330,7 @@ def test_ttls_cost_an_export_no_read_per_key(expiring: int, tmp_path: Path, monk
                 path, _ = await export(reader, tmp_path / "export", b"k")
         assert sum(line["ttl_ms"] == 60 for line in lines_of(path)) == expiring
         # A chunk may hold the end of one shard's keys, its TTLs, and the next shard's first keys.
-        assert max(decodes.values()) <= 4, "three uses, and the search for siblings"
+        assert max(decodes.values()) <= 5, "three uses, and the searches for siblings and indexes"
 
     asyncio.run(main())
 
