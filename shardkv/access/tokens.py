@@ -17,7 +17,6 @@ import unicodedata
 from typing import Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
-from shardkv.util import text_files
 from shardkv.util.pem import redact_tokens
 from shardkv.util.text_files import BOM
 
@@ -99,37 +98,6 @@ def explain_invalid_token(text: str) -> str:
     return f"a token must be one line that starts with {_MARK}."
 
 
-def plain_node_secret(secret: bytes) -> bytes:
-    """Return a node secret as a clean UTF-8 file would hold it. A binary secret is unchanged."""
-    for whole in (secret, secret + b"\n"):  # stripping big-endian text cuts its last character
-        try:
-            return text_files.decode(whole).encode().strip()
-        except text_files.BadEncoding:
-            continue
-    return secret
-
-
-def node_secret_variants(secret: bytes) -> tuple[bytes, ...]:
-    """Return the forms that a node secret takes when its file is saved in different ways.
-
-    A node authenticates with the bytes of its own file, because that is all that a 0.3.0 node with
-    the same file accepts. The receiver accepts every form, so the files may differ in encoding.
-    Each form contains the whole secret, so none is easier to guess.
-    """
-    plain = plain_node_secret(secret)
-    try:
-        text = plain.decode()
-    except UnicodeDecodeError:
-        return (secret,)
-    saved = (
-        (mark + text + end).encode(encoding).strip()
-        for encoding in ("utf-8", *text_files.WIDE_ENCODINGS)
-        for mark in ("", BOM)
-        for end in ("", "\n", "\r\n")
-    )
-    return tuple(dict.fromkeys((secret, *saved))) if plain else (secret,)
-
-
 def node_proof(secret: bytes, cluster: bytes, sender: str, target: str) -> bytes:
     """Return the HMAC that proves in a handshake that the sender has the cluster's node secret.
 
@@ -189,4 +157,4 @@ def secret_fingerprint(secret: bytes) -> bytes:
     """
     if not secret:
         return b""
-    return hashlib.sha256(plain_node_secret(secret)).digest()[:_FINGERPRINT_BYTES]
+    return hashlib.sha256(secret).digest()[:_FINGERPRINT_BYTES]

@@ -17,6 +17,7 @@ from shardkv.access.tokens import node_proof
 from shardkv.datadir.atomic_file import replace_file
 from shardkv.settings import secret_files
 from shardkv.settings.values import ConfigError
+from shardkv.util import text_files
 
 FILE: Final = "node.secret"
 BYTES_MIN: Final = 32
@@ -34,10 +35,10 @@ def read(directory: Path, secret_file: Path | None = None) -> bytes:
     file = secret_file or directory / FILE
     if secret_file is None and _is_absent(file):
         return b""
-    # The bytes are not decoded here: see `node_secret_variants`.
-    found = secret_files.read_reloadable(
-        file, "node_secret_file" if secret_file else "node secret"
-    ).strip()
+    data = secret_files.read_reloadable(file, "node_secret_file" if secret_file else "node secret")
+    # An ASCII secret is the same however an editor saved it. Any other is used as it is stored.
+    text = text_files.decode_leniently(data).removesuffix("\ufffd")
+    found = (text.encode() if text.isascii() else data).strip()
     if len(found) < BYTES_MIN:
         raise ConfigError(
             f"{file}: a secret of {len(found)} characters is too short and could be guessed; "

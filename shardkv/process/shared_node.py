@@ -26,7 +26,6 @@ from shardkv.node.shared.server import serving
 from shardkv.process import logs
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
 from shardkv.settings import yaml_file  # noqa: F401 - the store's owner may be unable to import it
-from shardkv.util.text_files import WIDE_ENCODINGS
 
 log = logging.getLogger("shardkv.shared")
 
@@ -61,7 +60,8 @@ def _become_owner() -> None:
     owner = Path().stat()
     if os.geteuid() == owner.st_uid:
         return
-    for encoding in WIDE_ENCODINGS:  # The owner may be unable to read root's Python.
+    # The owner may be unable to read root's Python.
+    for encoding in "utf-8-sig utf-16 utf-16-le utf-16-be utf-32 utf-32-le utf-32-be".split():  # noqa: SIM905
         codecs.lookup(encoding)
     try:
         os.initgroups(pwd.getpwuid(owner.st_uid).pw_name, owner.st_gid)

@@ -5,6 +5,7 @@ that is wrong raises an error that names the cause. No message quotes a secret, 
 was given in place of its file's name.
 """
 
+import json
 import os
 import re
 import stat
@@ -157,7 +158,7 @@ def read_stream(stream: BinaryIO, locale_encoding: str) -> StdinSecret | None:
         ConfigError: The input cannot be decoded or is too large.
     """
     data = first = stream.readline(FILE_BYTES_MAX + 1)
-    if text_files.encoding_of(first) != "utf-8" or b"\0" in first:
+    if not json.detect_encoding(first).startswith("utf-8") or b"\0" in first:
         data += stream.read(FILE_BYTES_MAX + 1)  # the byte 0A can be half of a wide character
     while len(data) <= FILE_BYTES_MAX and not _lines(text_files.decode_leniently(data)):
         if not (more := stream.readline(FILE_BYTES_MAX + 1)):
@@ -172,7 +173,7 @@ def read_stream(stream: BinaryIO, locale_encoding: str) -> StdinSecret | None:
     try:
         text = _lines(text_files.decode(data))[0]
     except text_files.BadEncoding as error:
-        if not verbatim or text_files.encoding_of(data) != "utf-8":
+        if not verbatim or json.detect_encoding(data) != "utf-8":
             raise ConfigError(f"standard input {error}") from None
         text = verbatim
     return StdinSecret(text, verbatim or text)

@@ -63,10 +63,7 @@ def test_a_password_file_with_a_bom_logs_in_whichever_version_stored_it(
         cluster.close()
 
 
-def test_a_node_secret_with_a_bom_is_accepted_from_both_versions_and_as_a_clean_file(
-    tmp_path: Path,
-) -> None:
-    old = version_of(RELEASE_0_3, tmp_path / "old")
+def test_a_node_secret_with_a_bom_equals_its_clean_file(tmp_path: Path) -> None:
     marked, clean, other = (tmp_path / name for name in ("marked", "clean", "other"))
     marked.write_text("ab" * 32 + "\r\n", encoding="utf-8-sig")
     clean.write_text("ab" * 32)
@@ -82,9 +79,5 @@ def test_a_node_secret_with_a_bom_is_accepted_from_both_versions_and_as_a_clean_
             for file in (marked, clean, other)
         ]
         assert statuses == [0, 0, 1]
-        subprocess.run(
-            [*old, "user", "list", "--endpoints", cluster.endpoints[0]],
-            env=environment(**{variable: str(marked)}), check=True, timeout=60,
-        )  # fmt: skip
     finally:
         cluster.close()

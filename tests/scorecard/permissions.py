@@ -165,7 +165,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P38", "a node without a second secret accepts the empty secret",
-        Edit("shardkv.node.auth.rpc_authorizer", "if other:", "if True:"),
+        Edit("shardkv.node.auth.rpc_authorizer", "accepted) if each]", "accepted)]"),
         "tests/shardkv/node/auth/test_rpc_authorizer.py",
     ),
 )  # fmt: skip

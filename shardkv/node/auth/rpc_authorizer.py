@@ -120,10 +120,8 @@ class RpcAuthorizer:
     def set_secrets(self, secret: bytes, accepted: Iterable[bytes]) -> None:
         """Replace the node secrets. `Authenticator.reauthenticate` applies them to open streams."""
         self._secret = secret
-        self._secret_variants = tokens.node_secret_variants(secret)
-        for other in accepted:
-            if other:  # Anyone can compute a proof for the empty secret.
-                self._secret_variants += tokens.node_secret_variants(other)
+        # Anyone can compute a proof for the empty secret.
+        self._accepted = [each for each in (secret, *accepted) if each]
 
     def peer_handlers(
         self, peer: PeerInfo, connected: authorization.ConnectedPeers
@@ -208,7 +206,7 @@ class RpcAuthorizer:
             return False  # a token takes precedence over the certificate
         if self._secret and credential.startswith(tokens.NODE_SCHEME):
             context = self._cluster, peer.sender, peer.target
-            proofs = (tokens.node_proof(secret, *context) for secret in self._secret_variants)
+            proofs = (tokens.node_proof(secret, *context) for secret in self._accepted)
             if any(hmac.compare_digest(credential, proof) for proof in proofs):
                 return True
         return self._known is not None and is_node(peer.sender, peer.names, self._known)

@@ -15,7 +15,6 @@ import logging
 from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
-from shardkv.access.tokens import plain_node_secret
 from shardkv.settings.values import ConfigError
 
 log = logging.getLogger("shardkv.node_secret")
@@ -122,9 +121,9 @@ class SecretReloader:
         """Return `secret`, or raise `ConfigError` if an interrupted write seems to have left it."""
         if not secret or secret in self._seen:
             return secret
-        start = plain_node_secret(secret).rstrip(b"\0")
+        start = secret.rstrip(b"\0")
         # Only first lines count, so that removing a stray second line is not taken for damage.
-        wholes = [plain_node_secret(one).partition(b"\n")[0].rstrip() for one in self._seen]
+        wholes = [one.partition(b"\n")[0].rstrip() for one in self._seen]
         if not start or any(whole != start and whole.startswith(start) for whole in wholes):
             raise ConfigError(f"{file} is truncated")
         return secret

@@ -10,7 +10,6 @@ import pytest
 
 import shardkv
 from shardkv.access import tokens
-from shardkv.access.tokens import secret_fingerprint
 from shardkv.cli.main import run
 from shardkv.client.credentials import Login, login_from_environment, read_token_file
 from shardkv.cluster.admin.auth_setup import read_admin_password
@@ -82,24 +81,14 @@ def test_a_certificate_with_a_foreign_character_is_called_damaged(tmp_path: Path
         TlsFiles(text.replace("MII", "M\xe4I", 1)).read()
 
 
-@pytest.mark.parametrize("mine", FORMS.values(), ids=FORMS)
-def test_nodes_agree_on_a_secret_however_each_file_was_saved(mine: Save, tmp_path: Path) -> None:
-    def read(save: Save, text: str = NODE_SECRET) -> bytes:
-        return node_secret.read(tmp_path, written(tmp_path, save(text)))
-
-    accepted = tokens.node_secret_variants(read(mine))
-
-    assert read(mine) == mine(NODE_SECRET).strip(), "a 0.3.0 node accepts only these bytes"
-    for theirs in FORMS.values():
-        assert read(theirs) in accepted
-        assert secret_fingerprint(read(theirs)) == secret_fingerprint(read(mine))
-        assert read(theirs, NODE_SECRET[::-1]) not in accepted
+@pytest.mark.parametrize("save", LOOSE_FORMS.values(), ids=LOOSE_FORMS)
+def test_nodes_agree_on_a_secret_however_each_file_was_saved(save: Save, tmp_path: Path) -> None:
+    assert node_secret.read(tmp_path, written(tmp_path, save(NODE_SECRET))) == NODE_SECRET.encode()
 
 
-def test_a_binary_node_secret_has_one_form() -> None:
-    secret = bytes(range(200, 240))
-
-    assert tokens.node_secret_variants(secret) == (secret,)
+@pytest.mark.parametrize("secret", [bytes(range(200, 240)), b"a\0" + bytes(range(65, 105))])
+def test_a_binary_node_secret_is_used_as_it_is(secret: bytes, tmp_path: Path) -> None:
+    assert node_secret.read(tmp_path, written(tmp_path, secret)) == secret
 
 
 @pytest.mark.parametrize(
