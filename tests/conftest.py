@@ -19,6 +19,7 @@ from labrpc.sim.loop import GC_THRESHOLDS
 from labrpc.system.support import register_at_fork
 from pytest_shardkv import NO_FAULTS
 from tests.support import case_costs, file_durations, strict, tiers
+from tests.support.partial_results import check_commands_in_process
 from tests.support.platforms import adapt_test_process
 from tests.support.progress import install_progress
 
@@ -61,6 +62,14 @@ def private_user_configuration(tmp_path_factory: pytest.TempPathFactory) -> Iter
     """Keep logins and the records of restores out of the home directory."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CONFIG_HOME", str(tmp_path_factory.mktemp("config")))
+        yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def partial_results_fail() -> Iterator[None]:
+    """Fail a test whose command exits with status 0 after it has skipped or guessed data."""
+    with pytest.MonkeyPatch.context() as patch:
+        check_commands_in_process(patch)
         yield
 
 

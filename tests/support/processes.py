@@ -27,6 +27,7 @@ from labrpc.system.processes import running_processes
 from shardkv.client.credentials import read_token_file
 from shardkv.cluster.admin.operator import Operator
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
+from tests.support.partial_results import check_status
 from tests.support.platforms import IS_LINUX, require_linux
 from tests.support.ports import free_base_port
 from tests.support.timeouts import PollingTimeout, Stopwatch, WaitTimeout
@@ -152,7 +153,13 @@ def run_program(
         check=False,
     )
     ended = ProgramResult(done.returncode, done.stdout, done.stderr.decode(), watch.seconds())
+    return _checked(arguments, ended)
+
+
+def _checked(words: Sequence[str | bytes], ended: ProgramResult) -> ProgramResult:
+    """Apply the rules that hold for every command."""
     assert "Traceback" not in ended.err, ended.err
+    check_status(words, ended.status, ended.out.decode(errors="replace"), ended.err)
     return ended
 
 
@@ -224,7 +231,7 @@ class ForkServer:
             self.close()
             self._start()
         assert self._process.stdin is not None
-        self._is_idle = False
+        self._is_idle, self._words = False, words
         for stream, content in zip(self._streams, (stdin, b"", b""), strict=True):
             stream.write_bytes(content)
         order = {
@@ -249,8 +256,7 @@ class ForkServer:
         ended = ProgramResult(
             status, self._streams[1].read_bytes(), self.stderr_so_far(), self._watch.seconds()
         )
-        assert "Traceback" not in ended.err, ended.err
-        return ended
+        return _checked(self._words, ended)
 
     def _answer(self) -> str:
         assert self._process.stdout is not None

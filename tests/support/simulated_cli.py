@@ -19,6 +19,7 @@ from shardkv.protocol.backup import SETTINGS, NodeSettings
 from simulator.node import CLUSTER
 from tests.support.backup_runs import Scene, quiet_cluster
 from tests.support.following import EPOCH
+from tests.support.partial_results import check_status
 
 
 class _Loop(VirtualLoop):
@@ -53,6 +54,7 @@ class SimulatedCli:
         """Run a command, check its exit status, and return its `out` and `err`."""
         found, output = run(shlex.split(line)), self._capsys.readouterr()
         assert found == status and "bug in shardkv" not in output.err, (line, found, output)
+        check_status(shlex.split(line), found, *output)
         return output
 
     def json(self, line: str, status: int = 0):
