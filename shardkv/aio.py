@@ -484,8 +484,6 @@ async def _log_in(
 
     found = await find_cluster(addresses, timeout=timeout, tls=tls, retry=retry)
     seconds = min(timeout, IDENTITY_SECONDS)
-    if login is not None:
-        login = await credentials.with_stored_spelling(login, found, tls, addresses, seconds)
     credential = await credentials.credential_for(login, found, tls)
 
     def new_transport() -> GrpcTransport:

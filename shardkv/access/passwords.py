@@ -21,7 +21,6 @@ The throttle maintains these invariants:
 import asyncio
 import hmac
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Final, TypeVar
@@ -101,29 +100,7 @@ class PasswordChecker:
             TooManyLogins: The address sent too many wrong passwords; this one was not checked.
             Overloaded: Too many passwords are waiting to be hashed.
         """
-        *earlier, last = tokens.password_variants(password)
-        for variant in earlier:
-            with suppress(Unauthenticated):
-                if (result := await self._check(name, variant, salt, address, verify)) is not None:
-                    return result
-        return await self._check(name, last, salt, address, verify)
-
-    def source(self, name: str, address: str) -> GuessSource:
-        """Return the key under which guesses for this user from this address are counted."""
-        return self._digest(name.encode()), network_of(address)
-
-    def is_throttled(self, source: GuessSource) -> bool:
-        """Return whether `check` would reject every password from this source now."""
-        return self._guesses.retry_after(source, self._now()) > 0
-
-    async def _check(
-        self,
-        name: str,
-        password: str,
-        salt: bytes,
-        address: str,
-        verify: Callable[[Credential], Awaitable[T]],
-    ) -> T:
+        password = tokens.plain_password(password)
         user, network = source = self.source(name, address)
         if seconds := self._guesses.retry_after(source, self._now()):
             raise TooManyLogins(name, network, max(1.0, round(seconds)))
@@ -146,6 +123,14 @@ class PasswordChecker:
         else:
             self._confirm(source, tag, credential)
         return result
+
+    def source(self, name: str, address: str) -> GuessSource:
+        """Return the key under which guesses for this user from this address are counted."""
+        return self._digest(name.encode()), network_of(address)
+
+    def is_throttled(self, source: GuessSource) -> bool:
+        """Return whether `check` would reject every password from this source now."""
+        return self._guesses.retry_after(source, self._now()) > 0
 
     def _digest(self, data: bytes) -> bytes:
         return hmac.digest(self._key, data, "sha256")

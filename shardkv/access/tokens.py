@@ -114,19 +114,14 @@ def derive_credential(name: str, password: str, salt: bytes) -> Credential:
         salt: The cluster's salt. It is not secret, but it prevents one precomputed password table
             from working against all clusters.
     """
-    typed = unicodedata.normalize("NFC", password).encode()
+    typed = unicodedata.normalize("NFC", plain_password(password)).encode()
     secret = hashlib.scrypt(typed, salt=salt + name.encode(), dklen=SECRET_BYTES, **_SCRYPT)
     return Credential(name, secret)
 
 
-def password_variants(password: str) -> tuple[str, ...]:
-    """Return the passwords to try, in order, for a text that may have been read from a file.
-
-    No stored password ends with a line break. A password that 0.3.0 read from a file with a BOM
-    starts with that BOM, so a text that has one is tried both without and with it.
-    """
-    line = password.rstrip("\r\n")
-    return tuple(dict.fromkeys((line.lstrip(BOM), line)))
+def plain_password(text: str) -> str:
+    """Remove the BOM and the line ending of a password that was read from a file."""
+    return text.lstrip(BOM).rstrip("\r\n")
 
 
 def check_password(password: str) -> str:

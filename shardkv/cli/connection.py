@@ -25,7 +25,7 @@ from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.access.rules import denial_error, from_rpc_refusal
 from shardkv.cli.request import Request, known_locations, unreachable_error
-from shardkv.client.credentials import Login, credential_for, fetch_identity, with_stored_spelling
+from shardkv.client.credentials import Login, credential_for, fetch_identity
 from shardkv.client.discovery import find_cluster
 from shardkv.datadir import node_secret
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, call_all, survey
@@ -202,8 +202,7 @@ async def connect_cluster(
             login=None, read_node_secret=partial(node_secret.read, Path(), file)
         )
     if caller.login is not None:
-        login = await with_stored_spelling(caller.login, found, tls, addresses, STATUS_SECONDS)
-        credential = await credential_for(login, found, tls)
+        credential = await credential_for(caller.login, found, tls)
     else:
         credential = node_secret.reloading_proof(
             caller.read_node_secret, found.cluster, caller.name

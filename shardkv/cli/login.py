@@ -7,7 +7,6 @@ stored.
 import asyncio
 import getpass
 import sys
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -25,10 +24,10 @@ from shardkv.cli.request import Request, cluster_options, print_result, run
 from shardkv.client import credentials
 from shardkv.client.credentials import Login, fetch_identity
 from shardkv.datadir.atomic_file import replace_file
-from shardkv.errors import InvalidCredentials, TokenExpired, Unavailable
+from shardkv.errors import InvalidCredentials, Unavailable
 from shardkv.protocol.access import Identity
 from shardkv.settings import sources
-from shardkv.settings.secret_files import StdinSecret, path_of, read_stream
+from shardkv.settings.secret_files import path_of, read_stream
 from shardkv.util.text import shown
 from shardkv.util.text_files import BOM
 
@@ -88,21 +87,17 @@ def login(request: Request, name: str | None) -> None:
     if not found.salt:
         raise refused(NO_USERS)
     if request.token_file is not None:
-        tokens = [credentials.read_token_file(path_of(request.token_file, "--token-file"))]
+        token = credentials.read_token_file(path_of(request.token_file, "--token-file"))
     else:
         assert name is not None
         typed = read_password(f"Password for {check_name(name)}: ")
-        if (token := parse_token(typed.text)) is not None:
-            tokens = [token]
-        else:
-            tokens = [
-                derive_credential(name, spelling, found.salt) for spelling in dict.fromkeys(typed)
-            ]
-    if name not in (None, tokens[0].name):
-        raise usage_error(f"the token belongs to another user, {tokens[0].name}")
-    token, identity = _first_accepted(request, tokens)
-    if token != tokens[0]:
-        click.echo(f"warning: {credentials.STORED_WITH_BOM.format(name=name)}", err=True)
+        token = parse_token(typed) or derive_credential(name, typed, found.salt)
+    if name not in (None, token.name):
+        raise usage_error(f"the token belongs to another user, {token.name}")
+    clear = credentials.allows_cleartext_login(sources.environment())
+    identity = run(current_identity(request, Login(token, allow_cleartext=clear)))
+    if identity.name != token.name:  # A cluster without authentication ignores a wrong secret.
+        raise InvalidCredentials
     save_token(found.cluster, token)
     print_result(
         request,
@@ -133,21 +128,6 @@ async def _wait_for_users(request: Request) -> None:
         if not any(await asyncio.gather(*map(lacks_users, request.addresses()))):
             return
         await asyncio.sleep(POLL_SECONDS)
-
-
-def _first_accepted(request: Request, tokens: Sequence[Credential]) -> tuple[Credential, Identity]:
-    """Return the first token that the cluster accepts, and its user. Raises InvalidCredentials."""
-    clear = credentials.allows_cleartext_login(sources.environment())
-    for token in tokens:
-        try:
-            identity = run(current_identity(request, Login(token, allow_cleartext=clear)))
-        except TokenExpired:
-            raise
-        except InvalidCredentials:
-            continue
-        if identity.name == token.name:  # A cluster without authentication ignores a wrong secret.
-            return token, identity
-    raise InvalidCredentials
 
 
 @click.command(epilog="Example: shardkv logout")
@@ -188,7 +168,7 @@ async def current_identity(request: Request, login: Login | None = None) -> Iden
     return identity
 
 
-def read_password(prompt: str) -> StdinSecret:
+def read_password(prompt: str) -> str:
     """Read a password from the terminal without echo, or else from standard input."""
     if sys.stdin is not None and sys.stdin.isatty():
         try:
@@ -200,8 +180,8 @@ def read_password(prompt: str) -> StdinSecret:
             raise usage_error(
                 "the terminal sent text that is not UTF-8; check its encoding"
             ) from None
-        return StdinSecret(text.lstrip(BOM), text)
-    typed = None if sys.stdin is None else read_stream(sys.stdin.buffer, sys.stdin.encoding)
+        return text.lstrip(BOM)
+    typed = None if sys.stdin is None else read_stream(sys.stdin.buffer)
     if typed is None:
         raise usage_error(
             "no password given; enter it at a terminal or pass it as a line on standard input"

@@ -701,12 +701,12 @@ def _new_password(name: str) -> str:
     if name == ANYBODY:
         raise refused(f"{ANYBODY} represents unauthenticated clients and cannot have credentials")
     minimum = tokens.PASSWORD_CHARACTERS_MIN
-    typed = read_password(f"New password for {name} (at least {minimum} characters): ").text
+    typed = read_password(f"New password for {name} (at least {minimum} characters): ")
     try:
         tokens.check_password(typed)
     except InvalidArgument as error:
         raise usage_error(f"nothing was changed: {error}") from None
-    if sys.stdin.isatty() and read_password("Retype password: ").text != typed:
+    if sys.stdin.isatty() and read_password("Retype password: ") != typed:
         raise usage_error("nothing was changed: the passwords do not match")
     if invisible := describe_invisible(typed):
         _warn(invisible)

@@ -12,9 +12,9 @@ variables.
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache, partial
 from os import PathLike
 from pathlib import Path
@@ -33,7 +33,6 @@ from shardkv.access.tokens import (
     derive_credential,
     explain_invalid_token,
     parse_token,
-    password_variants,
 )
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import InvalidArgument, Unauthenticated
@@ -51,10 +50,6 @@ TOKEN: Final = "SHARDKV_TOKEN"  # noqa: S105
 USER: Final = "SHARDKV_USER"
 PASSWORD: Final = "SHARDKV_PASSWORD"  # noqa: S105
 CLEAR: Final = "SHARDKV_CLEAR_LOGIN"
-STORED_WITH_BOM: Final = (
-    "the password of {name} was stored with invisible bytes from its file, such as a byte order "
-    "mark, so it does not work when typed; set it again with `shardkv user password {name}`"
-)
 _VERSION: Final = 2
 """The first protocol version in which clients send credentials."""
 _NOT_ENCRYPTED: Final = (
@@ -150,37 +145,6 @@ class Login:
 def _derive_cached(login: Login, salt: bytes) -> Credential:
     """Derive the credential from a password. Cached, because it takes about 0.2 seconds."""
     return derive_credential(login.name, login.password, salt)
-
-
-async def with_stored_spelling(
-    login: Login, found: ClusterInfo, tls: Tls | None, addresses: Sequence[str], seconds: float
-) -> Login:
-    """Return the login with the form of its password that the cluster knows.
-
-    The cluster is only asked if the password begins with a BOM (see `password_variants`).
-    """
-    clean, *others = (replace(login, password=one) for one in password_variants(login.password))
-    if not others or not found.salt:
-        return clean
-    from labrpc.grpc.transport import GrpcTransport  # Slow to import.
-
-    for one in (clean, *others):
-        provider = await one.credential_provider(found, tls)
-        transport = GrpcTransport(
-            found.cluster, "login", tls=tls, credential=provider, calls_only=True
-        )
-        try:
-            who = await fetch_identity(transport, addresses, seconds)
-        except Unauthenticated:
-            continue
-        finally:
-            await transport.close()
-        # A cluster without authentication ignores a wrong password.
-        if who is not None and who.name == login.name:
-            if one is not clean:
-                log.warning("%s", STORED_WITH_BOM.format(name=login.name))
-            return one
-    return clean
 
 
 async def credential_for(

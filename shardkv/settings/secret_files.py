@@ -11,7 +11,7 @@ import re
 import stat
 import unicodedata
 from pathlib import Path
-from typing import BinaryIO, Final, NamedTuple
+from typing import BinaryIO, Final
 
 from labrpc.system.files import describe_user
 from shardkv.settings import values
@@ -26,17 +26,6 @@ _SUFFIXES: Final = frozenset(
     {".token", ".tok", ".secret", ".password", ".pass", ".pw", ".txt", ".new", ".old"}
     | {".pem", ".key", ".crt", ".cer"}
 )
-
-
-class StdinSecret(NamedTuple):
-    """A secret from standard input."""
-
-    text: str
-    verbatim: str
-    """The first line with its BOM, as version 0.3.0 read it. A stored password may be this."""
-
-    def __repr__(self) -> str:
-        return "StdinSecret(***)"
 
 
 def path_of(text: str, label: str) -> Path:
@@ -145,14 +134,11 @@ def read_line(file: Path, label: str) -> str:
     raise ConfigError(f"{label}: {display_name(file)}: {why}")
 
 
-def read_stream(stream: BinaryIO, locale_encoding: str) -> StdinSecret | None:
+def read_stream(stream: BinaryIO) -> str | None:
     """Return the first line of standard input that is not empty, or None if there is none.
 
     Further lines are ignored, as password managers print notes there. UTF-8 input is not read
     beyond that line, so the writer may keep the pipe open.
-
-    Args:
-        locale_encoding: Used for input that is not Unicode.
 
     Raises:
         ConfigError: The input cannot be decoded or is too large.
@@ -167,16 +153,9 @@ def read_stream(stream: BinaryIO, locale_encoding: str) -> StdinSecret | None:
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"standard input is longer than {FILE_BYTES_MAX} bytes")
     try:
-        verbatim = first.decode(locale_encoding).rstrip("\r\n")
-    except UnicodeDecodeError:
-        verbatim = ""
-    try:
-        text = _lines(text_files.decode(data))[0]
+        return _lines(text_files.decode(data))[0]
     except text_files.BadEncoding as error:
-        if not verbatim or json.detect_encoding(data) != "utf-8":
-            raise ConfigError(f"standard input {error}") from None
-        text = verbatim
-    return StdinSecret(text, verbatim or text)
+        raise ConfigError(f"standard input {error}") from None
 
 
 def _lines(text: str) -> list[str]:

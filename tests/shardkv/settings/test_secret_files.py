@@ -48,15 +48,15 @@ def written(directory: Path, data: bytes) -> Path:
     return directory / "file"
 
 
-def piped(data: bytes, encoding: str = "utf-8") -> secret_files.StdinSecret | None:
-    return secret_files.read_stream(io.BytesIO(data), encoding)
+def piped(data: bytes) -> str | None:
+    return secret_files.read_stream(io.BytesIO(data))
 
 
 @pytest.mark.parametrize("save", LOOSE_FORMS.values(), ids=LOOSE_FORMS)
 def test_passwords_and_tokens_do_not_depend_on_the_editor(save: Save, tmp_path: Path) -> None:
     typed = piped(save(PASSWORD))
 
-    assert typed is not None and typed.text == PASSWORD
+    assert typed == PASSWORD
     assert read_admin_password(written(tmp_path, save(PASSWORD))) == PASSWORD
     assert read_token_file(written(tmp_path, save(WEB.token))) == WEB
 
@@ -133,13 +133,12 @@ def test_a_malformed_token_is_explained(text: str, cause: str, tmp_path: Path) -
 def test_standard_input_is_read_up_to_its_first_line() -> None:
     stream = io.BytesIO(b"\xef\xbb\xbffirst\r\nsecond\n")
 
-    assert secret_files.read_stream(stream, "utf-8") == ("first", "\ufefffirst")
+    assert secret_files.read_stream(stream) == "first"
     assert stream.read() == b"second\n"
     assert piped(b"") is None and piped(b"\r\n") is None
 
 
-def test_latin_1_on_standard_input_needs_a_latin_1_locale() -> None:
-    assert piped(b"h\xf6rse\n", "latin-1") == ("h\xf6rse", "h\xf6rse")
+def test_latin_1_on_standard_input_is_refused() -> None:
     with pytest.raises(ConfigError, match="standard input is not UTF-8"):
         piped(b"h\xf6rse\n")
 
