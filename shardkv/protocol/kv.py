@@ -12,8 +12,10 @@ frame      [format, gid, config number, [operation, ...]], optionally followed b
 operation  key of a Get, as an array [key] | bytes of an encoded client command
            | with `kv.3`, also [key, true]: get the key's remaining TTL
            | with `kv.4`, also [key, true, true]: get its value and remaining TTL
+           | with `kv.9`, also [key, true, whether to return the value, true]: `GetVersioned`
 reply      [format, status, config number, leader or nil, [result, ...]], followed, if the frame
-           requested epochs, by the applied index and [epoch of the operation's shard, ...];
+           requested epochs, by the applied index and [epoch of the operation's shard, ...], or,
+           if it starts with a `GetVersioned`, by the applied index and [];
            an overloaded node appends its queueing delay in ms if the call stated a priority
 leader     [node ID, client address or ""]
 result     [code, detail, ...] | [200, version, value or nil] | [101 to 105]
@@ -97,7 +99,7 @@ Once a group has deferred a transaction, every node reads format 8. The transact
 ticket with the method that it started with.
 """
 KV_9: Final = "kv.9"
-"""Like `KV_8`, but also for a `Commit` that has both a ticket and an idempotency key."""
+"""Like `KV_8`, but also for `GetVersioned` and a `Commit` with a ticket and an idempotency key."""
 LEVELS: Final = {KV_2: 2, KV_3: 3, KV_4: 4, KV_6: 6, KV_8: 8, KV_9: 9}
 """The feature level that a group needs for the commands of each RPC method."""
 
@@ -140,6 +142,19 @@ class GetWithTtl(NamedTuple):
     value: bool = True
 
 
+class GetVersioned(NamedTuple):
+    """Like `GetWithTtl`, but an absent key has the highest version that its shard has deleted.
+
+    That number rises if the key is created and deleted, so two equal results prove that the key has
+    not changed in between. Unless `value` is set, the value of an existing key is returned empty.
+    """
+
+    key: bytes
+    ttl: bool = True
+    value: bool = True
+    versioned: bool = True
+
+
 class Proposal(NamedTuple):
     """A client's command, both as received and decoded."""
 
@@ -147,7 +162,8 @@ class Proposal(NamedTuple):
     command: ClientRequest
 
 
-Operation: TypeAlias = Get | GetTtl | GetWithTtl | Proposal
+TtlQuery: TypeAlias = GetTtl | GetWithTtl | GetVersioned
+Operation: TypeAlias = Get | TtlQuery | Proposal
 
 
 class FailureReason(IntEnum):
@@ -193,7 +209,7 @@ class Denied(NamedTuple):
 Result: TypeAlias = Answer | Row | TtlResult | TtlRow | FailureReason | Denied
 """The result of one operation.
 
-A successful `Get` returns a `Row`, a `GetTtl` a `TtlResult`, and a `GetWithTtl` a `TtlRow`. A
+A successful `Get` returns a `Row`, a `GetTtl` a `TtlResult`, and the other reads a `TtlRow`. A
 failed read returns the same results as any other operation.
 """
 
@@ -254,7 +270,7 @@ class Reply(NamedTuple):
 def encode_frame(
     gid: GroupId,
     config_number: int,
-    operations: Iterable[Get | GetTtl | GetWithTtl | bytes],
+    operations: Iterable[Get | TtlQuery | bytes],
     *,
     wants_epochs: bool = False,
     traces: Sequence[tuple[int, str]] = (),
@@ -339,7 +355,7 @@ def encode_reply(reply: Reply) -> bytes:
         leader,
         tuple(map(_encode_result, results)),
     )
-    if epochs:
+    if epochs or applied:
         fields += (applied, epochs)
     if delay_ms:
         fields += (delay_ms,)
@@ -388,6 +404,8 @@ def _decode_txn_operation(row: object, method: str) -> Operation:
             return GetTtl(decode_key(row[0]))
         if method != KV_3 and len(row) == 3 and row[1] is row[2] is True:
             return _new(GetWithTtl, (decode_key(row[0]), True, True))
+        if method == KV_9 and len(row) == 4 and row[1] is row[3] is True and type(row[2]) is bool:
+            return _new(GetVersioned, (decode_key(row[0]), True, row[2], True))
     if type(row) is not bytes:
         raise BadFrame("a transaction operation must be an encoded command")
     command = decode(row)

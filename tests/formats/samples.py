@@ -533,6 +533,14 @@ def samples() -> dict[str, Sample]:
         lambda raw: kv.decode_frame(raw, kv.KV_4).operations,
         (*[kv.Proposal(encode(each), each) for each in fine], kv.GetWithTtl(b"key")),
     )
+    versioned = kv.GetVersioned(b"key"), kv.GetVersioned(b"key", value=False)
+    found["wire: client frame of versioned reads"] = (
+        kv.encode_frame(G1, 3, versioned),
+        lambda raw: kv.decode_frame(raw, kv.KV_9).operations,
+        versioned,
+    )
+    absent = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.TtlRow(None, KeyVersion(7), None),), 12)
+    found["wire: reply to a versioned read"] = kv.encode_reply(absent), kv.decode_reply, absent
     ttl_reply = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.TtlRow(b"value", KeyVersion(7), 900),))
     found["wire: reply with a value and its life"] = (
         kv.encode_reply(ttl_reply),

@@ -44,13 +44,14 @@ from shardkv.protocol.kv import (
     Frame,
     Get,
     GetTtl,
-    GetWithTtl,
+    GetVersioned,
     Leader,
     Operation,
     Proposal,
     Reply,
     Result,
     Status,
+    TtlQuery,
     TtlResult,
     TtlRow,
 )
@@ -245,6 +246,8 @@ class GroupServer:
         if epochs is not None:
             newest = tuple(map(max, epochs, self._epochs(operations)))
             reply = reply._replace(applied=self.replica.applied, epochs=newest)
+        elif reads and type(operations[0]) is GetVersioned:
+            reply = reply._replace(applied=self.replica.applied)
         return reply
 
     def _admit(
@@ -363,31 +366,27 @@ class GroupServer:
             else:
                 await self.rsm.read()
             step = partial(self._read_rows, operations, reads, results)
-            due, bytes_left = await self.reading.run(step, caller)
+            if due := await self.reading.run(step, caller):
+                await self.key_expirer.expire_if_due(due)
+                step()  # All rows of a frame must come from one state.
         except (RaftError, Shed) as error:  # The first means that leadership was not confirmed.
             reason = FailureReason.BUSY if isinstance(error, Shed) else FailureReason.NOT_LEADER
             for at in reads:
                 results[at] = reason
-            return
-        if due:
-            await self.key_expirer.expire_if_due([(shard, query.key) for _, shard, query in due])
-        for at, shard, query in due:
-            found = self._get_ttl(self.replica.store.reader, shard, query)
-            results[at], bytes_left = _fit_in_reply(found, bytes_left)
 
     def _read_rows(
         self, operations: Sequence[Operation], reads: list[int], results: list[Result]
-    ) -> tuple[list[tuple[int, ShardId, GetTtl | GetWithTtl]], int]:
+    ) -> list[tuple[ShardId, bytes]]:
         """Set the results of the reads at these positions from the applied state.
 
         Returns:
-            The TTL queries whose keys must first be expired, and the bytes left in the reply.
+            The keys of TTL queries that are due. They must be expired and then read again.
         """
         if self.rsm.stop_reason is not None:  # It may have applied only part of an entry.
             raise ReplicaStopped(self.rsm.stop_reason)
         rows = self.replica.store.reader
         bytes_left = REPLY_BYTES_MAX
-        due: list[tuple[int, ShardId, GetTtl | GetWithTtl]] = []
+        due: list[tuple[ShardId, bytes]] = []
         for at in reads:
             operation = operations[at]
             assert not isinstance(operation, Proposal)
@@ -397,11 +396,9 @@ class GroupServer:
             shard = self._routing(operation.key)
             if not isinstance(operation, Get):
                 found = self._get_ttl(rows, shard, operation)
-                # A key that is due is reported only after the attempt to expire it.
-                if isinstance(found, Answer) or found.left_ms != 0:
-                    results[at], bytes_left = _fit_in_reply(found, bytes_left)
-                else:
-                    due.append((at, shard, operation))
+                results[at], bytes_left = _fit_in_reply(found, bytes_left)
+                if not isinstance(found, Answer) and found.left_ms == 0:
+                    due.append((shard, operation.key))
                 continue
             result = self.machine.get(rows, shard, operation.key)
             if isinstance(result, Answer):
@@ -412,17 +409,22 @@ class GroupServer:
                 if self.rsm.row_observer is not None:
                     self.rsm.row_observer.on_read(operation.key, result)
             results[at] = result
-        return due, bytes_left
+        return due
 
     def _get_ttl(
-        self, rows: Reader, shard: ShardId, query: GetTtl | GetWithTtl
+        self, rows: Reader, shard: ShardId, query: TtlQuery
     ) -> TtlResult | TtlRow | Answer:
         """Return a key's remaining TTL, and its value if requested, from the applied state."""
         found: TtlResult | TtlRow | Answer
-        if isinstance(query, GetWithTtl):
-            found = self.key_expirer.row_with_ttl(rows, shard, query.key)
-        else:
+        if isinstance(query, GetTtl):
             found = self.key_expirer.remaining_ttl(shard, query.key)
+        else:
+            found = self.key_expirer.row_with_ttl(rows, shard, query.key)
+        if type(query) is GetVersioned and type(found) is TtlRow:
+            if found.value is None:
+                found = _new(TtlRow, (None, self.machine.shards[shard].highest_deleted, None))
+            elif not query.value:
+                found = _new(TtlRow, (b"", found.version, found.left_ms))
         return self.machine.with_owner_hint(found, shard) if isinstance(found, Answer) else found
 
     # Requests from other groups
