@@ -1,6 +1,6 @@
 """Applies admission control (`labrpc/admission/`) to the commands of a Redis gateway.
 
-A connection takes *turns*. In one turn it starts the commands that are ready, so a pipeline pays
+A connection takes *turns*. In one turn it starts one command or batch, so a pipeline pays
 for admission once. A connection that must wait leaves its commands in its own queue, which keeps
 their order and eventually pauses reading.
 
@@ -24,7 +24,7 @@ from typing import Final, Protocol
 from zlib import crc32
 
 from labrpc.admission.control import AdmissionControl, Workload
-from labrpc.admission.limit import COST_MIN, HARMFUL_SECONDS
+from labrpc.admission.limit import HARMFUL_SECONDS
 from labrpc.admission.pending_connections import CLASSES
 from labrpc.admission.queue import PRESSURE_SECONDS, UNCONDITIONAL, AdmissionQueue, Ticket
 from labrpc.calls import UNKNOWN_CALLER, Caller
@@ -38,8 +38,6 @@ from shardkv.redis.scripts import SCRIPTS
 
 ACCUMULATING_WAIT_SECONDS: Final = 0.5
 """How long an increment or append waits. Clients allow a second beyond the gateway's timeout."""
-TURN_SHARE: Final = 0.25
-"""The share of the concurrency limit that one turn may use."""
 TRANSACTIONS: Final = frozenset({"exec", *SCRIPTS})
 TRANSACTION_COST: Final = 4
 """Even a small transaction takes the gateway this many more times the work of a `SET`."""
@@ -148,22 +146,17 @@ class Turns:
             self._ticket = queue.try_admit(cost, UNKNOWN_CALLER) or queue.try_exceed(cost)
         return self._ticket is not None
 
-    def begin(self, queue: AdmissionQueue, words: Sequence[bytes]) -> int:
-        """Begin a turn, and return how many commands it may start.
-
-        After 0, the owner processes its requests again when a reply is ready or the wait is over.
-        """
+    def begin(self, queue: AdmissionQueue, words: Sequence[bytes]) -> bool:
+        """Begin a turn and return True, or have the owner process its requests after a wait."""
         if self.waiting is not None:
-            return 0
+            return False
         cost = 1 + sum(map(len, words)) // BYTES_PER_COST
         if _name_of(words) in TRANSACTIONS:
             cost += TRANSACTION_COST
         if self.try_begin(queue, cost):
-            return max(COST_MIN, int(TURN_SHARE * queue.limit.cost))
-        # Otherwise the command might get its turn while its key is still in flight.
-        if all(reply.data is not None for reply, _, _ in self.running):
-            self.waiting = asyncio.ensure_future(self._wait(cost, words))
-        return 0
+            return True
+        self.waiting = asyncio.ensure_future(self._wait(cost, words))
+        return False
 
     def end(self, last: PendingReply | None, commands: int = 1) -> None:
         """Stop starting commands. The turn runs until `last`, if it has started any, is ready."""

@@ -8,39 +8,55 @@ other.
 Any order within a round is linearizable, because all its commands were received before it read
 anything, and none gets a reply before it completes.
 
+A pipeline writes its keys atomically, which takes two-phase commit if they span groups. To share
+that cost, requests with several keys also share a lane if they need the same groups. One that needs
+fewer joins only a lane that is making progress, so that an unavailable group does not delay it.
+
 Scripts queue in the same lanes, but form rounds of their own, which run in a worker process.
 """
 
 import asyncio
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
+from raft.types import GroupId
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import stream_keys
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.errors import COMMAND_ERRORS
+from shardkv.redis.evaluation import may_write
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.outages import Deadline, RunRetryPolicy, waits_for_store
 from shardkv.redis.scripts import SCRIPTS
 
-ROUND_COMMANDS_MAX: Final = 512
+ROUND_COMMANDS_MAX: Final = 1024
 ROUND_SCRIPTS_MAX: Final = 64
 """Maximum number of commands in a round of scripts."""
 ROUND_KEYS_MAX: Final = 256
+CROSS_GROUP_KEYS_MAX: Final = 1024
+"""Replaces `ROUND_KEYS_MAX` in a lane that spans groups, where a round has a cost per shard."""
 ROUND_BYTES_MAX: Final = 256 * KIB
 """Maximum total size of a round's arguments. The appended effects must fit into one value."""
+RETRIED_KEYS_MAX: Final = 32
+"""Replaces these limits after a shared round has conflicted, as a large one would again."""
+SHARED_SECONDS_MAX: Final = 0.25
+"""A request with other keys does not queue behind a round that has run for longer than this."""
+GATHER_SHARE: Final = 0.5
+"""How long a lane that spans groups waits for its clients to return, relative to its last round."""
 
 
 class Request:
     """One client's commands, and the future for their replies.
 
     Args:
-        needs_snapshot: Whether the commands must see a consistent snapshot.
+        is_transaction: Whether the commands are those of a `MULTI`.
         ticket: For a blocking command, its position in the waiting order. The lowest runs first.
         is_wanted: Called when the round starts. If it returns False, the commands are skipped.
     """
@@ -49,7 +65,7 @@ class Request:
         self,
         calls: Sequence[Call],
         deadline: Deadline,
-        needs_snapshot: bool = False,
+        is_transaction: bool = False,
         ticket: int | None = None,
         is_wanted: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -59,7 +75,7 @@ class Request:
         self.names = store_keys_of(calls)
         self.has_scripts = any(call.name in SCRIPTS for call in calls)
         self.deadline = deadline
-        self.needs_snapshot = needs_snapshot
+        self.is_transaction = is_transaction
         self.size = sum([len(arg) for call in calls for arg in call.args])
         self.replies: asyncio.Future[list[Reply] | None]
         self.replies = asyncio.get_running_loop().create_future()
@@ -74,14 +90,50 @@ class Request:
             self.replies.set_result(outcome)
 
 
+class _Lane(deque[Request]):
+    """The requests that wait for the next rounds."""
+
+    groups: frozenset[GroupId] = frozenset()
+    """The groups of the requests that may join although they have no key in common with it."""
+    round_started_at = math.inf
+    has_committed = False
+    """Whether a round has succeeded, which shows that the groups were available just now."""
+    on_append: Callable[[], None] | None = None
+
+    @property
+    def is_cross_group(self) -> bool:
+        return len(self.groups) > 1
+
+    async def gather(self, count: int, seconds: float) -> None:
+        """Wait until this many requests are queued, but no longer than `seconds`.
+
+        The clients would otherwise split into two sets that take turns, and need twice the rounds.
+        """
+        is_complete = asyncio.Event()
+        self.round_started_at = math.inf
+        self.on_append = lambda: is_complete.set() if len(self) >= count else None
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await is_complete.wait()
+        self.on_append = None
+
+
 class CommandBatcher:
-    """Batches commands by key and runs them with a `CommandExecutor`."""
+    """Batches commands by key and runs them with a `CommandExecutor`.
+
+    Attributes:
+        wake_waiters: Makes the clients that are blocked on the keys of these requests queue an
+            attempt in the next event loop iteration. It returns whether there are any.
+    """
 
     def __init__(self, executor: CommandExecutor) -> None:
         self.executor = executor
         self.cache = executor.cache
+        self.wake_waiters: Callable[[Sequence[Request]], bool] = lambda requests: False
         # The lanes of keys that have unfinished requests.
-        self._lanes: dict[bytes, deque[Request]] = {}
+        self._lanes: dict[bytes, _Lane] = {}
+        self._shared_lanes: dict[frozenset[GroupId], _Lane] = {}
+        self._time = asyncio.get_running_loop().time
         self._uses: Counter[bytes] = Counter()
         self._tasks: set[asyncio.Task[Any]] = set()
 
@@ -104,10 +156,10 @@ class CommandBatcher:
     async def _run(
         self, calls: Sequence[Call], watched: Mapping[bytes, int] | None, deadline: Deadline
     ) -> list[Reply] | None:
-        request = Request(calls, deadline, needs_snapshot=watched is not None)
-        writes = request.has_scripts or any(call.command.flags == "write" for call in calls)
+        request = Request(calls, deadline, is_transaction=watched is not None)
+        writes = request.has_scripts or may_write(calls)
         limit = LARGE_TRANSACTION_OPERATIONS_MAX
-        if len(request.names) > limit and (writes or request.needs_snapshot):
+        if len(request.names) > limit:
             raise ErrorReply(f"ERR transaction too large: the limit is {limit} keys")
         # A changed watched key would fail the whole round.
         if watched or not request.names or (len(request.names) > 1 and not writes):
@@ -121,32 +173,65 @@ class CommandBatcher:
         lanes = self._lanes
         lane = next((lanes[name] for name in request.names if name in lanes), None)
         if lane is None:
-            lane = deque()
-            task = asyncio.ensure_future(self._run_lane(lane))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            lane = self._lane_for(request)
         lane.append(request)
+        if lane.on_append is not None:
+            lane.on_append()
         request.lane_keys = [name for name in request.names if lanes.setdefault(name, lane) is lane]
         self._uses.update(request.lane_keys)
         return request.replies
 
-    async def _run_lane(self, lane: deque[Request]) -> None:
+    def _lane_for(self, request: Request) -> _Lane:
+        """Return a shared or new lane for a request none of whose keys is busy."""
+        groups: frozenset[GroupId] = frozenset()
+        is_plain = not (request.has_scripts or request.is_transaction or request.ticket)
+        if is_plain and len(request.names) > 1:
+            groups = frozenset(self.executor.reader.point_reads.by_group(request.names))
+        since = self._time() - SHARED_SECONDS_MAX
+        for lane in self._shared_lanes.values() if groups else ():
+            is_suitable = groups == lane.groups or (groups < lane.groups and lane.has_committed)
+            if is_suitable and lane.round_started_at >= since:
+                return lane
+        lane = _Lane()
+        if groups:
+            lane.groups, self._shared_lanes[groups] = groups, lane
+        task = asyncio.ensure_future(self._run_lane(lane))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return lane
+
+    async def _run_lane(self, lane: _Lane) -> None:
         """Run rounds until the lane is empty."""
         batch: list[Request] = []
         try:
             while lane:
                 if seconds := self.executor.backoff.delay_for(lane[0].names):
                     await asyncio.sleep(seconds)
-                _fill_round(batch, lane, needs_snapshot=True)
+                lane.round_started_at = self._time()
+                _fill_round(
+                    batch, lane, CROSS_GROUP_KEYS_MAX if lane.is_cross_group else ROUND_KEYS_MAX
+                )
+                if not batch[0].has_scripts and self.wake_waiters(batch):
+                    await asyncio.sleep(0)
+                    # They take part in the round, so that no later command gets their elements.
+                    for attempt in [each for each in lane if each.ticket is not None]:
+                        lane.remove(attempt)
+                        batch.append(attempt)
                 await self._run_round(batch, lane)
                 self._release(batch)
-                batch = []
-                if lane:
+                served, batch = len(batch), []
+                if lane.is_cross_group and served + len(lane) > 1:
+                    seconds = min(self._time() - lane.round_started_at, SHARED_SECONDS_MAX)
+                    await lane.gather(served + len(lane), GATHER_SHARE * seconds)
+                elif lane:
                     await asyncio.sleep(0)  # Let the waiters that were just woken join the lane.
         except asyncio.CancelledError:
             for each in (*batch, *lane):
                 each.replies.cancel()
             raise
+        finally:
+            if self._shared_lanes.get(lane.groups) is lane:
+                del self._shared_lanes[lane.groups]
 
     def _release(self, batch: Sequence[Request]) -> None:
         for each in batch:
@@ -156,16 +241,21 @@ class CommandBatcher:
                 if not self._uses[name]:
                     del self._uses[name], self._lanes[name]
 
-    async def _run_round(self, admitted: list[Request], lane: deque[Request]) -> None:
+    async def _run_round(self, admitted: list[Request], lane: _Lane) -> None:
         """Run one round. After a conflict, the retry includes newly queued requests."""
-        needs_snapshot = any(each.needs_snapshot for each in admitted)
         batch: list[Request] = []
 
-        def calls() -> list[Call]:
+        def calls_after_conflict() -> list[Call]:
             if scope.when() is None:  # An abandoned round is about to be canceled.
-                _fill_round(admitted, lane, needs_snapshot)
+                if lane.groups:
+                    lane.extendleft(reversed(admitted[1:]))
+                    del admitted[1:]
+                _fill_round(admitted, lane, RETRIED_KEYS_MAX if lane.groups else ROUND_KEYS_MAX)
+            return calls()
+
+        def calls() -> list[Call]:
             wanted = [each for each in admitted if each.is_wanted() and not each.replies.done()]
-            batch[:] = _order_by_ticket(wanted)
+            batch[:] = sorted(wanted, key=lambda each: each.ticket or math.inf)
             retry_policy.serve([each.deadline for each in batch])
             return [call for each in batch for call in each.calls]
 
@@ -182,9 +272,9 @@ class CommandBatcher:
         try:
             async with asyncio.timeout(None) as scope:
                 try:
-                    watched: dict[bytes, int] | None = {} if needs_snapshot else None
+                    watched: dict[bytes, int] | None = {} if admitted[0].is_transaction else None
                     replies = await self.executor.run(
-                        calls(), watched, calls, is_current, retry_policy
+                        calls(), watched, calls_after_conflict, is_current, retry_policy
                     )
                 finally:
                     is_running = False
@@ -199,35 +289,33 @@ class CommandBatcher:
             return
         else:
             assert replies is not None, "a run without watched keys always returns replies"
+            lane.has_committed = True
             left = iter(replies)
             for each in batch:
                 each.finish([next(left) for _ in each.calls])
             return
         # Bisect, so that an error affects only the request that caused it.
         for half in (batch[: len(batch) // 2], batch[len(batch) // 2 :]):
-            await self._run_round(half, deque())
+            await self._run_round(half, _Lane())
 
     async def close(self) -> None:
         await cancel_and_wait(*self._tasks)
         await self.executor.close()
 
 
-def _fill_round(batch: list[Request], lane: deque[Request], needs_snapshot: bool) -> None:
+def _fill_round(batch: list[Request], lane: _Lane, keys_max: int) -> None:
     """Move requests from `lane` to `batch` while they fit into one transaction.
 
     If `batch` is empty, the first request is moved regardless of its size. Requests that need
     another kind of round stay at the front of the lane.
-
-    Args:
-        needs_snapshot: Whether the round reads a consistent snapshot, or can still be made to.
     """
     if not lane:
         return
     if not batch:
         batch.append(lane.popleft())
     has_scripts = batch[0].has_scripts
-    # Only a `MULTI` lets a script list keys without seeing earlier writes, so it shares no round.
-    if has_scripts and batch[0].needs_snapshot:
+    # A `MULTI` with scripts has the limits of a whole run, so it shares no round.
+    if has_scripts and batch[0].is_transaction:
         return
     count_max = ROUND_SCRIPTS_MAX if has_scripts else ROUND_COMMANDS_MAX
     names = {name for each in batch for name in each.names}
@@ -235,26 +323,15 @@ def _fill_round(batch: list[Request], lane: deque[Request], needs_snapshot: bool
     size = sum([each.size for each in batch])
     skipped: list[Request] = []
     while lane and len(skipped) < ROUND_COMMANDS_MAX:
-        if lane[0].has_scripts != has_scripts or (has_scripts and lane[0].needs_snapshot):
+        if lane[0].has_scripts != has_scripts or (has_scripts and lane[0].is_transaction):
             skipped.append(lane.popleft())
             continue
         count, size = count + len(lane[0].calls), size + lane[0].size
         names.update(lane[0].names)
-        is_full = count > count_max or size > ROUND_BYTES_MAX or len(names) > ROUND_KEYS_MAX
-        if is_full or (lane[0].needs_snapshot and not needs_snapshot):
+        if count > count_max or size > ROUND_BYTES_MAX or len(names) > keys_max:
             break
         batch.append(lane.popleft())
     lane.extendleft(reversed(skipped))
-
-
-def _order_by_ticket(batch: list[Request]) -> list[Request]:
-    """Sort the blocking commands by ticket, and group them at the position of the first one."""
-    waiters = [each for each in batch if each.ticket is not None]
-    if len(waiters) < 2:
-        return batch
-    at = batch.index(waiters[0])
-    waiters.sort(key=lambda each: each.ticket or 0)
-    return [*batch[:at], *waiters, *[each for each in batch[at:] if each.ticket is None]]
 
 
 def store_keys_of(calls: Sequence[Call]) -> list[bytes]:

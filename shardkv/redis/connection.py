@@ -1,10 +1,9 @@
 """A Redis client connection: pipelining, reply ordering and backpressure.
 
-Fast-path commands on different keys go to the store concurrently, so pipelined commands share
-frames (batched RPCs) and Raft log entries. A command whose key is busy waits, and so does every
-later command. A slow-path command waits for all earlier commands, and then runs in one transaction
-with the commands that are pipelined directly after it. A client therefore always reads its own
-writes.
+**Invariant: a connection's commands take effect in the order in which they were sent.** It has only
+one piece of work in flight: a single command, or a batch of pipelined commands, which takes effect
+at one instant (`executor.py`). Speed comes from batches, and from the frames (batched RPCs) and
+transactions that the connections share.
 
 If a client sends faster than it is served, the gateway pauses reading. The exception is a *stuck*
 connection, one that is not reading its replies or is blocked on a key. The gateway keeps reading
@@ -18,7 +17,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from typing import Any, Final, TypeVar, cast
 
 from labrpc.calls import Caller
@@ -35,7 +33,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.file_errors import IsAFile
-from shardkv.limits import BYTES_PER_COST, KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
+from shardkv.limits import BYTES_PER_COST, KIB, MIB
 from shardkv.redis import fast_path
 from shardkv.redis.accounts import Account
 from shardkv.redis.admission import Turns
@@ -45,7 +43,6 @@ from shardkv.redis.data.replies import (
     NULL_ARRAY,
     OK,
     QUEUED,
-    REPLY_BYTES_MAX,
     ErrorReply,
     Reply,
     encode,
@@ -65,6 +62,7 @@ from shardkv.redis.pubsub import (
     check_subscribed,
     time_subscriptions,
 )
+from shardkv.redis.scripts import SCRIPTS
 from shardkv.redis.server_commands import (
     ARITIES,
     LOGIN_COMMANDS,
@@ -73,9 +71,9 @@ from shardkv.redis.server_commands import (
     TRANSACTIONS,
     WHILE_LOADING,
     user_name,
+    wait_for_replicas,
 )
-from shardkv.redis.store_client import for_each_key, internals_of
-from shardkv.redis.transaction import FAILED_WATCH, KeyspaceQuery, QueuedCommand, TransactionState
+from shardkv.redis.transaction import Positions, QueuedCommand, TransactionState
 
 T = TypeVar("T")
 log = logging.getLogger("shardkv.redis")
@@ -95,17 +93,13 @@ PARSED_BYTES_MAX: Final = 256 * KIB
 """Maximum amount of read-ahead input that is parsed in one event loop iteration."""
 IN_FLIGHT_MAX: Final = 256
 IN_FLIGHT_MIN: Final = 4
-"""Lower bound on a connection's window of in-flight commands; `IN_FLIGHT_MAX` is the upper.
+"""Lower bound on a connection's window, which limits its batches; `IN_FLIGHT_MAX` is the upper.
 
 The window shrinks as replies get longer, because a request of a few bytes can return a megabyte.
 """
-BATCH_COMMANDS_MAX: Final = 128
-"""Maximum number of pipelined commands that are combined into one transaction."""
 BATCH_BYTES_MAX: Final = 256 * KIB
 LARGE_REPLY_BYTES: Final = 64 * KIB
 """Larger replies take turns, because many clients can get one in the same iteration."""
-LARGE_READS: Final = frozenset({"lrange", "sort_ro"})
-"""Reads whose replies can be far larger than one value. They are batched to share one limit."""
 NAME_BYTES_MAX: Final = 64
 """A user name is truncated to this length, which is 1 more than the longest valid name."""
 PLAIN: Final = {(b"GET", 2): "get", (b"get", 2): "get", (b"SET", 3): "set", (b"set", 3): "set"}
@@ -125,16 +119,15 @@ SLOW_PATH_ERRORS: Final = (
 class ReplySlot:
     """A position in the reply order, and the encoded reply once it is ready.
 
-    A `protocol` of 0 means that the reply is suppressed. `work` is set for a fast-path command.
+    A `protocol` of 0 means that the reply is suppressed.
     """
 
-    __slots__ = ("data", "protocol", "started_at", "work")
+    __slots__ = ("data", "protocol", "started_at")
 
     def __init__(self, protocol: int, started_at: float) -> None:
         self.protocol = protocol
         self.started_at = started_at
         self.data: bytes | None = None
-        self.work: asyncio.Future[Any] | None = None
 
 
 class Connection(asyncio.Protocol):
@@ -234,9 +227,8 @@ class Connection(asyncio.Protocol):
         """Drop the queued commands and cancel those in flight, since the client may resend them."""
         self.advance(Trigger.ABORT)
         self.close_after_replies()
-        for work in (self.dispatcher.task, *[slot.work for slot in self.replies.slots]):
-            if work is not None:
-                work.cancel()
+        if self.dispatcher.task is not None:
+            self.dispatcher.task.cancel()
 
     def disconnect(self, reason: Exception) -> None:
         """Send the completed replies and drop the connection, as a failing Redis does."""
@@ -564,14 +556,13 @@ class FlowControl:
 
 
 class ReplyQueue:
-    """Sends replies in request order: slots are filled in any order, but leave from the front."""
+    """Sends replies in request order."""
 
     def __init__(self, conn: Connection) -> None:
         self._conn = conn
         self._gateway = conn.gateway
         self.slots: deque[ReplySlot] = deque()
         self.window = 16 * IN_FLIGHT_MIN  # No request starts while there are this many slots.
-        self.is_flush_scheduled = False
         self.sent_at = 0.0
 
     def reserve(self) -> ReplySlot:
@@ -610,7 +601,6 @@ class ReplyQueue:
 
     def flush(self) -> None:
         """Send the completed replies, up to the first one that is still pending."""
-        self.is_flush_scheduled = False
         ready: list[bytes] = []
         slots = self.slots
         now, observe = self._gateway.timer(), self._gateway.latency.observe
@@ -639,7 +629,7 @@ class ReplyQueue:
 class Dispatcher:
     """Starts a connection's requests in order, and reserves each reply when its request starts.
 
-    `task` starts only when no key is in flight, and no request starts while it runs.
+    No request starts while `task`, the connection's work in flight, is set.
     """
 
     def __init__(self, conn: Connection, flow: FlowControl, replies: ReplyQueue) -> None:
@@ -647,9 +637,7 @@ class Dispatcher:
         self._gateway = conn.gateway
         self._flow = flow
         self._replies = replies
-        # The number of reads in flight for each key, or -1 for a write.
-        self._keys_in_flight: dict[bytes, int] = {}
-        self.task: asyncio.Task[None] | None = None
+        self.task: asyncio.Future[Any] | None = None
         self.is_blocked = False  # `task` is waiting for a key.
         self.transaction = TransactionState(conn.gateway)
         self.last_command = "NULL"
@@ -734,52 +722,31 @@ class Dispatcher:
             conn.release()
 
     def _take_turn(self) -> bool:
-        """Start the requests that one admission covers. Return False if the next one must wait."""
+        """Start the next request or batch. Return False if it must wait for admission."""
         waiting, slots = self._flow.requests, self._replies.slots
         queue = self._admission.queue_for(waiting[0], in_multi=self.transaction.queue is not None)
         if queue is None or self._conn.user is None:
-            return self._start_requests(1)
-        allowed = self.turns.begin(queue, waiting[0])
-        if not allowed:
+            self._dispatch(waiting.popleft())
+            return True
+        if not self.turns.begin(queue, waiting[0]):
             if self._conn.phase.is_eof and self._admission.needs_client(waiting[0]):
                 self._admission.record_abandoned()
                 self._conn.close_after_replies()
             return False
         before = len(slots)
-        has_started = self._start_requests(1)
-        if len(slots) <= before or slots[-1].data is not None:  # Nothing was sent to the store.
-            self.turns.end(None)
-            return has_started
-        # A command is in flight now, so no blocking command or other task can join the turn.
-        has_started = self._start_requests(min(allowed - 1, self._replies.window - len(slots)))
-        started = max(1, len(slots) - before)
-        last = next((slot for slot in islice(reversed(slots), started) if slot.data is None), None)
-        self.turns.end(last, started)
-        return has_started
-
-    def _start_requests(self, count: int) -> bool:
-        """Start at most `count` requests. Return False if an earlier request must finish first."""
-        waiting = self._flow.requests
-        for _ in range(count):
-            if self.task is not None or not waiting or not (words := waiting[0]):
-                break
-            if not self._dispatch(words):
-                return False
-            if waiting and waiting[0] is words:
-                waiting.popleft()
+        self._dispatch(waiting.popleft())
+        self.turns.end(None if self.task is None else slots[-1], len(slots) - before)
         return True
 
-    def _dispatch(self, words: list[bytes]) -> bool:
-        """Start a request. Return False if an earlier request must finish first."""
-        name = PLAIN.get((words[0], len(words)))
-        is_started = name is not None and self._try_plain_get_or_set(name, words)
-        if name is None or not is_started:
+    def _dispatch(self, words: list[bytes]) -> None:
+        """Start a request."""
+        name = None if self._flow.requests else PLAIN.get((words[0], len(words)))
+        if name is None or not self._try_plain_get_or_set(name, words):
             name = words[0].decode("utf-8", "replace").lower()
-            is_started = self._dispatch_by_name(name, words)
-        if is_started and name in ARITIES:
+            self._dispatch_by_name(name, words)
+        if name in ARITIES:
             self.last_command = name
             self._gateway.commands[name] += 1
-        return is_started
 
     def _try_plain_get_or_set(self, command: str, words: list[bytes]) -> bool:
         """Start a plain GET or SET, the most common case. Return False to use normal dispatch."""
@@ -792,7 +759,7 @@ class Dispatcher:
         call = Call(command, words[1:], db)
         try:
             name = store_key(words[1], db)
-            if name in self._keys_in_flight or user.batcher.is_busy(name):
+            if user.batcher.is_busy(name):
                 return False
             if command == "get":
                 pending = fast_path.start_get(user.kv, name, cache)
@@ -801,17 +768,16 @@ class Dispatcher:
         except (ErrorReply, ShardKVError):  # Nothing was sent. Normal dispatch reports the error.
             return False
         if pending is not None:
-            self._track(call, name, pending, 1 if command == "get" else -1)
+            self._track(call, pending)
         return pending is not None
 
-    def _track(self, call: Call, name: bytes, pending: fast_path.PendingCall, busy: int) -> None:
-        """Reserve the reply of a fast-path command, and set its key's `_keys_in_flight` entry."""
-        self._keys_in_flight[name] = busy
+    def _track(self, call: Call, pending: fast_path.PendingCall) -> None:
+        """Make a fast-path command the work in flight."""
+        self.task = pending.future
         slot = self._replies.reserve()
-        slot.work = pending.future
-        slot.work.add_done_callback(partial(self._on_fast_path_done, slot, call, name, pending))
+        self.task.add_done_callback(partial(self._on_fast_path_done, slot, call, pending))
 
-    def _dispatch_by_name(self, name: str, words: list[bytes]) -> bool:
+    def _dispatch_by_name(self, name: str, words: list[bytes]) -> None:
         try:
             if self._conn.user is None:
                 self._conn.check_authenticated(name)
@@ -820,33 +786,32 @@ class Dispatcher:
             if self.transaction.queue is not None and name not in ENDS_MULTI:
                 self.transaction.reserve(words)
             if name in COMMANDS:
-                return self._start_key_command(name, words)
-            if name in TRANSACTIONS:
+                self._start_key_command(name, words)
+            elif name in TRANSACTIONS:
                 check_arity(name, TRANSACTIONS[name], len(words))
-                return self._start_transaction_command(name, words[1:])
-            if name in SERVER_COMMANDS:
-                return self._start_server_command(name, words)
-            if name in LOGIN_COMMANDS:
-                return self._start_login(name, words)
-            if name in SUBSCRIPTIONS:
-                return self._start_subscription(name, words)
-            if name in KEYSPACE_COMMANDS:
-                return self._start_keyspace_command(name, words)
-            if name in FROM_BROWSERS:
+                self._start_transaction_command(name, words[1:])
+            elif name in SERVER_COMMANDS:
+                self._start_server_command(name, words)
+            elif name in LOGIN_COMMANDS:
+                self._start_login(name, words)
+            elif name in SUBSCRIPTIONS:
+                self._start_subscription(name, words)
+            elif name in KEYSPACE_COMMANDS:
+                self._start_keyspace_command(name, words)
+            elif name in FROM_BROWSERS:
                 self._conn.close_after_replies()
-                return True
-            if isinstance(words, OversizedRequest):
+            elif isinstance(words, OversizedRequest):
                 raise ErrorReply(f"ERR request too large: {words.why}; nothing was done")
-            raise _unknown_command_error(words)
+            else:
+                raise _unknown_command_error(words)
         except ErrorReply as error:
             if name not in ("multi", "watch"):
                 self.transaction.abort()
             self._replies.add(error)
         except ShardKVError as error:
             self._replies.add(error_reply_for(error))
-        return True
 
-    def _start_keyspace_command(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_keyspace_command(self, name: str, words: Sequence[bytes]) -> None:
         handler, arity = KEYSPACE_COMMANDS[name]
         check_arity(name, arity, len(words))
         work = partial(handler, self._conn.account.keyspace, self._conn.db, words[1:])
@@ -854,15 +819,14 @@ class Dispatcher:
         if self.transaction.queue is None:
             check_permissions(name, self._conn.db, self._conn.account.identity)
             # A resent flush would also delete the keys that were written in the meantime.
-            run = work if is_flush else partial(self._wait_out_outage, work)
-            return self._start_task(run)
-        if is_flush:
+            self._start_task(work if is_flush else partial(self._wait_out_outage, work))
+        elif is_flush:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
-        self.transaction.queue.append(KeyspaceQuery(work))
-        self._replies.add(QUEUED)
-        return True
+        else:
+            self.transaction.queue.append(Call(name, words[1:], self._conn.db))
+            self._replies.add(QUEUED)
 
-    def _start_login(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_login(self, name: str, words: Sequence[bytes]) -> None:
         """Run AUTH or HELLO as a barrier, so that every other command runs as the right user."""
         handler, arity = LOGIN_COMMANDS[name]
         check_arity(name, arity, len(words))
@@ -875,16 +839,17 @@ class Dispatcher:
             slot.protocol = slot.protocol and self._conn.protocol
             return reply
 
-        return self._start_task(work)
+        self._start_task(work)
 
-    def _start_subscription(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_subscription(self, name: str, words: Sequence[bytes]) -> None:
         check_arity(name, SUBSCRIPTIONS[name], len(words))
         if self.transaction.queue is not None:
             raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
         if name == "pubsub":
             work = partial(self._conn.account.subscribers.pubsub, words[1:])
-            return self._start_task(lambda: self._wait_out_outage(work))
-        return self._start_task(lambda: self._change_subscriptions(words))
+            self._start_task(lambda: self._wait_out_outage(work))
+        else:
+            self._start_task(lambda: self._change_subscriptions(words))
 
     async def _change_subscriptions(self, words: Sequence[bytes]) -> Reply:
         try:
@@ -896,28 +861,25 @@ class Dispatcher:
                 raise Disconnect(str(error)) from error
             raise
 
-    def _start_server_command(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_server_command(self, name: str, words: Sequence[bytes]) -> None:
         handler, arity = SERVER_COMMANDS[name]
         check_arity(name, arity, len(words))
         run = partial(handler, self._conn, words[1:])
-        if name in ("reset", "quit"):
-            self._replies.flush()
-            if self._replies.slots:
-                return False
         queue = self.transaction.queue
         wants_keyspace = name == "info" and b"keyspace" in map(bytes.lower, words)
-        if wants_keyspace and queue is None and self._conn.user is not None:
-            return self._start_task(lambda: self._info_with_keyspace(run()))
-        if queue is None or name in ("reset", "quit"):
-            self._replies.add(run())
-            return True
-        if name == "select":  # It takes effect now, for the commands that are queued after it.
-            reply = run()
-            queue.append(lambda: reply)
+        if queue is not None and name not in ENDS_MULTI:
+            if name == "select":  # It takes effect now, for the commands that are queued after it.
+                reply = run()
+                queue.append(lambda: reply)
+            else:
+                queue.append(run)
+            self._replies.add(QUEUED)
+        elif wants_keyspace and self._conn.user is not None:
+            self._start_task(lambda: self._info_with_keyspace(run()))
+        elif name == "wait":
+            self._start_task(partial(wait_for_replicas, self._conn, words[1:]))
         else:
-            queue.append(run)
-        self._replies.add(QUEUED)
-        return True
+            self._replies.add(run())
 
     async def _info_with_keyspace(self, info: bytes) -> Reply:
         """Append the Keyspace section to an INFO reply.
@@ -929,40 +891,36 @@ class Dispatcher:
             info += await self._wait_out_outage(self._conn.account.keyspace.keyspace_info)
         return info
 
-    def _start_key_command(self, name: str, words: Sequence[bytes]) -> bool:
+    def _start_key_command(self, name: str, words: Sequence[bytes]) -> None:
         check_arity(name, COMMANDS[name].arity, len(words))
         call = Call(name, words[1:], self._conn.db)
         if self.transaction.queue is not None:
             self.transaction.queue.append(call)
             self._replies.add(QUEUED)
-            return True
-        if name in KINDS and can_block(name, call.args):
-            return self._start_blocking_command(call)
-        names = [store_key(key, self._conn.db) for key in call.declared_keys()]
-        is_batched = name in LARGE_READS and (self._keys_in_flight or len(self._flow.requests) > 1)
-        if len(names) == 1 and not is_batched:
-            busy = self._keys_in_flight.get(names[0], 0)
-            reads = call.command.flags == "readonly"
-            if busy and not (reads and busy > 0):
-                return False
-            if pending := self._try_fast_path(call, names[0]):
-                self._track(call, names[0], pending, busy + 1 if reads else -1)
-                return True
-        return self._start_batch(call)
+        elif name in KINDS and can_block(name, call.args):
+            self._start_blocking_command(call)
+        else:
+            calls = self._take_batch(call)
+            if len(calls) == 1 and (pending := self._try_fast_path(call)):
+                self._track(call, pending)
+            else:
+                slots = [self._replies.reserve() for _ in calls]
+                self.task = asyncio.ensure_future(self._run_batch(calls, slots))
 
-    def _start_blocking_command(self, call: Call) -> bool:
+    def _start_blocking_command(self, call: Call) -> None:
         if self._conn.phase.is_eof:
             self._conn.close_after_replies()
-            return True
+            return
         waiters = self._conn.account.waiters
-        self.is_blocked = self._start_task(lambda: waiters.run_blocking(self._conn.id, call))
-        if self.is_blocked:
-            self._replies.slots[-1].started_at = 0.0
-        return self.is_blocked
+        self._start_task(lambda: waiters.run_blocking(self._conn.id, call))
+        self.is_blocked = True
+        self._replies.slots[-1].started_at = 0.0
 
-    def _try_fast_path(self, call: Call, name: bytes) -> fast_path.PendingCall | None:
+    def _try_fast_path(self, call: Call) -> fast_path.PendingCall | None:
         user, clock = self._conn.account, self._gateway.clock
-        if user.batcher.is_busy(name):  # Joining the key's next round costs nothing extra.
+        keys = call.declared_keys()
+        # Joining a busy key's next round costs nothing extra.
+        if len(keys) != 1 or user.batcher.is_busy(store_key(keys[0], call.db)):
             return None
         try:
             return fast_path.start_command(user.kv, call, clock, user.batcher.cache, user.counters)
@@ -970,12 +928,12 @@ class Dispatcher:
             return None
 
     def _on_fast_path_done(
-        self, slot: ReplySlot, call: Call, name: bytes, pending: fast_path.PendingCall, _: object
+        self, slot: ReplySlot, call: Call, pending: fast_path.PendingCall, _: object
     ) -> None:
         try:
             result = pending.future.result()
             reply = pending.to_reply(result)
-            if self._keys_in_flight[name] > 0:
+            if COMMANDS[call.name].flags == "readonly":
                 if result.version:
                     self._gateway.accounts.lookups.hits += 1
                 else:
@@ -986,76 +944,62 @@ class Dispatcher:
             waits = waits_for_store([call])
             if isinstance(error, SLOW_PATH_ERRORS) or (waits and is_outage(error)):
                 pause = retry_pause(error) if isinstance(error, Overloaded) else 0.0
-                self._finish_in_task(slot, name, partial(self._retry_on_slow_path, call, pause))
+                self._finish_in_task(partial(self._retry_on_slow_path, call, pause, slot))
                 return
             if waits and isinstance(error, OutcomeUnknown | Disconnect):
                 self._conn.disconnect(error)
                 return
             reply = error_reply(error)
         if type(reply) is bytes and len(reply) >= LARGE_REPLY_BYTES:
-            self._finish_in_task(slot, name, partial(self._set_replies, [reply]))
+            self._finish_in_task(partial(self._set_replies, [reply], [slot]))
             return
-        self._release_key(name)
+        self.task = None
         self._replies.fill(slot, reply)
-        has_more = self._flow.requests or self._flow.buffered_bytes or self._conn.phase.is_eof
-        if len(self._replies.slots) == 1 and not has_more:
-            self._replies.flush()  # No other reply can share the write, and no request is waiting.
-        elif not self._replies.is_flush_scheduled:
-            # Flush once for all replies that arrived in the same frame.
-            self._replies.is_flush_scheduled = True
-            asyncio.get_running_loop().call_soon(self.process_requests)
+        if self._flow.requests or self._flow.buffered_bytes or self._conn.phase.is_eof:
+            self.process_requests()
+        else:
+            self._replies.flush()
 
-    def _finish_in_task(
-        self, slot: ReplySlot, name: bytes, fill: Callable[[list[ReplySlot]], Awaitable[None]]
-    ) -> None:
-        """Let `fill` set the reply of a fast-path command. Its key stays in flight until then."""
+    def _finish_in_task(self, fill: Callable[[], Awaitable[None]]) -> None:
+        """Let `fill` set the reply of a fast-path command."""
 
         async def finish() -> None:
-            await fill([slot])
-            self._release_key(name)
+            await fill()
+            self.task = None
             self.process_requests()
 
         if not self._conn.phase.is_aborted:
-            task = slot.work = asyncio.ensure_future(finish())
-            self._gateway.tasks.add(task)
-            task.add_done_callback(self._gateway.tasks.discard)
+            self.task = asyncio.ensure_future(finish())
 
-    async def _retry_on_slow_path(self, call: Call, pause: float, slots: list[ReplySlot]) -> None:
+    async def _retry_on_slow_path(self, call: Call, pause: float, slot: ReplySlot) -> None:
         """Run a command on the slow path after the fast path could not produce its reply."""
         if pause:
             await asyncio.sleep(pause)
-        await self._run_and_set_replies(partial(self._execute_calls, [call]), slots)
-
-    def _release_key(self, name: bytes) -> None:
-        busy = self._keys_in_flight.pop(name)
-        if busy > 1:
-            self._keys_in_flight[name] = busy - 1
+        await self._run_and_set_replies(partial(self._execute_calls, [call]), [slot])
 
     # Slow path
 
-    def _start_batch(self, call: Call) -> bool:
-        """Start this command and those queued after it, once all earlier commands have finished."""
-        if self._keys_in_flight:
-            return False
-        calls = [call]
-        size = sum(map(len, call.args))
-        self._flow.requests.popleft()
-        while self._flow.requests and len(calls) < BATCH_COMMANDS_MAX:
-            words = self._flow.requests[0]
-            name = words[0].decode("utf-8", "replace").lower() if words else ""
+    def _take_batch(self, first: Call) -> list[Call]:
+        """Return this command and the queued ones that can run in one transaction with it."""
+        calls, waiting = [first], self._flow.requests
+        size = sum(map(len, first.args))
+        # Blocked clients are served between commands, but not in a run that has a script.
+        has_waiters = len(self._conn.account.waiters) > 0
+        while waiting and (words := waiting[0]) and len(calls) < self._replies.window:
+            name = words[0].decode("utf-8", "replace").lower()
             size += sum(map(len, words))
             if name not in COMMANDS or size > BATCH_BYTES_MAX or can_block(name, words):
+                break
+            if has_waiters and (name in SCRIPTS) != (first.name in SCRIPTS):
                 break
             try:
                 check_arity(name, COMMANDS[name].arity, len(words))
             except ErrorReply:
                 break
-            self._flow.requests.popleft()
+            waiting.popleft()
             self._gateway.commands[name] += 1
-            calls.append(Call(name, words[1:], self._conn.db))
-        slots = [self._replies.reserve() for _ in calls]
-        self.task = asyncio.ensure_future(self._run_batch(calls, slots))
-        return True
+            calls.append(Call(name, words[1:], first.db))
+        return calls
 
     async def _run_batch(self, calls: Sequence[Call], slots: Sequence[ReplySlot]) -> None:
         """Run pipelined commands as one transaction.
@@ -1075,11 +1019,8 @@ class Dispatcher:
         self.task = None
         self.process_requests()
 
-    def _start_task(self, work: Callable[[], Awaitable[Reply]]) -> bool:
-        if self._keys_in_flight:
-            return False
+    def _start_task(self, work: Callable[[], Awaitable[Reply]]) -> None:
         self.task = asyncio.ensure_future(self._run_task(work, self._replies.reserve()))
-        return True
 
     async def _run_task(self, work: Callable[[], Awaitable[Reply]], slot: ReplySlot) -> None:
         async def replies() -> Sequence[Reply]:
@@ -1128,38 +1069,21 @@ class Dispatcher:
 
     async def _execute_calls(self, calls: Sequence[Call]) -> Sequence[Reply]:
         """Run commands as one transaction. Return no replies if they must run separately."""
-        first = calls[0]
-        deletes = len(calls) == 1 and first.name in ("del", "unlink") and len(first.args) > 1
+        batcher, replies = self._conn.account.batcher, None
         try:
-            if deletes and len(first.args) > LARGE_TRANSACTION_OPERATIONS_MAX:
-                return [await self._delete_in_chunks(first, LARGE_TRANSACTION_OPERATIONS_MAX)]
-            replies = await self._conn.account.batcher.run(calls)
+            if len(calls) > 1 and all(call.name == "get" for call in calls):
+                replies = await batcher.executor.get_strings(calls)
+            replies = replies or await batcher.run(calls)
         except COMMAND_ERRORS as error:
-            if len(calls) > 1:
-                return []
-            if deletes and not isinstance(error, PermissionDenied):
-                return [await self._delete_in_chunks(first, (len(first.args) + 1) // 2)]
-            return [error_reply(error)]
+            return [] if len(calls) > 1 else [error_reply(error)]
         except ShardKVError as error:
             return [error_reply_for(error)] * len(calls)
         assert replies is not None, "a run without watched keys always returns replies"
         return replies
 
-    async def _delete_in_chunks(self, call: Call, step: int) -> Reply:
-        """Delete more keys than fit into one transaction, `step` keys at a time."""
-        total = 0
-        for at in range(0, len(call.args), step):
-            (count,) = await self._execute_calls([call._replace(args=call.args[at : at + step])])
-            # After a partial delete, the error code must not imply that nothing was applied.
-            if isinstance(count, ErrorReply):
-                partial_failure = ErrorReply(f"ERR failed after deleting {total} keys: {count}")
-                return partial_failure if total else count
-            total += count
-        return total
-
     # Transactions
 
-    def _start_transaction_command(self, name: str, args: Sequence[bytes]) -> bool:
+    def _start_transaction_command(self, name: str, args: Sequence[bytes]) -> None:
         transaction = self.transaction
         queued = transaction.queue
         if name == "multi":
@@ -1170,10 +1094,8 @@ class Dispatcher:
                 raise ErrorReply("ERR WATCH inside MULTI is not allowed")
             names = [store_key(key, self._conn.db) for key in args]
             transaction.check_watch_limit(names)
-            return self._start_task(lambda: self._watch(names))
+            self._start_task(lambda: self._watch(names))
         elif name == "unwatch":
-            if self._keys_in_flight:
-                return False
             if queued is None:
                 transaction.unwatch()
                 self._replies.add(OK)
@@ -1187,58 +1109,53 @@ class Dispatcher:
             self._conn.db = transaction.original_db
             self._replies.add(OK)
         else:
-            if self._keys_in_flight:
-                return False
-            watched = transaction.watched
+            watched, missing = transaction.watched, transaction.missing
             transaction.clear()
             if transaction.is_aborted:
                 self._conn.db = transaction.original_db
                 # Wire format: Redis clients match the first word.
                 raise ErrorReply("EXECABORT Transaction discarded because of previous errors.")
-            return self._start_task(lambda: self._execute_transaction(queued, watched))
-        return True
+            self._start_task(lambda: self._execute_transaction(queued, watched, missing))
 
     async def _watch(self, names: Sequence[bytes]) -> Reply:
+        reader = self._conn.account.batcher.executor.reader
         new = [name for name in names if name not in self.transaction.watched]
         try:
-            versions = await self._wait_out_outage(partial(self._read_versions, new))
+            versions = await self._wait_out_outage(partial(reader.read_versions, new))
         except ShardKVError:
             # The client has pipelined more commands, since WATCH never fails in Redis.
             if self._flow.requests or self._flow.unparsed:
                 self.transaction.fail_watch()
             raise
-        self.transaction.watch(versions)
+        missing = dict.fromkeys([name for name in new if not versions[name]])
+        self.transaction.watch(versions, await reader.unchanged_until(missing))
         return OK
 
-    async def _read_versions(self, names: Sequence[bytes]) -> dict[bytes, int]:
-        ttl_results, failure = await for_each_key(
-            internals_of(self._conn.account.kv).get_ttl, names
-        )
-        if failure is not None:
-            raise failure
-        return {name: ttl_result.version for name, ttl_result in ttl_results.items()}
-
     async def _execute_transaction(
-        self, queued: Sequence[QueuedCommand], watched: dict[bytes, int]
+        self, queued: Sequence[QueuedCommand], watched: dict[bytes, int], missing: Positions
     ) -> Reply:
         # A queued SELECT takes effect only if the transaction commits.
         db, self._conn.db = self._conn.db, self.transaction.original_db
-        if FAILED_WATCH in watched:
+        if None in missing.values():
             return NULL_ARRAY
-        queries = [each for each in queued if isinstance(each, KeyspaceQuery)]
-        listed = iter(await self._wait_out_outage(partial(_run_keyspace_queries, queries)))
+        batcher = self._conn.account.batcher
+        if missing:
+            reader = batcher.executor.reader
+            # The read waits for writes that have committed, but have not reached the change feed.
+            await self._wait_out_outage(partial(reader.read_versions, [*missing]))
+            if None in (await reader.unchanged_until(missing)).values():
+                return NULL_ARRAY
         calls = [each for each in queued if isinstance(each, Call)]
-        replies = await self._conn.account.batcher.run(calls, watched)
+        calls[:-1] = [call._replace(defers_waiters=True) for call in calls[:-1]]
+        replies = await batcher.run(calls, watched)
         if replies is None:
             return NULL_ARRAY
         self._conn.db = db
-        executed, results = iter(replies), []
-        for each in queued:
-            if isinstance(each, Call | KeyspaceQuery):
-                results.append(next(executed if isinstance(each, Call) else listed))
-            else:
-                results.append(_run_local_command(each))
-        return results
+        executed = iter(replies)
+        return [
+            next(executed) if isinstance(each, Call) else _run_local_command(each)
+            for each in queued
+        ]
 
 
 def error_reply(error: Exception) -> ErrorReply:
@@ -1249,22 +1166,6 @@ def error_reply(error: Exception) -> ErrorReply:
         return error_reply_for(error)
     log.error("unexpected error while running a command", exc_info=error)
     return ErrorReply("ERR internal error")
-
-
-async def _run_keyspace_queries(queries: Sequence[KeyspaceQuery]) -> list[Reply]:
-    """Run queued keyspace queries. Raise `ErrorReply` if their replies are too long."""
-    replies: list[Reply] = []
-    size = 0
-    for each in queries:
-        try:
-            reply = await each.run()
-            size += len(encode(reply))
-        except ErrorReply as error:
-            reply = error
-        replies.append(reply)
-        if size > REPLY_BYTES_MAX:
-            raise ErrorReply("ERR transaction too large: its replies are too long")
-    return replies
 
 
 def _run_local_command(handler: Callable[[], Reply]) -> Reply:

@@ -1,7 +1,7 @@
 """Runs commands on rows that have been read, and tells which rows they need. It performs no I/O."""
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from shardkv.protocol.redis_segments import is_segment_key
@@ -19,40 +19,29 @@ from shardkv.redis.data.rows import (
 )
 
 log = logging.getLogger("shardkv.redis")
-NON_ATOMIC: Final = frozenset({"exists", "mget", "touch"})
-"""Commands that may read each key at a different point in time, unless they are in a
-transaction.
-"""
+FUTILE_RETRIES_MAX: Final = 8
+"""Once this many waiters of a key have found nothing, the others are left to a later run."""
 
 
 def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
     """Run the commands on the rows. Check `Rows.missing` before using the replies.
+
+    As in Redis, a blocked command is served as soon as a later command or transaction has written
+    one of its keys.
 
     Raises:
         ErrorReply: A command raised an unexpected exception, or the replies are too long.
     """
     replies: list[Reply] = []
     size = 0  # The approximate size of the replies.
+    blocked: dict[bytes, list[int]] = {}  # The positions of the commands that wait for each key.
     for call in calls:
-        rows.begin_command(call.db, is_non_atomic=call.name in NON_ATOMIC, attempt=call.attempt)
-        needed_snapshot = rows.needs_snapshot
-        try:
-            replies.append(call.command.run(rows, call.args))
-        except SegmentMissing:
-            raise
-        except ErrorReply as error:
-            replies.append(error)
-        except WouldBlock as wait:
-            if call.attempt is BlockingAttempt.ONLY:
-                replies.append(wait.empty)
-            else:
-                # No snapshot is needed: if a key has changed, the command is retried anyway.
-                rows.needs_snapshot = needed_snapshot
-                replies.append(wait.with_traceback(None))
-        except Exception:  # Mostly `RowNotLoaded`, or a consequence of a missing key.
-            if not rows.missing:
-                log.exception("unexpected error in command %s", call.name)
-                raise ErrorReply("ERR internal error; no changes were made") from None
+        replies.append(reply := _execute_call(call, rows))
+        if blocked and not call.defers_waiters:
+            _serve_blocked(calls, replies, blocked, rows)
+        if isinstance(reply, WouldBlock):
+            for key in reply.keys:
+                blocked.setdefault(store_key(key, call.db), []).append(len(replies) - 1)
         if rows.missing:
             # The run is void, but the other commands still run, so that their segments are read
             # together with this one.
@@ -63,6 +52,42 @@ def execute_calls(calls: Sequence[Call], rows: Rows) -> list[Reply]:
             if size > REPLY_BYTES_MAX:
                 raise ErrorReply("ERR transaction too large: its replies are too long")
     return replies
+
+
+def _execute_call(call: Call, rows: Rows) -> Reply:
+    rows.db, rows.attempt = call.db, call.attempt
+    needed_snapshot = rows.needs_snapshot
+    try:
+        return call.command.run(rows, call.args)
+    except SegmentMissing:
+        raise
+    except ErrorReply as error:
+        return error
+    except WouldBlock as wait:
+        if call.attempt is BlockingAttempt.ONLY:
+            return wait.empty
+        # No snapshot is needed: if a key has changed, the command is retried anyway.
+        rows.needs_snapshot = needed_snapshot
+        return wait.with_traceback(None)
+    except Exception:  # Mostly `RowNotLoaded`, or a consequence of a missing key.
+        if not rows.missing:
+            log.exception("unexpected error in command %s", call.name)
+            raise ErrorReply("ERR internal error; no changes were made") from None
+        return None
+
+
+def _serve_blocked(
+    calls: Sequence[Call], replies: list[Reply], blocked: Mapping[bytes, list[int]], rows: Rows
+) -> None:
+    """Retry the blocked commands whose keys were written, and replace their replies."""
+    while rows.written and not rows.missing:
+        name, _ = rows.written.popitem()
+        futile = 0
+        for at in blocked.get(name, ()):
+            if isinstance(wait := replies[at], WouldBlock) and futile < FUTILE_RETRIES_MAX:
+                retry = calls[at]._replace(args=wait.retry_args, attempt=BlockingAttempt.RETRY)
+                replies[at] = _execute_call(retry, rows)
+                futile += isinstance(replies[at], WouldBlock)
 
 
 def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[bytes]:
@@ -83,6 +108,10 @@ def keys_to_read(calls: Sequence[Call], seen: dict[bytes, ReadRow]) -> Iterable[
                 else:
                     wanted[name] = None
     return wanted
+
+
+def may_write(calls: Sequence[Call]) -> bool:
+    return any(call.command.flags == "write" for call in calls)
 
 
 def is_blind_write(call: Call) -> bool:

@@ -11,6 +11,9 @@ The algorithm is:
 The store sees only version checks and new values, and applies them atomically. A run can therefore
 be aborted at any point, and its changes to the rows are discarded.
 
+A run that writes nothing needs no commit if it used one key, or read all of them at one instant.
+Every run thus takes effect at a single point in time, however many commands it has.
+
 `row_reader.py` reads, `evaluation.py` runs the commands, and `committer.py` commits.
 
 **Invariant.** No reply is based on a cached value (`value_cache.py`) unless the leader has reported
@@ -28,11 +31,12 @@ from typing import Final
 
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.redis_segments import is_immutable
+from shardkv.redis.commands.strings import checked_value
 from shardkv.redis.commands.table import Call
 from shardkv.redis.committer import Committer, contended_keys, defer_deletes
 from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import channel_prefix
-from shardkv.redis.data.replies import ErrorReply, Reply
+from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import (
     UNREAD,
     ReadRow,
@@ -42,16 +46,23 @@ from shardkv.redis.data.rows import (
     is_loaded,
     store_key,
 )
-from shardkv.redis.data.values import is_segmented
-from shardkv.redis.evaluation import execute_calls, keys_to_read
+from shardkv.redis.data.values import NON_STRING_PREFIXES, is_segmented
+from shardkv.redis.evaluation import execute_calls, keys_to_read, may_write
 from shardkv.redis.locked_reads import checks_hold, read_locked
 from shardkv.redis.row_reader import RowReader, drop_segments
 from shardkv.redis.script_rows import ScriptRows, version_checks
 from shardkv.redis.scripts import SCRIPTS, Scripts
-from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of, wait_for_turn
+from shardkv.redis.store_client import (
+    RetryPolicy,
+    StoreClient,
+    internals_of,
+    to_bytes,
+    wait_for_turn,
+)
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
-from shardkv.transactions import TxnWrite
+from shardkv.transactions import TxnWrite, Version
+from shardkv.types import Put
 
 TTL_READS: Final = frozenset({"expiretime", "pexpiretime", "pttl", "ttl"})
 """Read commands that return a key's TTL, which the cache does not hold."""
@@ -108,7 +119,7 @@ class CommandExecutor:
 
         Args:
             watched: Store keys and the versions that they must still have. If this is given, even
-                if it is empty, the commands see a consistent snapshot.
+                if it is empty, the commands are one `MULTI`, which cannot be run separately.
             next_calls: Called after each conflict, before any key is read again. It returns the
                 commands to run in the next attempt.
             is_current: Called before each commit. If it returns False, some of the commands must no
@@ -123,21 +134,21 @@ class CommandExecutor:
             ShardKVError: The store returned an error.
         """
         retry_policy, started = retry_policy or self.new_retry_policy(), self._time()
+        if not watched and await self._set_strings(calls, retry_policy):
+            return [OK] * len(calls)
         cached = {} if watched else self._cached_head(calls)
         writers = WriterBlock(self._kv)
         seen = dict(cached)
-        has_scripts, seed = False, self._clock()
+        has_scripts, seed, conflicts = False, self._clock(), 0
         snapshot: dict[bytes, ReadRow] = {}
         script_keys: list[bytes] = []  # The keys that scripts used in the previous attempt.
         try:
             if watched:
-                await self.reader.expire_due([n for n in watched if watched[n]], retry_policy)
+                await self.reader.read_versions([n for n in watched if watched[n]], retry_policy)
             while True:
                 attempt_started = self._time()
                 wanted = [name for name in script_keys if name not in snapshot]
-                await self.reader.read(
-                    dict.fromkeys([*keys_to_read(calls, seen), *wanted]), seen, retry_policy
-                )
+                await self._read_ahead(calls, wanted, seen, snapshot, retry_policy)
                 result, refusal = await self._evaluate(
                     calls, seen, cached, watched, retry_policy, seed
                 )
@@ -146,12 +157,8 @@ class CommandExecutor:
                     return None
                 replies, checks, rows = result.answers, result.checks, result.rows
                 writes, deferred_deletes = defer_deletes(result.writes)
-                needs_snapshot = watched is not None or result.needs_snapshot
-                if (
-                    not writes
-                    and refusal is None
-                    and (not needs_snapshot or checks_hold(checks, snapshot))
-                ):
+                is_valid = not (watched or result.needs_snapshot) or checks_hold(checks, snapshot)
+                if not writes and refusal is None and is_valid:
                     if rows is not None:
                         self.cache.put_all(rows.unchanged_rows)
                     self._count_lookups(calls, seen)
@@ -173,7 +180,8 @@ class CommandExecutor:
                 used = contended_keys(checks, writes)
                 script_keys = [name for name in used if has_scripts and is_loaded(seen.get(name))]
                 seen, cached, snapshot = _segments_in(seen), {}, {}
-                if conflicting_key and not writes and len(checks) > TRANSACTION_OPERATIONS_MAX:
+                conflicts += 1
+                if conflicting_key and not writes and _should_lock(conflicts, checks):
                     snapshot = await read_locked(self._kv, checks, self.reader.read, retry_policy)
                     seen.update(snapshot)
                     continue  # Commands that arrived since must not read from this snapshot.
@@ -184,6 +192,36 @@ class CommandExecutor:
         finally:
             internals_of(self._kv).key_queues.release(retry_policy.turn)
             await writers.release()
+
+    async def get_strings(self, calls: Sequence[Call]) -> list[Reply] | None:
+        """Run `GET`s of one database more cheaply than `run`, or return None if it is needed."""
+        db = calls[0].db
+        names = [store_key(call.args[0], db) for call in calls]
+        rows = await self.reader.point_reads.snapshot([*dict.fromkeys(names)])
+        values: list[Reply] = [rows[name].value for name in names] if rows else []
+        found = [value for value in values if value is not None]
+        if not rows or any(value.startswith(NON_STRING_PREFIXES) for value in found):
+            return None
+        self.lookups.hits += len(found)
+        self.lookups.misses += len(values) - len(found)
+        return values
+
+    async def _read_ahead(
+        self,
+        calls: Sequence[Call],
+        wanted: Sequence[bytes],
+        seen: dict[bytes, ReadRow],
+        snapshot: dict[bytes, ReadRow],
+        retry_policy: RetryPolicy,
+    ) -> None:
+        """Read the declared and `wanted` keys, and fill an empty `snapshot` if that can suffice."""
+        names = [*dict.fromkeys([*keys_to_read(calls, seen), *wanted])]
+        if len(names) > 1 and not snapshot and not may_write(calls):
+            snapshot.update(await self.reader.read_snapshot(names))
+            if snapshot:
+                seen.update(snapshot)
+                return
+        await self.reader.read(names, seen, retry_policy)
 
     async def _evaluate(
         self,
@@ -247,9 +285,9 @@ class CommandExecutor:
         if rows is not None:
             self.cache.put_all(rows.rows_after_commit(writes, versions))
         self._committer.collect_segments(writes, dropped)
-        names = contended_keys((), writes)
+        names = contended_keys((), [write for write in writes if write.if_version is not None])
         self.backoff.record_commit(names, since)
-        self.on_commit(names)
+        self.on_commit([to_bytes(write.key, "key") for write in writes])
 
     async def _back_off(
         self, names: Sequence[bytes], retry_policy: RetryPolicy, commit_seconds: float
@@ -305,7 +343,6 @@ class CommandExecutor:
         source = ScriptRows(
             seen,
             lambda names, into: self.reader.read(names, into, self.new_retry_policy()),
-            may_list=not is_batch,
         )
         try:
             result = await self._scripts.run(
@@ -345,17 +382,35 @@ class CommandExecutor:
         return internals_of(self._kv).retry_policy(None)
 
     async def close(self) -> None:
+        await self.reader.point_reads.close()
         await self._committer.close()
         await self._scripts.close()
+
+    async def _set_strings(self, calls: Sequence[Call], retry_policy: RetryPolicy) -> bool:
+        """Commit the commands and return True if all are plain `SET`s, which need no rows."""
+        puts: dict[bytes, Put] = {}
+        try:
+            for command, args, db, _, _ in calls:
+                if command != "set" or len(args) != 2:
+                    return False
+                if (name := store_key(args[0], db)) in self.cache.large:
+                    return False
+                puts[name] = Put(name, checked_value(args[1]))
+        except ErrorReply:  # The command reports the error when it runs.
+            return False
+        if puts:
+            await self._kv.txn((), puts.values(), timeout=retry_policy.remaining)
+            self.backoff.record_commit((), self._time())
+            self.on_commit([*puts])
+        return bool(puts)
 
     def _cached_head(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
         """Take the cached head of a large collection, if the commands only read its elements.
 
         Validating the head in the request that reads its segments saves a round trip.
         """
-        if any(
-            call.command.flags == "write" or call.name in TTL_READS or call.name in SCRIPTS
-            for call in calls
+        if may_write(calls) or any(
+            call.name in TTL_READS or call.name in SCRIPTS for call in calls
         ):
             return {}
         names = [*keys_to_read(calls, {})]
@@ -374,6 +429,11 @@ def _channels_to_count(calls: Sequence[Call], seen: Mapping[bytes, ReadRow]) -> 
             with suppress(ErrorReply):  # The command reports the error when it runs.
                 wanted[channel_prefix(call.args[0])] = None
     return [name for name in wanted if name not in seen]
+
+
+def _should_lock(conflicts: int, checks: Sequence[Version]) -> bool:
+    """Return whether a run that writes nothing is unlikely to succeed without locking its keys."""
+    return conflicts > 1 or len(checks) > TRANSACTION_OPERATIONS_MAX
 
 
 def _was_created(watched: Mapping[bytes, int], seen: Mapping[bytes, ReadRow]) -> bool:

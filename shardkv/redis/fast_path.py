@@ -14,14 +14,13 @@ from typing import Any, Final, NamedTuple
 
 from shardkv.errors import CheckFailed, ValueTooLong
 from shardkv.limits import TTL_SECONDS_MIN
-from shardkv.protocol.files import HEAD
 from shardkv.protocol.kv import TtlResult, TtlRow
-from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.commands.strings import checked_value, parse_expiry, parse_integer
 from shardkv.redis.commands.table import Call
 from shardkv.redis.counters import Counters
 from shardkv.redis.data.replies import OK, Reply
 from shardkv.redis.data.rows import ReadRow, Rows, store_key
+from shardkv.redis.data.values import NON_STRING_PREFIXES
 from shardkv.redis.evaluation import execute_calls, is_blind_write
 from shardkv.redis.outages import STORE_CALL_SECONDS, Deadline
 from shardkv.redis.store_client import StoreClient, internals_of
@@ -31,8 +30,6 @@ from shardkv.types import Append, Delete
 
 TTL_COMMANDS: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
 """Commands that do not need the key's value."""
-NON_STRING_PREFIXES: Final = (MARK, HEAD)
-"""Prefixes of stored values that are not strings: other Redis types, and files."""
 ADDITIONS: Final = {"incr": 1, "decr": -1, "incrby": 1, "decrby": -1}
 
 

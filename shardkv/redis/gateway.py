@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from math import inf
 from random import Random
-from typing import Any, Final
+from typing import Final
 
 from labrpc.admission.slow_readers import SlowReaders
 from labrpc.admission.time_slice import TimeSlice
@@ -42,7 +42,6 @@ class Gateway:
     Attributes:
         large_replies: The time for encoding and sending large replies.
         connections: The open connections by client ID.
-        tasks: Background tasks, other than each connection's own task.
         connections_vacated: Connections closed after their last reply. The acceptor resets it.
         commands: The number of commands started, by name.
         errors: The number of error replies, by error code.
@@ -71,8 +70,8 @@ class Gateway:
         self.port = 0
         self.pid = os.getpid()
         self.run_id = rng.randbytes(20).hex()
-        self.tasks: set[asyncio.Task[Any]] = set()
         self._started_at = clock()
+        self._at_reset: list[Counter[str]] = [Counter(), Counter(), Counter()]
 
     @property
     def uptime(self) -> float:
@@ -82,6 +81,24 @@ class Gateway:
     @property
     def is_overfull(self) -> bool:
         return self.held_bytes > HELD_BYTES_MAX
+
+    @property
+    def totals(self) -> Counter[str]:
+        return Counter(
+            total_connections_received=self.connections_made,
+            rejected_connections=self.connections_refused,
+            keyspace_hits=self.accounts.lookups.hits,
+            keyspace_misses=self.accounts.lookups.misses,
+        )
+
+    def statistics(self) -> list[Counter[str]]:
+        """Return by how much `totals`, `commands` and `errors` have grown since their reset."""
+        counters = self.totals, self.commands, self.errors
+        return [now - then for now, then in zip(counters, self._at_reset, strict=True)]
+
+    def reset_statistics(self) -> None:
+        """Reset `statistics`, but not the counters. They are metrics, which must not decrease."""
+        self._at_reset = [self.totals, self.commands.copy(), self.errors.copy()]
 
     def count_error(self, data: bytes) -> None:
         """Count an error reply. Scripts can return any code, so unknown codes count as `ERR`."""

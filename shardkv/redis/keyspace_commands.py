@@ -17,17 +17,18 @@ from shardkv.access.rules import denial_error
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
 from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.access import Identity
+from shardkv.protocol.files import is_head
+from shardkv.protocol.indexes import CATALOG
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import homes_prefix, is_segment_key
 from shardkv.redis.commands.arguments import parse_cursor
 from shardkv.redis.commands.strings import SYNTAX, parse_integer
-from shardkv.redis.commands.table import check_arity
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
 from shardkv.redis.data.values import decode_value, type_of
 from shardkv.redis.segment_gc import can_list, sweep
-from shardkv.redis.store_client import StoreClient, for_each_key
+from shardkv.redis.store_client import PointReads, StoreClient, for_each_key, internals_of
 
 CURSORS_MAX: Final = 65_536
 CURSORS_BYTES_MAX: Final = 4 * MIB
@@ -37,7 +38,10 @@ SCANNED_MIN: Final = 250
 """Minimum page size of `SCAN`, because each page costs one request to every group."""
 ONE_PAGE_COMMANDS: Final = frozenset({"randomkey", "scan"})
 FLUSH_COMMANDS: Final = frozenset({"flushall", "flushdb"})
-DELETED_AT_ONCE: Final = 1_000
+SHARED_STORE: Final = (
+    "ERR database 0 is the whole store, which has %s of other programs; nothing was deleted. Move "
+    "this client to another database, or delete its keys with SCAN and DEL"
+)
 SWEPT_AT_ONCE: Final = 32
 OTHER_DATABASES: Final = b"\0\x01"
 OTHER_DATABASES_END: Final = b"\0%c" % (DATABASES - 1) + b"\xff" * (KEY_BYTES_MAX - 2)
@@ -48,8 +52,9 @@ INTERNAL_END: Final = INTERNAL + b"\xff" * (KEY_BYTES_MAX - 2)
 class KeyspaceScanner:
     """Runs keyspace commands and tracks the open `SCAN` cursors."""
 
-    def __init__(self, kv: StoreClient, rng: Random) -> None:
+    def __init__(self, kv: StoreClient, point_reads: PointReads, rng: Random) -> None:
         self._kv = kv
+        self._point_reads = point_reads
         self._rng = rng
         self._cursors: dict[int, bytes] = {}  # Maps each cursor to the key to resume after.
         self._bytes = 0
@@ -83,6 +88,12 @@ class KeyspaceScanner:
             if not after:
                 return
 
+    async def _unexpired(self, db: int, names: Sequence[bytes]) -> list[bytes]:
+        """Return the Redis keys for listed store keys, except those whose TTL has just elapsed."""
+        rows = await self._point_reads.read(names, values=False)
+        start = len(store_key(b"", db))
+        return [name[start:] for name in names if name not in rows or rows[name].value is not None]
+
     async def scan(self, db: int, args: Sequence[bytes]) -> Reply:
         cursor = parse_cursor(args[0])
         pattern = b"*"
@@ -109,7 +120,10 @@ class KeyspaceScanner:
         rows = [row for row in rows if matches(row.key[prefix_length:])]
         if kind:
             rows = [row for row in rows if type_of(decode_value(row.value or b"")) == kind]
-        return [b"%d" % self._new_cursor(after), [row.key[prefix_length:] for row in rows]]
+        return [
+            b"%d" % self._new_cursor(after),
+            await self._unexpired(db, [row.key for row in rows]),
+        ]
 
     def _new_cursor(self, after: bytes) -> int:
         """Return a new cursor that resumes after this key, or 0 at the end of the scan."""
@@ -128,7 +142,7 @@ class KeyspaceScanner:
         found: list[Reply] = []
         size = 0
         async for names in self.iter_keys(db, literal_prefix(args[0])):
-            more = [name[prefix_length:] for name in names if matches(name[prefix_length:])]
+            more = await self._unexpired(db, [n for n in names if matches(n[prefix_length:])])
             found += more
             size += sum(map(len, more))
             if len(found) > KEYS_MAX or size > REPLY_BYTES_MAX:
@@ -142,22 +156,20 @@ class KeyspaceScanner:
 
     async def randomkey(self, db: int, args: Sequence[bytes]) -> Reply:
         """Return one of the 1,000 keys that follow a random position."""
-        prefix_length = len(store_key(b"", db))
-        for start in (store_key(b"%c" % self._rng.randrange(32, 127), db), b""):
-            rows, after = await self.page(db, start, b"", PAGE_ROWS_MAX)
-            # The page held only list segments or keys of other databases.
-            while after and not rows:
+        for after in (store_key(b"%c" % self._rng.randrange(32, 127), db), b""):
+            while True:
                 rows, after = await self.page(db, after, b"", PAGE_ROWS_MAX)
-            if rows:
-                return self._rng.choice(rows).key[prefix_length:]
+                if keys := await self._unexpired(db, [row.key for row in rows]):
+                    return self._rng.choice(keys)
+                if not after:
+                    break
         return None
 
     async def query_as_row(self, name: bytes) -> ReadRow:
-        """Run a script's `Rows.query_keyspace` query, and return the result as a row."""
+        """Run a `Rows.query_keyspace` query, and return the result as a row."""
         command, db, args = msgpack.unpackb(name[len(LISTINGS) :])
-        handler, arity = KEYSPACE_COMMANDS[command]
+        handler, _ = KEYSPACE_COMMANDS[command]
         try:
-            check_arity(command, arity, 1 + len(args))
             reply = await handler(self, db, args)
         except ErrorReply as error:
             reply = error.text
@@ -180,7 +192,21 @@ class KeyspaceScanner:
             await self._flush(each)
         return OK
 
+    async def _check_only_redis_data(self) -> None:
+        """Refuse to flush database 0 if it holds data that no Redis client can have written."""
+        async for _ in internals_of(self._kv).list_stored(CATALOG, limit=1):
+            raise ErrorReply(SHARED_STORE % "indexes")
+        after = b""
+        while True:
+            rows, after = await self.page(0, after, b"", PAGE_ROWS_MAX, values=True)
+            if any(is_head(row.value) for row in rows):
+                raise ErrorReply(SHARED_STORE % "files")
+            if not after:
+                return
+
     async def _flush(self, db: int) -> None:
+        if not db:
+            await self._check_only_redis_data()
         kv, segments = self._kv, b"{" + store_key(b"", db)
         # Permission for one database covers the segments of each key, but not their common prefix.
         sweeps_all = await can_list(kv, segments)

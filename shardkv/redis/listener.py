@@ -108,6 +108,7 @@ async def serving(
         raise listen_error(address, error) from error
     gateway.port = listener.sockets[0].getsockname()[1]
     accounts = gateway.accounts
+    tasks: list[asyncio.Task[None]] = []
     try:
         await accounts.check_cluster()
         if accounts.failure is not None:
@@ -116,14 +117,14 @@ async def serving(
             log.warning(
                 "replying LOADING to clients until the cluster is reachable: %s", accounts.failure
             )
-        gateway.tasks.add(asyncio.ensure_future(_poll_cluster(accounts)))
+        tasks.append(asyncio.ensure_future(_poll_cluster(accounts)))
         yield gateway
     finally:
         listener.close()
         await acceptor.close()
         for connection in [*gateway.connections.values()]:
             connection.abort()
-        await cancel_and_wait(*gateway.tasks)
+        await cancel_and_wait(*tasks)
         await accounts.close()
 
 

@@ -1,8 +1,8 @@
-"""Snapshots for read-only transactions that are too large to validate optimistically.
+"""Snapshots for read-only runs whose keys change too often to validate optimistically.
 
-Reading thousands of keys takes long enough that a frequently written one changes every time. After
-one failed validation, the executor therefore reads them while writers are locked out. The rows are
-then from a single instant during the transaction, and a run that uses only them needs no commit.
+Reading thousands of keys takes long enough that a frequently written one changes every time, and a
+busy writer can do the same to a few. The executor then reads them with writers locked out. The rows
+are then from a single instant during the run, which needs no commit if it uses only them.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence

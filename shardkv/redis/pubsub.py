@@ -11,7 +11,13 @@ Invariant: the subscriber is added and those messages are selected in one step, 
 either caught up or delivered by the watch, never both.
 
 Each *topic* (a channel or a pattern) receives messages from exactly one watch, its *source*.
-Several topics can share a source, and no topic receives a message twice.
+Several topics can share a source, and no topic receives a message twice. If sources overlap, the
+first one that sees a message delivers it for all of them, so that a client with several matching
+topics gets all copies of one message before the next, as in Redis.
+
+**A subscriber that may have lost a message is disconnected.** A watch that falls behind does not
+report the messages that have expired meanwhile. Each source therefore lists its messages so often
+that every one is in a listing, and fails if a listing is late or a listed message never arrives.
 """
 
 import asyncio
@@ -21,10 +27,11 @@ from os.path import commonprefix
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
-from shardkv.errors import Closed, PermissionDenied, ShardKVError
+from shardkv.errors import Closed, Overloaded, PermissionDenied, ShardKVError, Unavailable
 from shardkv.limits import MIB
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.pubsub_messages import (
+    MESSAGE_SECONDS,
     channel_of,
     channel_prefix,
     decode_message,
@@ -35,8 +42,9 @@ from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import Encoded, ErrorReply, Push, Reply, encode
 from shardkv.redis.errors import error_reply_for
 from shardkv.redis.keyspace_commands import literal_prefix
-from shardkv.redis.store_client import StoreClient, internals_of
-from shardkv.redis.subscriber_counts import LocalCounts, Registrar, TopicCounts
+from shardkv.redis.outages import RETRY_SECONDS
+from shardkv.redis.store_client import StoreClient, Watch, internals_of
+from shardkv.redis.subscriber_counts import LocalCounts, Registrar
 
 UNSENT_BYTES_MAX: Final = 32 * MIB
 """A subscriber is disconnected when it has more than this much unread output."""
@@ -55,6 +63,9 @@ SOURCES_MAX: Final = 256
 """Maximum number of watches. Each is a pending call on a node, and a connection allows 1,024."""
 SKEW_SECONDS_MAX: Final = 0.1
 """A message whose stamp is further in the future may be old, so it is not caught up."""
+AUDIT_SECONDS: Final = 5.0
+"""The pause between two listings of a source's messages."""
+LOST: Final = "the subscription may have missed messages; subscribe again"
 CAUGHT_UP_AT_ONCE: Final = 32
 CONFIRMED_AT_ONCE: Final = 256
 """Maximum number of pipelined subscription changes that wait for their registrations together."""
@@ -232,7 +243,7 @@ class Subscriber:
             # Messages for the new topics are already held, so the command cannot simply fail.
             held.clear()
             self.unsubscribe_all()
-            self.end(ErrorReply("ERR the subscription has missed messages; subscribe again"))
+            self.end(ErrorReply(f"ERR {LOST}"))
             raise
         held.insert(at, _encode_pushes(replies))
 
@@ -246,6 +257,11 @@ class _Source:
         self.patterns: dict[bytes, dict[Subscriber, None]] = {}
         # The retained messages that the watch has passed, and when it did, oldest first.
         self.passed: dict[bytes, float] = {}
+        self.listed_at = math.inf  # The loop time at which the last complete listing began.
+        self.awaited: set[bytes] = set()  # The listed messages that it has not passed.
+        # The messages that an overlapping source had passed when the later of the two started.
+        # Until this one has passed them too, a message from the other would overtake them.
+        self.behind: set[bytes] = set()
         self.pending_subscriptions = 0  # The number of subscriptions being set up.
         self.started = asyncio.Event()  # Set when the watch has started or failed.
         self.failure: ShardKVError | None = None
@@ -265,20 +281,9 @@ class _Source:
                 found.append((key, at))
         return found[::-1]
 
-    def deliver(self, channel: bytes, text: bytes, local_counts: TopicCounts) -> None:
-        deliveries = [
-            (_message_push(Topic(channel, False), channel, text), [*self.channels.get(channel, ())])
-        ]
-        deliveries += [
-            (_message_push(Topic(pattern, True), channel, text), [*subscribers])
-            for pattern, subscribers in self.patterns.items()
-            if local_counts.matches(pattern, channel)
-        ]
-        for message, subscribers in deliveries:
-            if subscribers:
-                data = _encode_pushes([message])
-                for subscriber in subscribers:
-                    subscriber.push(data)
+    def check_listed_recently(self) -> None:
+        if asyncio.get_running_loop().time() - self.listed_at >= MESSAGE_SECONDS:
+            raise Closed(LOST)
 
 
 class Channels:
@@ -440,19 +445,21 @@ class Channels:
             async with self._kv.watch(source.prefix) as watch:
                 # The watch does not report what it found at its start. This later listing includes
                 # all of that, and possibly some messages that the watch will report.
-                keys = [row.key async for row in self._kv.list(source.prefix)]
-                passed = source.passed = dict.fromkeys(filter(published_at, keys), self._clock())
-                del keys
+                source.passed = dict.fromkeys(await self._list_messages(source), self._clock())
+                for other in self._sources.values():
+                    if other.started.is_set():
+                        _note_lag(source, other)
+                        _note_lag(other, source)
                 source.started.set()
-                async for key, value, _ in watch:
-                    if (text := decode_message(value)) is None:
-                        passed.pop(key, None)
-                    elif key not in passed:
-                        passed[key] = self._clock()
-                        source.deliver(channel_of(key), text, self._local_counts)
-            raise Closed()
+                work = self._follow(source, watch), self._audit(source)
+                tasks = [asyncio.ensure_future(each) for each in work]
+                try:
+                    await asyncio.gather(*tasks)
+                finally:
+                    await cancel_and_wait(*tasks)
         except ShardKVError as error:
             source.failure = error
+        assert source.failure is not None, "a watch ends only with an error"
         source.started.set()
         if self._sources.get(source.prefix) is source:
             del self._sources[source.prefix]
@@ -462,6 +469,74 @@ class Channels:
         for subscriber in dict.fromkeys([each for some in subscriber_sets for each in some]):
             subscriber.unsubscribe_all()
             subscriber.end(error_reply_for(source.failure))
+
+    async def _follow(self, source: _Source, watch: Watch) -> None:
+        async for key, value, _ in watch:
+            source.check_listed_recently()
+            if (text := decode_message(value)) is None:
+                source.passed.pop(key, None)
+            elif key not in source.passed:
+                self._deliver(source, key, text)
+        raise Closed()
+
+    async def _list_messages(self, source: _Source) -> list[bytes]:
+        started = asyncio.get_running_loop().time()
+        keys = [row.key async for row in self._kv.list(source.prefix) if published_at(row.key)]
+        source.check_listed_recently()
+        source.listed_at = started
+        return keys
+
+    async def _audit(self, source: _Source) -> None:
+        """Raise `Closed` as soon as the source may have missed a message."""
+        pause = AUDIT_SECONDS
+        while True:
+            await asyncio.sleep(pause)
+            passed = set(source.passed)  # These may expire while the listing is on its way.
+            try:
+                listed = set(await self._list_messages(source))
+            except (Unavailable, Overloaded):
+                source.check_listed_recently()
+                pause = RETRY_SECONDS
+                continue
+            if source.awaited - listed:
+                raise Closed(LOST)
+            source.behind &= listed
+            source.awaited, pause = listed - passed - source.passed.keys(), AUDIT_SECONDS
+
+    def _deliver(self, first: _Source, key: bytes, text: bytes) -> None:
+        """Deliver a message that one source has seen, for every source that it is next for."""
+        channel = channel_of(key)
+        sources = [
+            each
+            for each in self._sources.values()
+            if key.startswith(each.prefix)
+            and (each is first or (each.started.is_set() and not each.behind))
+            and key not in each.passed
+        ]
+        for each in sources:
+            each.passed[key] = self._clock()
+            each.awaited.discard(key)
+            each.behind.discard(key)
+        deliveries = [
+            (Topic(channel, False), [*each.channels.get(channel, ())]) for each in sources
+        ]
+        deliveries += [
+            (Topic(pattern, True), [*subscribers])
+            for each in sources
+            for pattern, subscribers in each.patterns.items()
+            if self._local_counts.matches(pattern, channel)
+        ]
+        for topic, subscribers in deliveries:
+            if subscribers:
+                data = _encode_pushes([_message_push(topic, channel, text)])
+                for subscriber in subscribers:
+                    subscriber.push(data)
+
+
+def _note_lag(source: _Source, other: _Source) -> None:
+    if source.prefix.startswith(other.prefix) or other.prefix.startswith(source.prefix):
+        ahead = [key for key in other.passed if key not in source.passed]
+        source.behind.update([key for key in ahead if key.startswith(source.prefix)])
 
 
 def _message_push(topic: Topic, channel: bytes, text: bytes) -> Push:

@@ -8,13 +8,20 @@ from typing import Final
 from shardkv.errors import TooStale
 from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB
+from shardkv.protocol.kv import TtlRow
 from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.rows import LISTINGS, ReadRow
+from shardkv.redis.data.rows import ABSENT, LISTINGS, ReadRow
 from shardkv.redis.data.values import Segment
-from shardkv.redis.store_client import RetryPolicy, StoreClient, for_each_key, internals_of
-from shardkv.redis.transaction import extra_seconds
+from shardkv.redis.store_client import (
+    PointReads,
+    RetryPolicy,
+    StoreClient,
+    for_each_key,
+    internals_of,
+)
+from shardkv.redis.transaction import Positions, extra_seconds
 from shardkv.redis.value_cache import ValueCache
 
 READ_AT_ONCE: Final = 128
@@ -33,6 +40,7 @@ class RowReader:
     def __init__(self, kv: StoreClient, cache: ValueCache) -> None:
         self._kv = kv
         self._cache = cache
+        self.point_reads = PointReads(internals_of(kv).engine)
         self.count_subscribers: Callable[[bytes], Awaitable[int]] = _no_subscribers
         self.list_keys: Callable[[bytes], Awaitable[ReadRow]] = _no_listing
 
@@ -62,6 +70,22 @@ class RowReader:
             if size > ROWS_BYTES_MAX:
                 raise ErrorReply(f"ERR transaction too large: it reads {size} bytes of values")
 
+    async def read_snapshot(self, names: Sequence[bytes]) -> dict[bytes, ReadRow]:
+        """Read these keys at one instant, without a lock or write. Return no rows on failure."""
+        found = await self.point_reads.snapshot(names)
+        return {name: self._to_row(name, row) for name, row in found.items()}
+
+    def _to_row(self, name: bytes, found: TtlRow) -> ReadRow:
+        """Convert a row of `PointReads`, and take its decoded value from the cache."""
+        data, version, ttl_ms = found
+        self._cache.large.update(name, data)
+        entry = self._cache.pop(name)
+        if data is None:
+            return ABSENT
+        if entry is not None and entry.row.version == version:
+            return entry.row._replace(ttl_ms=ttl_ms)
+        return ReadRow(data, version, ttl_ms)
+
     async def validate(
         self,
         cached: Mapping[bytes, ReadRow],
@@ -80,17 +104,31 @@ class RowReader:
             drop_segments(seen)
         return is_current
 
-    async def expire_due(self, names: Sequence[bytes], retry_policy: RetryPolicy) -> None:
-        """Have the store remove those of these keys whose TTL has elapsed.
+    async def read_versions(
+        self, names: Sequence[bytes], retry_policy: RetryPolicy | None = None
+    ) -> dict[bytes, int]:
+        """Return the versions of these keys, once the store has removed those that have expired.
 
-        Reading a row does that too. A version check does not, so a key that is checked without
+        Reading a row removes them too. A version check does not, so a key that is checked without
         being read needs this call first.
         """
-        _, failure = await for_each_key(
-            lambda name: internals_of(self._kv).get_ttl(name, timeout=retry_policy.remaining), names
+        get_ttl = internals_of(self._kv).get_ttl
+        found, failure = await for_each_key(
+            lambda name: get_ttl(name, timeout=retry_policy.remaining if retry_policy else None),
+            names,
         )
         if failure is not None:
             raise failure
+        return {name: each.version for name, each in found.items()}
+
+    async def unchanged_until(self, since: Positions) -> Positions:
+        """Call `PointReads.unchanged_until` for each key."""
+        found, failure = await for_each_key(
+            lambda name: self.point_reads.unchanged_until(name, since[name]), [*since]
+        )
+        if failure is not None:
+            raise failure
+        return found
 
     async def _read_rows(
         self, names: Sequence[bytes], seen: Mapping[bytes, ReadRow], retry_policy: RetryPolicy
@@ -99,8 +137,20 @@ class RowReader:
             return [await self._read_row(names[0], seen.get(names[0]), retry_policy, False)]
         # Reads of the same kind share a request, so a head and its segments all use a plain read.
         is_mixed = len(set(map(is_immutable, names))) > 1
-        reads = [self._read_row(name, seen.get(name), retry_policy, is_mixed) for name in names]
-        return await asyncio.gather(*reads, return_exceptions=True)
+        new = [] if is_mixed else [name for name in names if self._needs_value(name, seen)]
+        found = await self.point_reads.read(new) if len(new) > 1 else {}
+        rows: dict[bytes, ReadRow | BaseException]
+        rows = {name: self._to_row(name, row) for name, row in found.items()}
+        rest = [name for name in names if name not in rows]
+        reads = [self._read_row(name, seen.get(name), retry_policy, is_mixed) for name in rest]
+        rows.update(zip(rest, await asyncio.gather(*reads, return_exceptions=True), strict=True))
+        return [rows[name] for name in names]
+
+    def _needs_value(self, name: bytes, seen: Mapping[bytes, ReadRow]) -> bool:
+        """Return whether this is an ordinary key of which no earlier value is known."""
+        if name.startswith((MESSAGES, LISTINGS)) or is_immutable(name):
+            return False
+        return name not in seen and self._cache.get(name) is None
 
     async def _read_row(
         self, name: bytes, known: ReadRow | None, retry_policy: RetryPolicy, is_plain: bool

@@ -30,17 +30,11 @@ Read: TypeAlias = Callable[[Sequence[bytes], dict[bytes, ReadRow]], Awaitable[No
 
 
 class ScriptRows:
-    """Adds the rows that one run of scripts requests to `seen`.
+    """Adds the rows that one run of scripts requests to `seen`."""
 
-    Args:
-        may_list: Whether the scripts may list keys. A listing does not include the writes of
-            earlier commands in the run, which only a `MULTI` may ignore.
-    """
-
-    def __init__(self, seen: dict[bytes, ReadRow], read: Read, *, may_list: bool) -> None:
+    def __init__(self, seen: dict[bytes, ReadRow], read: Read) -> None:
         self._seen = seen
         self._read = read
-        self._may_list = may_list
         self._bytes = _size(seen.items())
         self._guessed_bytes = 0
 
@@ -51,8 +45,6 @@ class ScriptRows:
             ErrorReply: The run exceeds a limit.
             ShardKVError: A needed row could not be read.
         """
-        if not self._may_list and any(name.startswith(LISTINGS) for name in request.needed):
-            raise ErrorReply("ERR a script that lists keys cannot be batched")
         found: dict[bytes, ReadRow] = {}
         await self._read(request.needed, found)
         self._bytes += _size(found.items())

@@ -2,9 +2,11 @@
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, Protocol
 
 from shardkv.access.table import ANYBODY
+from shardkv.errors import NotEnoughReplicas
 from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.redis.accounts import Account, Peer
 from shardkv.redis.commands.key_positions import all_keys
@@ -16,8 +18,11 @@ from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.errors import NO_AUTH
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS
+from shardkv.redis.outages import OUTAGE_SECONDS
 from shardkv.redis.process_usage import cpu_fields, memory_fields
 from shardkv.redis.pubsub import SUBSCRIPTIONS
+from shardkv.redis.store_client import internals_of
+from shardkv.transactions import Range
 from shardkv.version import __version__
 
 REDIS_VERSION: Final = b"7.0.15"
@@ -38,6 +43,8 @@ class Caller(Peer, Protocol):
     protocol: int
     replies_to_skip: int
 
+    @property
+    def account(self) -> Account: ...
     async def log_in(self, name: bytes | None, secret: bytes) -> None: ...
     def reset(self) -> None: ...
 
@@ -228,6 +235,7 @@ def _filter_clients(conn: Caller, words: Args, *, skips_caller: bool) -> list[Pe
 
 def info(conn: Caller, args: Args) -> Reply:
     gateway = conn.gateway
+    totals, commands, errors = gateway.statistics()
     sections: dict[str, dict[str, object]] = {
         "Server": {
             "redis_version": REDIS_VERSION.decode(),
@@ -256,14 +264,11 @@ def info(conn: Caller, args: Args) -> Reply:
             "rdb_changes_since_last_save": 0,
         },
         "Stats": {
-            "total_connections_received": gateway.connections_made,
-            "total_commands_processed": gateway.commands.total(),
-            "rejected_connections": gateway.connections_refused,
-            "total_error_replies": gateway.errors.total(),
+            **{name: totals[name] for name in gateway.totals},
+            "total_commands_processed": commands.total(),
+            "total_error_replies": errors.total(),
             "expired_keys": 0,
             "evicted_keys": 0,
-            "keyspace_hits": gateway.accounts.lookups.hits,
-            "keyspace_misses": gateway.accounts.lookups.misses,
             "total_forks": 0,
         },
         "Admission": {
@@ -275,8 +280,8 @@ def info(conn: Caller, args: Args) -> Reply:
         "Replication": {"role": "master", "connected_slaves": 0},
         "CPU": cpu_fields(),
         "Cluster": {"cluster_enabled": 0},
-        "Errorstats": {f"errorstat_{word}": f"count={n}" for word, n in gateway.errors.items()},
-        "Commandstats": {f"cmdstat_{name}": f"calls={n}" for name, n in gateway.commands.items()},
+        "Errorstats": {f"errorstat_{word}": f"count={n}" for word, n in errors.items()},
+        "Commandstats": {f"cmdstat_{name}": f"calls={n}" for name, n in commands.items()},
         "Keyspace": {},
     }
     wanted = {word.decode("utf-8", "replace").lower() for word in args}
@@ -303,6 +308,7 @@ SETTINGS: Final[Mapping[bytes, bytes]] = {
     b"notify-keyspace-events": b"",
     b"proto-max-bulk-len": b"%d" % VALUE_BYTES_MAX,
     b"save": b"",
+    b"slowlog-log-slower-than": b"-1",
     b"timeout": b"0",
 }
 """Fixed settings. `CONFIG SET` rejects any other value, because the client would rely on it."""
@@ -348,8 +354,8 @@ def config(conn: Caller, args: Args) -> Reply:
                     )
             hints.update({key: value for key, value in given.items() if key in HINTS})
             return OK
-        # A no-op, because the counters are also metrics, which must not decrease.
         case [b"RESETSTAT"]:
+            conn.gateway.reset_statistics()
             return OK
     raise _unknown_subcommand("CONFIG", args[0], "GET, SET and RESETSTAT")
 
@@ -398,21 +404,27 @@ def time(conn: Caller, args: Args) -> Reply:
     return [b"%d" % seconds, b"%d" % micros]
 
 
-def no_op(conn: Caller, args: Args) -> Reply:
-    """Reply OK to a no-op: reads are always up to date, and writes are always on disk."""
-    return OK
-
-
-def wait(conn: Caller, args: Args) -> Reply:
-    """Return the requested number of replicas immediately.
-
-    Every acknowledged write is already on a quorum of replicas and survives failover, which is the
-    guarantee that applications use `WAIT` for.
-    """
-    count = parse_integer(args[0])
+def wait(conn: Caller, args: Args) -> int:
+    """Return the number of followers that have every acknowledged write, which is on a quorum."""
+    parse_integer(args[0])
     if parse_integer(args[1], "ERR timeout is not an integer or out of range") < 0:
         raise ErrorReply("ERR timeout is negative")
-    return max(count, 0)
+    view = internals_of(conn.account.kv).engine.shared.view.view
+    if view is None:
+        return 0
+    return min([len(view.directory.members(gid)) // 2 for gid in view.config.shards])
+
+
+async def wait_for_replicas(conn: Caller, args: Args) -> Reply:
+    """Handle `WAIT` outside `MULTI`, where it may wait for more followers than a quorum has."""
+    count, wanted, ms = wait(conn, args), int(args[0]), int(args[1])
+    if count < wanted:
+        with suppress(NotEnoughReplicas):
+            seconds = ms / 1000 or OUTAGE_SECONDS
+            count = await conn.account.kv.wait_for_replicas([Range()], timeout=seconds) - 1
+    if count < wanted and not ms:  # Redis would block forever, so no client expects a lower count.
+        raise ErrorReply(f"ERR only {count} of the {wanted} replicas have confirmed the writes")
+    return count
 
 
 def role(conn: Caller, args: Args) -> Reply:
@@ -432,9 +444,11 @@ def slowlog(conn: Caller, args: Args) -> Reply:
     return replies[args[0].upper()]
 
 
-def bgsave(conn: Caller, args: Args) -> Reply:
-    """Report success without doing anything; see `lastsave`."""
-    return SimpleString(b"Background saving started")
+def save(conn: Caller, args: Args) -> Reply:
+    raise ErrorReply(
+        "ERR the gateway writes no snapshot file. Every acknowledged write is already on disk; "
+        "make a copy with `shardkv backup`"
+    )
 
 
 def function(conn: Caller, args: Args) -> Reply:
@@ -444,14 +458,9 @@ def function(conn: Caller, args: Args) -> Reply:
     return OK
 
 
-def lastsave(conn: Caller, args: Args) -> Reply:
-    """Return the current time, because every acknowledged write is already on disk."""
-    return int(conn.gateway.clock())
-
-
 SERVER_COMMANDS: Final[Mapping[str, tuple[Callable[[Caller, Args], Reply], int]]] = {
     "acl": (acl, -2),
-    "bgsave": (bgsave, -1),
+    "bgsave": (save, -1),
     "client": (client, -2),
     "cluster": (cluster, -2),
     "command": (command, -1),
@@ -459,14 +468,14 @@ SERVER_COMMANDS: Final[Mapping[str, tuple[Callable[[Caller, Args], Reply], int]]
     "echo": (echo, 2),
     "function": (function, -2),
     "info": (info, -1),
-    "lastsave": (lastsave, 1),
+    "lastsave": (save, 1),
     "ping": (ping, -1),
     "quit": (quit_, -1),
-    "readonly": (no_op, 1),
-    "readwrite": (no_op, 1),
+    "readonly": (cluster, 1),
+    "readwrite": (cluster, 1),
     "reset": (reset, 1),
     "role": (role, 1),
-    "save": (no_op, 1),
+    "save": (save, 1),
     "select": (select, 2),
     "slowlog": (slowlog, -2),
     "time": (time, 1),

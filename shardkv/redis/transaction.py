@@ -4,10 +4,11 @@ This module tracks the queued commands and the watched keys, and enforces their 
 no I/O: `Dispatcher` decides when each command runs and sends the replies.
 """
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, Protocol, TypeAlias
 
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
+from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 
@@ -21,8 +22,6 @@ SMALL_TRANSACTION_BYTES: Final = 16 * KIB
 """A transaction up to this size is accepted even if `ALL_QUEUED_BYTES_MAX` has been reached."""
 WATCHED_MAX: Final = LARGE_TRANSACTION_OPERATIONS_MAX
 """Maximum number of keys that one connection can watch."""
-FAILED_WATCH: Final = b""
-"""A marker among the watched keys that makes EXEC fail. No stored key has this name."""
 KEYS_PER_EXTRA_SECOND: Final = 2000
 
 
@@ -31,17 +30,10 @@ def extra_seconds(keys: int) -> int:
     return keys // KEYS_PER_EXTRA_SECOND
 
 
-class KeyspaceQuery(NamedTuple):
-    """A queued command that reads the whole keyspace, such as KEYS.
-
-    It runs just before the transaction and is not part of it.
-    """
-
-    run: Callable[[], Awaitable[Reply]]
-
-
-QueuedCommand: TypeAlias = Call | KeyspaceQuery | Callable[[], Reply]
-"""A key command, a keyspace query, or a command that the gateway handles without the store."""
+QueuedCommand: TypeAlias = Call | Callable[[], Reply]
+"""A command that needs the store, or one that the gateway handles alone."""
+Positions: TypeAlias = Mapping[bytes, ShardPosition | None]
+"""For each key, the position in the change feed until which it is known to be unchanged, if any."""
 
 
 class QueueUsage(Protocol):
@@ -56,16 +48,27 @@ class TransactionState:
     Attributes:
         queue: The queued commands, or None outside MULTI. Call `reserve` before appending.
         watched: The version that each watched key had when it was first watched.
+        missing: The watched keys that did not exist. Their version would be the same again after
+            they were created and deleted, so only the change feed can reveal that.
         is_aborted: Whether a command was rejected since the last MULTI, so that EXEC must fail.
         original_db: The database that was selected at the last MULTI. A queued SELECT applies to
             the commands after it immediately, and must be undone unless the transaction commits.
     """
 
-    __slots__ = ("_queued_bytes", "_usage", "is_aborted", "original_db", "queue", "watched")
+    __slots__ = (
+        "_queued_bytes",
+        "_usage",
+        "is_aborted",
+        "missing",
+        "original_db",
+        "queue",
+        "watched",
+    )
 
     def __init__(self, usage: QueueUsage) -> None:
         self.queue: list[QueuedCommand] | None = None
         self.watched: dict[bytes, int] = {}
+        self.missing: dict[bytes, ShardPosition | None] = {}
         self.is_aborted = False
         self.original_db = 0
         self._usage = usage
@@ -107,21 +110,22 @@ class TransactionState:
         self._usage.queued_bytes -= self._queued_bytes
         self.queue = None
         self._queued_bytes = 0
-        self.watched = {}
+        self.unwatch()
 
     def check_watch_limit(self, keys: Sequence[bytes]) -> None:
         """Raise `ErrorReply` if watching these keys as well would exceed `WATCHED_MAX`."""
         if len(self.watched) + len({key for key in keys if key not in self.watched}) > WATCHED_MAX:
             raise ErrorReply(f"ERR transaction too large: the limit is {WATCHED_MAX} keys")
 
-    def watch(self, versions: Mapping[bytes, int]) -> None:
+    def watch(self, versions: Mapping[bytes, int], missing: Positions) -> None:
         """Record the current versions of newly watched keys."""
         self.watched.update(versions)
+        self.missing.update(missing)
 
     def fail_watch(self) -> None:
         """Make EXEC fail as if a watched key had changed, because a version could not be read."""
-        self.watched[FAILED_WATCH] = 0
+        self.missing[b""] = None  # No stored key has this name.
 
     def unwatch(self) -> None:
         """Forget all watched keys."""
-        self.watched = {}
+        self.watched, self.missing = {}, {}

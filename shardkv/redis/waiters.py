@@ -16,6 +16,9 @@ nothing, the rest would not either. A waiter that leaves after being woken wakes
 because it may not have consumed anything from this key. Stream readers are not interchangeable, so
 all of them are woken.
 
+**A waiter is served before any later command.** Its attempt takes part in each round that writes
+one of its keys, and runs directly after the write (`evaluation.py`).
+
 **A disconnected client consumes nothing.** It is excluded from the next attempt. If an attempt was
 already in flight and popped an element, the element is pushed back.
 
@@ -25,7 +28,8 @@ command's timeout, and so does the write that pushes an element back.
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable
+from collections import Counter
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from itertools import count, islice
 from typing import Any, Final
 
@@ -39,6 +43,7 @@ from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import BlockingAttempt, store_key
 from shardkv.redis.data.stream import Stream
 from shardkv.redis.errors import error_reply_for
+from shardkv.redis.evaluation import may_write
 from shardkv.redis.outages import ContentionTimeout, Deadline, Disconnect
 from shardkv.redis.store_client import StoreClient
 
@@ -91,9 +96,9 @@ class _WaitQueue:
         self.task: asyncio.Task[None] | None = None
         self.linger_timer: asyncio.TimerHandle | None = None
 
-    def wake(self) -> None:
+    def wake(self, count: int = WOKEN_AT_ONCE) -> None:
         for kind, waiters in self.kinds.items():
-            for waiter in islice(waiters, None if kind is Stream else WOKEN_AT_ONCE):
+            for waiter in islice(waiters, None if kind is Stream else count):
                 waiter.wake()
 
 
@@ -110,6 +115,7 @@ class Waiters:
         self._watches = 0
         self._tasks: set[asyncio.Task[Any]] = set()
         batcher.executor.on_commit = self._on_keys_changed
+        batcher.wake_waiters = self._wake_for
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -282,6 +288,18 @@ class Waiters:
             del self._queues[queue.name]
         assert queue.task is not None, "a queue gets its task when it is created"
         queue.task.cancel()
+
+    def _wake_for(self, requests: Sequence[Request]) -> bool:
+        """Wake as many waiters as these requests may feed, and return whether there are any."""
+        counts: Counter[_WaitQueue] = Counter()
+        for each in requests if self._waiting else ():
+            if each.ticket is None and may_write(each.calls):
+                for queue in map(self._queues.get, each.names):
+                    if queue is not None and queue.kinds:
+                        counts[queue] += sum([len(call.args) - 1 for call in each.calls])
+        for queue, elements in counts.items():
+            queue.wake(max(elements, WOKEN_AT_ONCE))
+        return bool(counts)
 
     def _on_keys_changed(self, names: Iterable[bytes]) -> None:
         """Wake the waiters of these keys, which may have data now."""

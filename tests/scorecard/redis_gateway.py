@@ -102,6 +102,21 @@ _ROWS = (
         "segment_ownership.py::test_native_keys_in_the_form_of_segments_are_never_changed",
         "..protocol.redis_segments", " and home == _with_checksum(home[:-6])", "",
     ),
+    (
+        "Q36", "a snapshot of several groups is not confirmed",
+        "point_reads.py::test_keys_that_change_between_the_frames_give_no_snapshot[False]",
+        "..client.point_reads", "if len(parts) > 1 and not is_unchanged:", "if False:",
+    ),
+    (
+        "Q37", "a snapshot misses a key that was created and deleted",
+        "point_reads.py::test_keys_that_change_between_the_frames_give_no_snapshot[True]",
+        "..group.server.group", "self.machine.shards[shard].highest_deleted", "0",
+    ),
+    (
+        "Q38", "a message overtakes one that its own watch has yet to see",
+        "guarantees.py::test_a_newer_watch_does_not_overtake_a_lagging_one",
+        "pubsub", " and not each.behind", "",
+    ),
 )  # fmt: skip
 
 

@@ -1,8 +1,10 @@
 """Provides Redis gateways in front of a simulated cluster, and clients for them."""
 
 import asyncio
+import socket
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from random import Random
 from typing import Any, TypeVar
 
@@ -16,6 +18,8 @@ from shardkv.types import Put
 from simulator.cluster import SimCluster
 
 T = TypeVar("T")
+ONE_NODE_EACH = {0: ["n1"], 1: ["n2"], 2: ["n3"]}
+"""A placement in which a paused node stalls exactly one group, and not the controller."""
 
 
 class Error(str):
@@ -41,6 +45,9 @@ class Client(asyncio.Transport):
             words = command.split() if isinstance(command, str) else command
             data += b"*%d\r\n" % len(words)
             data += b"".join([b"$%d\r\n%b\r\n" % (len(w), w.encode("latin-1")) for w in words])
+        self._send_bytes(data)
+
+    def _send_bytes(self, data: bytes) -> None:
         self._connection.data_received(data)
 
     async def next(self, seconds: float = 60) -> Any:
@@ -103,6 +110,35 @@ def _parsed(text: str, at: int) -> tuple[Any, int]:
     return int(line) if kind == ":" else Error(line) if kind == "-" else line, at
 
 
+class RealClient(Client):
+    """A `Client` of a real server. It blocks the event loop while it waits."""
+
+    def __init__(self, port: int) -> None:
+        self.heard = deque()
+        self._socket = socket.create_connection(("127.0.0.1", port), timeout=60)
+        self._text = ""
+
+    def _send_bytes(self, data: bytes) -> None:
+        self._socket.sendall(data)
+
+    async def next(self, seconds: float = 60) -> Any:
+        return self.receive()
+
+    def receive(self) -> Any:
+        while True:
+            with suppress(ValueError):  # The reply is incomplete.
+                answer, end = _parsed(self._text, 0)
+                if end <= len(self._text):
+                    self._text = self._text[end:]
+                    return answer
+            data = self._socket.recv(65536)
+            assert data, "the server closed the connection"
+            self._text += data.decode("latin-1")
+
+    def close(self) -> None:
+        self._socket.close()
+
+
 class World:
     """Three nodes, two groups, and gateways that each have a clerk of their own."""
 
@@ -131,6 +167,15 @@ class World:
         assert found is not None
         return found
 
+    async def key_in_each_group(self, prefix: str) -> list[str]:
+        """Return one key for each of `cluster.gids`."""
+        names = [f"{prefix}{number}" for number in range(64)]
+        shards = await self.kv.shards_of(names)
+        config = self.kv._internals.config
+        assert config is not None
+        found = {config.shards[shard]: name for name, shard in zip(names, shards, strict=True)}
+        return [found[gid] for gid in self.cluster.gids]
+
     async def end_gateway(self, number: int) -> None:
         gateway = self.gateways[number]
         for connection in [*gateway.connections.values()]:
@@ -150,10 +195,10 @@ class World:
 
 
 def run_with_gateways(
-    scenario: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: int = 1
+    scenario: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: int = 1, **layout: Any
 ) -> T:
     async def main() -> T:
-        cluster = SimCluster(RngStreams(f"redis/{seed}"), nodes=3, groups=2)
+        cluster = SimCluster(RngStreams(f"redis/{seed}"), nodes=3, groups=2, **layout)
         kv, controller = await cluster.bootstrap()
         # Groups accept newer commands once all nodes report support, so wait before any is killed.
         await kv.txn([], [Put(b"%d" % at, b"", ttl=0.001) for at in range(16)])

@@ -102,7 +102,8 @@ class Keys:
                 old = self.stored.get(name, b"") if isinstance(write, Append) else b""
                 self.stored[name] = old + write.value
                 self.written += len(write.value)
-                if not parsed and not values.is_segmented(self.stored[name]):
+                is_kept = Delete(name) not in ran.writes
+                if is_kept and not parsed and not values.is_segmented(self.stored[name]):
                     db = name[1] if name[1:] and name[0] == 0 and name[1] < DATABASES else 0
                     left = rows.get(name[2:] if db else name, db)
                     assert left is not None

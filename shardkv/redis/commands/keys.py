@@ -2,6 +2,7 @@
 
 from shardkv.limits import MIB
 from shardkv.redis.commands.strings import SYNTAX, Args, expiry_time, parse_integer
+from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.data.rows import DATABASES, CachedRow, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet, Value
@@ -25,6 +26,40 @@ def exists(rows: Rows, args: Args) -> Reply:
 def type_(rows: Rows, args: Args) -> Reply:
     entry = rows.get(args[0])
     return SimpleString(b"none" if entry is None else type_of(entry.value))
+
+
+def keys(rows: Rows, args: Args) -> list[bytes]:
+    changed = rows.changed_keys()
+    stored = [key for key in rows.query_keyspace("keys", args) if key not in changed]
+    matches = compile_glob(args[0]).fullmatch
+    return stored + [key for key, entry in changed.items() if entry and matches(key)]
+
+
+def scan(rows: Rows, args: Args) -> Reply:
+    """Return the keys that the run has written with the last page."""
+    changed = rows.changed_keys()
+    cursor, stored = rows.query_keyspace("scan", args)
+    found = [key for key in stored if key not in changed]
+    if cursor == b"0":
+        options = dict(zip(map(bytes.upper, args[1::2]), args[2::2], strict=True))
+        matches, kind = compile_glob(options.get(b"MATCH", b"*")).fullmatch, options.get(b"TYPE")
+        for key, entry in changed.items():
+            if entry and matches(key) and (not kind or kind.lower() == type_of(entry.value)):
+                found.append(key)
+    return [cursor, found]
+
+
+def dbsize(rows: Rows, args: Args) -> Reply:
+    changed = rows.changed_keys()
+    added = sum([entry is not None for entry in changed.values()]) - rows.count_stored(changed)
+    return rows.query_keyspace("dbsize", args) + added
+
+
+def randomkey(rows: Rows, args: Args) -> Reply:
+    key = rows.query_keyspace("randomkey", args)
+    if key is not None and rows.changed_keys().get(key, True):
+        return key
+    return rows.rng.choice(keys(rows, [b"*"]) or [None])
 
 
 def rename(rows: Rows, args: Args) -> Reply:
@@ -188,7 +223,7 @@ def pexpiretime(rows: Rows, args: Args) -> int:
 
 
 def object_(rows: Rows, args: Args) -> Reply:
-    """Handle `OBJECT` with nominal results, for tools that call it."""
+    """Handle `OBJECT`, for tools that call it."""
     word = args[0].upper()
     if word == b"HELP":
         return [SimpleString(b"OBJECT (ENCODING | FREQ | IDLETIME | REFCOUNT) <key>")]
@@ -204,9 +239,9 @@ def object_(rows: Rows, args: Args) -> Reply:
         raise ErrorReply(
             "ERR An LFU maxmemory policy is not selected, access frequency not tracked."
         )
-    if word == b"ENCODING":
-        return encoding_of(entry.value)
-    return 1 if word == b"REFCOUNT" else 0
+    if word == b"IDLETIME":
+        raise ErrorReply("ERR OBJECT IDLETIME is not supported, because accesses are not tracked")
+    return encoding_of(entry.value) if word == b"ENCODING" else 1
 
 
 def memory(rows: Rows, args: Args) -> Reply:

@@ -543,14 +543,10 @@ def _ping(rows: Rows, args: Args) -> Reply:
     return args[0] if args else SimpleString(b"PONG")
 
 
-ARGUMENT_COUNTS: Final = {"dbsize": 0, "echo": 1, "randomkey": 0, "select": 1, "time": 0}
+ARGUMENT_COUNTS: Final = {"echo": 1, "select": 1, "time": 0}
 KEYLESS_COMMANDS: Final[Mapping[str, Callable[[Rows, Args], Reply]]] = {
-    "dbsize": lambda rows, args: rows.query_keyspace("dbsize", args),
     "echo": lambda rows, args: args[0],
-    "keys": lambda rows, args: rows.query_keyspace("keys", args),
     "ping": _ping,
-    "randomkey": lambda rows, args: rows.query_keyspace("randomkey", args),
-    "scan": lambda rows, args: rows.query_keyspace("scan", args),
     "select": _select,
     "time": _time,
 }

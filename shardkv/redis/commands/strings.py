@@ -18,11 +18,8 @@ NOT_A_FLOAT: Final = "ERR value is not a valid float"
 UNITS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
 DIGITS_MAX: Final = 310
 """Maximum decimal exponent of a float, which covers the range of a double."""
-EXPIRE_SECONDS_MAX: Final = TTL_SECONDS_MAX - 60
-"""Longer TTLs are clamped to this value, which the store accepts even after rounding.
-
-Applications often use 2**31 seconds to mean "a long time".
-"""
+ROUNDING_SECONDS: Final = 0.0001
+"""More than the error of a float that holds seconds since the epoch."""
 LCS_STEPS_MAX: Final = 1_000_000
 """Limit on the product of the two lengths, plus per-row overhead: a few tenths of a second."""
 
@@ -89,7 +86,13 @@ def expiry_time(unit: bytes, count: int, now: float, command: str) -> float:
     since = now * 1000 if unit in (b"EX", b"PX") else 0.0
     if not -INTEGER_MAX <= ms <= INTEGER_MAX - since:
         raise ErrorReply(f"ERR invalid expire time in '{command}' command")
-    return min(now + ms / 1000 if since else ms / 1000, now + EXPIRE_SECONDS_MAX)
+    expires_at = now + ms / 1000 if since else ms / 1000
+    if expires_at > now + TTL_SECONDS_MAX:
+        raise ErrorReply(
+            f"ERR invalid expire time in '{command}' command: a TTL is limited to "
+            f"{TTL_SECONDS_MAX:.0f} seconds (ten years); set none to keep the key"
+        )
+    return min(expires_at, now + TTL_SECONDS_MAX - ROUNDING_SECONDS)
 
 
 def get(rows: Rows, args: Args) -> Reply:

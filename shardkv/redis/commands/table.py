@@ -46,16 +46,21 @@ class Command(NamedTuple):
 
 
 class Call(NamedTuple):
-    """One invocation of a command."""
+    """One invocation of a command.
+
+    Attributes:
+        defers_waiters: Whether the next command belongs to the same `MULTI`.
+    """
 
     name: str
     args: Sequence[bytes]
     db: int = 0
     attempt: BlockingAttempt = BlockingAttempt.ONLY
+    defers_waiters: bool = False
 
     @property
     def command(self) -> Command:
-        return COMMANDS[self.name]
+        return COMMANDS.get(self.name) or KEYSPACE_QUERIES[self.name]
 
     def declared_keys(self) -> Sequence[bytes]:
         """Return the keys whose positions are known from the command table."""
@@ -103,7 +108,7 @@ def _lookup_for_script(
     name: str, count: int
 ) -> tuple[Callable[[Rows, Sequence[bytes]], Reply], bool]:
     """Return the implementation of a command that a script calls, and whether it writes."""
-    command = COMMANDS.get(name)
+    command = COMMANDS.get(name) or KEYSPACE_QUERIES.get(name)
     if command is None:
         raise ErrorReply("ERR Unknown Redis command called from script, or not allowed from script")
     if command.run in (_eval, _eval_ro, _script, _unknown_script):
@@ -306,6 +311,13 @@ COMMANDS: Final[Mapping[str, Command]] = {
     "xsetid": Command(streams.xsetid, -3, "write"),
     "xtrim": Command(streams.xtrim, -4, "write"),
 }
+KEYSPACE_QUERIES: Final[Mapping[str, Command]] = {
+    "dbsize": Command(keys.dbsize, 1, "readonly", first=0),
+    "keys": Command(keys.keys, 2, "readonly", first=0),
+    "randomkey": Command(keys.randomkey, 1, "readonly", first=0),
+    "scan": Command(keys.scan, -2, "readonly", first=0),
+}
+"""The commands of `keyspace_commands.py` in the form in which a transaction or script runs them."""
 
 
 def parse_call(words: Sequence[bytes], db: int) -> Call | None:

@@ -101,6 +101,7 @@ class ReadRow(NamedTuple):
 
 
 UNREAD: Final = ReadRow(None, None, None)
+ABSENT: Final = ReadRow(None, 0, None)
 Loader: TypeAlias = Callable[[Sequence[bytes]], object]
 """Adds the rows of these store keys to the read set. A key that it leaves out ends the run."""
 
@@ -116,7 +117,7 @@ class RunResult(NamedTuple):
     Attributes:
         missing: The keys that the run needed but did not have. If there are any, the other fields
             are meaningless.
-        needs_snapshot: Whether a command read several keys, which must then be consistent.
+        needs_snapshot: Whether the run read several keys, which must then be consistent.
         rows: The `Rows` that the run used, or None if it ran in another process.
     """
 
@@ -153,7 +154,8 @@ class Rows:
     Attributes:
         db: The database of the current command.
         missing: The store keys that the run needed but did not have.
-        needs_snapshot: Whether a command read several keys, which must then be consistent.
+        needs_snapshot: Whether the run read several keys, which must then be consistent.
+        written: The store keys that were given a value since this attribute was last cleared.
     """
 
     def __init__(
@@ -182,7 +184,7 @@ class Rows:
         self._cached: dict[bytes, CachedRow | None] = {}
         self._changed: dict[bytes, None] = {}
         self._touched: dict[bytes, None] = {}
-        self._is_non_atomic = False
+        self.written: dict[bytes, None] = {}
         self._published: list[TxnWrite] = []
 
     @cached_property
@@ -195,21 +197,20 @@ class Rows:
         """The store keys that commands have read or written so far."""
         return self._cached.keys()
 
-    def begin_command(
-        self,
-        db: int,
-        *,
-        is_non_atomic: bool = False,
-        attempt: BlockingAttempt = BlockingAttempt.ONLY,
-    ) -> None:
-        """Start a command in database `db`.
+    def changed_keys(self) -> dict[bytes, CachedRow | None]:
+        """Return the Redis keys of the current database that the run has written or deleted."""
+        prefix = store_key(b"", self.db)
+        return {
+            name[len(prefix) :]: self._cached[name]
+            for name in self._changed
+            if name.startswith(prefix) and (prefix or not _has_reserved_prefix(name))
+        }
 
-        Args:
-            is_non_atomic: Whether the command may read each key at a different point in time.
-        """
-        self.db, self.attempt = db, attempt
-        self._touched = {}
-        self._is_non_atomic = is_non_atomic
+    def count_stored(self, keys: Iterable[bytes]) -> int:
+        """Return how many of these keys existed before the run. Raises as `require` does."""
+        names = [store_key(key, self.db) for key in keys]
+        self.require(names)
+        return sum([self._seen[name].data is not None for name in names])
 
     def require(self, names: Iterable[bytes]) -> None:
         """Return once all these store keys are in the read set.
@@ -237,7 +238,7 @@ class Rows:
         """
         name = store_key(key, self.db if db is None else db)
         self._touched[name] = None
-        if len(self._touched) > 1 and not self._is_non_atomic:
+        if len(self._touched) > 1:
             self.needs_snapshot = True
         if name in self._cached:
             return self._cached[name]
@@ -332,7 +333,7 @@ class Rows:
         return int(self._seen[prefix].data or 0)
 
     def query_keyspace(self, command: str, args: Sequence[bytes]) -> Reply:
-        """Return the result of `KEYS` or a similar command.
+        """Return the result of `KEYS` or a similar command without the writes of this run.
 
         The result is loaded like a row, but the commit does not validate it.
 
@@ -383,7 +384,7 @@ class Rows:
             if isinstance(value, File) and not is_past:
                 raise ErrorReply(WRONG_TYPE)
             self._cached[name] = None if is_past else CachedRow(value, expires_at)
-        self._changed[name] = None
+        self._changed[name] = self.written[name] = None
 
     def delete(self, key: bytes) -> bool:
         """Delete the key, and return whether it existed."""
@@ -440,9 +441,11 @@ class Rows:
             entry, version = self._cached[name], expected.get(name)
             seen = self._seen.get(name, UNREAD)
             if entry is None:
-                if version != 0:
+                if seen.data is None:  # A client that watches the key must learn that it existed.
+                    writes += [Put(name, b"", version), Delete(name)]
+                else:
                     writes.append(Delete(name, version))
-                    expected.pop(name, None)
+                expected.pop(name, None)
                 continue
             ttl: float | Keep | None = KEEP
             if not entry.keeps_ttl:
@@ -529,6 +532,10 @@ class Rows:
         return found
 
 
+def _has_reserved_prefix(name: bytes) -> bool:
+    return len(name) > 1 and name[0] == 0 and (name[1] < DATABASES or name[1] == 0xFF)
+
+
 def store_key(key: bytes, db: int) -> bytes:
     """Return the store key for a Redis key. Databases 1 to 15 have a prefix.
 
@@ -537,7 +544,7 @@ def store_key(key: bytes, db: int) -> bytes:
     """
     if db:
         return b"\0%c%b" % (db, key)
-    if key[:1] == b"\0" and len(key) > 1 and (key[1] < DATABASES or key[1] == 0xFF):
+    if key[:1] == b"\0" and _has_reserved_prefix(key):
         raise ErrorReply(
             "ERR keys with this zero-byte prefix are reserved for other databases and internal use"
         )

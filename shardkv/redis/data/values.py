@@ -52,6 +52,8 @@ HEAD_BYTES_MAX: Final = 896 * KIB
 RESERVED_PREFIX: Final = (
     "ERR string value must not start with \\xc1redis1, a prefix reserved for other data types"
 )
+NON_STRING_PREFIXES: Final = (MARK, FILE_HEAD)
+"""Prefixes of stored values that are not strings: other Redis types, and files."""
 KINDS: Final = (Hash, Set, SortedSet, List, Stream)
 _KIND_OF_VERB: Final[Mapping[str, type[Value]]] = {v: kind for kind in KINDS for v in kind.verbs}
 _KIND_OF_NAME: Final[Mapping[bytes, type[Value]]] = {kind.kind: kind for kind in KINDS}

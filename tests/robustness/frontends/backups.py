@@ -154,7 +154,7 @@ async def _read_everything(backup: BackupReader) -> dict[str, Any]:
 def _run_redis_command(stored: dict[bytes, ReadRow], name: str, key: str, *options: str) -> Any:
     """Return the reply that a gateway would give if the store held these rows."""
     rows = Rows(stored, 0.0)
-    rows.begin_command(int(key.startswith(DATABASE_1)))
+    rows.db = int(key.startswith(DATABASE_1))
     arguments = [encode(word) for word in (key.removeprefix(DATABASE_1), *options)]
     reply = replies.encode(COMMANDS[name.lower()].run(rows, arguments))
     return _parsed(reply.decode("latin-1"), 0)[0]

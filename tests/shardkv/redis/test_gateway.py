@@ -130,7 +130,7 @@ def test_keys_works_inside_multi_and_info_counts_keys(tmp_path: Path) -> None:
             pipe.scan().execute_command("SCAN", "x")
             *answers, error = await pipe.execute(raise_on_error=False)
 
-            assert answers == [[b"a"], True, True, 0, True, (0, [b"a"])]
+            assert answers == [[b"a"], True, True, 2, True, (0, [b"a"])]
             assert "invalid cursor" in str(error)
             counts = await client.info("keyspace")
             assert {db: each["keys"] for db, each in counts.items()} == {"db0": 1, "db2": 2}

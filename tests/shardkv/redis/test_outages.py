@@ -144,18 +144,22 @@ def test_a_pop_whose_commit_is_caught_by_an_outage_loses_no_element(client_leave
 
 
 @gateway_test
-async def test_subscribers_and_blocked_clients_outlast_an_outage(world: World) -> None:
+async def test_blocked_clients_outlast_an_outage_and_subscribers_a_short_one(world: World) -> None:
     subscriber, blocked = world.client(), world.client()
     await subscriber.ask("SUBSCRIBE news")
     blocked.send("BRPOP q 0")
-    await asyncio.sleep(1)
+    await asyncio.sleep(4.5)
+    async with lost_quorum(world):
+        await asyncio.sleep(20)
+    await world.client(1).ask("PUBLISH news x")
+    assert await subscriber.next() == ["message", "news", "x"]
     async with lost_quorum(world):
         await asyncio.sleep(2 * OUTAGE_SECONDS)
 
-    await world.client(1).ask("PUBLISH news x", "MULTI", "RPUSH q a", "EXEC")
+    await world.client(1).ask("MULTI", "RPUSH q a", "EXEC")
 
-    assert await subscriber.next() == ["message", "news", "x"]
     assert await blocked.next() == ["q", "a"]
+    assert subscriber.is_closing()
 
 
 @gateway_test

@@ -115,7 +115,7 @@ async def test_client_kill_drops_pending_commands(world: World) -> None:
     for has_left in (False, True):
         client = world.client()
         number = await client.ask("CLIENT ID")
-        client.send(*[f"INCR {number}"] * 10)
+        client.send(*[f"INCR {number}", "PING"] * 10)  # PING ends a batch.
         if has_left:
             client.close()
             await asyncio.sleep(0)

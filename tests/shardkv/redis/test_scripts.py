@@ -205,8 +205,8 @@ def test_scripts_list_keys(tmp_path: Path) -> None:
             wired(at.port) as wire,
         ):
             await kv.put_many({"b": "x", **{f"a{n}": "x" for n in range(300)}})
-            wrong = b"ERR wrong number of arguments for 'keys' command"
-            assert await wire.ask("EVAL", scanning, "0") == [300, 301, wrong]
+            wrong = b"ERR Wrong number of args calling Redis command from script"
+            assert await wire.ask("EVAL", scanning, "0") == [300, 1, wrong]
             rest = "return {redis.call('KEYS', '*'), redis.call('RANDOMKEY')}"
             at_once = [("RENAME", "b", "c"), ("EVAL", rest, "0")]
             assert (await wire.ask_all(at_once))[1] == [[b"c"], b"c"]

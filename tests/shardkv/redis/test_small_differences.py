@@ -79,7 +79,7 @@ async def test_incr_reads_a_counter_only_once(world: World) -> None:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(kv._internals, "read_row", counted)
-        assert await client.ask(*["INCR n"] * 2) == 2
+        assert [await client.ask("INCR n") for _ in range(2)] == [1, 2]
         assert await asyncio.gather(*[world.client().ask("INCR n") for _ in range(3)]) == [3, 4, 5]
         assert reads == [b"n"]
     sums = await asyncio.gather(*[world.client(n % 2).ask("INCR n", "INCR n") for n in range(6)])
