@@ -149,12 +149,16 @@ class PointReads:
                 self._senders[gid] = loop.create_task(self._send_frames(gid))
         rows: dict[bytes, TtlRow] = {}
         is_unchanged = True
-        for part, before in queued:
-            results, applied = await part.reply
-            is_unchanged = is_unchanged and applied == before
-            for key, row in zip(part.keys, results, strict=False):
-                if type(row) is TtlRow:
-                    rows[key] = row
+        try:
+            for part, before in queued:
+                results, applied = await part.reply
+                is_unchanged = is_unchanged and applied == before
+                for key, row in zip(part.keys, results, strict=False):
+                    if type(row) is TtlRow:
+                        rows[key] = row
+        finally:
+            for part, _ in queued:
+                part.reply.cancel()  # The parts of a canceled call are not sent.
         return rows, is_unchanged
 
     async def _send_frames(self, gid: GroupId) -> None:
@@ -166,7 +170,8 @@ class PointReads:
                 count = len(parts[0].keys)
                 while queue and (count := count + len(queue[0].keys)) <= FRAME_OPERATIONS:
                     parts.append(queue.popleft())
-                await self._send_frame(gid, parts)
+                if parts := [part for part in parts if not part.reply.done()]:
+                    await self._send_frame(gid, parts)
         finally:
             del self._senders[gid]
 

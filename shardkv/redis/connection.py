@@ -562,7 +562,7 @@ class ReplyQueue:
         self._conn = conn
         self._gateway = conn.gateway
         self.slots: deque[ReplySlot] = deque()
-        self.window = 16 * IN_FLIGHT_MIN  # No request starts while there are this many slots.
+        self.window = 16 * IN_FLIGHT_MIN  # The most replies that are computed before a flush.
         self.sent_at = 0.0
 
     def reserve(self) -> ReplySlot:

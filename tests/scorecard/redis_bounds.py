@@ -38,8 +38,8 @@ _ROWS = (
         "Q31", "requests are read without limit from a client that reads no replies",
         Edit(
             "shardkv.redis.connection",
-            "            if len(replies.slots) >= replies.window:\n",
-            "            if False:\n",
+            "while self.task is None and not flow.is_write_paused:",
+            "while self.task is None:",
         ),
         GATEWAY + "test_client_that_does_not_read_gets_backpressure",
     ),

@@ -555,9 +555,10 @@ def test_the_gateway_shows_and_flushes_no_row_of_an_index():
         assert await client.ask("SCAN 0 COUNT 1000") == ["0", shown]
         assert await client.ask("DBSIZE") == len(shown)
         assert {await client.ask("RANDOMKEY") for _ in range(10)} <= {*shown}
-        assert await client.ask("FLUSHALL") == "OK"
+        assert await client.ask(["DEL", *shown]) == len(shown)
         assert await client.ask("RANDOMKEY") is None
         assert not [key for key in await stored(world.kv) if key.startswith(indexes.ENTRY)]
+        assert "has indexes" in await client.ask("FLUSHALL")
         assert await world.kv.view("user/").indexes() == [(("email",), True, "ready")]
 
     run_with_gateways(scenario, gateways=1)

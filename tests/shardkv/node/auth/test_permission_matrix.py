@@ -613,7 +613,9 @@ NATIVE = [
         command(kind, READ, lambda _, key, __, kind=kind: kind(key))
         for kind in (kv.Get, kv.GetTtl, kv.GetWithTtl)
     ],
-    command(kv.GetVersioned, READ, lambda _, key, __: kv.GetVersioned(key), method=kv.KV_9),
+    command(
+        kv.GetVersioned, READ, lambda _, key, __: kv.GetVersioned(key), method=kv.KV_9
+    )._replace(name="GetVersioned"),
     command(c.Mutation, WRITE, partial(mutation, NATIVE_WRITES[2], None), method=kv.KV),
     *[carried_write(c.Commit, NATIVE_WRITES[2], 0, method) for method in kv.LEVELS],
     *[
