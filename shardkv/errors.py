@@ -183,6 +183,17 @@ class ValueTooLong(InvalidArgument):
         self.length = length
 
 
+class IsARedisCollection(ShardKVError):
+    """The key holds a list, hash, set, sorted set or stream. Read it with a Redis client."""
+
+    def __init__(self, key: bytes) -> None:
+        super().__init__(
+            f"{quoted(key)} is a Redis collection, not a value; read it with a Redis client "
+            "through `shardkv redis`"
+        )
+        self.key = key
+
+
 class VersionOutOfRange(InvalidArgument):
     """`if_version` is negative or greater than 2^63 - 1.
 

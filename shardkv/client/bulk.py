@@ -28,6 +28,7 @@ from labrpc.calls import BULK
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import encode_key, positive_seconds, to_bytes, to_ttl_ms
+from shardkv.client.engine.inner_forms import INNER_FORMS, InnerForm
 from shardkv.client.engine.many_rows import get_rows
 from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.engine.operations import Operations
@@ -50,7 +51,6 @@ from shardkv.errors import (
 )
 from shardkv.limits import KEY_BYTES_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.commands import KEEP_TTL_MS, BatchWrite, Op, Participant
-from shardkv.protocol.files import HEAD
 from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT
 from shardkv.transactions import TxnResult
 from shardkv.types import KEEP, KeyVersion, Row
@@ -87,7 +87,7 @@ def get_cached_values(
             missing.append(key)
             continue
         value = values[key] = None if row is None else row.value
-        if row is None or (value is not None and value.startswith(HEAD)):
+        if row is None or (value is not None and value.startswith(INNER_FORMS)):
             missing.append(key)
     return values, missing
 
@@ -142,7 +142,7 @@ class Wave:
             if (
                 0 < len(name) <= KEY_BYTES_MAX
                 and size <= CHUNK_BYTES_MAX
-                and not data.startswith(HEAD)
+                and (not data.startswith(INNER_FORMS) or isinstance(value, InnerForm))
                 and not is_joined
             ):
                 self._writes[at] = _new(BatchWrite, (_PUT, name, data, None, ttl_ms))

@@ -48,6 +48,7 @@ from raft.types import GroupId
 from shardkv.client.blocking import LoopCaller, current_transaction
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import check_session, encode_key
+from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.leaders import LATE_SECONDS_MIN
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
@@ -59,7 +60,7 @@ from shardkv.client.open_caches import invalidate_written
 from shardkv.client.scope import current_scopes, fences_of, process_scopes
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.client.txn.joined import refuse_in_transaction
-from shardkv.client.txn.optimistic import read_any_row, reject_file_head
+from shardkv.client.txn.optimistic import read_any_row
 from shardkv.client.txn.transaction import (
     Replan,
     TransactionPending,
@@ -177,7 +178,7 @@ class CallingThread:
     ) -> object:
         is_plain = consistency is _LINEARIZABLE and max_age is None and session is None
         if is_plain and not self._hints.tracks_reads and not current_scopes():
-            row = reject_file_head(key, self._read(encode_key(key), timeout))
+            row = value_row(key, self._read(encode_key(key), timeout))
         else:
             row = self.get_row(
                 key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
@@ -197,7 +198,7 @@ class CallingThread:
         transaction = current_transaction(self._client, is_read=True) if current_scopes() else None
         if transaction is not None:
             transaction.notes.attempt.add_session(check_session(session, self._cluster))
-            return reject_file_head(key, transaction._row(encode_key(key)))
+            return value_row(key, transaction._row(encode_key(key)))
         if how.consistency is not _LINEARIZABLE or self._hints.tracks_reads:
             return self._on_loop(
                 self._clerk.get_row,
@@ -208,10 +209,10 @@ class CallingThread:
                 timeout=timeout,
             )
         if session is None:
-            return reject_file_head(key, self._read(encode_key(key), timeout))
+            return value_row(key, self._read(encode_key(key), timeout))
         pending = Pending(self._unsent, encode_key(key))
         pending.read_session = check_session(session, self._cluster)
-        return reject_file_head(key, self._run(self._engine, pending, timeout))
+        return value_row(key, self._run(self._engine, pending, timeout))
 
     def _read(self, key: bytes, timeout: float | None) -> Row:
         """Do a linearizable read without a session."""

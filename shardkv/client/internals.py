@@ -86,7 +86,7 @@ from shardkv.protocol.kv import KV_3, KV_4, KV_6, KV_8, TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
 from shardkv.routing import Routing
 from shardkv.transactions import Range
-from shardkv.types import Answer, KeyVersion, Row
+from shardkv.types import Answer, KeyVersion, Row, RowWithTtl
 
 if TYPE_CHECKING:
     from shardkv.client.indexes.catalogs import Catalog
@@ -231,7 +231,7 @@ class ClientInternals:
     # Reads and writes
 
     async def read_row(self, key: bytes, timeout: float | None = None) -> Row:
-        """Read a key as `get_row` does, but return a file's head instead of raising `IsAFile`.
+        """Read a key as `get_row` does, but accept a file or a Redis collection.
 
         This is the read on which the store's own decisions rest, so it never relies on a read
         lease, and thus on clocks: a leader confirms every read in a session with a quorum.
@@ -253,8 +253,14 @@ class ClientInternals:
         row: Row = await self.engine.run(pending, timeout)
         return row
 
+    async def read_with_ttl(self, key: bytes, timeout: float | None = None) -> RowWithTtl:
+        """Read a key as `get_with_ttl` does, but accept a file or a Redis collection."""
+        row = await self.ttl_client(is_fine_grained=True).get_with_ttl(key, timeout)
+        left = None if row.left_ms is None else row.left_ms / 1000
+        return RowWithTtl(row.value, row.version, left)
+
     def start_get(self, key: bytes) -> "asyncio.Future[TtlRow]":
-        """Start a `get_with_ttl` that also accepts files, and return its future.
+        """Start a `read_with_ttl` that leaves the TTL in milliseconds, and return its future.
 
         Gateways use this to run many requests without a task for each.
         """

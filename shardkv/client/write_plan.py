@@ -16,12 +16,12 @@ from shardkv.client.engine.arguments import (
     check_session,
     check_version,
     encode_key,
-    file_head_error,
     idempotency_digest,
     idempotency_key_from_alias,
     to_bytes,
     to_ttl_ms,
 )
+from shardkv.client.engine.inner_forms import INNER_FORMS, check_writable
 from shardkv.client.engine.operation import BatchPending, Pending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.scope import Fence
@@ -56,7 +56,7 @@ from shardkv.protocol.commands import (
     check_if_version,
     check_value,
 )
-from shardkv.protocol.files import HEAD, HIDDEN, INDEX_ROWS
+from shardkv.protocol.files import HIDDEN, INDEX_ROWS
 from shardkv.routing import Routing
 from shardkv.types import Append, Delete, Put
 
@@ -306,8 +306,8 @@ def single_write(op: Op, key: object, value: object, ttl: object, if_version: ob
     content = value if type(value) is bytes else to_bytes(value, "value")
     if len(content) > VALUE_BYTES_MAX:
         check_value(content)
-    if content.startswith(HEAD) and (ttl is None or not name.startswith(HIDDEN)):
-        raise file_head_error()  # Only the chunks of a file may contain any bytes.
+    if content.startswith(INNER_FORMS) and (ttl is None or not name.startswith(HIDDEN)):
+        check_writable(value, content)  # Only the chunks of a file may contain any bytes.
     expected = None if if_version is None else check_version(if_version)
     ttl_ms = None if ttl is None else to_ttl_ms(ttl)
     write: BatchWrite = _new(BatchWrite, (op, name, content, expected, ttl_ms))

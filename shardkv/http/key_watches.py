@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Final
 
-from shardkv.client.txn.optimistic import reject_file_head
+from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.watches import Watch, split_changes
 from shardkv.coordination import Change
 from shardkv.errors import Closed, ShardKVError
@@ -111,11 +111,11 @@ class KeyWatches:
         until = asyncio.get_running_loop().time() + seconds
         self._acquire_slot()
         try:
-            row = reject_file_head(key, await store_internals(clerk).read_row(key, timeout))
+            row = value_row(key, await store_internals(clerk).read_row(key, timeout))
             if condition.ends_long_poll(row.version):
                 return row
             async with clerk.watch(key=key, timeout=timeout) as watch:
-                row = reject_file_head(key, await store_internals(clerk).read_row(key, timeout))
+                row = value_row(key, await store_internals(clerk).read_row(key, timeout))
                 while not condition.ends_long_poll(row.version):
                     try:
                         async with asyncio.timeout_at(until):

@@ -39,6 +39,7 @@ _ROWS: Final[dict[type, ErrorRow]] = {
     errors.InvalidCredentials: ErrorRow("wrong-login", 401, "UNAUTHENTICATED"),
     errors.TokenExpired: ErrorRow("token-expired", 401, "UNAUTHENTICATED"),
     errors.TooManyLogins: ErrorRow("too-many-logins", 429, "RESOURCE_EXHAUSTED"),
+    errors.IsARedisCollection: ErrorRow("is-a-redis-collection", 409, "FAILED_PRECONDITION"),
     file_errors.IsAFile: ErrorRow("is-a-file", 409, "FAILED_PRECONDITION"),
     file_errors.NotAFile: ErrorRow("not-a-file", 409, "FAILED_PRECONDITION"),
     file_errors.NoSuchFile: ErrorRow("key-not-found", 404, "NOT_FOUND"),

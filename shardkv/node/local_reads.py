@@ -23,9 +23,9 @@ from raft.types import GroupId
 from shardctrler.types import View
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import encode_key
+from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.txn.optimistic import reject_file_head
 from shardkv.consistency import Consistency
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import StoreService
@@ -175,7 +175,7 @@ class NodeClerk(Clerk):
             started = self._internals.clock()
             row = await read
             if row is not None:
-                return reject_file_head(key, row)
+                return value_row(key, row)
             timeout -= self._internals.clock() - started
         return await super().get_row(
             key, consistency=consistency, max_age=max_age, session=session, timeout=timeout

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from shardkv import InvalidArgument, Put
-from shardkv.client.recipes.files import PutHead
+from shardkv.client.engine.inner_forms import InnerForm
 from shardkv.node.hinted_handoff.writes import sibling_key
 from shardkv.protocol.files import HIDDEN, INLINE_BYTES_MAX
 from shardkv.protocol.hinted_handoff import ID_BYTES
@@ -62,10 +62,10 @@ async def create(kv, kind, key):
         async with kv.files.open(key, "wb") as file:
             await file.write(bytes(INLINE_BYTES_MAX + 1 if kind == "large file" else 1))
     elif kind == "small collection":
-        await kv.txn([], [PutHead(key, MARK + b"\x92\xa5RPUSH\xc4\x01a")])
+        await kv.put(key, InnerForm(MARK + b"\x92\xa5RPUSH\xc4\x01a"))
     elif kind == "large collection":
         rows = collection(name, new_home(name, Random(name)))
-        await kv.txn([], [PutHead(row.key, row.value) for row in rows])
+        await kv.put_many({row.key: InnerForm(row.value) for row in rows})
     else:
         await kv.put(key, "10")
     if kind == "value with a sibling":

@@ -18,9 +18,10 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
+from shardkv import Put
 from shardkv.client.clerk import Clerk
+from shardkv.client.engine.inner_forms import InnerForm
 from shardkv.client.engine.operation import TICK_SECONDS
-from shardkv.client.recipes.files import PutHead
 from shardkv.client.txn.transaction import ChunkPending
 from shardkv.errors import (
     InvalidArgument,
@@ -191,7 +192,7 @@ def test_bad_keys_fail_alone_and_the_first_one_is_reported() -> None:
 def test_get_many_reports_the_first_key_that_fails() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         reader = world.clerk(WRITER)
-        await world.ops.txn([], [PutHead(b"web/file", HEAD + b"head")])
+        await world.ops.txn([], [Put(b"web/file", InnerForm(HEAD + b"head"))])
         bad = [(b"forbidden", PermissionDenied), (b"", KeyEmpty), (b"web/file", IsAFile)]
         for turn, (_, expected) in enumerate(bad):
             with pytest.raises(expected):

@@ -36,18 +36,6 @@ _FLOAT_BITS_MAX: Final = 1023
 """Integers of up to this many bits can be converted to a float."""
 
 
-def file_head_error() -> ShardKVError:
-    """Return the error for an attempt to write a file's head as a plain value.
-
-    A second key with that head would reference the same chunks, which are garbage-collected with
-    the first key.
-    """
-    return InvalidArgument(
-        "this value is the internal header of a file and cannot be written directly; copy the "
-        "file with kv.files"
-    )
-
-
 def check_seconds(timeout: object, what: str = "timeout") -> float:
     """Check that a timeout is a number. The caller checks its range (`invalid_timeout_error`).
 

@@ -5,12 +5,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from shardkv.client.engine.arguments import encode_key
+from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.operation import Pending, consume_exception
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.errors import ShardKVError
-from shardkv.file_errors import IsAFile
-from shardkv.protocol.files import HEAD
 from shardkv.types import Row
 
 
@@ -26,7 +25,7 @@ async def get_rows(
 
     Args:
         session: The session of the reads. With one, they never rely on a read lease.
-        accepts_files: Whether to return the head of a file instead of raising `IsAFile`.
+        accepts_files: Whether to return the inner form of a file or a Redis collection.
     """
     loop, reads = asyncio.get_running_loop(), list[Pending]()
     rows: list[Row] = []
@@ -43,9 +42,7 @@ async def get_rows(
     try:
         for read in reads:
             row = await read.future
-            if row.value is not None and row.value.startswith(HEAD) and not accepts_files:
-                raise IsAFile(encode_key(read.key))
-            rows.append(row)
+            rows.append(row if accepts_files else value_row(read.key or b"", row))
     finally:
         for read in reads[len(rows) :]:
             engine.abandon(read)

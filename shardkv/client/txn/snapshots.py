@@ -33,6 +33,7 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardId
 from shardkv.client.engine.group_calls import Network
+from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN, Operations
 from shardkv.client.txn.coordinator import (
@@ -56,10 +57,8 @@ from shardkv.errors import (
     ShardKVError,
     Unavailable,
 )
-from shardkv.file_errors import IsAFile
 from shardkv.limits import SNAPSHOT_BYTES_MAX
 from shardkv.protocol.commands import Check, CheckKind, Participant
-from shardkv.protocol.files import is_head
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
@@ -105,7 +104,7 @@ async def snapshot(
         groups = set(operations.locate([*map(routing, keys)]).values())
         result = await read_in_one_frame(network, groups, keys, deadline)
         if isinstance(result, list):
-            return _reject_file_heads(keys, result)
+            return [*map(value_row, keys, result)]
         rows = await _read_all(clerk, keys, retry_policy)
         with suppress(*_RETRIABLE_ERRORS):
             if result is IncompleteReason.NEEDS_SPLIT and conflicts >= CONFLICTS_MAX:
@@ -133,16 +132,7 @@ async def snapshot_range(
         )
     except OutcomeUnknown as unknown:  # It writes nothing.
         raise Unavailable(f"the snapshot was not confirmed: {unknown.cause or unknown}") from None
-    rows = {entry.key: Row(entry.value, entry.version) for entry in listed}
-    _reject_file_heads([*rows], [*rows.values()])
-    return rows
-
-
-def _reject_file_heads(keys: Sequence[bytes], rows: list[Row]) -> list[Row]:
-    for key, row in zip(keys, rows, strict=True):
-        if is_head(row.value):
-            raise IsAFile(key)
-    return rows
+    return {entry.key: value_row(entry.key, Row(entry.value, entry.version)) for entry in listed}
 
 
 async def _read_all(
@@ -155,7 +145,7 @@ async def _read_all(
         rows = await asyncio.gather(
             *[clerk._internals.read_row(key, retry_policy.remaining) for key in batch]
         )
-        found += _reject_file_heads(batch, rows)
+        found += map(value_row, batch, rows)
         size = sum(len(row.value or b"") for row in found)
         if size > SNAPSHOT_BYTES_MAX:
             raise InvalidArgument(

@@ -21,10 +21,10 @@ from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.engine.arguments import (
     check_version,
     collection_items,
-    file_head_error,
     to_bytes,
     to_ttl_ms,
 )
+from shardkv.client.engine.inner_forms import INNER_FORMS, check_writable
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.txn.ranges import RangeRead, check_key_count, check_shard_count, to_range_read
@@ -57,7 +57,6 @@ from shardkv.protocol.commands import (
     check_transaction,
     operand_bytes,
 )
-from shardkv.protocol.files import HEAD
 from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, KV_8, KV_9, OPERATION_OVERHEAD_BYTES
 from shardkv.routing import Routing
 from shardkv.transactions import Add, AtLeast, Range, TxnResult, Value, Version
@@ -514,32 +513,19 @@ def to_wire_write(at: int, write: object) -> Write:
     """Convert the write at index `at` to its wire form, or raise `InvalidArgument`."""
     fields: Any = write
     try:
-        if type(write) is Put:  # Fast path for the common case.
-            key, value, if_version, ttl = fields
-            content = to_bytes(value, "value")
-            if content.startswith(HEAD):
-                raise file_head_error()
-            return BatchWrite(
-                _PUT,
-                to_bytes(key, "key"),
-                content,
-                None if if_version is None else check_version(if_version),
-                None if ttl is None else to_ttl_ms(ttl),
-            )
         match write:
             case Put() | Append():
                 key, value, if_version, ttl = fields
                 content = to_bytes(value, "value")
-                # Test `fields`, because mypyc assumes that `write` cannot be a `Put` here.
-                is_append = isinstance(fields, Append)
-                if is_append and content.startswith(HEAD):  # Files publish it with a `PutHead`.
-                    raise file_head_error()
+                if content.startswith(INNER_FORMS):
+                    check_writable(value, content)
                 return BatchWrite(
-                    Op.APPEND if is_append else Op.PUT,
+                    # Test `fields`, because mypyc assumes that `write` cannot be a `Put` here.
+                    Op.APPEND if isinstance(fields, Append) else _PUT,
                     to_bytes(key, "key"),
                     content,
-                    check_version(if_version),
-                    to_ttl_ms(ttl),
+                    None if if_version is None else check_version(if_version),
+                    None if ttl is None else to_ttl_ms(ttl),
                 )
             case Delete():
                 key, if_version = fields

@@ -13,6 +13,7 @@ from shardkv.client.engine.arguments import (
     to_dict,
     to_ttl_ms,
 )
+from shardkv.client.engine.inner_forms import check_readable
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.listing import ListPage
 from shardkv.client.views.codecs import BUILT_IN, Codec, codec_of, may_write_json
@@ -20,9 +21,7 @@ from shardkv.client.views.records import ViewChange, ViewPage
 from shardkv.codec_errors import DecodeError, EncodeError
 from shardkv.coordination import Change
 from shardkv.errors import InvalidArgument, ValueTooLong
-from shardkv.file_errors import IsAFile
 from shardkv.limits import VALUE_BYTES_MAX
-from shardkv.protocol.files import is_head
 from shardkv.protocol.index_fields import Kind
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import check_fields
@@ -216,8 +215,7 @@ class Schema(Generic[V]):
     def item(self, row: ListEntry) -> tuple[str, V]:
         """Decode an entry of a listing with values."""
         assert row.value is not None, "the listing must include values"
-        if is_head(row.value):
-            raise IsAFile(row.key)
+        check_readable(row.key, row.value)
         return self.name(row.key), self.decode(row.key, row.value)
 
     def page(self, page: ListPage) -> ViewPage[V]:
@@ -225,8 +223,7 @@ class Schema(Generic[V]):
 
     def change(self, change: Change) -> ViewChange[V]:
         key, data, version = change
-        if is_head(data):
-            raise IsAFile(key)
+        check_readable(key, data)
         return ViewChange(self.name(key), None if data is None else self.decode(key, data), version)
 
 

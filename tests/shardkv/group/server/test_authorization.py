@@ -13,10 +13,10 @@ from shardkv import PermissionDenied, Unauthenticated
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.client.clerk import Clerk
+from shardkv.client.engine.inner_forms import InnerForm
 from shardkv.client.hint_nodes import HintNodes
 from shardkv.client.own_writes import OwnWrites
 from shardkv.client.recipes import files
-from shardkv.client.recipes.files import PutHead
 from shardkv.client.recipes.lock_queue import claim_prefix as claims_of
 from shardkv.errors import OutcomeUnknown
 from shardkv.group.statemachine.rows import owner_key
@@ -523,7 +523,7 @@ def test_forged_file_head_cannot_read_another_users_file() -> None:
         await write_file(world.ops, b"web/file")
         head = (await world.ops._internals.read_row(b"web/file")).value
         assert head is not None
-        await world.clerk(OTHER).txn([], [PutHead(b"other/file", head)])
+        await world.clerk(OTHER).txn([], [Put(b"other/file", InnerForm(head))])
 
         with pytest.raises(PermissionDenied, match="may not read this file"):
             await AuthorizedClerk(world.ops, OTHER.permissions).files.open(b"other/file")

@@ -1,0 +1,45 @@
+"""Keeps the stored forms of files and Redis collections from being used as values.
+
+Such a form may refer to chunks or segments in other keys. A copy of it would share them with the
+original, and be lost together with it.
+"""
+
+from typing import Final
+
+from shardkv.errors import InvalidArgument, IsARedisCollection
+from shardkv.file_errors import IsAFile
+from shardkv.protocol.files import HEAD
+from shardkv.protocol.redis_segments import MARK
+from shardkv.types import Row
+
+INNER_FORMS: Final = (HEAD, MARK)
+"""The prefixes of the values that only shardkv's own components may read and write."""
+
+
+class InnerForm(bytes):
+    """A value that may have such a prefix, because its writer keeps the other rows consistent."""
+
+
+def check_writable(given: object, value: bytes) -> None:
+    """Raise `InvalidArgument` if a caller has given an inner form. `value` is its encoding."""
+    if value.startswith(INNER_FORMS) and not isinstance(given, InnerForm):
+        what, tool = (
+            ("file", "kv.files") if value.startswith(HEAD) else ("Redis collection", "COPY")
+        )
+        raise InvalidArgument(
+            f"this value is the internal form of a {what} and cannot be written directly; copy "
+            f"the {what} with {tool}"
+        )
+
+
+def check_readable(key: bytes | str, value: bytes | None) -> None:
+    """Raise `IsAFile` or `IsARedisCollection` if a stored value is an inner form."""
+    if value is not None and value.startswith(INNER_FORMS):
+        name = key.encode() if isinstance(key, str) else bytes(key)
+        raise IsAFile(name) if value.startswith(HEAD) else IsARedisCollection(name)
+
+
+def value_row(key: bytes | str, row: Row) -> Row:
+    """Return a row that `check_readable` accepts."""
+    check_readable(key, row[0])
+    return row
