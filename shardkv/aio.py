@@ -380,9 +380,7 @@ async def connected(
         store: The local store that `endpoints` names, if it may have to be created.
         fenced: Whether the locks of an enclosing `shardkv lock` fence the client's writes.
     """
-    addresses = endpoints = parse_endpoints(endpoints)
-    if simulation_hooks.check_endpoints is not None:
-        simulation_hooks.check_endpoints(endpoints)
+    addresses = endpoints = _allowed_endpoints(endpoints)
     timeout = _check_default_timeout(timeout)
     with fork_safe():  # An embedded store does not need it.
         from labrpc.address_book import AddressBook
@@ -438,6 +436,14 @@ async def connected(
         yield clerk
     finally:
         await run_shielded(closing.aclose())
+
+
+def _allowed_endpoints(given: str | Sequence[str]) -> Sequence[str]:
+    """Parse endpoints, and let a pytest fixture refuse those of a real store."""
+    endpoints = parse_endpoints(given)
+    if simulation_hooks.check_endpoints is not None:
+        simulation_hooks.check_endpoints(endpoints)
+    return endpoints
 
 
 def _use_shared_store(

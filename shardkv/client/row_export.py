@@ -25,7 +25,7 @@ from shardkv.client.recipes.files import Files
 from shardkv.client.stores import ExportSource, RowClassifier
 from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.errors import InvalidArgument, Unavailable
-from shardkv.file_errors import IsAFile, NoSuchFile, NotAFile
+from shardkv.file_errors import NoSuchFile, NotAFile
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.export_pages import KnownTtlRow
 from shardkv.protocol.files import is_head
@@ -198,23 +198,13 @@ async def _current_rows(store: ExportSource, page: Sequence[ListEntry]) -> list[
     return [row for row in rows if row is not None]
 
 
-async def _with_ttl(
-    store: ExportSource, row: ListEntry, is_reread: bool = False
-) -> RowToExport | None:
+async def _with_ttl(store: ExportSource, row: ListEntry) -> RowToExport | None:
     ttl_result = await store._internals.get_ttl(row.key)
     if ttl_result is NO_TTL or ttl_result.version == row.version:
         return RowToExport(row, None if ttl_result.left_ms is None else ttl_result.left_ms / 1000)
-    if not ttl_result.version:
-        return None
-    # Separate reads may never agree on a busy key. The atomic read is not the first choice, because
-    # it rejects files.
-    if is_reread:
-        with suppress(IsAFile):
-            value, version, ttl = await store.get_with_ttl(row.key)
-            return None if value is None else RowToExport(ListEntry(row.key, version, value), ttl)
     return await _read_again(store, row.key)
 
 
 async def _read_again(store: ExportSource, key: bytes) -> RowToExport | None:
-    value, version = await store._internals.read_row(key)
-    return None if value is None else await _with_ttl(store, ListEntry(key, version, value), True)
+    value, version, ttl = await store._internals.read_with_ttl(key)
+    return None if value is None else RowToExport(ListEntry(key, version, value), ttl)

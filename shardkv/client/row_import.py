@@ -28,6 +28,7 @@ from typing import Final, Protocol
 from shardkv.client.bulk import PutRow
 from shardkv.client.deferred_puts import DeferredPuts
 from shardkv.client.engine.group_calls import gather_all
+from shardkv.client.engine.inner_forms import InnerForm, allow_collection
 from shardkv.client.interchange.native import FilePart, add_prefix
 from shardkv.client.interchange.omissions import Omission, is_internal, is_plain
 from shardkv.client.interchange.option_syntax import OptionSyntax, as_flag
@@ -180,6 +181,7 @@ class RowImporter:
 
     async def _put(self, key: bytes, value: bytes, ttl: float | None) -> bool:
         """Import any row, and return False if it was omitted."""
+        value = allow_collection(value)
         segment = parse_segment(key, value)
         collections = self._collections.get(key if segment is None else segment[0])
         if collections is not None:
@@ -312,7 +314,7 @@ class _NewCollection:
         async with self._creating:
             if self._home_version is None:  # It names no key until the head is committed.
                 self._home_version = await self._store.put(self._home, b"")
-        await self._store.put(segment_key(self._home, number), value)
+        await self._store.put(segment_key(self._home, number), allow_collection(value))
         return await self._finish_step()
 
     async def add_head(self, ttl: float | None) -> bool:
@@ -331,9 +333,9 @@ class _NewCollection:
         if self._pending:
             return True
         key, home = self._key, self._home
-        head = Put(key, self._head.encode(key, home), self._if_version, self._ttl)
+        head = Put(key, InnerForm(self._head.encode(key, home)), self._if_version, self._ttl)
         try:
-            await self._store.txn((), [Put(home, key, self._home_version), head])
+            await self._store.txn((), [Put(home, allow_collection(key), self._home_version), head])
         except VersionMismatch:
             # A gateway that creates the key also collects this home, so check the key first.
             read_row = self._store._internals.read_row

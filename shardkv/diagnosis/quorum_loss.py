@@ -232,7 +232,7 @@ def _rescue_advice(outage: Outage) -> str:
     return (
         f"{advice}, or keep its readable keys: {rescue} --group {outage.gid}`, start {node} again, "
         f"and run `shardkv ctl abandon {outage.gid} --cluster {outage.cluster.hex()} "
-        "--although-held`, `shardkv export '' keys --keep-ttl --endpoints ./rescued` and "
+        "--although-held`, `shardkv export '' keys --endpoints ./rescued` and "
         "`shardkv import keys/keys.jsonl`"
     )
 

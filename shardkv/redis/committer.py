@@ -22,7 +22,7 @@ from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
 from shardkv.redis.data.rows import ReadRow, is_loaded
 from shardkv.redis.segment_staging import stage_segments, staged_homes
-from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of
+from shardkv.redis.store_client import RetryPolicy, StoreClient, allow_collection, internals_of
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
 from shardkv.transactions import TxnWrite, Version
@@ -82,7 +82,7 @@ class Committer:
         try:
             staged = await stage_segments(kv, writes, retry_policy)  # Its writes are unconditional.
             checks = [*checks, *staged.checks]
-            stamped = [self._add_message_id(write) for write in staged.writes]
+            stamped = [self._to_send(write) for write in staged.writes]
             await writers.release()
             if is_current():
                 done = await kv.txn(checks, stamped, timeout=retry_policy.remaining)
@@ -105,7 +105,10 @@ class Committer:
             self._start_background_task(segment_gc.delete_segments(kv, list(staged.versions)))
         return None, name
 
-    def _add_message_id(self, write: TxnWrite) -> TxnWrite:
+    def _to_send(self, write: TxnWrite) -> TxnWrite:
+        """Mark the row of a collection as intended, or give a message its ID."""
+        if isinstance(write, Put) and isinstance(write.value, bytes):
+            write = write._replace(value=allow_collection(write.value))
         if not _key_bytes(write.key).startswith(MESSAGES):
             return write
         return write._replace(key=_key_bytes(write.key) + self._message_ids.next(self._clock()))
@@ -121,7 +124,7 @@ class Committer:
         if len(last) > 1 or (last and contended_keys(checks, writes)):
             # The transaction has committed regardless, and must be reported as such.
             with suppress(ShardKVError):
-                await asyncio.gather(*[self._kv.get_with_ttl(name) for name in last.values()])
+                await asyncio.gather(*map(internals_of(self._kv).read_with_ttl, last.values()))
 
     def unread_heads(
         self, writes: Sequence[TxnWrite], seen: Mapping[bytes, ReadRow]

@@ -6,7 +6,6 @@ from contextlib import nullcontext, suppress
 from typing import Final
 
 from shardkv.errors import TooStale
-from shardkv.file_errors import IsAFile
 from shardkv.limits import MIB
 from shardkv.protocol.kv import TtlRow
 from shardkv.protocol.redis_segments import is_immutable
@@ -175,10 +174,7 @@ class RowReader:
             ttl = await internals_of(self._kv).get_ttl(name, timeout=retry_policy.remaining)
             if ttl.version == known.version:
                 return known._replace(ttl_ms=ttl.left_ms)
-        try:
-            row = await self._kv.get_with_ttl(name, timeout=retry_policy.remaining)
-        except IsAFile:
-            return ReadRow(*await internals_of(self._kv).start_get(name))
+        row = await internals_of(self._kv).read_with_ttl(name, retry_policy.remaining)
         self._cache.large.update(name, row.value)
         ttl_ms = None if row.remaining is None else round(row.remaining * 1000)
         if known is not None and known.version == row.version:
@@ -200,8 +196,7 @@ class RowReader:
                     name, retry_policy.remaining
                 )
         if data is None:
-            with suppress(IsAFile):  # Another program has replaced the segment.
-                data, version, _ = await self._kv.get_with_ttl(name, timeout=retry_policy.remaining)
+            data, version = await internals_of(self._kv).read_row(name, retry_policy.remaining)
         row = ReadRow(data, version, None, Segment(data))
         if data is not None:
             self._cache.put(name, row)

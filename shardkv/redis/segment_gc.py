@@ -42,6 +42,7 @@ from shardkv.redis.store_client import (
     ExportInternals,
     StoreClient,
     StoreInternals,
+    allow_collection,
     internals_of,
     reject_file_head,
 )
@@ -149,7 +150,7 @@ async def _collect(kv: StoreClient, home: bytes, suspects: Mapping[bytes, int]) 
     with _skip_on_error(home):
         owner, version = reject_file_head(home, await internals_of(kv).read_row(home))
         if owner is not None:
-            version = await kv.put(home, owner, if_version=version)
+            version = await kv.put(home, allow_collection(owner), if_version=version)
         unused = await _unreferenced_keys(kv, home, owner, [home, *suspects])
         if home in unused:
             await kv.delete(home, if_version=version)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.redis_segments import parse_segment_key
-from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of
+from shardkv.redis.store_client import RetryPolicy, StoreClient, allow_collection, internals_of
 from shardkv.transactions import TxnWrite, Version
 from shardkv.types import Put
 
@@ -49,7 +49,8 @@ async def stage_segments(
     try:
         for home in homes:
             if home in new_homes:
-                versions[home] = await kv.put(home, new_homes[home], timeout=retry_policy.remaining)
+                owner = allow_collection(new_homes[home])
+                versions[home] = await kv.put(home, owner, timeout=retry_policy.remaining)
             version = (
                 versions.get(home)
                 or (await internals_of(kv).get_ttl(home, timeout=retry_policy.remaining)).version
@@ -57,7 +58,8 @@ async def stage_segments(
             checks.append(Version(home, version))
         for some in _split_into_rounds(segments):
             with retry_policy.uncounted():
-                versions.update(await kv.put_many(some, timeout=retry_policy.remaining))
+                rows = {key: allow_collection(value) for key, value in some.items()}
+                versions.update(await kv.put_many(rows, timeout=retry_policy.remaining))
     except OutcomeUnknown as error:
         raise Unavailable(f"could not write the segments of a large collection: {error}") from error
     return StagedWrites(checks, [write for write in writes if write.key not in versions], versions)

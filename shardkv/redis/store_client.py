@@ -7,6 +7,8 @@ from typing import Protocol
 
 from shardkv.client.clerk import for_each_key as for_each_key
 from shardkv.client.engine.arguments import to_bytes as to_bytes
+from shardkv.client.engine.inner_forms import allow_collection as allow_collection
+from shardkv.client.engine.inner_forms import reject_file_head as reject_file_head
 from shardkv.client.engine.operations import Operations
 from shardkv.client.internals import internals_of as internals_of
 from shardkv.client.listing import ListPage
@@ -14,7 +16,6 @@ from shardkv.client.point_reads import PointReads as PointReads
 from shardkv.client.stores import ExportInternals as ExportInternals
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy as RetryPolicy
-from shardkv.client.txn.optimistic import reject_file_head as reject_file_head
 from shardkv.client.txn.optimistic import wait_for_turn as wait_for_turn
 from shardkv.client.watches import Watch as Watch
 from shardkv.protocol.kv import TtlResult, TtlRow
@@ -35,6 +36,7 @@ class StoreInternals(Protocol):
     async def check_cluster(self) -> None: ...
     async def get_ttl(self, key: bytes | str, *, timeout: float | None = ...) -> TtlResult: ...
     async def read_row(self, key: bytes, timeout: float | None = ...) -> Row: ...
+    async def read_with_ttl(self, key: bytes, timeout: float | None = ...) -> RowWithTtl: ...
     async def read_stale_row(self, key: bytes, timeout: float) -> Row: ...
     async def read_locked(
         self, exists: Mapping[bytes, bool], read: Callable[[], Awaitable[object]], *, timeout: float
@@ -51,7 +53,6 @@ class StoreClient(Protocol):
     @property
     def _internals(self) -> StoreInternals: ...
 
-    async def get_with_ttl(self, key: bytes, *, timeout: float = ...) -> RowWithTtl: ...
     async def list_page(
         self, prefix: bytes, *, after: bytes | None = ..., limit: int, values: bool = ...
     ) -> ListPage: ...

@@ -51,7 +51,7 @@ def sees_exact_expiry(call: Call) -> bool:
     if call.op in ("redis", "script", "watch"):
         return call.keys is not None
     if call.op in ("put", "append", "add"):
-        return call.args[2] == KEEP
+        return call.args[2] == KEEP or (call.op != "put" and call.args[2] is None)
     return call.op in ("get_with_ttl", "expire", "exec_watched")
 
 

@@ -21,6 +21,7 @@ from tests.robustness.model import (
 )
 
 _RESERVED_PREFIX: Final = "\xff\xffshardkv\xff"
+_NOT_A_VALUE: Final = (Error("is-a-file"), Error("is-a-redis-collection"))
 
 # Values
 
@@ -28,9 +29,9 @@ _RESERVED_PREFIX: Final = "\xff\xffshardkv\xff"
 def get(store: Store, key: str, consistency: str = "linearizable") -> Hashable:
     if (entry := store.get(key)) is None:
         return None
-    if entry.kind == "file":
-        raise Error("is-a-file")
-    return entry.value if entry.kind == "string" else ENCODED
+    if entry.kind != "string":
+        raise Error("is-a-file" if entry.kind == "file" else "is-a-redis-collection")
+    return entry.value
 
 
 def get_with_ttl(store: Store, key: str) -> list[Any]:
@@ -46,9 +47,9 @@ def put(store: Store, key: str, value: str, ttl: Any, if_version: int | None) ->
 
 def append(store: Store, key: str, value: str, ttl: Any) -> None:
     store.authorize(key, write=True)
-    if key in store.entries and store.entries[key].kind == "file":
+    if key in store.entries and store.entries[key].kind != "string":
         raise Error("value-too-long")
-    store.put(key, "string", f"{get(store, key) or ''}{value}", ttl)
+    store.put(key, "string", f"{get(store, key) or ''}{value}", ttl or KEEP)
 
 
 def modify(store: Store, key: str, value: str) -> None:
@@ -63,7 +64,7 @@ def add(store: Store, key: str, number: int, ttl: Any) -> int:
     if entry.kind != "string" or not str(entry.value).isdigit():
         raise Error("not-a-number")
     total = int(str(entry.value)) + number
-    store.put(key, "string", str(total), ttl)
+    store.put(key, "string", str(total), ttl or KEEP)
     return total
 
 
@@ -210,7 +211,7 @@ watch_prefix = scan
 
 
 def snapshot(store: Store, *keys: str) -> list[Hashable]:
-    if store.observed == Error("is-a-file"):  # If another key is forbidden, either error may win.
+    if store.observed in _NOT_A_VALUE:  # If another key is forbidden, either error may win.
         keys = tuple(sorted(keys, key=lambda key: not store.may_read(key)))
     else:
         store.authorize(*keys)
@@ -401,7 +402,7 @@ def write_at_one(store: Store, key: str, op: str, *args: Any) -> None:
 
 def siblings(store: Store, key: str) -> Sequence[str]:
     store.authorize(key)
-    if store.observed == Error("is-a-file"):  # Over HTTP and gRPC, this also reads the key.
+    if store.observed in _NOT_A_VALUE:  # Over HTTP and gRPC, this also reads the key.
         get(store, key)
     return sorted(value for name, value in store.siblings if name == key)
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from shardkv.errors import InvalidArgument, IsARedisCollection
 from shardkv.file_errors import IsAFile
-from shardkv.protocol.files import HEAD
+from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.redis_segments import MARK
 from shardkv.types import Row
 
@@ -18,6 +18,11 @@ INNER_FORMS: Final = (HEAD, MARK)
 
 class InnerForm(bytes):
     """A value that may have such a prefix, because its writer keeps the other rows consistent."""
+
+
+def allow_collection(value: bytes) -> bytes:
+    """Return a value that may be written even if it is a row of a Redis collection."""
+    return InnerForm(value) if value.startswith(MARK) else value
 
 
 def check_writable(given: object, value: bytes) -> None:
@@ -42,4 +47,11 @@ def check_readable(key: bytes | str, value: bytes | None) -> None:
 def value_row(key: bytes | str, row: Row) -> Row:
     """Return a row that `check_readable` accepts."""
     check_readable(key, row[0])
+    return row
+
+
+def reject_file_head(key: bytes, row: Row) -> Row:
+    """Return a row unless it holds a file. A Redis collection is accepted."""
+    if is_head(row.value):
+        raise IsAFile(key)
     return row

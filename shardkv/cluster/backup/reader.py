@@ -123,7 +123,7 @@ class BackupReader:
         version = self._shard(key).get(key).version
         return TtlResult(version, self._shard(key).ttl_ms(key, version))
 
-    async def get_with_ttl(self, key: bytes) -> RowWithTtl:
+    async def read_with_ttl(self, key: bytes) -> RowWithTtl:
         value, version = self._shard(key).get(key)
         ms = self._shard(key).ttl_ms(key, version)
         return RowWithTtl(value, version, None if ms is None else ms / 1000)

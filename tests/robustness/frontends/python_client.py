@@ -123,7 +123,7 @@ class Python:
         return Versioned(None, version)
 
     async def append(self, key: str, value: str, ttl: Any) -> Versioned:
-        return Versioned(None, await self._kv.append(encode(key), value, ttl=_ttl(ttl)))
+        return Versioned(None, await self._kv.append(encode(key), value, ttl=_ttl(ttl or KEEP)))
 
     async def modify(self, key: str, value: str) -> None:
         async def attempt(transaction: Any) -> None:
@@ -136,7 +136,7 @@ class Python:
         await self._kv.transact(attempt)
 
     async def add(self, key: str, number: int, ttl: Any) -> int:
-        return await self._kv.add(encode(key), number, ttl=_ttl(ttl))
+        return await self._kv.add(encode(key), number, ttl=_ttl(ttl or KEEP))
 
     async def delete(self, key: str, if_version: int | None) -> None:
         await self._kv.delete(encode(key), if_version=if_version)
@@ -372,7 +372,7 @@ def _operation(op: str, key: str, *args: Any) -> Any:
         case "put":
             return shardkv.Put(encode(key), args[0], args[2], _ttl(args[1]))
         case "append":
-            return shardkv.Append(encode(key), args[0], None, _ttl(args[1]))
+            return shardkv.Append(encode(key), args[0], None, _ttl(args[1] or KEEP))
         case "add":
-            return Add(encode(key), args[0], None, _ttl(args[1]))
+            return Add(encode(key), args[0], None, _ttl(args[1] or KEEP))
     return shardkv.Delete(encode(key), *args)
