@@ -28,7 +28,7 @@ from labrpc.calls import BULK
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import encode_key, positive_seconds, to_bytes, to_ttl_ms
-from shardkv.client.engine.inner_forms import INNER_FORMS, InnerForm
+from shardkv.client.engine.inner_forms import INNER_FORMS, InnerForm, allow_collection
 from shardkv.client.engine.many_rows import get_rows
 from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.engine.operations import Operations
@@ -206,7 +206,8 @@ class Wave:
         if len(chunk) == 1:
             _, key, value, _, ms = self._writes[chunk[0]]
             ttl = KEEP if ms == KEEP_TTL_MS else ms and ms / 1000
-            await self._send_one(chunk[0], (key, value, ttl), left)
+            row = key, allow_collection(value), ttl  # The value has already been accepted.
+            await self._send_one(chunk[0], row, left)
             return
         parts = self._by_shard(chunk)
         try:

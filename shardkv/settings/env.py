@@ -9,7 +9,7 @@ from typing import Final
 
 PREFIX: Final = "SHARDKV_"
 LOCK: Final = "SHARDKV_LOCK"
-"""The variable that `shardkv lock` sets; see `client/fenced_by_env.py`."""
+"""The variable that `shardkv lock` sets; see `shardkv/client/fenced_by_env.py`."""
 
 
 def environment() -> Mapping[str, str]:

@@ -147,12 +147,18 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "the sweep does not fence off the writers of a home": (
         Edit(
-            "shardkv.redis.segment_gc", "await kv.put(home, owner, if_version=version)", "version"
+            "shardkv.redis.segment_gc",
+            "await kv.put(home, allow_collection(owner), if_version=version)",
+            "version",
         ),
         SWEEPS,
     ),
     "an import commits segments that the sweep has deleted": (
-        Edit("shardkv.client.row_import", "Put(home, key, self._home_version)", "Put(home, key)"),
+        Edit(
+            "shardkv.client.row_import",
+            "allow_collection(key), self._home_version)",
+            "allow_collection(key))",
+        ),
         SWEEPS,
     ),
     "expiry deletes a key that a transaction has locked": (

@@ -190,7 +190,7 @@ BYSTANDERS: Final = {
     f"{_HOME}1/1": "milk",
     f"{_HOME}2": '{"title": "Groceries"}',
     f"{_HOME}3": "x" * 5000,
-    f"{_HOME}4/7": "\xc1redis1\x90",
+    f"{_HOME}4/7": "\xc1redis\x90",
     "{etc/app/a}/list/b157a9de00000005": "",
     "{app/b}/list/b157a9de00000006": "app/a",
     "{app/a}/list/": "not a home",

@@ -108,7 +108,7 @@ def test_log_rotation_replaces_only_the_configured_number_of_files(tmp_path: Pat
 
 
 def test_a_failed_output_spares_the_temporary_file_of_another_one(tmp_path: Path) -> None:
-    failed, other = _Replacement(tmp_path / "a"), _Replacement(tmp_path / "b")
+    failed, other = [_Replacement(tmp_path / name, 0o600) for name in "ab"]
     other.write(b"complete")
 
     failed.discard()

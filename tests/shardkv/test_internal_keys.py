@@ -6,13 +6,14 @@ from itertools import count
 import pytest
 
 from shardctrler.types import ShardId
+from shardkv.client.engine.inner_forms import allow_collection
 from shardkv.client.engine.range_step import StepPending
 from shardkv.client.import_export import import_file
 from shardkv.client.interchange.rows import ImportOptions
 from shardkv.client.interchange.writers import WRITERS
 from shardkv.client.range_delete import RangeDeleteEngine
 from shardkv.client.scope import Fence, LockScope
-from shardkv.errors import CheckFailed, InvalidArgument, LockLost, Unavailable
+from shardkv.errors import CheckFailed, InvalidArgument, IsARedisCollection, LockLost, Unavailable
 from shardkv.protocol import indexes
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol.command_codec import NEWEST_FORMAT
@@ -21,6 +22,7 @@ from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.internal_keys import FORMS, form_of
 from shardkv.protocol.lists import LIST
 from shardkv.protocol.ranges import LIST_RANGE, OTHERS_MAX
+from shardkv.protocol.redis_segments import MARK
 from shardkv.redis import segment_gc
 from shardkv.transactions import Range
 from shardkv.types import Delete, Put
@@ -136,7 +138,7 @@ async def test_every_interface_spares_rows_that_sort_into_a_range(interface, tmp
 @in_virtual_time
 async def test_transactions_and_snapshots_list_the_same_keys_as_a_plain_listing(form):
     async with filled() as world:
-        kv = world.kv
+        kv, stored = world.kv, {each.key: each.value for each in EXAMPLES}
 
         async def list_both_ways(t):
             joined = [row.key async for row in kv.list(**arguments)]
@@ -146,7 +148,11 @@ async def test_transactions_and_snapshots_list_the_same_keys_as_a_plain_listing(
             if not keys.scope.startswith(table.HIDDEN):
                 arguments = keys._asdict() | {"prefix": keys.prefix or b""}
                 assert await kv.transact(list_both_ways) == (keys.listed(),) * 2, keys
-                assert [*await kv.snapshot(**arguments)] == keys.listed(), keys
+                if any(stored[key].startswith(MARK) for key in keys.listed()):
+                    with pytest.raises(IsARedisCollection):
+                        await kv.snapshot(**arguments)
+                else:
+                    assert [*await kv.snapshot(**arguments)] == keys.listed(), keys
 
 
 @pytest.mark.parametrize(
@@ -157,7 +163,7 @@ async def test_a_range_check_fails_if_a_key_that_looks_internal_has_changed(key)
     async with filled() as world:
         kv = world.kv
         for change in (lambda: kv.put(key, "changed"), lambda: kv.delete(key)):
-            seen = {name: row.version for name, row in (await kv.snapshot(prefix="{")).items()}
+            seen = {row.key: row.version async for row in kv.list("{")}
             checks = [Range("none/"), Range("{", seen)]
             await kv.txn(checks)
             await change()
@@ -286,7 +292,7 @@ async def test_a_collection_that_appears_during_the_cleanup_keeps_its_segments(c
         await kv.delete_range("{", "{{b")
 
         assert await stored(kv) >= {each.key for each in (home, *segments)}
-        assert (await kv.get(writes[0].key)) == writes[0].value
+        assert (await kv._internals.read_row(writes[0].key)).value == writes[0].value
 
 
 @in_virtual_time
@@ -373,7 +379,9 @@ async def test_a_watch_reports_what_a_listing_shows(form, existing):
                 assert sorted(change.key for change in changes) == keys.listed(), keys
 
         if not existing:  # In the order of their writers: a home never precedes its proof.
-            await kv.txn([], [Put(each.key, each.value, ttl=each.ttl) for each in EXAMPLES])
+            await kv.txn(
+                [], [Put(each.key, allow_collection(each.value), ttl=each.ttl) for each in EXAMPLES]
+            )
         await reported()
         await kv.delete_many(ALL_KEYS)
         await reported()

@@ -1,13 +1,14 @@
 """Examples of every internal key form, and what bulk operations must do with them."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from random import Random
 from typing import NamedTuple
 
 import msgpack
 
 from shardkv.client.clerk import Clerk
+from shardkv.client.engine.inner_forms import allow_collection
 from shardkv.client.selection import select
 from shardkv.protocol import internal_keys as table
 from shardkv.protocol.files import chunk_key, idempotency_record_key
@@ -49,10 +50,10 @@ def collection(key: bytes, home: bytes, *, is_legacy: bool = False) -> list[Exam
     return [
         Example(home, key, table.HOME, True, follows=key),
         *[
-            Example(segment_key(home, at), data, table.SEGMENT, True, follows=key)
+            Example(segment_key(home, at), allow_collection(data), table.SEGMENT, True, follows=key)
             for at, data in enumerate(segments)
         ],
-        Example(key, head),
+        Example(key, allow_collection(head)),
     ]
 
 
@@ -156,6 +157,11 @@ def selections_for(form: KeyFormat) -> list[Selected]:
     return selections([*own, *[each for each in EXAMPLES if each.key in followed]])
 
 
+def raw_rows(rows: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    """Return rows that `put_many` accepts even if they belong to a Redis collection."""
+    return {key: allow_collection(value) for key, value in rows.items()}
+
+
 async def stored(kv: Clerk) -> set[bytes]:
     """Return the keys of all stored rows."""
     return {
@@ -167,8 +173,17 @@ async def restore(kv: Clerk, present: Iterable[bytes] = ()) -> None:
     """Write the examples that are not present."""
     missing = ALL_KEYS - set(present)
     await kv.put_many(
-        {each.key: each.value for each in EXAMPLES if each.key in missing and not each.ttl}
+        {
+            each.key: allow_collection(each.value)
+            for each in EXAMPLES
+            if each.key in missing and not each.ttl
+        }
     )
     await kv.put_many(
-        {each.key: each.value for each in EXAMPLES if each.key in missing and each.ttl}, ttl=HOUR
+        {
+            each.key: allow_collection(each.value)
+            for each in EXAMPLES
+            if each.key in missing and each.ttl
+        },
+        ttl=HOUR,
     )

@@ -16,6 +16,7 @@ from shardkv.client.clerk import Clerk
 from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.protocol.redis_segments import is_segment_key
+from tests.support.internal_rows import raw_rows
 from tests.support.redis_keys import Keys
 
 KINDS = (
@@ -69,7 +70,7 @@ async def filled(kv: Clerk, kinds: Collection[str] = KINDS) -> AsyncIterator[Non
         redis = Keys()
         redis.ask(b"RPUSH", f"{kind}/a".encode(), *ITEMS[kind])
         assert any(map(is_segment_key, redis.stored)) == (kind == "redis-large")
-        await kv.put_many(redis.stored)
+        await kv.put_many(raw_rows(redis.stored))
     async with kv.lease(DAY) as lease, kv.lock("lock/a" if "lock" in kinds else "other", ttl=DAY):
         if "lease" in kinds:
             await lease.put("lease/a", "1")

@@ -146,7 +146,7 @@ async def _read_everything(backup: BackupReader) -> dict[str, Any]:
         elif content == ENCODED:
             kind = _run_redis_command(stored, "TYPE", key)
             content = _run_redis_command(stored, *read_all(key, kind))
-        _, version, ttl = await backup.get_with_ttl(row.key)
+        _, version, ttl = await backup.read_with_ttl(row.key)
         found[key] = BackedUp(kind, content, ttl, version)
     return found
 

@@ -27,7 +27,7 @@ WRITES: dict[str, Callable[[shardkv.Store, bytes], Any]] = {
 @pytest.mark.parametrize("write", WRITES)
 def test_a_value_that_starts_like_a_file_head_is_rejected(write: str) -> None:
     with shardkv.open(":memory:") as kv:
-        with pytest.raises(shardkv.InvalidArgument, match="internal header of a file"):
+        with pytest.raises(shardkv.InvalidArgument, match="internal form of a file"):
             WRITES[write](kv, HEAD + b"rest")
 
         assert kv.get("k") is None

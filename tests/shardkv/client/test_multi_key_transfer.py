@@ -23,6 +23,7 @@ from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis.data.values import decode_value, pack_effects
 from shardkv.types import KeyVersion
 from tests.support.exports import ExportWriter, export_directory
+from tests.support.internal_rows import raw_rows
 from tests.support.redis_keys import Keys, needed
 from tests.support.redis_large import stored, tiny  # noqa: F401
 
@@ -87,18 +88,19 @@ def old_export(place: Path, kind: str, rows: Mapping[bytes, bytes], ttl: int | N
 def large_list(key: bytes = b"q") -> dict[bytes, bytes]:
     source = Keys()
     source.ask(b"RPUSH", key, *ITEMS)
-    return source.stored
+    return raw_rows(source.stored)
 
 
 def legacy_list() -> dict[bytes, bytes]:
     """Return a list of version 0.3.0, whose first segment has been popped and deleted."""
     effects = [("LHOME", HOME, b"q", 3), ("RPIECES", 0, 0, 5, 1, 0, 15, 2, 0, 15), ("LPOP", 5)]
-    return {
+    rows = {
         b"q": MARK + pack_effects(effects),
         HOME: b"q",
         HOME + b"/1": MARK + pack_effects([("RPUSH", *ITEMS[:15])]),
         HOME + b"/2": MARK + pack_effects([("RPUSH", *ITEMS[15:])]),
     }
+    return raw_rows(rows)
 
 
 any_list = pytest.mark.parametrize("make", [large_list, legacy_list])
@@ -367,5 +369,5 @@ async def test_export_includes_a_key_that_changes_its_kind_after_it_is_listed(
         async with kv.files.open("q") as file:
             assert await file.read() == b"content"
     else:
-        value = await kv.get("q")
+        value, _ = await kv._internals.read_row(b"q")
         assert parse_head(value) is not None if after == "list" else value == b"content"

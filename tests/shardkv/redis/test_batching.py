@@ -30,10 +30,10 @@ async def ask(batcher: CommandBatcher, line: str) -> object:
 
 def counted(kv: Clerk, monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     """Return live counts of the store calls that are made from now on."""
-    counts = dict.fromkeys(("txn", "get_with_ttl", "get_ttl"), 0)
+    counts = dict.fromkeys(("txn", "read_with_ttl", "get_ttl"), 0)
 
     def count(name: str) -> None:
-        owner = kv._internals if name == "get_ttl" else kv
+        owner = kv if name == "txn" else kv._internals
         whole = getattr(owner, name)
 
         def act(*args: object, **more: object) -> object:
@@ -60,7 +60,7 @@ def test_concurrent_pushes_are_batched_into_two_commits(
             popped = await asyncio.gather(*[ask(batcher, "LPOP q") for _ in range(100)])
 
             assert popped == [b"%d" % at for at in range(100)], "each its own"
-            assert counts["txn"] == 2 and counts["get_with_ttl"] == 1
+            assert counts["txn"] == 2 and counts["read_with_ttl"] == 1
 
     asyncio.run(use())
 
@@ -102,9 +102,9 @@ def test_cached_value_is_revalidated_against_its_version(
 
             counts = counted(kv, monkeypatch)
             assert await ask(one, "HGET h n") == b"40"
-            assert counts == {"txn": 0, "get_with_ttl": 0, "get_ttl": 1}
+            assert counts == {"txn": 0, "read_with_ttl": 0, "get_ttl": 1}
             assert await ask(one, "HINCRBY h n 1") == 41
-            assert counts == {"txn": 1, "get_with_ttl": 0, "get_ttl": 2}
+            assert counts == {"txn": 1, "read_with_ttl": 0, "get_ttl": 2}
 
     asyncio.run(use())
 

@@ -11,6 +11,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import ClientInternals
 from shardkv.redis.commands.table import Call, parse_call
 from shardkv.redis.data.replies import ErrorReply, Reply, SimpleString
 from shardkv.redis.executor import CommandExecutor
@@ -41,14 +42,14 @@ async def test_watched_key_created_and_deleted_during_a_read_aborts_exec(
 ) -> None:
     async with opened(tmp_path) as (kv, executor):
         await ask(CommandExecutor(kv, time.time), "HSET h a 1")
-        read = type(kv).get_with_ttl
+        read = ClientInternals.read_with_ttl
 
-        async def read_and_delete(clerk: Clerk, name: bytes, **more: Any) -> Any:
-            row = await read(clerk, name, **more)
-            await clerk.delete(name)
+        async def read_and_delete(client: Any, name: bytes, *more: Any) -> Any:
+            row = await read(client, name, *more)
+            await kv.delete(name)
             return row
 
-        monkeypatch.setattr(type(kv), "get_with_ttl", read_and_delete)
+        monkeypatch.setattr(ClientInternals, "read_with_ttl", read_and_delete)
 
         assert await executor.run([Call("hset", [b"h", b"b", b"2"])], {b"h": 0}) is None
         assert await kv.get("h") is None

@@ -9,6 +9,7 @@ import pytest
 
 from shardkv.access.table import User
 from shardkv.access.tokens import Credential
+from shardkv.client.engine.inner_forms import allow_collection
 from shardkv.errors import Unauthenticated
 from shardkv.protocol.access import Identity
 from shardkv.redis import segment_gc
@@ -157,9 +158,9 @@ def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
     async def scenario(users: Users) -> None:
         await fill(await users.client(WRITER), "set", "web/k")
         await users.ops.put("other/kept", "1")
-        value = decode_value(await users.ops.get("web/k"))
+        value = decode_value((await users.ops._internals.read_row(b"web/k")).value)
         value.home = b"other/kept"
-        await users.ops.put("web/k", encode_head(value))
+        await users.ops.put("web/k", allow_collection(encode_head(value)))
 
         assert await (await users.client(OPS)).ask("DEL web/k web/none") == 1
         assert await users.ops.get("other/kept") == b"1"
@@ -184,9 +185,9 @@ def test_a_head_that_names_the_home_of_another_collection_cannot_damage_it(
     async def scenario(users: Users) -> None:
         ops = await users.client(OPS)
         await fill(ops, "set", "other/k")
-        value = decode_value(await users.ops.get("other/k"))
+        value = decode_value((await users.ops._internals.read_row(b"other/k")).value)
         value.owner = b"web/k"
-        await users.ops.put("web/k", encode_head(value))
+        await users.ops.put("web/k", allow_collection(encode_head(value)))
 
         assert str(await ops.ask(command)).startswith(reply)
         await users.ops.delete("web/k")

@@ -11,6 +11,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.clerk import Clerk
+from shardkv.client.internals import ClientInternals
 from shardkv.client.point_reads import PointReads
 from shardkv.errors import InvalidArgument, PermissionDenied
 from shardkv.redis import scripts
@@ -83,17 +84,17 @@ async def test_independent_keys_are_read_together_and_dependent_keys_in_order(
 async def test_a_guessed_key_that_must_not_be_read_does_not_fail_the_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requests: list[RowRequest]
 ) -> None:
-    read, read_together = Clerk.get_with_ttl, PointReads.read
+    read, read_together = ClientInternals.read_with_ttl, PointReads.read
 
-    async def restricted(clerk: Clerk, name: bytes, **more: Any) -> Any:
+    async def restricted(client: Any, name: bytes, *more: Any) -> Any:
         if name == b"secret":
             raise PermissionDenied("no permission")
-        return await read(clerk, name, **more)
+        return await read(client, name, *more)
 
     async def without_secret(reads: PointReads, names: list[bytes]) -> Any:
         return await read_together(reads, [name for name in names if name != b"secret"])
 
-    monkeypatch.setattr(Clerk, "get_with_ttl", restricted)
+    monkeypatch.setattr(ClientInternals, "read_with_ttl", restricted)
     monkeypatch.setattr(PointReads, "read", without_secret)
     async with opened(tmp_path) as (kv, batcher):
         await kv.put_many({str(n): "x" for n in range(20)})

@@ -5,11 +5,13 @@ from random import Random
 
 import pytest
 
+from shardkv.client.engine.inner_forms import allow_collection
 from shardkv.protocol.redis_segments import MARK, homes_prefix, is_home_of, new_home
 from shardkv.redis import segment_gc
 from shardkv.redis.data import segment_writes
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Leaf
+from tests.support.internal_rows import raw_rows
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_large import (
     ADD,
@@ -37,8 +39,8 @@ async def test_native_keys_in_the_form_of_segments_are_never_changed(world: Worl
     await kv.put("other", "text")
     for number, value in enumerate(NATIVE_VALUES):
         lone, with_child, child_only = [b"{k}/list/%08x%08x" % (number, n) for n in range(3)]
-        await kv.put_many(dict.fromkeys([lone, with_child], value), ttl=1000)
-        await kv.put_many(dict.fromkeys([with_child + b"/1", child_only + b"/1"], value))
+        await kv.put_many(raw_rows(dict.fromkeys([lone, with_child], value)), ttl=1000)
+        await kv.put_many(raw_rows(dict.fromkeys([with_child + b"/1", child_only + b"/1"], value)))
     for key in ("{k}/list/ffffffffffffffff", "{k}/list/eeeeeeeeeeeeeeee/1"):
         async with kv.files.open(key, "wb") as file:
             await file.write(b"a file")
@@ -56,7 +58,9 @@ async def test_native_keys_in_the_form_of_segments_are_never_changed(world: Worl
 @gateway_test
 async def test_a_segment_that_is_overwritten_between_two_looks_is_kept(world: World) -> None:
     home = b"{k}/list/0123456789abcdef"
-    await world.kv.put_many(dict.fromkeys([home + b"/1", home + b"/2"], encode_segment(Leaf())))
+    await world.kv.put_many(
+        raw_rows(dict.fromkeys([home + b"/1", home + b"/2"], encode_segment(Leaf())))
+    )
     orphans = await segment_gc.find_orphans(world.kv, b"{")
     await world.kv.put(home + b"/2", "native")
 
@@ -107,7 +111,9 @@ def test_a_collection_whose_home_was_damaged_keeps_its_segments(value: bytes | N
     async def scenario(world: World) -> None:
         await fill(world.client(), "set", "k")
         (home,) = [key for key in await stored(world.kv) if key.count(b"/") == 2]
-        await (world.kv.delete(home) if value is None else world.kv.put(home, value))
+        await (
+            world.kv.delete(home) if value is None else world.kv.put(home, allow_collection(value))
+        )
 
         await segment_gc.sweep(world.kv, b"{")
 

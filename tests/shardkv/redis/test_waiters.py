@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.client.clerk import Clerk
+from shardkv.client.internals import ClientInternals
 from shardkv.client.watches import Feed
 from shardkv.redis import executor, waiters
 from shardkv.redis.contention_backoff import STREAK_MAX
@@ -217,8 +217,8 @@ async def test_busy_gateway_does_not_starve_another(world: World) -> None:
         await asyncio.sleep(0.007)  # The busy gateway has the value cached, and saves this time.
         return row
 
-    kv = world.account(1).kv
-    read, kv.get_with_ttl = kv.get_with_ttl, read_and_decode
+    client = world.account(1).kv._internals
+    read, client.read_with_ttl = client.read_with_ttl, read_and_decode
     crowd = [asyncio.ensure_future(busy()) for _ in range(3)]
     await asyncio.sleep(0.1)
     backoff = world.account(0).batcher.executor.backoff
@@ -239,9 +239,9 @@ def test_busy_gateway_does_not_starve_another_with_slow_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The other gateway gets its turn even if its reads are as slow as those of a large value."""
-    read = Clerk.get_with_ttl
+    read = ClientInternals.read_with_ttl
 
-    async def slowly(kv: Clerk, *args: Any, **more: Any) -> Any:
+    async def slowly(kv: Any, *args: Any, **more: Any) -> Any:
         row = await read(kv, *args, **more)
         await asyncio.sleep(0.1)
         return row
@@ -259,6 +259,6 @@ def test_busy_gateway_does_not_starve_another_with_slow_reads(
         assert await other.next() == 1
         assert 90 < await other.ask("TTL h") < 100
 
-    monkeypatch.setattr(Clerk, "get_with_ttl", slowly)
+    monkeypatch.setattr(ClientInternals, "read_with_ttl", slowly)
     monkeypatch.setattr(executor, "STARVATION_SECONDS", 0.3)
     run_with_gateways(scenario)

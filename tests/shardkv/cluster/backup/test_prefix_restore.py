@@ -28,6 +28,7 @@ from shardkv.protocol.files import HIDDEN, is_head
 from shardkv.protocol.hinted_handoff import ID_BYTES, original_of, sibling_prefix
 from tests.support.embedded_backups import embedded_store
 from tests.support.exports import export_directory
+from tests.support.internal_rows import raw_rows
 from tests.support.redis_keys import Keys
 from tests.support.redis_large import tiny  # noqa: F401
 from tests.support.seeds import some
@@ -48,7 +49,7 @@ async def write_collection(kv, key, items):
     keys = Keys()
     keys.ask(b"RPUSH", key, *items)
     assert len(keys.stored) > 2, "the list must have segments"
-    await kv.put_many(keys.stored)
+    await kv.put_many(raw_rows(keys.stored))
 
 
 async def fill(kv, rng, share=1.0):

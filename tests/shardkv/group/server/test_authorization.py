@@ -599,8 +599,8 @@ def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None
 def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         key, claim = key_in(0, b"web/"), b"{%s}/lock/" % key_in(0, b"web/")
-        await world.ops.put_many({claim + b"1": "", key: "secret"})
-        await world.ops.put(claim + b"2", "")
+        await world.ops.put_many({claim + b"1" * 32: "", key: "secret"}, ttl=600)
+        await world.ops.put(mine := claim + b"2" * 32, "", ttl=600)
         (gid, to), ask = world.leader_of(0), world.connections(WRITER).call
         session = await session_of(world, WRITER, 0)
         server = world.cluster.nodes[to].assembly.groups[gid].server
@@ -620,7 +620,7 @@ def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
             change_feed.CHANGE_FEED: change_feed.encode_feed_request(
                 change_feed.ChangeFeedRequest(gid, 0, 5000, b"web/", False, (place,))
             ),
-            locks.QUEUE: locks.encode_queue(locks.QueueRequest(gid, 0, 500, claim, claim + b"2")),
+            locks.QUEUE: locks.encode_queue(locks.QueueRequest(gid, 0, 500, claim, mine)),
         }
         server.incoming.hold(0)
         waiting = asyncio.gather(
