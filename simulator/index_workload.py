@@ -164,7 +164,7 @@ class _Call:
         return Question(self.table, equal, range(low, high + 1), reverse, limit, defaults)
 
     def view(self, clerk: Clerk, rest: bytes = b"") -> Any:
-        return clerk.view((self.table + rest).decode(), self.codec)
+        return _narrowed(clerk.view(self.table, self.codec), rest)
 
     async def ask(self, view: Any, question: Question, timeout: float | None = None) -> None:
         """Run a query on a view or on a transaction's view, and note its result."""
@@ -458,7 +458,7 @@ class IndexWorkload:
                 await call.ask(call.view(clerk), question, timeout)
                 self._check_success(call)
             for rest, fields, is_unique in DEFINITIONS:
-                view = clerk.view((table + rest).decode())
+                view = _narrowed(clerk.view(table), rest)
                 await view.drop_index(*fields, unique=is_unique, timeout=timeout)
         async for row in clerk.list(INDEX_ROWS, timeout=timeout):
             raise InvariantBroken("S15", f"{row.key!r} remains after all indexes were dropped")
@@ -508,3 +508,9 @@ async def _swap(t: Transaction, call: _Call) -> None:
     emails = [(document_in(await t.get(key)) or {}).get("email") for key in keys]
     for key, email in zip(keys, reversed(emails), strict=True):
         t[key] = call.record(key, email=email)
+
+
+def _narrowed(view: Any, rest: bytes) -> Any:
+    """Extend a view's prefix, even without a separator, as in the indexes of older versions."""
+    view._schema.prefix += rest
+    return view

@@ -196,7 +196,8 @@ class RowReader:
                     name, retry_policy.remaining
                 )
         if data is None:
-            data, version = await internals_of(self._kv).read_row(name, retry_policy.remaining)
+            client = internals_of(self._kv)  # This read can share a frame with that of the head.
+            data, version, _ = await client.read_with_ttl(name, retry_policy.remaining)
         row = ReadRow(data, version, None, Segment(data))
         if data is not None:
             self._cache.put(name, row)

@@ -7,6 +7,7 @@ import pytest
 
 import shardkv
 from shardkv.client.interchange.writers import JsonLinesWriter
+from tests.support.internal_rows import raw_rows
 from tests.support.processes import Cluster
 from tests.support.redis_keys import Keys
 
@@ -57,7 +58,7 @@ def test_a_large_collection_is_never_transferred_without_its_segments(cluster: C
     source.ask(b"RPUSH", b"bare/q", *[b"%0100d" % number for number in range(1000)])
     bare = JsonLinesWriter().row(b"bare/q", source.stored[b"bare/q"], None)
     with shardkv.connect(cluster.endpoints) as kv:
-        kv.put_many(source.stored)
+        kv.put_many(raw_rows(source.stored))
         version = kv.get_row("bare/q").version
 
         exported = cluster.cli("export", "bare/", "-", "--format", "jsonl", "--values-only")

@@ -84,7 +84,7 @@ def test_a_busy_queue_is_not_scanned_and_excludes_other_shards(
     async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
         clerk, routing = clerks[0], SlotRouting(cluster.nshards)
         status = clerk._internals.queue_status
-        first, second = b"q/{a}2", b"q/{a}1"
+        first, second = (b"q/{a}/lock/" + digit * 32 for digit in (b"2", b"1"))
         others = [key for n in range(9) if routing(key := b"q/%d" % n) != routing(first)]
         for key in [*others, *others, first, second]:
             await clerk.put(key, "")

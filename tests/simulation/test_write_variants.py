@@ -152,7 +152,7 @@ PATHS = {
 
 
 def call_method(target: Any, write: Any, **options: Any) -> Any:
-    fields = {name: value for name, value in write._asdict().items() if value is not None}
+    fields = {name: v for name, v in write._asdict().items() if v is not None or name == "ttl"}
     return getattr(target, type(write).__name__.lower())(**fields, **options)
 
 

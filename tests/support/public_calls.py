@@ -198,7 +198,7 @@ async def arguments_for(kv, call, directory):
         argument[key] = (await done(argument.get("d/plain")) or b"") + b"!"
         return None
 
-    path = directory / f"{next(_unique)}.csv"
+    path = directory / f"{next(_unique)}.{'csv' if 'import' in call.member else 'shardkv'}"
     if "import" in call.member:
         path.write_text("key,value\nimported,1\nother,2\n")
     known = {

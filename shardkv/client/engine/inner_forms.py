@@ -46,7 +46,8 @@ def check_readable(key: bytes | str, value: bytes | None) -> None:
 
 def value_row(key: bytes | str, row: Row) -> Row:
     """Return a row that `check_readable` accepts."""
-    check_readable(key, row[0])
+    if (value := row[0]) is not None and value.startswith(INNER_FORMS):  # This saves a call.
+        check_readable(key, value)
     return row
 
 

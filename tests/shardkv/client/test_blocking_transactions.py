@@ -61,7 +61,8 @@ def world() -> Iterator[World]:
 
 
 def append_to_both(world: World, value: bytes = b"x", **options: Any) -> Any:
-    return world.kv.txn([], [Append(A, value), Append(B, value)], **options)
+    writes = [Append(key, value, ttl=None) for key in (A, B)]  # These use the open session.
+    return world.kv.txn([], writes, **options)
 
 
 def increment_both(transaction: Transaction) -> None:

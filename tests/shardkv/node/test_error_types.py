@@ -47,6 +47,9 @@ idempotency-key-reused 409 FAILED_PRECONDITION Refused
 is-a-file 409 FAILED_PRECONDITION Refused
     IsAFile
 
+is-a-redis-collection 409 FAILED_PRECONDITION Refused
+    IsARedisCollection
+
 key-not-found 404 NOT_FOUND Refused
     NoSuchFile
 

@@ -48,6 +48,7 @@ from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
 from shardkv.transactions import Range
 from shardkv.types import Answer, Code, Put
 from tests.support.http import JSON
+from tests.support.internal_rows import raw_rows
 from tests.support.limited_users import SHARDS, shard_of
 from tests.support.listing_replies import compact_request
 from tests.support.permission_matrix import (
@@ -853,7 +854,7 @@ def test_forged_collection_head_cannot_delete_another_users_segments(is_abandone
     ]
 
     async def scenario(matrix):
-        await matrix.ops.put_many(rows if is_abandoned else rows | {b"c/big": head})
+        await matrix.ops.put_many(raw_rows(rows if is_abandoned else rows | {b"c/big": head}))
         for request in deletes:
             await matrix.ops.put("b/1", head)
             before = matrix.rows()
