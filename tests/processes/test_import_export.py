@@ -59,7 +59,7 @@ def test_a_large_collection_is_never_transferred_without_its_segments(cluster: C
     bare = JsonLinesWriter().row(b"bare/q", source.stored[b"bare/q"], None)
     with shardkv.connect(cluster.endpoints) as kv:
         kv.put_many(raw_rows(source.stored))
-        version = kv.get_row("bare/q").version
+        version = next(kv.list("bare/q")).version
 
         exported = cluster.cli("export", "bare/", "-", "--format", "jsonl", "--values-only")
         refused = cluster.cli("import", "-", stdin=bare)
@@ -68,7 +68,7 @@ def test_a_large_collection_is_never_transferred_without_its_segments(cluster: C
         assert exported.out == b"" and "skipped 1 files and large Redis" in exported.err
         assert refused.status == 1 and "nothing was written" in refused.err
         assert skipped.out.startswith(b"0 keys, ") and "skipped 1 large" in skipped.err
-        assert kv.get_row("bare/q").version == version
+        assert next(kv.list("bare/q")).version == version
         kv.delete_many(source.stored)
 
 

@@ -20,6 +20,7 @@ bad-request 400 INVALID_ARGUMENT Refused
     MalformedFile NoIndex NotIndexable TransactionCount TtlOutOfRange UniqueCheckNeeded
     UnknownFormat
     VersionOutOfRange
+    UnusedFields
 
 batch-too-long 413 INVALID_ARGUMENT Refused
 | HTTP ...; use PUT /files/KEY for data of any size

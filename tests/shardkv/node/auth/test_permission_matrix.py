@@ -856,7 +856,7 @@ def test_forged_collection_head_cannot_delete_another_users_segments(is_abandone
     async def scenario(matrix):
         await matrix.ops.put_many(raw_rows(rows if is_abandoned else rows | {b"c/big": head}))
         for request in deletes:
-            await matrix.ops.put("b/1", head)
+            await matrix.ops.put_many(raw_rows({b"b/1": head}))
             before = matrix.rows()
             await request.send(Caller(matrix, USERS["several"]), Keys(prefix="b/"))
             await settle()
