@@ -424,7 +424,7 @@ class StatusView:
                     "node": node.node,
                     "state": node.state,
                     "health": ALIVE,
-                    "placement": placement_of(self.view, node.node),
+                    "placement": self._placement(node.node),
                     "last_seen": last_seen(NodeLiveness(node.node, ALIVE, 0.0), self.at),
                     "version": node.version,
                     "pid": node.pid,
@@ -444,7 +444,7 @@ class StatusView:
                 for node in self.nodes
             ],
             "silent": self.silent,
-            "placement": {node: state.label for node, state in self.states.items()},
+            "placement": {node: self._placement(node) for node in self.states},
             "outage": self.observed.survey.outage_reason() or None,
             "not_served": list(self.observed.unserved.values()),
             "differences": list(dict.fromkeys(self.observed.alarms)),
@@ -621,11 +621,16 @@ class StatusView:
             )
         return table
 
+    def _placement(self, node: str) -> str | None:
+        return placement_of(self.view, node, self.hint_queues.get(node))
+
     def _health_cell(self, liveness: NodeLiveness, state: str) -> Text:
         """Return a node's health, and any unusual process, placement, disk or load state."""
-        placement = self.states.get(liveness.node, NodeState.ACTIVE)
-        unusual = {NodeState.ACTIVE: "", NodeState.VACATED: "drained (implicit)"}
-        service = unusual.get(placement, placement.label)
+        service = self._placement(liveness.node)
+        if service == NodeState.ACTIVE.label:
+            service = ""
+        elif service == NodeState.DRAINED.label and self.states[liveness.node] is NodeState.VACATED:
+            service += " (implicit)"
         words = Text(liveness.state, style=STYLES[liveness.state])
         labels = dict(NODE_LABELS)
         check = self.observed.self_checks.get(liveness.node, SelfCheck())

@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from raft.histogram import BOUNDS_US
-from shardctrler.node_states import state_of
+from shardctrler.node_states import NodeState, state_of
 from shardctrler.types import NO_GROUP, View
 from shardkv.diagnosis.balance import activity_json, balance_json
 from shardkv.diagnosis.health import Finding, Kind, Observation, diagnose
@@ -140,7 +140,7 @@ def _node_json(name: str, view: View | None, before: Sample | None, now: Sample)
     document: dict[str, Any] = {
         "node": name,
         "state": "silent" if status is None else status.state,
-        "placement": placement_of(view, name),
+        "placement": placement_of(view, name, now.kept.get(name)),
         "last_seen_seconds": None if seen_at is None else round(now.at - seen_at, 1),
         "version": status and status.version,
         "client": status and status.client,
@@ -157,11 +157,16 @@ def _node_json(name: str, view: View | None, before: Sample | None, now: Sample)
     )
 
 
-def placement_of(view: View | None, node: str) -> str | None:
-    """Return "active", "cordoned", "draining" or "drained"; None if the node is not registered."""
+def placement_of(view: View | None, node: str, hints: HintQueueStatus | None) -> str | None:
+    """Return "active", "cordoned", "draining" or "drained"; None if the node is not registered.
+
+    A node is still draining while its disk has the only copy of some hinted writes.
+    """
     if view is None or node not in view.directory.nodes:
         return None
-    return state_of(view.directory, node).label
+    label = state_of(view.directory, node).label
+    is_needed = label == NodeState.DRAINED.label and hints is not None and hints.keys > 0
+    return NodeState.DRAINING.label if is_needed else label
 
 
 def storage_json(stored: NodeStorage | None) -> dict[str, Any]:

@@ -158,7 +158,9 @@ class _NodeCollector(Collector):
             yield from _pacing_metrics(node)
             yield from _raft_metrics(node.host)
             yield _desired_voters_metric(status, node.replication_factor_of)
-            yield _placement_metric(placement_of(node.view, status.node))
+            queue = node.assembly.hint_queue
+            hints = None if queue is None else queue.status()
+            yield _placement_metric(placement_of(node.view, status.node, hints))
             balance = node.healer.balance_report() if node.healer is not None else None
             yield from _balance_metrics(balance)
             yield from _shard_metrics(status, node)
@@ -169,8 +171,8 @@ class _NodeCollector(Collector):
             yield from _usage_metrics(node.assembly)
             yield from _database_metrics(node.databases)
             yield from _compaction_metrics(node.compactor)
-            if node.assembly.hint_queue is not None:
-                yield from _hinted_write_metrics(node.assembly.hint_queue)
+            if queue is not None:
+                yield from _hinted_write_metrics(queue)
             yield from _scrubber_metrics(*node.scrubber.counts if node.scrubber else (0, 0))
             if node.view is not None:
                 yield _gauge(

@@ -37,6 +37,7 @@ OPERANDS = {
 """The operations that write one key, with their required arguments besides the key."""
 REPLACING = ("put", "upload", "delete", "pop", "delete_file")
 """The operations that name the whole key. Any other changes either its value or its TTL."""
+OTHER_WRITES = ("delete_range", "import_file", "merge", "lock", "lease")
 CHANGING_THE_TTL = ("expire", "persist", "renew")
 VALUE_KINDS = ("value", "value with a sibling")
 OPAQUE_KINDS = ("small file", "large file", "small collection", "large collection")
@@ -140,6 +141,46 @@ def fault_of(operation, kind, key, is_applied, before, after):
     if kind in OPAQUE_KINDS and changed:
         return "damaged it"
     return not after[key].has_ttl and "removed the TTL"
+
+
+def operands_and_named_keys(cluster, endpoint):
+    """Return the required arguments of a write that is not of one key, and the keys it names."""
+    match endpoint.operation:
+        case "delete_range":
+            bounds = {"start": "k.range/", "end": "k.range0"}
+            return {"prefix": "k.range/"} if endpoint.accepts("prefix") else bounds, {b"k.range/a"}
+        case "import_file":
+            (path := cluster.directory / "rows.csv").write_text("key,value\nk.value,1\n")
+            return {"path": path}, {b"k.value"}
+        case "merge":  # The caller has seen no sibling, so none may be deleted.
+            value = {"value": "5"} if endpoint.accepts("value") else {}
+            return {"key": "k.value with a sibling", **value}, {b"k.value with a sibling"}
+        case "lease":
+            return {"key": "k.value", "value": "5", "during": nothing}, {b"k.value"}
+        case "lock":
+            return {"key": "k.value", "during": nothing}, set()
+
+
+async def nothing():
+    pass
+
+
+@pytest.mark.parametrize(
+    "endpoint", [each for each in ENDPOINTS if each.operation in OTHER_WRITES], ids=str
+)
+def test_a_write_of_several_keys_changes_only_what_it_names(cluster, endpoint):
+    cluster.run(surround, cluster.kv, "k.")
+    for kind in VALUE_KINDS:
+        cluster.run(create, cluster.kv, kind, f"k.{kind}")
+    cluster.run(cluster.kv.put_many, dict.fromkeys(["k.range", "k.range/a", "k.range0"], "1"))
+    operands, named = operands_and_named_keys(cluster, endpoint)
+    before = cluster.run(dump, cluster.kv)
+    try:
+        endpoint.send(cluster, operands)
+    except Rejected:
+        assert endpoint.operation == "merge"
+        named = set()
+    assert differing(before, cluster.run(dump, cluster.kv)) == named
 
 
 @pytest.mark.parametrize("kind", OPAQUE_KINDS)

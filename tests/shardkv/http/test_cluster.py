@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from shardctrler.node_states import NodeState
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, View
 from shardkv.diagnosis.events import Event, EventLog, LocalGroupView, local_events
 from shardkv.http.browser_origin import CONFIRM
-from shardkv.http.cluster import BUCKETS, Sample, cluster_document
+from shardkv.http.cluster import BUCKETS, Sample, cluster_document, placement_of
 from shardkv.http.cluster_events import LINGER_SECONDS
 from shardkv.protocol.admin import (
     Empty,
@@ -21,7 +22,9 @@ from shardkv.protocol.admin import (
     rpc_handler,
 )
 from shardkv.protocol.alarms import ALARMS, Alarms
+from shardkv.protocol.hinted_handoff import HintQueueStatus
 from tests.support.http import JSON, HttpClient, World, with_world
+from tests.support.one_node import in_virtual_time, one_node
 from tests.support.status_reports import node, replica
 
 
@@ -306,3 +309,13 @@ def test_head_matches_get_without_the_body(tmp_path: Path) -> None:
         assert (refused.status, refused.headers["allow"]) == (405, "POST, OPTIONS")
 
     with_world(tmp_path, scenario)
+
+
+@in_virtual_time
+async def test_a_node_with_undelivered_hinted_writes_is_not_shown_as_drained() -> None:
+    async with one_node(1) as world:
+        await world.controller.set_node_states(lambda _: {"n1": NodeState.DRAINED})
+        view = await world.controller.newest()
+
+    assert placement_of(view, "n1", HintQueueStatus("n1")) == "drained"
+    assert placement_of(view, "n1", HintQueueStatus("n1", keys=1)) == "draining"
