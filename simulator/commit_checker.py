@@ -16,7 +16,7 @@ from typing import Final
 from shardkv.group.statemachine import execution
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.files import is_head
-from shardkv.protocol.redis_segments import MARK
+from shardkv.protocol.redis_segments import MARK, starts_like_an_effect
 from shardkv.types import Answer, Code
 
 State = tuple[bytes | None, int]
@@ -86,9 +86,10 @@ def expected_result(
 
 
 def _would_damage(append: BatchWrite, old: bytes | None) -> bool:
-    """Return whether the key holds a file, or a Redis collection that the writer has not read."""
-    is_blind = bool(append.value) and append.if_version is None
-    return is_head(old) or (is_blind and old is not None and old.startswith(MARK))
+    """Return whether the key holds a file, or a Redis collection that the writer does not know."""
+    is_gateways = append.if_version is not None and starts_like_an_effect(append.value)
+    is_foreign = bool(append.value) and not is_gateways
+    return is_head(old) or (is_foreign and old is not None and old.startswith(MARK))
 
 
 def _value_limit() -> int:

@@ -93,7 +93,7 @@ def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | 
     async def work() -> tuple[str, int, int | None, bool]:
         async with _started(request, url, rate, None, keep_days) as (follower, is_partial):
             writer = follower.current
-            point = await follower.take_one(wait)
+            point = await follower.take_one(wait, is_partial=is_partial)
             return writer.name, point, writer.initial_keys, is_partial
 
     series, point, keys, is_partial = run(work())
@@ -136,7 +136,8 @@ async def _started(
             report=report,
             tag=tag,
         )
-        keep_seconds = None if keep_days is None else keep_days * DAY_SECONDS
+        is_single_and_partial = is_partial and every is None  # It must displace no older backup.
+        keep_seconds = keep_days * DAY_SECONDS if keep_days and not is_single_and_partial else None
         follower = Follower(env, every or EVERY_SECONDS_MAX, keep_seconds)
         stack.push_async_callback(follower.aclose)
         await follower.start(resume=every is not None and isinstance(target, LocalTarget))

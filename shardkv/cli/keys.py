@@ -38,7 +38,7 @@ from shardkv.cli.request import (
 )
 from shardkv.client.internals import internals_of
 from shardkv.consistency import allows_hinted_write
-from shardkv.errors import PermissionDenied, ShardKVError, ValueTooLong
+from shardkv.errors import IsARedisCollection, PermissionDenied, ShardKVError, ValueTooLong
 from shardkv.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -261,11 +261,16 @@ def get(
         _print_with_siblings(request, name, _shell_key(key, escaped))
         return
 
-    row: Row | RowWithTtl
-    if shows_ttl:
-        row = run_on_store(request, lambda kv: kv.get_with_ttl(name))
-    else:
-        row = run_on_store(request, lambda kv: kv.get_row(name, **options))
+    async def read(kv: "Clerk") -> Row | RowWithTtl:
+        try:
+            return await (kv.get_with_ttl(name) if shows_ttl else kv.get_row(name, **options))
+        except IsARedisCollection:
+            if request.as_json or not sys.stdout.isatty():
+                raise
+            client = internals_of(kv)
+            return await (client.read_with_ttl(name) if shows_ttl else client.read_row(name))
+
+    row = run_on_store(request, read)
     if row.value is None:
         absent = not_found(name)
         if "\\" in key and not escaped:

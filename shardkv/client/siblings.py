@@ -10,6 +10,7 @@ from hashlib import blake2b
 from typing import NamedTuple, Protocol
 
 from shardkv.client.engine.arguments import collection_items
+from shardkv.client.engine.inner_forms import reject_file_head
 from shardkv.client.stores import KeyStore
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.protocol.hinted_handoff import original_of
@@ -19,10 +20,15 @@ from shardkv.types import KEEP, Delete, KeyVersion, Put, Row
 from shardkv.util.text import quoted
 
 
+class _RowReader(Protocol):
+    def read_row(self, key: bytes, timeout: float | None, /) -> Awaitable[Row]: ...
+
+
 class SiblingStore(Protocol):
     """The client methods that are needed to read and merge siblings."""
 
-    async def get_row(self, key: bytes, /, *, timeout: float | None) -> Row: ...
+    @property
+    def _internals(self) -> _RowReader: ...
 
     async def copies(self, key: bytes, /, *, timeout: float | None) -> Sequence[ListEntry]: ...
 
@@ -63,7 +69,7 @@ class SiblingsChanged(VersionMismatch):
 async def read_siblings(store: SiblingStore, key: bytes, timeout: float | None = None) -> Siblings:
     """Read a key and its siblings."""
     copies = await store.copies(key, timeout=timeout)
-    return Siblings(await store.get_row(key, timeout=timeout), copies)
+    return Siblings(reject_file_head(key, await store._internals.read_row(key, timeout)), copies)
 
 
 async def merge_seen(

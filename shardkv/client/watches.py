@@ -13,6 +13,7 @@ bounded memory on the client and none on the server, and skips superseded states
 """
 
 import asyncio
+import weakref
 from collections import OrderedDict, defaultdict
 from collections.abc import (
     AsyncIterator,
@@ -656,6 +657,7 @@ class Watch:
         self._target = target
         self._seconds = seconds
         self._loop = asyncio.get_running_loop()
+        self._creator = weakref.ref(task) if (task := asyncio.current_task()) else lambda: None
         self._feed = watches.new_feed(target)
 
     def __await__(self) -> Generator[Any, Any, "Watch"]:
@@ -665,7 +667,8 @@ class Watch:
         if self._is_established or self._closed:
             return
         feed = self._feed = self._feed or self._watches.new_feed(self._target)
-        if is_awaited:  # The caller makes no write before this returns, so no other need wait.
+        if is_awaited and asyncio.current_task() is self._creator():
+            # For its creator, `watch` returns only now, so the writes of other tasks need not wait.
             self._watches.starting.pop(feed, None)
         try:
             await feed.wait_established(self._seconds)

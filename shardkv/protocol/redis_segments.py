@@ -45,6 +45,13 @@ _SEGMENT: Final = re.compile(
     rb"%b|%b(?:[\x91-\x9f]|\xdc..|\xdd....)\xa5RPUSH" % (NODE, MARK), re.DOTALL
 )
 """The start of a tree node, or of a list segment of version 0.3.0."""
+_EFFECT: Final = re.compile(rb"(?:[\x91-\x9f]|\xdc..|\xdd....)[\xa1-\xbf][A-Z]", re.DOTALL)
+"""The start of a MessagePack array whose first item is a verb. Ordinary text never matches."""
+
+
+def starts_like_an_effect(data: bytes) -> bool:
+    """Return whether data starts as the changes do that a gateway appends to a collection."""
+    return _EFFECT.match(data) is not None
 
 
 def is_segment_value(value: bytes) -> bool:

@@ -3,6 +3,8 @@
 import pytest
 
 import shardkv
+from tests.support.internal_rows import raw_rows
+from tests.support.redis_keys import Keys
 from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.slow
@@ -34,6 +36,17 @@ def test_a_value_is_escaped_only_on_a_terminal(cluster, line):
 
     assert shown == "a\tb\\c\n" + r"\x1b]0;title\x07\u009b2J\u202e\r"
     assert piped.out == VALUE.encode()
+
+
+def test_a_redis_collection_is_described_on_a_terminal_and_refused_in_a_pipe(cluster):
+    redis = Keys()
+    redis.ask(b"RPUSH", b"tty-list", b"a")
+    with shardkv.connect(cluster.endpoints) as kv:
+        kv.put_many(raw_rows(redis.stored))
+
+    assert on_terminal(cluster, "get tty-list") == "RPUSH a\n"
+    piped = cluster.cli("get", "tty-list")
+    assert (piped.status, piped.out) == (1, b"") and "is a Redis collection" in piped.err
 
 
 @pytest.mark.release

@@ -402,7 +402,7 @@ def write_at_one(store: Store, key: str, op: str, *args: Any) -> None:
 
 def siblings(store: Store, key: str) -> Sequence[str]:
     store.authorize(key)
-    if store.observed in _NOT_A_VALUE:  # Over HTTP and gRPC, this also reads the key.
+    if store.observed == Error("is-a-file"):  # Over HTTP and gRPC, this also reads the key.
         get(store, key)
     return sorted(value for name, value in store.siblings if name == key)
 

@@ -12,8 +12,9 @@ from typing import NamedTuple
 
 import pytest
 
-from shardkv import InvalidArgument, Put
+from shardkv import Append, InvalidArgument, Put, ValueTooLong
 from shardkv.client.engine.inner_forms import InnerForm
+from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.node.hinted_handoff.writes import sibling_key
 from shardkv.protocol.files import HIDDEN, INLINE_BYTES_MAX
 from shardkv.protocol.hinted_handoff import ID_BYTES
@@ -246,3 +247,36 @@ def test_a_watch_covers_a_write_that_its_client_makes_before_iterating(cluster, 
 def test_a_view_cannot_be_mistaken_for_its_own_backup(cluster, duplicate):
     with pytest.raises(TypeError, match=r"dict\(view.items\(\)\)"):
         duplicate(python_endpoints.blocking_store(cluster).view("user/"))
+
+
+def test_a_watch_that_another_task_enters_covers_the_writes_of_its_creator(cluster):
+    async def consume(watch):
+        async with watch:
+            return await watch.next(5)
+
+    async def scenario(kv):
+        await kv.put("key", "old")
+        consumer = asyncio.create_task(consume(kv.watch("key")))
+        await asyncio.sleep(0)
+        await kv.put("key", "new")
+        return await consumer
+
+    assert cluster.run(scenario, cluster.kv).value == b"new"
+
+
+@pytest.mark.parametrize("kind", OPAQUE_KINDS)
+def test_a_conditional_append_damages_no_file_or_collection(cluster, kind):
+    cluster.run(create, cluster.kv, kind, "key")
+    before = cluster.run(dump, cluster.kv)
+    with pytest.raises(ValueTooLong, match="cannot append"):
+        cluster.run(cluster.kv.txn, [], [Append("key", "x", before[b"key"].version)])
+    assert cluster.run(dump, cluster.kv) == before
+
+
+def test_the_siblings_of_a_collection_can_be_discarded(cluster):
+    kv, sibling = cluster.kv, sibling_key(b"key", bytes(ID_BYTES))
+    cluster.run(create, kv, "small collection", "key")
+    cluster.run(kv.put, sibling, "20")
+    before = cluster.run(dump, kv)
+    cluster.run(merge_seen, kv, b"key", None, cluster.run(read_siblings, kv, b"key").seen)
+    assert differing(before, cluster.run(dump, kv)) == {sibling}

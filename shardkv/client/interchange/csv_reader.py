@@ -159,7 +159,7 @@ class CsvReader:
         # A row above the header is certainly a title only if it is too short to be data.
         if named is not None:
             above = sample[: sample.index(named)]
-            title = next((row for row in above if _filled(row) >= _filled(named)), None)
+            title = next((row for row in above if _filled(row) > 1), None)
         else:
             is_short = _filled(first) < max(map(_filled, sample))
             may_be_title = options.header is not False and options.skip_lines is None
@@ -175,7 +175,8 @@ class CsvReader:
         if not (named or _field_names(options)) and options.header is None:
             raise MalformedFile(
                 f"cannot tell whether {format_names(first.cells)} is a header or data; "
-                f"pass {spell('header', True)} or {spell('header', False)}",
+                f"pass {spell('header', True)} or {spell('header', False)}, and "
+                f"{spell('skip_lines', first.line)} if it is a title",
                 first.line,
             )
         if options.header is not False:
@@ -207,7 +208,8 @@ class CsvReader:
                 f"{quoted(separator)}",
                 line,
             )
-        if names and all(c.lstrip(BOM).strip() == n for c, n in zip(cells, names, strict=False)):
+        pairs = zip(cells, names, strict=False)
+        if names and all(_normalize_name(cell) == _normalize_name(name) for cell, name in pairs):
             raise MalformedFile("the header is repeated; remove this line", line)
         if unused and (lost := [names[at] or str(at + 1) for at in unused if cells[at]]):
             raise UnusedFields(lost, line, options.spell)

@@ -35,7 +35,7 @@ from shardkv.protocol.commands import (
     WriteStamp,
 )
 from shardkv.protocol.files import HEAD
-from shardkv.protocol.redis_segments import MARK
+from shardkv.protocol.redis_segments import MARK, starts_like_an_effect
 from shardkv.types import DONE, Answer, Code, KeyVersion
 
 _new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
@@ -52,7 +52,8 @@ SAFE_APPEND_LEVEL: Final = 9
 """From this feature level on, an append changes only the value that it extends.
 
 In a `Mutation` or `Batch`, it keeps the key's TTL. It is rejected on a Redis collection, except in
-the forms that the gateway uses: in a transaction, and either empty or with `if_version`.
+the forms that the gateway uses: in a transaction, and either empty or a conditional list of
+changes.
 """
 
 
@@ -101,8 +102,9 @@ def write(
         if row.startswith(HEAD, ROW_OVERHEAD_BYTES) and machine.level >= FILES_LEVEL:
             return _NOT_APPENDABLE
         if machine.level >= SAFE_APPEND_LEVEL:
-            is_gateways = verified is not None and (not value or if_version is not None)
-            if row.startswith(MARK, ROW_OVERHEAD_BYTES) and not is_gateways:
+            if row.startswith(MARK, ROW_OVERHEAD_BYTES) and (
+                verified is None or not _fits_collection(value, if_version)
+            ):
                 return _NOT_APPENDABLE
             keeps_ttl = verified is None and held.ttls.has_clock
         length = len(row) - ROW_OVERHEAD_BYTES + len(value)
@@ -122,6 +124,10 @@ def write(
     if keeps_ttl:
         held.ttls.keep_ttl(rows, user_key, before, version)
     return _new(Answer, (_OK, (version,)))
+
+
+def _fits_collection(appended: bytes, if_version: KeyVersion | None) -> bool:
+    return not appended or (if_version is not None and starts_like_an_effect(appended))
 
 
 def apply_buffered_writes(overlay: Overlay, rows: Rows) -> None:

@@ -421,3 +421,4 @@ def test_a_backup_that_lacks_something_is_partial_and_displaces_none(cli, omitte
     assert len(cli.json("backup list backups")["backups"]) == 2
     assert recorded_times(cli) == recorded
     assert omitted in cli.run(f"backup {URL}", 6).err
+    assert recorded_times(cli) == recorded

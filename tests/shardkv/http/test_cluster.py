@@ -314,6 +314,7 @@ def test_head_matches_get_without_the_body(tmp_path: Path) -> None:
 @in_virtual_time
 async def test_a_node_with_undelivered_hinted_writes_is_not_shown_as_drained() -> None:
     async with one_node(1) as world:
+        await asyncio.sleep(1)  # The node registers.
         await world.controller.set_node_states(lambda _: {"n1": NodeState.DRAINED})
         view = await world.controller.newest()
 

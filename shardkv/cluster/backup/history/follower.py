@@ -119,8 +119,11 @@ class Follower:
                     return self.final_point
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def take_one(self, wait_seconds: float) -> int:
+    async def take_one(self, wait_seconds: float, *, is_partial: bool = False) -> int:
         """Make a single point instead, prune, and return the point's time.
+
+        Args:
+            is_partial: Whether the backup lacks something, so that the alerts must not count it.
 
         Raises:
             BackupFailed: For `wait_seconds`, there was no point and no snapshot in progress.
@@ -143,7 +146,7 @@ class Follower:
         finally:
             await self._release_logs(writer.name)
         await asyncio.gather(*self._tasks.values())
-        if not self._has_pruning_failed:  # As with `--keep`, the backup alerts then report it.
+        if not (self._has_pruning_failed or is_partial):  # The backup alerts then report it.
             await self._record(DONE)
         return writer.last_point
 

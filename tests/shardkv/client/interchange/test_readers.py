@@ -37,6 +37,7 @@ CONSUL = json.dumps(
     indent="\t",
 )
 DUMPED = {"app/empty": "", "app/host": "db1"}
+TITLED = {"skip_lines": 1, "header": True}
 VALUE = {"value_field": "value"}
 TABLES = ("csv", "jsonl", "json")
 Rows = list[tuple[bytes, bytes, float | None]]
@@ -79,7 +80,7 @@ def test_csv_as_spreadsheets_save_it(encoding: str, separator: str, newline: str
         ("key;value\na;1,5", {}, {"a": "1,5"}),
         ("a;1,5\nb;2", {"header": False}, {"a": "1,5", "b": "2"}),
         ("Prices;\n;\nkey;value\na;1", {}, {"a": "1"}),
-        ("A;;\nB;C;\nid;x;y\n7;1;2", {"key_field": "id", "value_field": "y"}, {"7": "2"}),
+        ("A;;\nB;;\nid;x;y\n7;1;2", {"key_field": "id", "value_field": "y"}, {"7": "2"}),
         (",key,value,note\n,a,1,", {}, {"a": "1"}),
         ('key,value\na,"x,1\ny,2"', {}, {"a": "x,1\ny,2"}),
         ('{\n"key": "a",\n"value": 1\n}\n{\n"key": "b",\n"value": 2\n}', {}, {"a": "1", "b": "2"}),
@@ -124,6 +125,8 @@ def test_layouts_that_need_no_guess(text: str, options: dict[str, Any], expected
         ("key,value,ttl,type\na,1,60,MX", "'ttl', 'type'.*--ttl-field", VALUE, {"a": "1"}),
         ('{"key":"a","value":1,"ttl":60,"type":"MX"}', "'ttl', 'type'", VALUE, {"a": "1"}),
         ("As of,May\n\nkey,value\na,1", "title.*--skip-lines 2", {"skip_lines": 2}, {"a": "1"}),
+        ("a,1\nkey,value,ttl\nb,2,", "title.*--skip-lines 1", {"skip_lines": 1}, {"b": "2"}),
+        ("Prices,2026\nsku,name\nA,Tea", "--skip-lines 1 if it is a title", TITLED, {"A": "Tea"}),
         (ETCD.replace("1}", '1,"lease":7}', 1), "lose 'lease'", VALUE, DUMPED),
         (CONSUL.replace("0,", "42,", 1), "lose 'flags'", VALUE, DUMPED),
     ],
@@ -368,3 +371,9 @@ def test_the_largest_values_are_restored() -> None:
 
     for kind in TABLES:
         assert read(written(kind, rows), f"x.{kind}") == rows
+
+
+@pytest.mark.parametrize("repeated", ['\ufeff"key","value"', "Key,Value"])
+def test_the_header_of_a_concatenated_file_is_not_imported(repeated: str) -> None:
+    with pytest.raises(MalformedFile, match="header is repeated"):
+        read(f"key,value\na,1\n{repeated}\nb,2\n")

@@ -2,6 +2,7 @@
 
 import pytest
 
+from shardkv import FileNotWritten
 from tests.support.both_clients import done, is_blocking, on_both_clients, read_file, write_file
 
 
@@ -52,3 +53,14 @@ async def test_an_older_or_a_finished_exception_does_not_prevent_publication(kv)
         await done(file.close())
 
     assert await read_file(kv, "f") == b"crash report"
+
+
+@pytest.mark.parametrize("silent", [SystemExit, GeneratorExit])
+@on_both_clients
+async def test_close_during_a_silent_exit_reports_that_the_file_was_not_written(kv, silent):
+    file = await open_and_write(kv, b"half")
+    with pytest.raises(FileNotWritten, match=silent.__name__):
+        try:
+            raise silent
+        finally:
+            await done(file.close())
