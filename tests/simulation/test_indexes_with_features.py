@@ -11,7 +11,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.disk.memory import MemoryDisk
 from raft.host.background import cancel_and_wait
-from shardkv import DiskFull, NoIndex, NotIndexable, Unavailable, UniqueViolation
+from shardkv import DiskFull, NoIndex, NotIndexable, UniqueViolation
 from shardkv.client.indexes import builds
 from shardkv.client.indexes.reports import measure_indexes
 from shardkv.cluster.backup.history import replay
@@ -180,16 +180,16 @@ def test_create_index_rebuilds_an_index_that_lost_shards_with_a_group(monkeypatc
     run(main(), seed="indexes")
 
 
-@pytest.mark.parametrize(("groups", "error"), [(1, DiskFull), (2, Unavailable)])
+@pytest.mark.parametrize("groups", [1, 2])
 @in_virtual_time
-async def test_a_full_disk_refuses_a_build_and_allows_a_drop(groups, error):
+async def test_a_full_disk_refuses_a_build_and_allows_a_drop(groups):
     async with quiet_cluster("full", nodes=1, groups=2, joined=groups) as scene:
         users = await indexed(scene.kv)
         await users.create_index("team")
         scene.cluster.nodes["n1"].space = DiskUsage(free=49, total=1000)
         await asyncio.sleep(2.0)
 
-        with pytest.raises(error, match="disk"):
+        with pytest.raises(DiskFull):
             await users.create_index("other")
         assert len(await users.indexes()) == 2, "a refused build leaves nothing behind"
         await users.create_index("team")  # A program can still start.

@@ -383,6 +383,7 @@ class _Run:
         "_id_pending",
         "_is_background",
         "_keepalive",
+        "_prepares",
         "_read_session",
         "_result",
         "_runner",
@@ -412,6 +413,7 @@ class _Run:
         self._step: Sequence[Pending] = ()  # The operations of the current step.
         self._unanswered = 0  # How many of them are unanswered.
         self._id_pending: TransactionIdPending | None = None
+        self._prepares: Sequence[PreparePending] = ()  # Those of the latest attempt.
         self._commit: CommitPending | None = None
         self._keepalive: KeepAliveTimer | None = None
         self._timeout = coordinator.deadline - runner.loop.time()
@@ -501,7 +503,9 @@ class _Run:
     def _prepare_all(self, step: PrepareAll) -> Any:
         (transaction, floor, ticket, verified), parts, seconds, are_pieces = step
         loop, session = self._runner.loop, self._read_session
-        prepares = [
+        # An attempt is shorter than the wait for a full disk, so that wait spans several.
+        disk_full_since = {each.shard: each.disk_full_since for each in self._prepares}
+        prepares = self._prepares = [
             PreparePending(
                 loop.create_future(),
                 transaction,
@@ -516,6 +520,7 @@ class _Run:
         ]
         for prepare in prepares:  # Earlier steps may have used up most of the caller's time.
             prepare.timeout = max(seconds, min(self._timeout, PREPARE_SECONDS))
+            prepare.disk_full_since = disk_full_since.get(prepare.shard, 0.0)
         return self._send_all(prepares, seconds)
 
     def _keep_alive(self, step: KeepAlive) -> None:
