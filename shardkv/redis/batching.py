@@ -25,13 +25,14 @@ from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
+from shardkv.errors import DiskFull
 from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import stream_keys
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.errors import COMMAND_ERRORS
-from shardkv.redis.evaluation import may_write
+from shardkv.redis.evaluation import may_write, needs_space
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.outages import Deadline, RunRetryPolicy, waits_for_store
 from shardkv.redis.scripts import SCRIPTS
@@ -278,11 +279,15 @@ class CommandBatcher:
                     )
                 finally:
                     is_running = False
-        except COMMAND_ERRORS as error:
+        except (*COMMAND_ERRORS, DiskFull) as error:
             if len(batch) <= 1:
                 for each in batch:
                     each.finish(error)
                 return
+            if isinstance(error, DiskFull):  # Each refusal takes seconds, too long for a bisection.
+                for each in batch:
+                    if each.ticket is None and any(map(needs_space, each.calls)):
+                        each.finish(error)
         except Exception as error:
             for each in batch:
                 each.finish(error)

@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar, cast
 from labrpc.calls import Caller
 from labrpc.grpc.direct.tls_port import has_certificate
 from shardkv.errors import (
+    DiskFull,
     InvalidCredentials,
     NotANumber,
     OutcomeUnknown,
@@ -51,6 +52,7 @@ from shardkv.redis.data.replies import (
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.disconnects import GAVE_UP_SECONDS, TRANSITIONS, LingeringClose, Phase, Trigger
 from shardkv.redis.errors import COMMAND_ERRORS, NO_AUTH, error_reply_for, loading_reply
+from shardkv.redis.evaluation import needs_space
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import FLUSH_COMMANDS, KEYSPACE_COMMANDS, check_permissions
 from shardkv.redis.outages import Deadline, Disconnect, is_outage, retry_pause, waits_for_store
@@ -1077,7 +1079,11 @@ class Dispatcher:
         except COMMAND_ERRORS as error:
             return [] if len(calls) > 1 else [error_reply(error)]
         except ShardKVError as error:
-            return [error_reply_for(error)] * len(calls)
+            refusal, rest = error_reply_for(error), [c for c in calls if not needs_space(c)]
+            if not (isinstance(error, DiskFull) and 0 < len(rest) < len(calls)):
+                return [refusal] * len(calls)
+            done = deque(await self._execute_calls(rest))  # Reads and deletes still work.
+            return [refusal if needs_space(c) else done.popleft() for c in calls] if done else []
         assert replies is not None, "a run without watched keys always returns replies"
         return replies
 

@@ -114,6 +114,11 @@ def may_write(calls: Sequence[Call]) -> bool:
     return any(call.command.flags == "write" for call in calls)
 
 
+def needs_space(call: Call) -> bool:
+    """Return whether the command may write anything other than a delete."""
+    return call.command.flags == "write" and call.name not in ("del", "unlink")
+
+
 def is_blind_write(call: Call) -> bool:
     """Return whether the command is a blind write that does not need the old value."""
     if call.name == "set":

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from shardkv.datadir.disk_space import DiskUsage
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS
 from tests.support.redis_cluster import ONE_NODE_EACH, Error, World, gateway_test, run_with_gateways
@@ -165,3 +166,43 @@ def test_pipelines_share_commits_but_only_if_they_need_the_same_groups() -> None
         await stalled
 
     run_with_gateways(scenario, gateways=1, placement=ONE_NODE_EACH)
+
+
+async def fill_disks(world: World) -> None:
+    for node in world.cluster.nodes.values():
+        node.space = DiskUsage(free=1, total=1000)
+        node.disk_space.check()
+    await asyncio.sleep(1)
+
+
+@gateway_test
+async def test_a_full_disk_fails_only_the_pipelined_commands_that_need_space(world: World) -> None:
+    client, (a, b) = world.client(), await world.key_in_each_group("key")
+    await client.ask(f"MSET {a} 1 {b} 2")
+    await fill_disks(world)
+
+    async with asyncio.timeout(4):
+        client.send(*[f"SET {a} x"] * 20, f"GET {a}", f"DEL {a} {b}", f"GET {b}")
+        replies = [await client.next() for _ in range(23)]
+
+    assert {reply[:3] for reply in replies[:20]} == {"OOM"}
+    assert replies[20:] == ["1", 2, None]
+
+
+@gateway_test
+async def test_a_full_disk_does_not_fail_the_other_clients_of_a_round(world: World) -> None:
+    waiter, deleter, (a, b) = world.client(), world.client(), await world.key_in_each_group("key")
+    await deleter.ask(f"MSET {a} 1 {b} 2")
+    waiter.send("BLPOP jobs 0")
+    await fill_disks(world)
+
+    async with asyncio.timeout(4):
+        *refusals, deleted = await asyncio.gather(
+            *[world.client().ask("RPUSH jobs x y") for _ in range(8)],
+            *[world.client().ask(f"MSET {a} x {b} x") for _ in range(8)],
+            deleter.ask(f"DEL {a} {b}"),
+        )
+    await asyncio.sleep(1)
+
+    assert {reply[:3] for reply in refusals} == {"OOM"}
+    assert (deleted, [*waiter.heard]) == (2, [])
