@@ -10,7 +10,8 @@ anything, and none gets a reply before it completes.
 
 A pipeline writes its keys atomically, which takes two-phase commit if they span groups. To share
 that cost, requests with several keys also share a lane if they need the same groups. One that needs
-fewer joins only a lane that is making progress, so that an unavailable group does not delay it.
+fewer joins only if it spans groups itself and the lane is making progress, so that an unavailable
+group rarely delays it.
 
 Scripts queue in the same lanes, but form rounds of their own, which run in a worker process.
 """
@@ -190,7 +191,8 @@ class CommandBatcher:
             groups = frozenset(self.executor.reader.point_reads.by_group(request.names))
         since = self._time() - SHARED_SECONDS_MAX
         for lane in self._shared_lanes.values() if groups else ():
-            is_suitable = groups == lane.groups or (groups < lane.groups and lane.has_committed)
+            may_need_fewer = len(groups) > 1 and lane.has_committed
+            is_suitable = groups <= lane.groups if may_need_fewer else groups == lane.groups
             if is_suitable and lane.round_started_at >= since:
                 return lane
         lane = _Lane()

@@ -206,3 +206,21 @@ async def test_a_full_disk_does_not_fail_the_other_clients_of_a_round(world: Wor
 
     assert {reply[:3] for reply in refusals} == {"OOM"}
     assert (deleted, [*waiter.heard]) == (2, [])
+
+
+def test_a_pipeline_within_one_group_does_not_join_a_busy_cross_group_lane() -> None:
+    async def scenario(world: World) -> None:
+        keys = [await world.key_in_each_group(f"key{number}:") for number in range(4)]
+        clients = [world.client() for _ in range(3)]
+        await clients[0].ask("MSET a 1 b 1")
+        await asyncio.sleep(1)
+        await asyncio.gather(*[clients[n].ask(*[f"SET {k} x" for k in keys[n]]) for n in (0, 1)])
+
+        world.cluster.nodes["n3"].pause()
+        clients[0].send(*[f"SET {key} y" for key in keys[0]])
+        async with asyncio.timeout(0.5):
+            assert await clients[2].ask(f"INCR {keys[2][0]}", f"INCR {keys[3][0]}") == 1
+        world.cluster.nodes["n3"].resume()
+        assert await clients[0].next() == "OK"
+
+    run_with_gateways(scenario, gateways=1, placement=ONE_NODE_EACH)
