@@ -122,7 +122,7 @@ async def test_client_kill_drops_pending_commands(world: World) -> None:
         assert await other.ask(f"CLIENT KILL ID {number}") == 1
         await asyncio.sleep(2)
 
-        assert await other.ask(f"GET {number}") == "1"
+        assert await other.ask(f"GET {number}") in (None, "1")  # The first was in flight.
         assert len(world.gateways[0].connections) == 1
 
 
