@@ -12,6 +12,7 @@ from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Leaf
+from shardkv.redis.store_client import allow_collection
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_large import (
     ADD,
@@ -191,7 +192,7 @@ def test_watch_sees_changes_to_a_large_key_but_not_garbage_collection(kind: str)
             async for row in world.kv._internals.list_stored(b"{k}/")
             if row.key.count(b"/") == 2
         ]
-        await world.kv.put(home + b"/1", encode_segment(Leaf()))
+        await world.kv.put(home + b"/1", allow_collection(encode_segment(Leaf())))
         await segment_gc.sweep(world.kv, b"{")
         assert await one.ask("MULTI", ADD[kind].format("k", "new", 99), "EXEC") is not None
         assert await members(other, kind, "k") == [*MEMBERS, "new"]
