@@ -255,7 +255,7 @@ class ClientInternals:
 
     async def read_with_ttl(self, key: bytes, timeout: float | None = None) -> RowWithTtl:
         """Read a key as `get_with_ttl` does, but accept a file or a Redis collection."""
-        row = await self.ttl_client(is_fine_grained=True).get_with_ttl(key, timeout)
+        row = await self.ttl_client(is_fine_grained=True).get_with_ttl(encode_key(key), timeout)
         left = None if row.left_ms is None else row.left_ms / 1000
         return RowWithTtl(row.value, row.version, left)
 

@@ -85,7 +85,7 @@ async def replay_groups(
             f"{shown(source.directory)}: neither the log nor the rows of a data group remain"
         )
     if any(True for _ in source.log.rows(records.APPLICATION)):
-        report.add_loss("undelivered hinted writes are not copied; run `shardkv ctl salvage`")
+        report.add_loss("undelivered hinted writes are not copied; run `shardkv ctl salvage DIR`")
     if _has_users(source.directory):
         report.add_loss("users are not copied, so the new store requires no authentication")
     return [

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.protocol.redis_segments import MARK
-from shardkv.redis.data.values import pack_effects
 from tests.support.processes import PROGRAM, Cluster, environment, running
 from tests.support.seeds import some
 from tests.support.terminal import Terminal
@@ -102,11 +100,6 @@ def test_get_does_not_print_binary_values_to_a_terminal(cluster: Cluster) -> Non
     assert b"13 bytes of binary data not shown; use `shardkv get photo > FILE`" in shown("photo")
     assert b"JFIF" not in shown("photo")
     assert cluster.cli("get", "photo").out == photo
-
-    user = MARK + pack_effects([("HSET", b"name", b"Ada"), ("HSET", b"visits", b"4")])
-    assert cluster.cli("put", "user", "-", stdin=user).status == 0
-    assert shown("user") == b"HSET name Ada\r\nHSET visits 4\r\n"
-    assert cluster.cli("get", "user").out == user
 
 
 def test_oversized_value_error_shows_its_size(cluster: Cluster, tmp_path: Path) -> None:

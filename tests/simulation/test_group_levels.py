@@ -292,15 +292,15 @@ def test_each_transaction_kind_waits_for_its_feature_level() -> None:
         assert 1 < len(ours) < len(KEYS)
 
         with pytest.raises(Unavailable, match="older version"):
-            await clerk.txn([], [Add(key) for key in ours], timeout=3.0)
+            await clerk.txn([], [Add(key, ttl=None) for key in ours], timeout=3.0)
         upgrades["n3"]()
-        assert set((await clerk.txn([], [Add(key) for key in ours])).numbers) == {1}
+        assert set((await clerk.txn([], [Add(key, ttl=None) for key in ours])).numbers) == {1}
         assert levels(cluster, owner) == {2}
         with pytest.raises(NotOneShard, match="older version"):
-            await clerk.txn([], [Add(key) for key in KEYS], timeout=3.0)
+            await clerk.txn([], [Add(key, ttl=None) for key in KEYS], timeout=3.0)
         upgrades["n2"]()
         await asyncio.sleep(2.0)
-        done = await clerk.txn([], [Add(key) for key in KEYS])
+        done = await clerk.txn([], [Add(key, ttl=None) for key in KEYS])
         assert sum(number or 0 for number in done.numbers) == len(KEYS) + len(ours)
         cluster.observer.finish()
 

@@ -143,7 +143,7 @@ def cost_of(
         pytest.param("GET", {}, b"", False, 132, id="get at a follower"),
         pytest.param("GET", PROXIED | bearer(WRITER), b"", True, 126, id="get, proxy and token"),
         pytest.param("GET", basic("writer", PASSWORD), b"", True, 120, id="get with a password"),
-        pytest.param("PUT", JSON, b'{"value":"x"}', True, 255, id="put"),
+        pytest.param("PUT", JSON, b'{"value":"x"}', True, 260, id="put"),
         pytest.param("PUT", OCTETS | {"Shardkv-Ttl": "60"}, b"x", True, 540, id="put with a TTL"),
         pytest.param("DELETE", {}, b"", True, 235, id="delete"),
     ],

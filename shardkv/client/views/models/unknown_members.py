@@ -8,7 +8,7 @@ own, unless that has another class. If that place is unclear, the write is refus
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Container, Mapping, Sequence, Set
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
 import msgspec
@@ -16,9 +16,6 @@ from msgspec import Raw
 
 from shardkv.client.views.comparison import fields_of, have_one_class, unwrapped
 from shardkv.codec_errors import Changed
-
-if TYPE_CHECKING:
-    from shardkv.client.views.models.base import Member
 
 _decode: Final = msgspec.json.Decoder(dict[str, Raw] | list[Raw] | str | float | bool | None).decode
 
@@ -51,6 +48,17 @@ class _Found(NamedTuple):
         return [*self.level.unknown, *[name for each in self.below.values() for name in each.names]]
 
 
+class Names(Protocol):
+    """The names of a field (`base.Member`)."""
+
+    @property
+    def attribute(self) -> str: ...
+    @property
+    def stored(self) -> str | None: ...
+    @property
+    def aliases(self) -> tuple[str, ...]: ...
+
+
 class UnknownMembers:
     """Works on the records of one model.
 
@@ -58,7 +66,7 @@ class UnknownMembers:
         members: The fields of each class in the model.
     """
 
-    def __init__(self, members: Mapping[Any, Sequence["Member"]]) -> None:
+    def __init__(self, members: Mapping[Any, Sequence[Names]]) -> None:
         self._members = members
 
     def keep(
@@ -149,7 +157,7 @@ class UnknownMembers:
         unknown = {at: each for at, each in texts.items() if at not in known}
         return _Level(texts, type(json) is list, parts, unknown)
 
-    def _members_of(self, value: object) -> Sequence["Member"]:
+    def _members_of(self, value: object) -> Sequence[Names]:
         if (members := self._members.get(type(value))) is None:  # pydantic's `Box` for `Box[int]`
             related = [each for cls, each in self._members.items() if issubclass(cls, type(value))]
             return related[0] if related else ()
