@@ -167,7 +167,8 @@ def writer(kv: shardkv.Store, name: str) -> Iterator[HasEnded]:
 
 @contextmanager
 def text_writer(kv: shardkv.Store, name: str) -> Iterator[HasEnded]:
-    with io.TextIOWrapper(kv.files.open(name, "wb"), "utf-8") as text:
+    reported = pytest.raises(shardkv.FileNotWritten, match="GeneratorExit")
+    with reported, io.TextIOWrapper(kv.files.open(name, "wb"), "utf-8") as text:
         text.write("half")
         yield partial(getattr, text.buffer._file, "_closed")
 

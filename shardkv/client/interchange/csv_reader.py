@@ -208,8 +208,10 @@ class CsvReader:
                 f"{quoted(separator)}",
                 line,
             )
-        pairs = zip(cells, names, strict=False)
-        if names and all(_normalize_name(cell) == _normalize_name(name) for cell, name in pairs):
+        may_be_header = names and names[0].casefold() in cells[0].casefold()  # This is cheaper.
+        if may_be_header and [*map(_normalize_name, cells[: len(names)])] == [
+            *map(_normalize_name, names)
+        ]:
             raise MalformedFile("the header is repeated; remove this line", line)
         if unused and (lost := [names[at] or str(at + 1) for at in unused if cells[at]]):
             raise UnusedFields(lost, line, options.spell)
