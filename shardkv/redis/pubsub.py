@@ -491,7 +491,7 @@ class Channels:
         pause = AUDIT_SECONDS
         while True:
             await asyncio.sleep(pause)
-            passed = set(source.passed)  # These may expire while the listing is on its way.
+            passed = set(source.passed)  # These may expire while the listing is in flight.
             try:
                 listed = set(await self._list_messages(source))
             except (Unavailable, Overloaded):

@@ -152,7 +152,7 @@ class IndexDoubts:
 def find_indexes(
     shards: Sequence[HeldShard], unknown_catalogs: Mapping[bytes, bytes], report: Report
 ) -> list[Index]:
-    """Return the indexes of the old store. Of two with the same fields, the ready one counts."""
+    """Return the indexes of the old store. If two have the same fields, use the ready one."""
     indexes = [index for held in shards for index in held.indexes.by_head.values()]
     for prefix in sorted(unknown_catalogs.keys() - {index.prefix for index in indexes}):
         indexes += decode_catalog(prefix, unknown_catalogs[prefix][ROW_OVERHEAD_BYTES:] or None)
