@@ -162,8 +162,9 @@ def add_arguments(verb: argparse.ArgumentParser) -> None:
         "of: death (nodes are lost permanently and the cluster repairs itself), "
         "quorum-loss (a group loses its quorum and is recovered with ctl recover), group-loss "
         "(a group loses all replicas and is abandoned with ctl abandon), hinted-handoff "
-        "(nodes accept writes on both sides of a partition) and rollback (the cluster returns to "
-        "disk snapshots under its clients)",
+        "(nodes accept writes on both sides of a partition), rollback (the cluster returns to "
+        "disk snapshots under its clients) and downtime (the cluster is restarted, paused, rolled "
+        "back and restored, with one wrong clock)",
     )
     verb.add_argument(
         "--bug",

@@ -165,7 +165,9 @@ class SimCluster:
         """
         assert not any(node.alive for node in self.nodes.values()), "a node is running"
         images = [(node.drive, node.drive.image()) for node in self.nodes.values()]
+        configs, self.oracle._configs = self.oracle._configs, {}  # Their mappings are read-only.
         watchers, oracle = deepcopy((self.watchers, self.oracle))
+        self.oracle._configs, oracle._configs = configs, dict(configs)
 
         def roll_back() -> None:
             for drive, image in images:

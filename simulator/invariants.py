@@ -187,6 +187,10 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "after the cluster was rolled back to disk snapshots, no client gets another client's "
         "result, and every client can write again [end of a `rollback` run]"
     ),
+    "C14": (
+        "a version or a fencing token is above all earlier ones of its key or lock, also after a "
+        "rollback or a restore [every write of a `downtime` run]"
+    ),
     # Transactions. C1, C2 and C8 are also checked against the map.
     "X1": (
         "when a transaction commits, all of its checks hold in the map, every participant "
@@ -285,6 +289,10 @@ INVARIANTS: Final[Mapping[str, str]] = {
     "K7": (
         "a live client that keeps renewing retains its leases across elections, shard "
         "migrations and 10 minutes without a quorum (in dedicated runs) [end of run]"
+    ),
+    "K8": (
+        "a key that is not a lease is not visible more than 2 s after its deadline, however long "
+        "the cluster was down [after each outage of a `downtime` run]"
     ),
     # Hinted writes (`hinted_checker.py`), in runs with the fault `kept`.
     "W1": (

@@ -53,7 +53,14 @@ TIMED_RATE: Final = 0.25
 COSTLY_FAULTS: Final = ("overload",)
 """Fault types that make a run about 50% longer."""
 COSTLY_RATE: Final = 0.25
-NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff", "rollback")
+NAMED_FAULTS: Final = (
+    "death",
+    "quorum-loss",
+    "group-loss",
+    "hinted-handoff",
+    "rollback",
+    "downtime",
+)
 """Fault types that must be requested by name. Each selects a different type of run.
 
 - `death`: Nodes are lost and the cluster repairs itself (`simulator/healing.py`).
@@ -63,6 +70,8 @@ NAMED_FAULTS: Final = ("death", "quorum-loss", "group-loss", "hinted-handoff", "
   (`simulator/hinted_runs.py`).
 - `rollback`: The whole cluster returns to disk snapshots while its clients keep running
   (`simulator/rollback_runs.py`).
+- `downtime`: The whole cluster is restarted, paused, rolled back and restored, while one node's
+  wall clock is wrong (`simulator/downtime_runs.py`).
 """
 OPTIONAL_FAULTS: Final = ("read-leases", "bulk", "ranges", "indexes")
 """Fault types that no seed draws, and that can be added to an ordinary run by name.
@@ -79,7 +88,7 @@ INJECTED_ELSEWHERE: Final = frozenset(
     {
         "deadlines", "changes", "two-admins", "transfer", "members", "controller-members", "drift",
         "points", "overload", "swaps", "quorum-loss", "group-loss", "hinted-handoff",
-        "rollback", "read-leases", "bulk", "ranges", "indexes",
+        "rollback", "downtime", "read-leases", "bulk", "ranges", "indexes",
     }
 )  # fmt: skip
 """Fault types injected by the workload, the operator, the loop or patched code instead."""

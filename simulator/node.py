@@ -8,12 +8,13 @@ pause it and give it its own clock (`labrpc/sim/loop.py`).
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
+from datetime import UTC, datetime
 from random import Random
 from typing import Any, Final, Protocol
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import DiskFailed, SimDrive
-from labrpc.sim.loop import VirtualLoop, process_context
+from labrpc.sim.loop import VirtualLoop, process_context, true_clock
 from labrpc.sim.network import SimNetwork, SimTransport
 from labrpc.transport import Address
 from raft.core.config import RaftConfig
@@ -56,6 +57,8 @@ from simulator.store_invariants import WatchedMachine
 from simulator.weaker_reads import watch_barrier
 
 CLUSTER: Final = bytes(range(16))
+EPOCH: Final = datetime(2026, 1, 1, tzinfo=UTC).timestamp()
+"""The wall clock at the start of a run."""
 LOG, DATA, PROMISES = "log", "data", ("promise-a", "promise-b")
 HINTS: Final = "kept"
 
@@ -141,6 +144,9 @@ class SimNode:
         self.starts = 0
         self.clock_offset = 0.0
         """The offset of the TTL clock from the loop's clock, in seconds."""
+        self.wall_error = 0.0
+        """How far the machine's wall clock is ahead of the true time, in seconds."""
+        self._true_time = true_clock()
         self.on_jump: Callable[[], None] | None = None
         self.hosted_groups: dict[GroupId, None] = {}
         """The groups that have had a replica on this node, in any incarnation."""
@@ -312,6 +318,7 @@ class SimNode:
                 has_disk_space=lambda: space.has_disk_space,
                 group_commit_min=2,  # so that a few clients exercise group commit
                 now=lambda: self._loop.time() + self.clock_offset,
+                wall=self.wall,
                 write_quorum=cluster.write_quorum,
             ),
         )
@@ -416,8 +423,12 @@ class SimNode:
                 watcher.on_resumed(self.name)
             self._loop.resume(self.name)
 
+    def wall(self) -> float:
+        """Return the machine's wall clock."""
+        return EPOCH + self._true_time() + self.wall_error
+
     def jump_clock(self, seconds: float) -> None:
-        """Move the machine's clock, as when it is set or the machine wakes from sleep."""
+        """Move the machine's monotonic clock, as a faulty hypervisor does."""
         self.clock_offset += seconds
         if self.on_jump is not None:
             self.on_jump()

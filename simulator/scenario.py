@@ -31,6 +31,7 @@ from simulator.bugs import injected_bug
 from simulator.bulk_writers import BULK, BulkWriters
 from simulator.cluster import SimCluster
 from simulator.convergence import ConvergenceChecker, answer_seconds, check_clean_shutdown
+from simulator.downtime_runs import DOWNTIME, DowntimeRun
 from simulator.fault_points import FaultPoints
 from simulator.healing import POLICY, SPARE_SECONDS, Administrators
 from simulator.hinted_runs import FAULTS as HINTED_FAULTS
@@ -417,7 +418,7 @@ def broken_invariant(error: BaseException) -> str:
     return "H1"
 
 
-Run: TypeAlias = Scenario | QuorumLossRun | HintedRun | RollbackRun
+Run: TypeAlias = Scenario | QuorumLossRun | HintedRun | RollbackRun | DowntimeRun
 
 
 class RunFailed(AssertionError):
@@ -446,6 +447,8 @@ def _create_run(seed: int | str, config: ScenarioConfig, observer: Observer) -> 
             faults=HINTED_FAULTS if config.faults is None else kinds,
         )
         return HintedRun(seed, hinted_config, observer)
+    if DOWNTIME in kinds:
+        return DowntimeRun(seed, observer)
     if ROLLBACK in kinds:
         return RollbackRun(seed, RollbackConfig(seconds=config.seconds, faults=kinds), observer)
     if QUORUM_LOSS not in kinds and GROUP_LOSS not in kinds:

@@ -52,6 +52,7 @@ from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.group.statemachine.rows import (
     CHANGES,
     DATA,
+    RAISED,
     RECORDS,
     SESSIONS,
     ShardRecord,
@@ -663,6 +664,8 @@ class StoreInvariants:
         hashes = {True: blake2b(digest_size=8), False: blake2b(digest_size=8)}
         for key, row in rows.range(prefix, prefix + b"\xff"):
             kind = key[len(prefix) : len(prefix) + 1]
+            if kind == RAISED:  # A shard inherits this from the group that installs it.
+                continue
             hash_ = hashes[kind == SESSIONS]
             hash_.update(len(key).to_bytes(4, "big") + key[len(prefix) :])
             hash_.update(len(row).to_bytes(4, "big") + row)

@@ -6,8 +6,8 @@ from datetime import UTC, date, datetime, tzinfo
 from typing import Any, Final
 
 from simulator.applications.processes import Process
+from simulator.node import EPOCH
 
-EPOCH: Final = datetime(2026, 1, 1, tzinfo=UTC).timestamp()
 READING_SECONDS: Final = 1e-6
 """Each reading advances the application's clocks by this much, so that no duration is zero."""
 Fake = Callable[..., Any]

@@ -24,9 +24,9 @@ from shardkv.protocol import admin as messages
 from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
 from shardkv.util.backoff import RateLimit
 from simulator.history import History
+from simulator.memory_backups import MemorySink
 from simulator.node import CLUSTER
 from simulator.workload import Workload, WorkloadConfig
-from tests.support.memory_backups import MemorySink
 from tests.support.seeds import some
 from tests.support.simulated_backups import keys_in, make_cluster
 from tests.support.storage import G1, ONE_VOTER, Storage, entry_id, record

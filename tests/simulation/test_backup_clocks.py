@@ -5,7 +5,7 @@ import pytest
 from labrpc.sim.loop import run
 from shardctrler.last_backup import last_backup_time
 from shardkv.cluster.backup.completion import report_completion, serve_completions
-from shardkv.protocol.backup import CLOCK
+from shardkv.protocol.admin import CLOCK
 from tests.support.backup_runs import quiet_cluster
 
 NOW, DAY = 1_800_000_000, 86400
@@ -34,6 +34,7 @@ def test_the_time_comes_from_a_clock_that_the_others_confirm(errors, own_error, 
         async with quiet_cluster("clocks") as scene:
             for name, error in error_of.items():
                 node = scene.cluster.nodes[name]
+                node.wall_error = NOW + error - node.wall()
                 serve_completions(node.transport, node.assembly.client, lambda e=error: NOW + e)
             call, warnings = scene.transport.call, []
 

@@ -17,9 +17,9 @@ from shardctrler.client import ControllerClient
 from shardkv.cluster.backup import holds
 from shardkv.cluster.backup.create import BackupFailed
 from shardkv.protocol.backup import PIN, POINT, RELEASE
+from simulator.memory_backups import MemorySink, check_point
 from tests.support.backup_runs import Scene, intercept, key_in, quiet_cluster
 from tests.support.following import History
-from tests.support.memory_backups import MemorySink, check_point
 from tests.support.one_node import in_virtual_time
 
 COMMAND = Address("backup")

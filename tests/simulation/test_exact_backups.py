@@ -39,8 +39,8 @@ from shardkv.protocol.backup import (
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.recovery import ShardState
 from shardkv.types import Put
+from simulator.memory_backups import MemorySink, check_point, instant_of
 from tests.support.backup_runs import Scene, intercept, key_in, quiet_cluster, turmoil
-from tests.support.memory_backups import MemorySink, check_point, instant_of
 from tests.support.one_node import in_virtual_time
 from tests.support.seeds import some
 

@@ -18,15 +18,15 @@ from shardkv.cluster.backup.history import replay
 from shardkv.datadir.disk_space import DiskUsage
 from shardkv.protocol.indexes import INDEX_ROWS
 from simulator.cluster import SimCluster
+from simulator.memory_backups import MemorySink
 from simulator.replica_comparison import run_verifier
+from simulator.restores import restore_cut
 from tests.support import hinted
 from tests.support.backup_runs import quiet_cluster
 from tests.support.following import History
-from tests.support.memory_backups import MemorySink
 from tests.support.one_node import in_virtual_time
 from tests.support.recovery_cluster import G1, G2, NullInvariants, World
 from tests.support.redis_cluster import Error, run_with_gateways
-from tests.support.simulated_restore import restore_cut
 
 pytestmark = pytest.mark.slow
 

@@ -13,11 +13,11 @@ from raft.host.background import cancel_and_wait
 from shardkv import Put, Range, Unavailable
 from shardkv.protocol.range_codec import FORMAT
 from simulator.cluster import SimCluster
+from simulator.memory_backups import MemorySink
+from simulator.restores import restore_cut
 from tests.support.backup_runs import quiet_cluster
 from tests.support.following import History
-from tests.support.memory_backups import MemorySink
 from tests.support.older_nodes import run_as_older
-from tests.support.simulated_restore import restore_cut
 
 pytestmark = pytest.mark.slow
 

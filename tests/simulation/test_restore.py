@@ -17,13 +17,14 @@ from shardctrler.types import ShardConfig, ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.files import Files
 from shardkv.cluster.backup.restore import rewrite_group
+from shardkv.group.server.version_raiser import VersionRaiser
 from shardkv.group.statemachine.rows import VERSIONS, generation_prefix
 from shardkv.types import Put
+from simulator import restores
 from simulator.cluster import SimCluster
-from tests.support import simulated_restore
+from simulator.restores import restore_backup
 from tests.support.http import SimFront
 from tests.support.seeds import some
-from tests.support.simulated_restore import restore_backup
 
 NSHARDS = 4
 KEYS = [b"key %d" % number for number in range(12)]
@@ -217,7 +218,8 @@ def test_the_checkers_detect_a_restore_that_reuses_versions(
             if key[length:] == VERSIONS:
                 rows.delete(key)
 
-    monkeypatch.setattr(simulated_restore, "rewrite_group", rewrite_and_reset_versions)
+    monkeypatch.setattr(restores, "rewrite_group", rewrite_and_reset_versions)
+    monkeypatch.setattr(VersionRaiser, "is_needed", lambda _: False)
 
     async def main() -> None:
         old = await started("reused versions")

@@ -11,9 +11,9 @@ from raft.host.host import CompactionConfig
 from raft.types import GroupId
 from shardkv.cluster.backup.create import BackupCreator, BackupFailed
 from shardkv.util.backoff import RateLimit
+from simulator.memory_backups import MemorySink
 from simulator.replica_comparison import run_verifier
 from tests.support.healing_cluster import run_scenario, start_scrubbers, until
-from tests.support.memory_backups import MemorySink
 
 ONE = GroupId(1)
 REASON = "the disk is nearly full"

@@ -101,7 +101,14 @@ def files_twice(patch: pytest.MonkeyPatch) -> None:
     """Give an overwritten key a new entry in the expiry index, and keep the old entry too."""
 
     def broken(
-        self: Any, rows: Any, key: bytes, version: int, ttl: int, due: int | None = None
+        self: Any,
+        rows: Any,
+        key: bytes,
+        version: int,
+        ttl: int,
+        due: int | None = None,
+        *,
+        is_lease=False,
     ) -> None:
         filed = self.time + ttl
         self._add_to_index(rows, filed, key)

@@ -239,7 +239,7 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
 
 
 @pytest.mark.slow
-def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
+def test_a_lease_that_is_due_after_a_move_can_still_be_renewed() -> None:
     """The owner's renewals may not have been received while the shard was migrating."""
 
     async def scenario(cluster: TtlCluster, clerk: Clerk) -> None:
@@ -248,6 +248,7 @@ def test_a_key_that_is_due_after_a_move_can_still_be_renewed() -> None:
         here, _ = await scene(cluster, clerk)
         (shard,) = await clerk.shards_of([b"k"])
         version = await clerk.put(b"k", b"v", ttl=2.0)
+        await clerk.renew({b"k": version})
         await cluster.client()[1].move(shard, TWO if here == ONE else ONE)
 
         await asyncio.sleep(3.5)

@@ -6,12 +6,12 @@ from labrpc.sim.chance import RngStreams
 from raft.disk.memory import MemoryDisk
 from shardkv.cluster.backup.history import replay
 from simulator.cluster import SimCluster
+from simulator.memory_backups import MemorySink
+from simulator.restores import restore_cut
 from tests.support.backup_runs import quiet_cluster
 from tests.support.following import History
-from tests.support.memory_backups import MemorySink
 from tests.support.one_node import in_virtual_time
 from tests.support.one_of_everything import assert_is_copy, filled
-from tests.support.simulated_restore import restore_cut
 
 
 @pytest.mark.smoke("single", "history of the log")

@@ -13,8 +13,8 @@ from shardkv.cluster.backup.history.follower import Follower
 from shardkv.cluster.backup.history.series_writer import Environment
 from shardkv.cluster.backup.history.targets import LocalTarget
 from simulator.cluster import SimCluster
+from simulator.memory_backups import MemorySink, check_point, keys_of
 from simulator.node import CLUSTER
-from tests.support.memory_backups import MemorySink, check_point, keys_of
 
 EPOCH = 1_803_866_400
 """The wall clock at the start of a run: 2027-03-01T02:00:00Z."""

@@ -11,9 +11,9 @@ from shardkv.cluster.backup.create import BackupCreator, BackupFailed, Consisten
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
+from simulator.memory_backups import MemorySink
 from simulator.nemesis import Nemesis
 from simulator.transfers import OPENING_BALANCE, BankClients, BankWorkload, list_of
-from tests.support.memory_backups import MemorySink
 
 NSHARDS = 12
 

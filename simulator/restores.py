@@ -24,7 +24,7 @@ from shardkv.cluster.backup.restore import (
 )
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster, SimNode
-from tests.support.memory_backups import MemorySink
+from simulator.memory_backups import MemorySink
 
 TIMEOUT_SECONDS: Final = 30.0
 
@@ -43,7 +43,7 @@ async def restore_backup(
         after_backup: Runs while `old` still serves requests.
     """
     sink = MemorySink()
-    cut = await _take_backup(old, sink)
+    cut = await take_backup(old, sink)
     if after_backup is not None:
         await after_backup()
     await restore_cut(old, new, cut, sink.chunks)
@@ -54,7 +54,7 @@ async def restore_cut(
     new: SimCluster,
     cut: ConsistentCut,
     chunks: Mapping[GroupId, list[bytes]],
-    exact=True,
+    exact: bool = True,
 ) -> None:
     """Like `restore_backup`, for a settled backup of `old` that was taken at any earlier time."""
     assert not any(node.starts for node in new.nodes.values()), (
@@ -84,7 +84,7 @@ def serve_admin(cluster: SimCluster, node: SimNode) -> bool:
     return True
 
 
-async def _take_backup(cluster: SimCluster, sink: MemorySink) -> ConsistentCut:
+async def take_backup(cluster: SimCluster, sink: MemorySink) -> ConsistentCut:
     for node in cluster.nodes.values():
         serve_admin(cluster, node)
     transport = cluster.network.transport(Address("backup"))

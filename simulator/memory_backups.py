@@ -95,4 +95,4 @@ def check_point(
     # The model has no entries of indexes, which the state machines derive.
     keys = {*expected, *(key for key in found if not key.startswith(ENTRY))}
     wrong = sorted(key for key in keys if expected.get(key) != found.get(key))
-    assert not wrong, f"P4: {wrong[0]} is {found.get(wrong[0])}, not {expected.get(wrong[0])}"
+    assert not wrong, f"P4: {wrong[0]!r} is {found.get(wrong[0])}, not {expected.get(wrong[0])}"
