@@ -116,7 +116,7 @@ NOT_SIMULATED: Final = (
     "shardkv/client/loop_thread.py",
     "shardkv/client/scope_inheritance.py",
     "shardkv/client/engine/tracing.py",
-    "shardkv/client/wall_clock.py",
+    "shardkv/util/wall_clock.py",
     "shardkv/http/connection.py",
     "shardkv/http/server.py",
     "shardkv/http/server_state.py",

@@ -179,6 +179,8 @@ class Host:
         self._rng = rng
         self._shared_timeout = SharedElectionTimeout(Random(rng.random()))
         self._boot = boot
+        self.started_empty = not log_store.replicas()
+        """Whether this process has created every replica that the node has."""
         self._loop = asyncio.get_running_loop()
         self.log_retention = LogRetention(log_store, self._loop.time)
         self.catch_up = CatchUpGuard(self._flush_and_trim)

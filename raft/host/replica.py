@@ -195,6 +195,8 @@ class Replica:
         """The number of times this replica has become leader since it started."""
         self.leased_reads = 0
         """The number of reads that a lease has confirmed since this replica started."""
+        self.holds_follower_reads: Callable[[], bool] = bool
+        """Returns whether the application is not ready for reads. Followers then ask again."""
         self._seen_addresses: dict[ReplicaId, str] = {}  # the source of each replica's last frame
         self._addresses: dict[ReplicaId, str] = {}  # addresses from the membership
         self._cached_membership: Membership | None = None
@@ -431,7 +433,11 @@ class Replica:
             elif isinstance(content, Heartbeat):
                 self._handle_heartbeat(content, address, self._loop.time())
                 return
+            elif isinstance(content, ReadRequest) and self.holds_follower_reads():
+                return
             elif isinstance(content, HeartbeatReply):
+                if content.read_context and self.holds_follower_reads():
+                    content = content._replace(read_context=b"")
                 if self.core.try_idle_reply(content, self._loop.time()):
                     return
                 self.core.step(content, self._loop.time())

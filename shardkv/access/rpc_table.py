@@ -119,6 +119,7 @@ RPCS: Final[Mapping[str, Rpc]] = {
     access.USAGE: Rpc(AccessRule.OPERATE, Startup.ANSWERED),
     # Monitoring
     admin.STATUS: Rpc(AccessRule.USER, Startup.ANSWERED),
+    admin.CLOCK: Rpc(AccessRule.USER, Startup.DEFERRED),
     admin.LOAD: Rpc(AccessRule.USER, Startup.ANSWERED),
     admin.HEALTH: Rpc(AccessRule.USER, Startup.DEFERRED),
     admin.BALANCE: Rpc(AccessRule.USER, Startup.DEFERRED),
@@ -180,7 +181,6 @@ RPCS: Final[Mapping[str, Rpc]] = {
     ),
     backup.NEXT: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.CLOSE: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
-    backup.CLOCK: Rpc(AccessRule.BACKUP, Startup.DEFERRED),
     backup.SETTINGS: Rpc(AccessRule.BACKUP, Startup.ANSWERED),
     backup.DONE: Rpc(AccessRule.BACKUP, Startup.DEFERRED, audited=True, request=admin.Empty),
     # Replica verification

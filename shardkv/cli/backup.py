@@ -388,13 +388,6 @@ Examples:
     help="Replication factor (voters per group). [default: as in the old cluster, or "
     "--nodes if that is smaller]",
 )
-@click.option(
-    "--above-version",
-    type=BoundedInt(0, 2**56),
-    metavar="VERSION",
-    help="Issue only versions higher than VERSION. Use it if this data was restored before, on "
-    "another machine or by another user.",
-)
 @base_port_option
 @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
 def restore(
@@ -403,7 +396,6 @@ def restore(
     nodes: int | None,
     names: str | None,
     replicas: int | None,
-    above_version: int | None,
     base_port: int | None,
     as_json: bool,
 ) -> int:
@@ -432,7 +424,6 @@ def restore(
             names=None if names is None else tuple(names.split(",")),
             replicas=replicas,
             base_port=base_port,
-            above_version=above_version,
         ),
         progress,
     )

@@ -35,6 +35,7 @@ from shardkv.client.interchange.rows import ExportResult
 from shardkv.client.interchange.writers import FORMAT_OF_SUFFIX, WRITERS
 from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is_stream
 from shardkv.util.text import shown
+from shardkv.util.wall_clock import wall_ms
 
 if TYPE_CHECKING:
     from shardkv.client.row_export import FileSource
@@ -240,7 +241,7 @@ async def _open_backup(directory: Path) -> AsyncIterator[tuple["FileSource", dic
     from shardkv.cluster.backup.retention import check_single_backup, unrelated_warnings
 
     check_single_backup(directory)
-    with BackupReader(directory) as backup:
+    with BackupReader(directory, wall_ms()) as backup:
         click.echo(f"shardkv export: reading the backup of {backup.manifest.made}", err=True)
         for line in unrelated_warnings(directory, backup.manifest):
             click.echo(f"shardkv export: {line}", err=True)

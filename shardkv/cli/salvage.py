@@ -14,12 +14,12 @@ from shardkv.cli.failures import refused
 from shardkv.cli.request import PathType, Request, cluster_options_with_timeout, print_result, run
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
-from shardkv.client.wall_clock import wall_ms
 from shardkv.datadir import node_directory, offline
 from shardkv.errors import Unfinished
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.hinted_handoff.replicas import Replicas
 from shardkv.util.text import quoted
+from shardkv.util.wall_clock import wall_ms
 
 SALVAGE_SECONDS: Final = 600.0
 POLL_SECONDS: Final = 0.05

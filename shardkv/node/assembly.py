@@ -52,6 +52,8 @@ from shardkv.group.server.session_expiry import SessionExpiry
 from shardkv.group.server.session_owners import SessionOwners
 from shardkv.group.server.shard_sizes import ShardSizes
 from shardkv.group.server.usage_service import UsageService
+from shardkv.group.server.version_raiser import VersionRaiser
+from shardkv.group.server.wall_clocks import WallClocks, serve_clock
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ABSENT_RECORD, ShardRecord
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -99,6 +101,8 @@ class _Group(NamedTuple):
 
     async def close(self) -> None:
         self.server.key_expirer.close()
+        if self.server.versions is not None:
+            self.server.versions.close()
         parts = self.migration, self.resolver, self.file_gc, self.sessions, self.suspender
         closing = [part.close() for part in parts]
         if self.server.levels is not None:
@@ -175,6 +179,8 @@ class GroupServices:
         self._registrar = Registrar(host, self.feed, self.client, addresses)
         self._redirect = ControllerRedirect(self.client, Address(addresses.client))
         self._addresses = addresses
+        if services.wall is not None:
+            serve_clock(transport, services.wall)
         if (book := book_of(transport)) is not None:
             book.fallback = self._nodes_at
 
@@ -228,6 +234,13 @@ class GroupServices:
         if self._closed:
             return  # the node has stopped, so nothing would close services started now
         rsm.attach(replica)
+        clocks = versions = None
+        if (wall := services.wall) is not None:
+            clocks = WallClocks(
+                str(host.node), replica, machine, self.feed, self.transport, wall,
+                is_embedded=services.is_embedded,
+            )  # fmt: skip
+            versions = VersionRaiser(replica, rsm, machine, clocks, is_first_run=host.started_empty)
         server = GroupServer(
             replica,
             rsm,
@@ -237,6 +250,8 @@ class GroupServices:
             has_disk_space=lambda: services.has_disk_space() and host.quorum_has_space(gid),
             full_members=partial(host.full_members, replica),
             levels=FeatureLevelUpgrader(replica, rsm, machine, self.cluster_level),
+            wall_clocks=clocks,
+            versions=versions,
             services=services,
         )
         rsm.listen(partial(self._publish_feature_level, machine, replica.store))

@@ -33,7 +33,7 @@ from raft.disk.log_store import LogStore
 from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.process import is_leveldb_inherited
 from raft.disk.records import REJOIN_ADVICE, NodeIdentity
-from raft.errors import BindingMissing, DataInUse, StorageFailed
+from raft.errors import BindingMissing, DataInUse, RaftError, StorageFailed
 from raft.host.frames import FrameCodec
 from raft.host.host import CompactionConfig, Host
 from raft.host.sender import FrameSender
@@ -87,11 +87,8 @@ CLOSED_LOG_BYTES_MAX: Final = 64 * 1024
 """`close` truncates a longer log. Replaying a shorter one is cheaper than the flush."""
 CHECKPOINT_SECONDS: Final = 5.0
 BOOTSTRAP_SECONDS: Final = 30.0
-STARTUP_EXPIRY_SECONDS: Final = 1.0
-"""How long opening may spend deleting keys that expired while the store was closed.
-
-Any remaining keys are deleted soon afterward.
-"""
+LEVEL_SECONDS: Final = 1.0
+"""How long opening waits for the newest feature level."""
 LEVEL_POLL_SECONDS: Final = 0.002
 COPY_OUT_ADVICE: Final = "copy the keys to a new store before you close this one"
 RESTORE_ADVICE: Final = (
@@ -422,7 +419,8 @@ async def _start_node(
             key_indexes=KeyIndexBudget(perf_counter),
             has_disk_space=storage.has_disk_space,
             is_durable=always if storage.monitor is None else storage.monitor.is_durable,
-            wall=lambda: time.time_ns() // 1_000_000,
+            wall=lambda: time.time(),  # Tests may replace the function.
+            is_embedded=True,
         ),
     )
     closing.push_async_callback(assembly.close)
@@ -432,7 +430,8 @@ async def _start_node(
     await _raise_feature_level(group.server)
     closing.push_async_callback(group.server.key_expirer.record_time)
     closing.push_async_callback(group.sessions.record_ages)
-    await group.server.key_expirer.expire_all_due(STARTUP_EXPIRY_SECONDS)
+    with suppress(RaftError):  # The first request then waits for this, or reports the cause.
+        await group.server.key_expirer.wait_ready()
     if not storage.is_shared:
         await group.sessions.expire_all()
     disk, cluster = storage.data_disk, storage.identity.cluster
@@ -576,7 +575,7 @@ async def _raise_feature_level(server: GroupServer) -> None:
     """
     assert server.levels is not None
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + STARTUP_EXPIRY_SECONDS
+    deadline = loop.time() + LEVEL_SECONDS
     while (failure := await server.levels.ensure_level(NEWEST_FORMAT)) and loop.time() < deadline:
         log.debug("the store is not at the newest feature level yet: %s", failure)
         await asyncio.sleep(LEVEL_POLL_SECONDS)

@@ -8,10 +8,11 @@ A get or a small listing, on any thread, is linearizable because:
 - Rows and key locks change only while the commit index is ahead of the applied index. If the commit
   index after the read equals the applied index before it, the read saw the one current state.
 
-Keys expire only through the log, so TTLs need no check here. Only a row completes a get. After
-anything else, such as a locked key, damaged data or a stopped replica, the ordinary path repeats
-it, waits if necessary and reports the errors. Nothing here takes a lock or needs cleaning up, so a
-signal handler may call the store, close it or raise an exception at any point.
+Keys expire only through the log, so a read checks only that the process was not just paused. Only a
+row completes a get. After anything else, such as a locked key, damaged data or a stopped replica,
+the ordinary path repeats it, waits if necessary and reports the errors. Nothing here takes a lock
+or needs cleaning up, so a signal handler may call the store, close it or raise an exception at any
+point.
 """
 
 import asyncio
@@ -55,6 +56,8 @@ class EmbeddedReads:
     def read(self, key: bytes) -> Row | None:
         """Return a key's row, or None if the caller must use the ordinary path. Thread-safe."""
         server, replica = self.server, self.server.replica
+        if server.key_expirer.is_behind():
+            return None
         core = replica.core
         applied = core.applied
         try:
@@ -69,6 +72,8 @@ class EmbeddedReads:
 
     def read_page(self, request: CompactRequest) -> CompactPage | None:
         """Like `read`, for a page that the key index can provide."""
+        if self.server.key_expirer.is_behind():
+            return None
         replica = self.server.replica
         core = replica.core
         applied = core.applied

@@ -43,6 +43,7 @@ from raft.histogram import BOUNDS_US
 
 FORMAT: Final = 1
 STATUS: Final = "admin.status"
+CLOCK: Final = "admin.clock"
 CREATE_GROUP: Final = "admin.create_group"
 CREATE_REPLICA: Final = "admin.create_replica"
 CHANGE_MEMBERS: Final = "admin.change_members"
@@ -224,6 +225,12 @@ class MembershipStatus(NamedTuple):
 
 class Ack(NamedTuple):
     """Reply that the request has been applied durably."""
+
+
+class NodeClock(NamedTuple):
+    """A reading of a node's wall clock, in reply to `CLOCK`."""
+
+    microseconds: int  # since 1970
 
 
 class Empty(NamedTuple):

@@ -18,7 +18,6 @@
 - `Empty` -> `NodeSettings`. The node's settings that a restore carries over. Added in 0.4.0.
 - `Empty` -> `Empty` (`DONE`). The node records the time of a successful backup. Added in 0.4.0.
 - `Empty` -> `Empty` (`POINT_DONE`). The same for a continuous backup's point. Added in 0.6.0.
-- `Empty` -> `NodeClock`. The time that the node would record. Added after 0.7.0.
 
 All of these RPCs are safe to retry, because none of them modifies any key.
 """
@@ -38,7 +37,6 @@ CLOSE: Final = "backup.close"
 SETTINGS: Final = "backup.settings"
 DONE: Final = "backup.done"
 POINT_DONE: Final = "backup.point_done"
-CLOCK: Final = "backup.clock"
 LOG: Final = "backup.log"
 RETAIN: Final = "backup.retain"
 
@@ -184,9 +182,3 @@ class NodeSettings(NamedTuple):
     """The items of a node's `shardkv.settings.backup_settings.BackupSettings`."""
 
     items: tuple[tuple[str, tuple[str, ...]], ...]
-
-
-class NodeClock(NamedTuple):
-    """A reading of a node's wall clock."""
-
-    seconds: int  # since the epoch

@@ -580,7 +580,7 @@ class WithShardTimes(NamedTuple):
     times: tuple[tuple[ShardId, int], ...]
     """The time of each affected shard, in milliseconds on that shard's own clock."""
     wall: int
-    """The wall clock in milliseconds in an embedded store, and 0 otherwise."""
+    """The wall clock in milliseconds, or 0 if the leader does not know it."""
     command: bytes
 
 
@@ -596,6 +596,20 @@ class ExpireKeys(NamedTuple):
     wall: int
     limit: int
     keys: tuple[bytes, ...] = ()
+    downtime: int = 0
+    """The part of `time` that leases do not count, or 0 if it is unchanged."""
+    spares_leases: bool = False
+    """Whether leases are in their grace period, so that only other keys are deleted."""
+
+
+class RaiseVersions(NamedTuple):
+    """Make a shard's future versions exceed `time`, the wall clock in microseconds.
+
+    See `server/version_raiser.py`.
+    """
+
+    shard: ShardId
+    time: int
 
 
 class RenewTtls(NamedTuple):
@@ -794,7 +808,7 @@ ClientRequest: TypeAlias = (
 )  # fmt: skip
 """The commands that a group logs on behalf of clients."""
 Command: TypeAlias = (
-    ClientRequest | TtlCommand | ExpireSessions | AdvanceShardAge | TrackKeys
+    ClientRequest | TtlCommand | ExpireSessions | AdvanceShardAge | TrackKeys | RaiseVersions
     | Configure | AbandonTransfer
     | RaiseFeatureLevel | MigrationStep
 )  # fmt: skip

@@ -1,10 +1,12 @@
-"""Encoding of the TTL commands of format 3.
+"""Encoding of the commands that carry a time: those of TTLs, and `RaiseVersions`.
 
     [3, 35, [[shard, time], ...], wall clock or 0, bytes of a command]        WithShardTimes
     [3, 36, shard, time, wall clock or 0, keys to examine, [key, ...]]        ExpireKeys
     [3, 37, shard, [[key, version], ...]]                                     RenewTtls (renewal)
     [3, 37, shard, [[key, version], ...], [ttl or nil, ...],
             session, seq, floor]                                              RenewTtls (new TTLs)
+    [9, 36, the fields of format 3, downtime, whether leases are spared]      ExpireKeys
+    [9, 43, shard, wall clock in microseconds]                                RaiseVersions
 
 A RenewTtls that sets a TTL below 1 second uses format 4.
 
@@ -37,6 +39,7 @@ from shardkv.protocol.commands import (
     Mutation,
     Op,
     Prepare,
+    RaiseVersions,
     RenewTtls,
     TtlCommand,
     WithShardTimes,
@@ -44,9 +47,11 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.fields import (
     Codec,
+    array,
     codec,
     command_fields,
     decode_key,
+    flag,
     integer,
     list_of,
     octets,
@@ -59,7 +64,9 @@ from shardkv.protocol.two_phase_codec import prepare_format
 from shardkv.types import KeyVersion
 
 FORMAT: Final = 3
+DOWNTIME_FORMAT: Final = 9
 AT: Final = 35
+EXPIRE_KEYS: Final = 36
 RENEW_TTLS: Final = 37
 _AT_HEAD: Final = bytes((0x90 + 5, FORMAT, AT))  # a 5-element msgpack array and two small integers
 
@@ -130,6 +137,24 @@ def _decode_at(fields: list[Any]) -> WithShardTimes:
     )
 
 
+def expiry_format(command: ExpireKeys) -> int:
+    """Return the oldest format that can represent the command."""
+    return DOWNTIME_FORMAT if command.downtime or command.spares_leases else FORMAT
+
+
+def _expire_keys_fields(command: ExpireKeys) -> tuple[Any, ...]:
+    version = expiry_format(command)
+    return (version, EXPIRE_KEYS, *(command[:-2] if version == FORMAT else command))
+
+
+def _expire_keys_decoder(*more: Callable[[Any], Any]) -> Callable[[list[Any]], ExpireKeys]:
+    read = array(
+        ExpireKeys, shard_id, uint("time"), uint("wall clock"),
+        uint("key limit", 0, EXPIRE_KEYS_MAX), list_of("keys", decode_key, 0, RENEW_KEYS_MAX), *more
+    )  # fmt: skip
+    return lambda fields: read(fields[2:])
+
+
 def _renew_ttls_fields(command: RenewTtls) -> tuple[Any, ...]:
     return (oldest_format(command), RENEW_TTLS, *(command if command.ttls else command[:2]))
 
@@ -174,17 +199,17 @@ def _expect_pair(row: Any, what: str) -> list[Any]:
 
 
 PLAIN: Final[tuple[Codec, ...]] = (
-    codec(
-        ExpireKeys, FORMAT, 36, shard_id, uint("time"), uint("wall clock"),
-        uint("key limit", 0, EXPIRE_KEYS_MAX), list_of("keys", decode_key, 0, RENEW_KEYS_MAX),
-    ),
-)  # fmt: skip
+    codec(RaiseVersions, DOWNTIME_FORMAT, 43, shard_id, uint("time", 0, 2**62)),
+)
 FIELDS: Final[dict[type, Callable[[Any], tuple[Any, ...]]]] = {
     WithShardTimes: _at_fields,
+    ExpireKeys: _expire_keys_fields,
     RenewTtls: _renew_ttls_fields,
 }
 DECODERS: Final[dict[tuple[int, int], Callable[[list[Any]], TtlCommand]]] = {
     (FORMAT, AT): _decode_at,
+    (FORMAT, EXPIRE_KEYS): _expire_keys_decoder(),
+    (DOWNTIME_FORMAT, EXPIRE_KEYS): _expire_keys_decoder(uint("downtime"), flag("grace flag")),
     (FORMAT, RENEW_TTLS): _decode_renew_ttls,
     (FINE_TTL_FORMAT, RENEW_TTLS): _decode_renew_ttls,
 }

@@ -48,8 +48,8 @@ def repair_metadata(
         prefix = generation_prefix(shard, record.generation)
         if rows.is_in_doubt(prefix + layout.VERSIONS):
             lost_versions.add(shard)
-        highest = _repair_versions(rows, prefix)
-        newest = max(newest, record.number, config_of_version(highest))
+        epoch_start = _repair_versions(rows, prefix)
+        newest = max(newest, record.number, config_of_version(epoch_start))
         _drop_damaged_idempotency_table(rows, prefix, report)
     is_missing = rows.get(layout.CONFIG_KEY) is None
     if is_missing and (rows.is_in_doubt(layout.CONFIG_KEY) or layout.CONFIG_KEY in rows.unreadable):
@@ -76,7 +76,7 @@ def _infer_record(rows: SalvagedRows, shard: ShardId, *, is_embedded: bool) -> N
 
 
 def _repair_versions(rows: SalvagedRows, prefix: bytes) -> int:
-    """Return a shard's highest version. If that is lost, store the highest one that remains."""
+    """Return the start of a shard's epoch. If its highest version is lost, store what remains."""
     key = prefix + layout.VERSIONS
     row = rows.get(key)
     highest, _, epoch_start = (0, 0, 0) if row is None else layout.decode_versions(key, row)
@@ -86,7 +86,7 @@ def _repair_versions(rows: SalvagedRows, prefix: bytes) -> int:
                 highest = max(highest, layout.row_version(*found))
         highest += 1
         rows.put(key, layout.encode_versions(highest, highest, epoch_start))
-    return highest
+    return epoch_start
 
 
 def _drop_damaged_idempotency_table(rows: SalvagedRows, prefix: bytes, report: Report) -> None:

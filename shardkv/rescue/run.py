@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -18,7 +19,7 @@ from shardkv.cluster.backup.files import PARTIAL, check_target
 from shardkv.cluster.backup.restore import CONFIGS_SKIPPED, prepare_staging
 from shardkv.datadir.node_directory import SETTINGS_FILE
 from shardkv.errors import ShardKVError
-from shardkv.group.statemachine.epochs import config_of_version
+from shardkv.group.statemachine.epochs import epoch_start, version_floor
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.rescue import new_store
 from shardkv.rescue.contents import Contents
@@ -100,7 +101,7 @@ async def _build(
         replays = await replay_groups(source, gid, report, keeps_uncertain=keeps_uncertain)
         shards = select_shards(replays, report, is_one_group=gid is not None)
         nshards, config = replays[0].machine.nshards, _new_config(replays)
-        await settle(replays, shards, config)
+        await settle(replays, shards, version_floor(time.time_ns() // 1000, epoch_start(config)))
         await asyncio.to_thread(new_store.create_directory, store, nshards)
         # Without its settings, the output of a killed rescue cannot be opened.
         settings = (store / SETTINGS_FILE).rename(staging / f"{SETTINGS_FILE}.new")
@@ -116,7 +117,7 @@ async def _build(
 
 
 def _new_config(replays: Sequence[Replay]) -> ConfigNumber:
-    """Return a configuration whose epoch is above every version that the old store has issued."""
+    """Return a configuration whose epoch is above every epoch of the old store."""
     numbers = [replay.machine.config_number for replay in replays]
-    numbers += [config_of_version(held.highest) for each in replays for held in each.machine.shards]
+    numbers += [held.epoch_number for each in replays for held in each.machine.shards]
     return ConfigNumber(max(numbers) + CONFIGS_SKIPPED)

@@ -8,9 +8,8 @@ the same replica and is undamaged, because no other state is known to be from th
 from collections.abc import Collection, Mapping, Sequence
 
 from raft.types import Index
-from shardctrler.types import ConfigNumber, ShardId
+from shardctrler.types import ShardId
 from shardkv.group.statemachine import rows as layout
-from shardkv.group.statemachine.epochs import EPOCH_SIZE, epoch_start
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.transaction_table import PARTS, decode_part
@@ -23,9 +22,9 @@ from shardkv.types import DONE, LOCKED
 
 
 async def settle(
-    replays: Sequence[Replay], shards: Mapping[ShardId, RescuedShard], config: ConfigNumber
+    replays: Sequence[Replay], shards: Mapping[ShardId, RescuedShard], floor: int
 ) -> None:
-    """Settle the shards. `config` is the configuration whose epoch the new store starts."""
+    """Settle the shards. `floor` is above every version that the old store has issued."""
     coordinators = {
         replay: {held.id for held in replay.machine.shards if _proves_aborts(replay, held)}
         for replay in replays
@@ -38,10 +37,14 @@ async def settle(
         if shard.replay.rows.gaps_in(shard.held.prefix, layout.end_of_rows(shard.held.prefix)):
             await _rebuild_expiry_index(shard.replay.rows, shard.held)
     for replay in replays:
-        for number, key in replay.renumbered:
-            if shards.get(number) == (replay, number):
-                _renumber(replay.rows, replay.machine.shards[number], key, config)
-                await replay.rows.pause()
+        inexact = [
+            (replay.machine.shards[number].ttls.key_version(replay.rows, key), number, key)
+            for number, key in replay.renumbered
+            if shards.get(number) == (replay, number)
+        ]
+        for _, number, key in sorted(inexact):  # This keeps a lock's queue in order.
+            _renumber(replay.rows, replay.machine.shards[number], key, floor)
+            await replay.rows.pause()
 
 
 def _proves_aborts(replay: Replay, held: HeldShard) -> bool:
@@ -90,17 +93,18 @@ async def _rebuild_expiry_index(rows: SalvagedRows, held: HeldShard) -> None:
         if not ttls.has_clock or ttls.time < entry.due - entry.ttl:
             ttls.advance_clock(rows, entry.due - entry.ttl)
         ttls.change_ttl(rows, key, version, 0)
-        ttls.set_ttl(rows, key, version, entry.ttl, entry.due)
+        ttls.set_ttl(rows, key, version, entry.ttl, entry.due, is_lease=entry.is_lease)
         await rows.pause()
 
 
-def _renumber(rows: SalvagedRows, held: HeldShard, key: bytes, config: ConfigNumber) -> None:
+def _renumber(rows: SalvagedRows, held: HeldShard, key: bytes, floor: int) -> None:
     """Replace an inexact version with one above the old store's, and below the new store's."""
     row_key = held.data_prefix + key
     row = rows.get(row_key)
     if row is None or placeholder_in(row):
         return
     inexact = layout.row_version(row_key, row)
-    version = epoch_start(config) + inexact % EPOCH_SIZE  # This keeps a lock's queue in order.
+    version = max(held.highest, floor) + 1
+    held.record_version(version, rows)
     rows.put(row_key, layout.encode_row(version, row[layout.ROW_OVERHEAD_BYTES :]))
     held.ttls.keep_ttl(rows, key, inexact, version)

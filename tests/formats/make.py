@@ -12,7 +12,8 @@ are at feature level 5. `store-7` is at level 6 and has applied range deletes.
 `store-8` is at level 7, and its range deletes have format 7. `store-9` has batch files in both
 databases. `store-10` is at level 8, has applied range checks, and has indexes in every state.
 `store-11` is at level 9, and has applied commits of format 9. `store-12` is at the same level,
-and has catalogs of format 2 and rejected misfits.
+and has catalogs of format 2 and rejected misfits. `store-13` has raised versions, leases and
+downtime.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ import os
 import shutil
 import tarfile
 import tempfile
+import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,7 +37,7 @@ from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 12
+NUMBER = 13
 """The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
 INDEXED = ("ready", "building", "dropped")
@@ -150,6 +152,14 @@ async def add_misfits(clerk: Clerk, name: str) -> None:
                 await write
 
 
+async def add_downtime(clerk: Clerk, name: str) -> None:
+    """Leave a lease in a shard that has counted downtime."""
+    key = f"{name}/lease"
+    await clerk.renew({key: await clerk.put(key, "", ttl=YEARS)})
+    time.sleep(1)  # noqa: ASYNC251 - the store must miss a tick
+    await clerk.get(key)
+
+
 async def make(directory: Path) -> dict[str, tuple[str, int]]:
     """Create a store with half its data in tables behind a compacted log, and half in the log.
 
@@ -160,11 +170,13 @@ async def make(directory: Path) -> dict[str, tuple[str, int]]:
         held = await fill(clerk, "cut")
         await add_indexes(clerk, "cut")
         await add_misfits(clerk, "cut")
+        await add_downtime(clerk, "cut")
         await clerk.compact()
     async with open_store(live) as clerk:
         held |= await fill(clerk, "logged")
         await add_indexes(clerk, "logged")
         await add_misfits(clerk, "logged")
+        await add_downtime(clerk, "logged")
         shutil.copytree(live, directory)
     return held
 

@@ -17,10 +17,10 @@ from shardkv.cluster.backup.history.replay import Replay
 from shardkv.cluster.backup.history.times import format_time
 from shardkv.types import Put
 from shardkv.version import __version__
+from simulator.memory_backups import keys_of
 from tests.formats.make import fill
 from tests.support.backup_runs import quiet_cluster, turmoil
 from tests.support.following import History
-from tests.support.memory_backups import keys_of
 
 HERE = Path(__file__).parent
 

@@ -462,6 +462,11 @@ CONTROLLER: tuple[controller.Command, ...] = (
     controller.Request(1, 2, 1, controller.SetAccess(4, b"table")),
 )
 OWNED = store.OpenSessionFor(ShardId(3), "web")
+DOWNTIME = (
+    store.ExpireKeys(ShardId(3), 90_000, 1_800_000_000_000, 64, (b"key",), 30_000, True),
+    store.RaiseVersions(ShardId(3), 1_800_000_000_000_000),
+)
+"""The commands of format 9 that follow downtime."""
 
 
 GOLDEN_NAMES = {
@@ -486,6 +491,13 @@ def samples() -> dict[str, Sample]:
         found[f"wire: frame {number} {type(message).__name__}"] = (
             frames.pack([envelope]), lambda raw: frames.unpack(raw).envelopes, [envelope],
         )  # fmt: skip
+    for each in DOWNTIME:
+        found[f"log: {type(each).__name__} after downtime"] = (encode(each), decode, each)
+    found["wire: a node's clock"] = (
+        admin.encode(admin.NodeClock(1_800_000_000_000_000)),
+        lambda raw: admin.decode_reply(admin.NodeClock, raw),
+        (1_800_000_000_000_000,),
+    )
     put = encode(STORE[0])
     asked = [kv.Get(b"key"), put]
     found["wire: client frame"] = (

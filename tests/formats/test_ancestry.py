@@ -7,7 +7,6 @@ import pytest
 from shardctrler.codec import BadConfig, pack_fields
 from shardkv.cluster.backup import ancestry, manifest
 from shardkv.cluster.backup.ancestry import Ancestor
-from shardkv.cluster.backup.restore import reserve_config
 from tests.support.memory_rows import MemoryRows
 
 GOLDEN = bytes.fromhex((Path(__file__).parent / "ancestry-1.hex").read_text())
@@ -17,7 +16,9 @@ ANCESTORS = Ancestor("a" * 32, "2027-03-01T02:00:00Z"), Ancestor("b" * 32, "2027
 def test_the_golden_row_is_read_and_written() -> None:
     rows = MemoryRows()
 
-    assert [ancestry.append(rows, one) for one in ANCESTORS] == ["a" * 32] * 2
+    for one in ANCESTORS:
+        ancestry.append(rows, one)
+
     assert rows.get(b"o") == GOLDEN
     assert ancestry.decode(GOLDEN) == ANCESTORS
 
@@ -28,16 +29,8 @@ def test_a_damaged_or_newer_row_is_rejected(row: bytes) -> None:
         ancestry.decode(row)
 
 
-def test_the_record_of_an_earlier_restore_is_read(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    (tmp_path / "shardkv").mkdir()
-    (tmp_path / "shardkv" / f"{'a' * 32}.restore-700").touch()
-
-    assert reserve_config("a" * 32, 1, pytest.fail) == 800
-
-
-def test_the_golden_manifest_with_a_highest_configuration_is_read_and_written() -> None:
+def test_the_highest_configuration_in_an_earlier_manifest_is_ignored() -> None:
     golden = (Path(__file__).parent / "manifest-1-extracted.txt").read_bytes()
 
-    assert manifest.decode(golden).highest_config == 204
-    assert manifest.encode(manifest.decode(golden)) == golden
+    assert b'"highest_config": 204' in golden
+    assert manifest.decode(golden).config < 204

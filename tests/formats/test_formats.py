@@ -20,12 +20,14 @@ from shardctrler import commands as controller
 from shardkv.client.indexes.catalogs import list_rows
 from shardkv.client.internals import internals_of
 from shardkv.errors import NotIndexable, UniqueViolation
-from shardkv.node.embedded import open_store
+from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
+from shardkv.node.embedded import GROUP, open_node, open_store
 from shardkv.protocol import commands as store
 from shardkv.protocol.indexes import ENTRY, GUARD, PROGRESS, REVERSE, row_head
-from tests.formats.make import INDEXED, MISFITS, RECORDS, Book, put_once
+from tests.formats.make import INDEXED, MISFITS, RECORDS, YEARS, Book, put_once
 from tests.formats.samples import (
     CONTROLLER,
+    DOWNTIME,
     FORMAT_8,
     HINTED,
     MESSAGES,
@@ -64,7 +66,10 @@ def test_golden_samples_decode(name: str) -> None:
 @pytest.mark.parametrize(
     ("union", "sampled"),
     [
-        (store.Command, [*map(type, (*STORE, OWNED, *HINTED, *RANGES, *FORMAT_8.values()))]),
+        (
+            store.Command,
+            [*map(type, (*STORE, OWNED, *HINTED, *RANGES, *FORMAT_8.values(), *DOWNTIME))],
+        ),
         (controller.Command, [type(command) for command in CONTROLLER]),
         (
             controller.Change,
@@ -95,18 +100,36 @@ def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path:
     assert cut, "the golden store must contain a table"
 
     async def check() -> None:
+        appended = {}
         async with open_store(tmp_path / "store", shards=listed["shards"]) as clerk:
             for key, (value, version) in listed["keys"].items():
                 row = await clerk.get_row(bytes.fromhex(key))
                 held = "" if row.value is None else hashlib.sha256(row.value).hexdigest()
                 assert (held, row.version) == (value, version), bytes.fromhex(key)
                 if version:
-                    wants = version + 1
-                    assert await clerk.append(bytes.fromhex(key), b"!") == wants
+                    appended[key] = await clerk.append(bytes.fromhex(key), b"!")
+                    assert appended[key] > version
         async with open_store(tmp_path / "store") as clerk:
-            for key, (_, version) in listed["keys"].items():
+            for key in listed["keys"]:
                 row = await clerk.get_row(bytes.fromhex(key))
-                assert row.version == (version + 1 if version else 0)
+                assert row.version == appended.get(key, 0)
+
+    asyncio.run(check())
+
+
+@pytest.mark.slow
+def test_golden_leases_and_raised_versions_are_read(tmp_path: Path) -> None:
+    with tarfile.open(HERE / "store-13.tar.gz") as tar:
+        extract(tar, tmp_path)
+
+    async def check() -> None:
+        async with open_node(tmp_path / "store") as node:
+            server = node.assembly.groups[GROUP].server
+            for key in (b"cut/lease", b"logged/lease"):
+                held = server.machine.shards[server.routing(key)]
+                _, entry = server.machine.row_with_ttl(server.replica.store.reader, held.id, key)
+                assert entry.is_lease and entry.ttl == YEARS * 1000
+                assert held.ttls.downtime > 0 and held.raised_at > CLOCK_MICROSECONDS_MIN
 
     asyncio.run(check())
 

@@ -14,6 +14,8 @@ from tests.formats.interface import facts
 from tests.support.platforms import IS_LINUX
 
 KEPT = sorted(Path(__file__).parent.glob("interface-*.txt"))
+REMOVED = {"command shardkv restore takes --above-version, a value"}
+"""Facts that no longer hold on purpose. Each has a step in docs/upgrading.md."""
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +43,7 @@ def test_a_parameter_may_become_optional_but_not_required() -> None:
 
 @pytest.mark.parametrize("kept", KEPT, ids=lambda path: path.stem)
 def test_recorded_public_interface_is_still_provided(kept: Path, today: set[str]) -> None:
-    missing = [fact for fact in kept.read_text().splitlines() if not holds(fact, today)]
+    missing = [fact for fact in kept.read_text().splitlines() if not holds(fact, today | REMOVED)]
     if not IS_LINUX:  # The Prometheus client reads these from /proc.
         missing = [fact for fact in missing if not fact.startswith("metric process_")]
 

@@ -43,8 +43,13 @@ def point(store: Store, number: int) -> dict[str, Any]:
         expected[key] = BackedUp(entry.kind, _content(store, key), ttl, entry.version)
         left = None if found.ttl is None else Deadline(found.ttl, found.ttl)
         entries.append((key, entry._replace(deadline=left)))
+    deadlines = [(key, e.deadline.earliest) for key, e in store.entries.items() if e.deadline]
     store.points[number] = Point(
-        tuple(entries), store.siblings, tuple(store.locks.items()), tuple(store.pending.items())
+        tuple(entries),
+        store.siblings,
+        tuple(store.locks.items()),
+        tuple(store.pending.items()),
+        tuple(sorted(deadlines)),
     )
     return {**expected, SIBLINGS: {key for key, _ in store.siblings}}
 
@@ -58,8 +63,11 @@ def _content(store: Store, key: str) -> Any:
 
 def restore_to_point(store: Store, number: int) -> None:
     """Return to a point. Its keys have their old versions, but the floors of new ones stay."""
-    entries, store.siblings, locks, pending = store.points[number]
+    entries, store.siblings, locks, pending, deadlines = store.points[number]
     store.entries = {key: e._replace(deadline=_restarted(store, e)) for key, e in entries}
+    for key, earliest in deadlines:  # Only a lease gets all the time that it had left.
+        entry = store.entries[key]
+        store.entries[key] = entry._replace(deadline=entry.deadline._replace(earliest=earliest))
     store.locks, store.pending, store.watched = dict(locks), dict(pending), {}
 
 

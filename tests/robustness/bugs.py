@@ -27,6 +27,12 @@ AUTHORIZED_STORE = "shardkv.node.auth.authorized_store"
 STORE_MACHINE = "shardkv.group.statemachine.store_machine"
 
 
+def forget_versions(patch: pytest.MonkeyPatch) -> None:
+    new_epoch = "rows.put(prefix + VERSIONS, encode_versions(highest, highest, start))"
+    Edit("shardkv.cluster.backup.restore", new_epoch, "pass")(patch)
+    Edit("shardkv.group.server.version_raiser", "bool(self._served())", "False")(patch)
+
+
 def remember_deadlines(patch: pytest.MonkeyPatch) -> None:
     """Make the gateway treat a key as absent at the first deadline that it saw for that version."""
     get, by_run = Rows.get, WeakKeyDictionary()
@@ -162,7 +168,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         SWEEPS,
     ),
     "expiry deletes a key that a transaction has locked": (
-        Edit("shardkv.group.statemachine.ttl", "elif is_locked(key):", "elif False:"),
+        Edit("shardkv.group.statemachine.ttl", "elif must_wait(key, entry):", "elif False:"),
         ("ttl", "stalls"),
     ),
     # Exports and overwrites
@@ -228,11 +234,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ("points", "stalls"),
     ),
     "a restore to a point reuses versions": (
-        Edit(
-            "shardkv.cluster.backup.restore",
-            "rows.put(prefix + VERSIONS, encode_versions(start, start, start))",
-            "pass",
-        ),
+        forget_versions,
         ("points",),
     ),
     "a prefix restore overwrites a value": (

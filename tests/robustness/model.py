@@ -141,6 +141,8 @@ class Point(NamedTuple):
     siblings: frozenset[tuple[str, str]]
     locks: tuple[tuple[str, str], ...]
     pending: tuple[tuple[tuple[str, str], Hashable], ...]
+    deadlines: tuple[tuple[str, float], ...]
+    """The earliest time at which each TTL ends, which a restore of the cluster keeps."""
 
 
 @dataclass

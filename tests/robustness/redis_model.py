@@ -264,6 +264,8 @@ def _keys(store: Store, pattern: str) -> Unordered:
 def _flushdb(store: Store, database: str = "") -> str:
     """Database 0 is the rest of the store, including its siblings."""
     store.authorize("", write=True)
+    if not database and any(entry.kind == "file" for entry in store.entries.values()):
+        raise Error("ERR")
     for key in store.keys(database) if database else _keys(store, "*").items:
         store.delete(key)
     if not database:

@@ -5,7 +5,10 @@ from collections import Counter
 from collections.abc import Awaitable, Mapping
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+import pytest
+
 from shardkv.client.clerk import Clerk
+from shardkv.client.interchange import native, writers
 from shardkv.errors import LockLost, OutcomeUnknown, ShardKVError
 from shardkv.node.error_types import error_type
 from simulator.watchdog import RunHung, task_stacks
@@ -101,6 +104,13 @@ class Runner:
         self.calls: Counter[str] = Counter()
 
     async def run(self, plan: Plan) -> None:
+        # The model cannot tell which keys an import would find expired, so no time passes in files.
+        with pytest.MonkeyPatch.context() as patch:
+            for module in (native, writers):
+                patch.setattr(module, "wall_ms", lambda: 1)
+            await self._run(plan)
+
+    async def _run(self, plan: Plan) -> None:
         """Raise `Violation` at the first outcome that the model does not allow, or `RunHung`."""
         self._has_segments = "tiny_segments" in plan.features
         for step in plan.steps:

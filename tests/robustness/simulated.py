@@ -43,6 +43,7 @@ from shardkv.redis.accounts import StoreSession
 from shardkv.redis.commands import keys as key_commands
 from shardkv.redis.gateway import Gateway
 from simulator.cluster import SimCluster, SimNode
+from simulator.restores import restore_backup, restore_cut
 from tests.robustness.frontends import backups, grpc_api, http_api, python_client, redis_api
 from tests.robustness.frontends.replies import encode
 from tests.robustness.gates import Gate, GatedTransport
@@ -54,7 +55,6 @@ from tests.support.exports import export_directory
 from tests.support.http import SimFront, silent
 from tests.support.limited_users import AuthorizedCluster
 from tests.support.redis_keys import use_tiny_segments
-from tests.support.simulated_restore import restore_backup, restore_cut
 from tests.support.users import NOBODY, SALT, bearer, secret, user
 
 NSHARDS: Final = 4

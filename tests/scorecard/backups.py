@@ -168,14 +168,15 @@ _ROWS = (
              "segments.is_partial,", "lambda n: 'ial' in n,"),
     ),
     (
-        "RV1", "a restore skips only one configuration",
-        VERSIONS + "a_recovery_in_the_last_skipped_configuration_is_covered",
-        Edit("shardkv.cluster.backup.restore", "return known + CONFIGS_SKIPPED", "return 0"),
+        "RV1", "an epoch beyond the clock ignores the time",
+        VERSIONS + "versions_rise_in_epochs_that_start_beyond_the_clock",
+        Edit("shardkv.group.statemachine.epochs",
+             " + max(start - CLOCK_MICROSECONDS_MIN, 0)", ""),
     ),
     (
-        "RV2", "a restore ignores earlier restores",
+        "RV2", "a conditional write ignores that the versions were raised",
         VERSIONS + "versions_rise_in_any_order_of_events[0]",
-        Edit("shardkv.cluster.backup.restore", "in found if one", "in ()"),
+        Edit("shardkv.group.statemachine.execution", "if version < held.floor:", "if False:"),
     ),
 )  # fmt: skip
 

@@ -128,14 +128,21 @@ def clock_runs_late(patch: pytest.MonkeyPatch) -> None:
 
 def keep_later_index_entry(patch: pytest.MonkeyPatch) -> None:
     def set_ttl(
-        self: TtlTable, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None
+        self: TtlTable,
+        rows: Rows,
+        key: bytes,
+        version: int,
+        ttl: int,
+        due: int | None = None,
+        *,
+        is_lease: bool = False,
     ) -> None:
         due = self.time + ttl if due is None else due
         entry = self._read_entry(rows, key)
         check_at = due if entry is None else entry.check_at
         if entry is None:
             self._add_to_index(rows, check_at, key)
-        self._write_entry(rows, key, TtlEntry(version, ttl, due, check_at))
+        self._write_entry(rows, key, TtlEntry(version, ttl, due, check_at, is_lease))
 
     patch.setattr(TtlTable, "set_ttl", set_ttl)
 
@@ -144,8 +151,8 @@ def participant_drops_ttl(patch: pytest.MonkeyPatch) -> None:
     """A key that a transaction writes in another group never expires."""
     apply_write = two_phase_commit._apply_prepared_write
 
-    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
-        apply_write(held, write._replace(ttl=0, due=0), rows, ttl_starts_now=ttl_starts_now)
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, level: int) -> None:
+        apply_write(held, write._replace(ttl=0, due=0), rows, level)
 
     patch.setattr(two_phase_commit, "_apply_prepared_write", broken)
 
@@ -154,8 +161,8 @@ def ttl_starts_before_apply(patch: pytest.MonkeyPatch) -> None:
     """A delayed participant's key may expire before any client could read it."""
     apply_write = two_phase_commit._apply_prepared_write
 
-    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
-        apply_write(held, write, rows, ttl_starts_now=False)
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, level: int) -> None:
+        apply_write(held, write, rows, 3)
 
     patch.setattr(two_phase_commit, "_apply_prepared_write", broken)
 

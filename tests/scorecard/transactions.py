@@ -250,10 +250,8 @@ def reads_ignore_write_locks(patch: pytest.MonkeyPatch) -> None:
 def assign_versions_at_finish(patch: pytest.MonkeyPatch) -> None:
     apply_write = two_phase_commit._apply_prepared_write
 
-    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool) -> None:
-        apply_write(
-            held, write._replace(version=held.highest + 1), rows, ttl_starts_now=ttl_starts_now
-        )
+    def broken(held: HeldShard, write: PreparedWrite, rows: Rows, level: int) -> None:
+        apply_write(held, write._replace(version=held.highest + 1), rows, level)
 
     patch.setattr(two_phase_commit, "_apply_prepared_write", broken)
 

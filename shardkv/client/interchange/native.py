@@ -8,9 +8,10 @@
 
 A stored file (`shardkv files`) takes one line per part, in order, and counts as one row.
 
-From format 2 on, a row may have `ttl_ms`, the key's remaining TTL. From format 3 on, so may the
-parts of a file, and the header may list each indexed prefix with its catalog, both in base64
-(`shardkv/protocol/indexes.py`). A reader rejects a newer format, whose additions it would lose.
+In format 2, a row may have `ttl_ms`, the key's remaining TTL. From format 3 on, a row or a part of
+a file has `expires_ms` instead, the Unix time of its deadline, and the header may list each indexed
+prefix with its catalog, both in base64 (`shardkv/protocol/indexes.py`). A reader rejects a newer
+format, whose additions it would lose.
 
 Keys and values that are not valid UTF-8 are base64-encoded as `key_base64` and `value_base64`. The
 last line has the row count and the BLAKE2b digest of all preceding lines, so `import` can reject a
@@ -33,10 +34,17 @@ from typing import Any, BinaryIO, Final, NamedTuple, TypeAlias
 
 from shardkv.client.interchange.rows import RECORD_CHARACTERS_MAX, ImportOptions
 from shardkv.errors import InvalidArgument
-from shardkv.limits import KEY_BYTES_MAX, KEY_BYTES_MIN, TTL_SECONDS_MAX, VALUE_BYTES_MAX
+from shardkv.limits import (
+    KEY_BYTES_MAX,
+    KEY_BYTES_MIN,
+    TTL_SECONDS_MAX,
+    TTL_SECONDS_MIN,
+    VALUE_BYTES_MAX,
+)
 from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
 from shardkv.protocol.indexes import Index, decode_catalog
 from shardkv.util.text_files import BOM
+from shardkv.util.wall_clock import wall_ms
 
 FORMAT: Final = 3
 KIND: Final = "export"
@@ -45,7 +53,8 @@ NAME: Final = "shardkv"
 _ORDER: Final = (
     "shardkv", "format", "prefix", "prefix_base64", "indexes",
     "key", "key_base64", "value", "value_base64", "version",
-    "file", "file_base64", "size", "at", "data_base64", "ttl_ms", "end", "rows", "digest",
+    "file", "file_base64", "size", "at", "data_base64", "ttl_ms", "expires_ms",
+    "end", "rows", "digest",
 )  # fmt: skip
 _PLAIN_ROW: Final = ("key", "value", "version")
 
@@ -59,7 +68,7 @@ class ExpiringRow(NamedTuple):
     key: bytes
     value: bytes
     ttl: float
-    """The remaining TTL in seconds at the time of the export."""
+    """The remaining TTL in seconds."""
 
 
 class FilePart(NamedTuple):
@@ -133,7 +142,7 @@ class BadExport(Exception):
 
 
 def read_export(file: BinaryIO) -> ExportRows:
-    """Yield the rows and file parts of an export, from the beginning.
+    """Yield the rows and file parts of an export, from the beginning, except expired ones.
 
     Each line is validated as it is read, but the digest is checked only at the end. Read the whole
     export once before using any of it.
@@ -144,6 +153,7 @@ def read_export(file: BinaryIO) -> ExportRows:
     digest = blake2b(digest_size=16)
     rows = 0
     part: FilePart | None = None  # latest part of an incomplete file
+    is_expired = False
     lines = _read_lines(file)
     digest.update(canonical_line(_parse_header(next(lines, None))))
     for number, line in lines:
@@ -160,15 +170,18 @@ def read_export(file: BinaryIO) -> ExportRows:
         if "at" in fields:
             part = _parse_file_part(fields, number, part)
             if not part.at:
-                rows += 1
-            yield part
+                rows, is_expired = rows + 1, _is_expired(fields, number)
+            if not is_expired:
+                yield part
             if part.at + len(part.data) == part.size:
                 part = None
         elif part is not None:
             raise BadExport(f"line {number}: a part of a file is missing")
         else:
             rows += 1
-            yield _parse_row(fields, number)
+            row = _parse_row(fields, number)
+            if type(row) is ExportRow or not _is_expired(fields, number):
+                yield row
         digest.update(canonical_line(fields))
     raise BadExport("the file is truncated: its last line is missing")
 
@@ -229,13 +242,21 @@ def _parse_row(fields: dict[str, Any], number: int) -> ExportRow | ExpiringRow:
     return ExportRow(key, value) if ttl is None else ExpiringRow(key, value, ttl)
 
 
-def _parse_ttl(fields: dict[str, Any], number: int) -> float | None:
-    if "ttl_ms" not in fields:
-        return None
-    ms = fields["ttl_ms"]
-    if type(ms) is not int or not 0 < ms <= TTL_SECONDS_MAX * 1000:
+def _left_ms(fields: dict[str, Any], number: int) -> int | None:
+    """Return the time until a line's deadline, which may have passed, or None if it has none."""
+    ms = fields.get("expires_ms", fields.get("ttl_ms"))
+    if ms is not None and (type(ms) is not int or ms <= 0):
         raise BadExport(f"line {number} has an invalid TTL")
-    return ms / 1000
+    return ms - wall_ms() if ms and "expires_ms" in fields else ms
+
+
+def _is_expired(fields: dict[str, Any], number: int) -> bool:
+    return (ms := _left_ms(fields, number)) is not None and ms <= 0
+
+
+def _parse_ttl(fields: dict[str, Any], number: int) -> float | None:
+    ms = _left_ms(fields, number)
+    return None if ms is None else min(max(ms / 1000, TTL_SECONDS_MIN), TTL_SECONDS_MAX)
 
 
 def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | None) -> FilePart:

@@ -16,6 +16,7 @@ from shardkv.errors import InvalidArgument
 from shardkv.protocol.indexes import Index, encode_catalog
 from shardkv.util.text import quoted, text_fields
 from shardkv.util.text_files import BOM
+from shardkv.util.wall_clock import wall_ms
 
 FORMAT_OF_SUFFIX: Final = {
     ".csv": "csv",
@@ -65,6 +66,7 @@ class NativeWriter(Writer):
     def __init__(self, spell: OptionSyntax = as_flag) -> None:
         super().__init__(spell)
         self._digest = blake2b(digest_size=16)
+        self._file_expiry: dict[str, int] = {}
 
     def begin(self, prefix: bytes = b"", indexes: Sequence[Index] = ()) -> bytes:
         header = {"shardkv": native.KIND, "format": native.FORMAT, **text_fields("prefix", prefix)}
@@ -72,15 +74,16 @@ class NativeWriter(Writer):
         return self._line(header | ({"indexes": catalogs} if catalogs else {}))
 
     def row(self, key: bytes, value: bytes, ttl: float | None, version: int = 0) -> bytes:
-        expiry = "" if ttl is None else f',"ttl_ms":{round(ttl * 1000)}'
+        expiry = "" if ttl is None else f',"expires_ms":{_deadline(ttl)}'
         line = json_line(key, value, f',"version":{version}{expiry}')
         self._digest.update(line)
         return line
 
     def file_part(self, part: native.FilePart) -> bytes:
         place = {"size": part.size, "at": part.at, "data_base64": _base64(part.data)}
-        expiry = {} if part.ttl is None else {"ttl_ms": round(part.ttl * 1000)}
-        return self._line({**text_fields("file", part.key), **place, **expiry})
+        if not part.at:
+            self._file_expiry = {} if part.ttl is None else {"expires_ms": _deadline(part.ttl)}
+        return self._line({**text_fields("file", part.key), **place, **self._file_expiry})
 
     def end(self, rows: int = 0) -> bytes:
         return self._line({"end": True, "rows": rows, "digest": self._digest.hexdigest()})
@@ -89,6 +92,10 @@ class NativeWriter(Writer):
         line = native.canonical_line(fields)
         self._digest.update(line)
         return line
+
+
+def _deadline(ttl: float) -> int:
+    return wall_ms() + round(ttl * 1000)
 
 
 class CsvWriter(Writer):

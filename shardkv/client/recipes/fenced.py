@@ -120,6 +120,6 @@ class Fenced(Fence):
         A file is published only if the lock is still held when it is closed. Otherwise closing it
         raises `LockLost`.
         """
-        from shardkv.client.wall_clock import wall_ms
+        from shardkv.util.wall_clock import wall_ms
 
         return Files(self._clerk, wall_ms, self._clerk._internals.rng, self._scope)

@@ -22,11 +22,10 @@ def decode(row: bytes) -> tuple[Ancestor, ...]:
     return tuple(Ancestor(*map(parse_str, parse_list(one, 2))) for one in unpack_fields(row))
 
 
-def append(rows: Rows, parent: Ancestor) -> str:
-    """Record a restore, and return the ID of the oldest ancestor."""
+def append(rows: Rows, parent: Ancestor) -> None:
+    """Record a restore."""
     ancestors = [*decode(row), parent] if (row := rows.get(KEY)) else [parent]
     rows.put(KEY, pack_fields(ancestors))
-    return ancestors[0].cluster
 
 
 def other_clusters(cluster: str, ancestors: Iterable[str], found: Iterable[str]) -> dict[str, str]:

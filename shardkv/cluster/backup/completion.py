@@ -16,8 +16,8 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.last_backup import record_backup_command
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS, call_node, try_call
-from shardkv.protocol.admin import BadAdmin, Empty, rpc_handler
-from shardkv.protocol.backup import CLOCK, DONE, POINT_DONE, NodeClock
+from shardkv.protocol.admin import CLOCK, BadAdmin, Empty, NodeClock, rpc_handler
+from shardkv.protocol.backup import DONE, POINT_DONE
 
 RECORD_SECONDS: Final = 5.0
 """How long a node waits for the controller. This outlasts an election."""
@@ -28,7 +28,7 @@ SKEW_SECONDS_MAX: Final = 30
 def serve_completions(
     transport: Transport, controller: ControllerClient, wall_clock: Callable[[], float]
 ) -> None:
-    """Register the handlers of `backup.clock`, `backup.done` and `backup.point_done`."""
+    """Register the handlers of `backup.done` and `backup.point_done`."""
 
     async def done(is_point: bool, _: Empty) -> Empty:
         command = partial(record_backup_command, seconds=int(wall_clock()), is_point=is_point)
@@ -38,10 +38,6 @@ def serve_completions(
             raise Refused("UNAVAILABLE", str(error)) from None
         return Empty()
 
-    async def clock(_: Empty) -> NodeClock:
-        return NodeClock(int(wall_clock()))
-
-    transport.serve(CLOCK, rpc_handler(Empty, clock))
     transport.serve(DONE, rpc_handler(Empty, partial(done, False)))
     transport.serve(POINT_DONE, rpc_handler(Empty, partial(done, True)))
 
@@ -88,9 +84,9 @@ async def _clock_skews(
     replies = await asyncio.gather(
         *[try_call(transport, to, CLOCK, NodeClock, seconds=CALL_SECONDS) for to in nodes]
     )
-    clocks = {to: reply for to, reply in zip(nodes, replies, strict=True) if reply is not None}
-    times: list[float] = [clock.seconds for clock in clocks.values()]
+    clocks = {to: one.microseconds / 1e6 for to, one in zip(nodes, replies, strict=True) if one}
+    times = list(clocks.values())
     if len(times) % 2 == 0:
         times.append(now)
     median = sorted(times)[len(times) // 2]
-    return {to: abs(clock.seconds - median) for to, clock in clocks.items()}
+    return {to: abs(clock - median) for to, clock in clocks.items()}

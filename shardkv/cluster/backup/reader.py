@@ -75,13 +75,14 @@ class _Shard(NamedTuple):
 class BackupReader:
     """The `FileSource` of a backup. Creating it verifies the hashes of the files that it reads.
 
-    A key's TTL is the time that remained when the backup was taken.
+    Args:
+        now_ms: The wall clock, up to which TTLs count down. With 0, they stand still.
 
     Raises:
         BackupDamaged: The backup is damaged or incomplete.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, now_ms: int = 0) -> None:
         self.manifest = files.read_manifest(directory)
         self._shard_of = SlotRouting(self.manifest.nshards)
         with ExitStack() as stack:
@@ -93,6 +94,8 @@ class BackupReader:
             if sorted(number for number, _ in found) != [*range(self.manifest.nshards)]:
                 raise BackupDamaged("the backup does not contain every shard exactly once")
             self._shards = dict(found)
+            for ttls in (shard.ttls for shard in self._shards.values() if shard.ttls.wall):
+                ttls.time += max(now_ms - ttls.wall, 0)
             self._open_files = stack.pop_all()
         # Reading a file that is never replaced needs only `read_row` and its variants.
         self.files = Files(cast(RecipeStore, self), lambda: 0, Random(0))

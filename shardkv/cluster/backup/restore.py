@@ -12,7 +12,8 @@ Numbers that the old cluster may have used since the backup are skipped:
 
 - Session numbers advance by `SESSIONS_SKIPPED`. A client that opened a session after the backup is
   told that it has expired, and never shares a number with another client's session.
-- Configuration numbers advance, and with them versions and fencing tokens (`reserve_config`).
+- Configuration numbers advance by `CONFIGS_SKIPPED`, and every shard begins a new epoch. Its first
+  leader then raises versions and fencing tokens to the time of day (`version_raiser.py`).
 
 Users and the digests of their secrets are also preserved. They are written to every node's
 directory, so no node accepts unauthenticated clients while it waits for the controller. The node
@@ -30,7 +31,6 @@ import secrets
 import shutil
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
@@ -63,7 +63,6 @@ from shardctrler.replication_factor import replication_factors_in
 from shardctrler.types import (
     CONTROLLER,
     Access,
-    ConfigNumber,
     Directory,
     GroupInfo,
     GroupMember,
@@ -71,7 +70,6 @@ from shardctrler.types import (
     ShardConfig,
 )
 from shardkv.access.table import UserIndex
-from shardkv.client.credentials import saved_login_path
 from shardkv.cluster.admin.cluster_init import (
     BOOTSTRAPPED_FILE,
     NODES_MAX,
@@ -92,7 +90,7 @@ from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import InvalidArgument
 from shardkv.group.server.admission.lost_writes import is_unreported
-from shardkv.group.statemachine.epochs import EPOCH_SIZE, config_of_version, epoch_start
+from shardkv.group.statemachine.epochs import EPOCH_SIZE, epoch_start
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import (
     CONFIG_KEY,
@@ -117,7 +115,7 @@ from shardkv.util.text import plural, quoted, shown
 
 RESTORE_LOCK: Final = "restoring.lock"
 BOOTSTRAP_NODE: Final = ReplicaId(1)
-CONFIGS_SKIPPED: Final = 100  # Groups that join replay each, and 8,192 take versions beyond 2^53.
+CONFIGS_SKIPPED: Final = 100  # Groups that join replay each.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -128,7 +126,6 @@ class RestoreOptions:
     names: tuple[str, ...] | None = None
     replicas: int | None = None
     base_port: int | None = None
-    above_version: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +164,7 @@ def restore_to(
     staging = data.with_name(data.name + files.PARTIAL)
     lock = prepare_staging(staging)
     try:
-        _populate_nodes(directory, manifest, file, staging, settings, options, progress)
+        _populate_nodes(directory, manifest, file, staging, settings, progress)
         plan = RestorePlan(group_specs(file), file.replication_factor, auto_grow_enabled(old))
         plan.write(staging / file.controller[0])
         if access.version:
@@ -318,7 +315,6 @@ def _populate_nodes(
     file: ClusterFile,
     staging: Path,
     settings: Mapping[str, object],
-    options: RestoreOptions,
     progress: Callable[[str], None],
 ) -> None:
     secret = node_secret.find_or_generate(())
@@ -351,9 +347,8 @@ def _populate_nodes(
         def rewrite(rows: Rows, gid: int = group.gid) -> None:
             nonlocal newest
             if gid == CONTROLLER:
-                root = ancestry.append(rows, ancestry.Ancestor(manifest.cluster, manifest.made))
-                known = max(manifest.config, config_of_version(options.above_version or 0))
-                number = reserve_config(root, max(known, manifest.highest_config), progress)
+                ancestry.append(rows, ancestry.Ancestor(manifest.cluster, manifest.made))
+                number = manifest.config + CONFIGS_SKIPPED
                 newest = rewrite_restored_rows(rows, infos, nodes, number)
             else:
                 assert newest is not None, "a cut with groups must have a configuration"
@@ -370,44 +365,6 @@ def _populate_nodes(
             )
         )
         progress(f"group {group.gid}: {group.keys} keys on {bootstrap.first_member.node}")
-    if newest is not None:
-        progress(_describe_versions(newest.number, options))
-
-
-def _describe_versions(config: ConfigNumber, options: RestoreOptions) -> str:
-    """Say where versions start. No record here can rule out a restore on another machine."""
-    line = f"new versions and fencing tokens start above {epoch_start(config)}"
-    if options.above_version is not None:
-        return line
-    return (
-        f"{line}. If your applications have seen a higher version, as they may have after a "
-        "restore on another machine or by another user, versions can go down. In that case, delete "
-        "the new directory and restore again with --above-version and the highest version seen"
-    )
-
-
-def reserve_config(root: str, known: int, progress: Callable[[str], None]) -> int:
-    """Choose and record the configuration whose epoch a restored cluster starts in (`epochs.py`).
-
-    Invariant: its versions exceed all that `root` and its descendants have issued, because no
-    version lies beyond the span of its cluster's newest configuration. This assumes that none of
-    them is more than `CONFIGS_SKIPPED` beyond both `known` and the last restore recorded here. A
-    clock cannot replace the record, because a recovery skips whole spans in an instant.
-    """
-    try:
-        records = saved_login_path(sources.environment(), bytes.fromhex(root)).parent
-        records.mkdir(mode=0o700, parents=True, exist_ok=True)
-        found = [re.fullmatch(rf"{root}\.restore-(\d+)", one.name) for one in records.iterdir()]
-        known = max([known, *(int(one[1]) for one in found if one)])
-        replace_file(records / f"{root}.restore-{known + CONFIGS_SKIPPED}", "")
-        if epoch_start(ConfigNumber(known + CONFIGS_SKIPPED)) >= 2**53:
-            progress(
-                "warning: new versions exceed 2^53, which JavaScript rounds. If earlier restores "
-                f"were rehearsals, delete their {records / root}.restore-* files and restore again"
-            )
-    except (OSError, RuntimeError) as error:  # The user may have no home directory.
-        progress(f"warning: cannot record restores, so repeated ones need --above-version: {error}")
-    return known + CONFIGS_SKIPPED
 
 
 def _group_bootstrap(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstrap:
@@ -481,9 +438,6 @@ def rewrite_group(rows: Rows, config: ShardConfig, *, is_one_instant: bool = Tru
     This installs the new configuration and skips the session numbers and versions that the old
     cluster may have used since the backup.
 
-    Restores on different machines may choose the same configuration. To keep their versions
-    distinct, their epochs start at offsets that are derived from the groups' new UUIDs.
-
     A backup that is not from one instant may miss the delete that freed a unique value, and yet
     have its next holder. That counts as a loss of writes (`admission/lost_writes.py`), as does a
     loss that the old cluster had not reported yet.
@@ -493,18 +447,18 @@ def rewrite_group(rows: Rows, config: ShardConfig, *, is_one_instant: bool = Tru
         decode_level(before)  # rejects rows of a newer format than this version reads
     # This version creates every node of the new cluster, so all of them read the newest format.
     rows.put(CONFIG_KEY, encode_config_row(encode_config(config), NEWEST_FORMAT))
-    digest = blake2b(encode_config(config), digest_size=8).digest()
-    start = epoch_start(config.number) + EPOCH_SIZE + int.from_bytes(digest) % (EPOCH_SIZE // 2)
+    start = epoch_start(config.number) + EPOCH_SIZE
     for key, row in list(rows.range(*RECORDS)):
         record = decode_record(key, row)
         if record.phase is not Phase.ABSENT:
             prefix = generation_prefix(record_shard(key), record.generation)
             SessionTable(prefix + SESSIONS).skip(rows, SESSIONS_SKIPPED)
             versions = rows.get(prefix + VERSIONS)
-            old_start = 0 if versions is None else decode_versions(key, versions)[2]
+            highest, _, old_start = decode_versions(key, versions) if versions else (0, 0, 0)
+            highest = max(highest, start)
             report = prefix + DATA + report_key(record_shard(key), len(config.shards))
             if is_one_instant and not is_unreported(old_start, rows.get(report)):
                 rows.delete(report)
             else:
                 rows.put(report, encode_row(start, b""))
-            rows.put(prefix + VERSIONS, encode_versions(start, start, start))
+            rows.put(prefix + VERSIONS, encode_versions(highest, highest, start))

@@ -25,6 +25,7 @@ from shardkv.protocol.commands import (
     Mutation,
     OpenSession,
     OpenSessionFor,
+    RaiseVersions,
     TrackKeys,
     Transaction,
     TtlCommand,
@@ -34,7 +35,7 @@ PAGE_BYTES: Final = 256 * 1024
 
 _CLIENT_COMMANDS: Final = (
     Mutation, Batch, OpenSession, OpenSessionFor, ExpireSessions, AdvanceShardAge,
-    HintedWrite, TrackKeys,
+    HintedWrite, TrackKeys, RaiseVersions,
     DeleteRange, *get_args(Transaction), *get_args(TtlCommand),
 )  # fmt: skip
 

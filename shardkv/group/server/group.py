@@ -34,6 +34,8 @@ from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.key_index.index import KeyIndex
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.group.server.transfer_source import TransferSource
+from shardkv.group.server.version_raiser import VersionRaiser
+from shardkv.group.server.wall_clocks import WallClocks
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.limits import KIB, MIB, VALUE_BYTES_MAX
 from shardkv.protocol import migration
@@ -86,6 +88,8 @@ class GroupServer:
             free disk space for client writes. Deletes are accepted regardless.
         full_members: Returns the responsive members, including this one, that are low on space.
         levels: Raises the group's feature level. If None, the level never rises.
+        wall_clocks: Tells the time of day. If None, TTLs do not count downtime.
+        versions: Raises the versions after a possible rollback. If None, they are never raised.
         services: Provides the node's clocks. If None, the defaults are used.
     """
 
@@ -100,6 +104,8 @@ class GroupServer:
         has_disk_space: Callable[[], bool] = always,
         full_members: Callable[[], Sequence[NodeId]] = tuple,
         levels: FeatureLevelUpgrader | None = None,
+        wall_clocks: WallClocks | None = None,
+        versions: VersionRaiser | None = None,
         services: NodeServices | None = None,
     ) -> None:
         self.replica = replica
@@ -112,6 +118,7 @@ class GroupServer:
         self.may_use_reserve_until = -inf
         """The loop time until which shards are pulled although members are low on space."""
         self.levels = levels
+        self.versions = versions
         self.operation_count = 0  # number of client operations received
         self._feed = feed
         self._loop = asyncio.get_running_loop()
@@ -131,7 +138,7 @@ class GroupServer:
         self._uses_leases = replica.core.uses_leases
         self.key_index = KeyIndex(replica, rsm, machine, services.key_indexes)
         self.key_expirer = KeyExpirer(
-            replica, rsm, machine, self._fairness, services.now, services.wall
+            replica, rsm, machine, self._fairness, services.now, wall_clocks
         )
         rsm.listen_to_clocks(self.key_expirer.update_anchors)
         self.transfers = TransferSource(
@@ -208,6 +215,8 @@ class GroupServer:
 
         proposals: list[Proposal] = []
         if writes:
+            if self._must_catch_up() and not await self._catch_up():
+                return Reply(Status.NOT_LEADER, self.machine.config_number, self.leader())
             writes, proposals = self._admit(frame, writes, results, is_full)
         if proposals and self.machine.migrating_count and not frame.is_urgent:
             await self._throttle_writes(proposals)
@@ -249,6 +258,23 @@ class GroupServer:
         elif reads and type(operations[0]) is GetVersioned:
             reply = reply._replace(applied=self.replica.applied)
         return reply
+
+    def _must_catch_up(self) -> bool:
+        versions = self.versions
+        return (versions is not None and versions.is_needed()) or self.key_expirer.is_behind()
+
+    async def _catch_up(self) -> bool:
+        """Raise the versions and count the downtime. Return whether writes may be admitted."""
+        if self.versions is not None and self.versions.is_needed():
+            await self.versions.raise_versions()
+            if self.versions.is_needed():
+                return False
+        try:
+            if self.key_expirer.is_behind():
+                await self.key_expirer.wait_ready()
+        except RaftError:
+            return False
+        return True
 
     def _admit(
         self, frame: Frame, writes: list[int], results: list[Result], is_full: bool
@@ -327,7 +353,9 @@ class GroupServer:
             RaftError: This replica is not the leader, or cannot confirm that it is.
         """
         await self.key_expirer.wait_ready()
-        await self.key_expirer.expire_if_due(keeping)
+        if keeping:
+            await self.key_expirer.expire_if_due(keeping)
+            await self.key_expirer.wait_ready()
 
     def _shards_of(self, operations: Sequence[Operation]) -> list[ShardId]:
         return [
@@ -365,6 +393,8 @@ class GroupServer:
                 await self.rsm.read_with_lease()
             else:
                 await self.rsm.read()
+            if self.key_expirer.is_behind():
+                await self.key_expirer.wait_ready()
             step = partial(self._read_rows, operations, reads, results)
             if due := await self.reading.run(step, caller):
                 await self.key_expirer.expire_if_due(due)

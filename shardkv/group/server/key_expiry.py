@@ -10,21 +10,27 @@ the leader proposes those commands.
   within a minute, other writes still get half of the CPU time and wait for at most one such entry.
   With a slow disk, the leader uses fewer and larger entries. That adds little to a latency
   dominated by the disk, and prevents keys from being created faster than they expire.
-- *Grace period.* No key expires in the first seconds after an election, after a shard arrives, or
+- *Grace period.* No lease expires in the first seconds after an election, after a shard arrives, or
   after the timer fired late. A live client that could not reach the leader can renew its keys
-  during that time.
-- The time of a shard with TTLs is recorded at least once a minute, because the unrecorded time is
-  lost if all replicas of the group restart. It is also recorded just before the shard is frozen for
-  a migration, because the destination knows only the recorded time.
+  during that time. Below feature level 9, leases are not marked, so this holds for every key. An
+  embedded store needs no grace period, because no network separates it from its clients.
+- The time of a shard with TTLs is recorded at least once a minute, and just before the shard is
+  frozen for a migration. Leases lose the unrecorded time if all replicas of the group restart.
 
-An embedded store needs no grace period, because its clients run in the same process and cannot be
-alive while it is closed. Its entries also record the wall clock, and the time for which the store
-was closed is added when it is reopened. A wall clock that was set back adds nothing. A shared
-embedded store works the same way, so a lease that runs out while its node restarts is lost.
+**Downtime.** Each recorded time is paired with the wall clock. A new leader, or one whose timer
+fired late, asks what time it is now (`wall_clocks.py`), and adds to each shard's clock whatever it
+has missed. It serves no request, and confirms no follower's read, until it has deleted the keys
+that are due by then. So no key is visible after its deadline because the store was stopped, paused,
+copied or restored. The recorded wall clock is an upper bound and the current one a lower bound, so
+the time that is added has really passed.
 
-**Shard clocks** (`ShardClocks`). Node clocks need not be synchronized. Each shard has its own
-clock, in milliseconds, stored in its rows. It may fall behind real time but never runs ahead,
-across any number of leader changes and migrations:
+Leases do not count that downtime (`statemachine/ttl.py`). The exception is an embedded store that
+was closed, since no holder can have stayed alive. A shared embedded store works the same way, so a
+lease that runs out while its node restarts is lost.
+
+**Shard clocks** (`ShardClocks`). While a group runs, its TTLs depend on no wall clock. Each shard
+has its own clock, in milliseconds, stored in its rows. It may fall behind real time but never runs
+ahead, across any number of leader changes and migrations:
 
 1. *A node measures elapsed time with a `SteadyClock`*, which advances by the time since its last
    reading, but by at most 0.5 seconds. A clock jump, or a process that was paused for an hour,
@@ -50,7 +56,7 @@ jump shortens it by at most 0.5 seconds.
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from math import ceil
 from typing import Final, NamedTuple, TypeAlias
 
 from raft.errors import NotLeader, RaftError
@@ -61,13 +67,15 @@ from raft.types import Term
 from shardctrler.types import ShardId
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.range_fairness import RangeFairness
+from shardkv.group.server.wall_clocks import ASK_SECONDS, Bounds, WallClocks
+from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.ttl import NEVER, TtlEntry
 from shardkv.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Command, ExpireKeys, Finish, WithShardTimes
 from shardkv.protocol.kv import Proposal, TtlResult, TtlRow
-from shardkv.protocol.ttl_codec import keys_keeping_ttl, shards_needing_clock
+from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT, keys_keeping_ttl, shards_needing_clock
 from shardkv.types import Answer, Code
 
 TICK_SECONDS: Final = 0.25
@@ -146,6 +154,12 @@ class ShardClocks:
         """Disallow clock readings, because this replica is no longer the confirmed leader."""
         self._leader_anchors = None
 
+    def advance(self, shard: ShardId, ms: int) -> None:
+        """Add time that this leader has not measured."""
+        assert self._leader_anchors is not None, "only a ready leader can advance a shard clock"
+        time, steady = self._leader_anchors[shard]
+        self._leader_anchors[shard] = _Anchor(time + ms, steady)
+
     def read(self, shard: ShardId, time: int = 0) -> int | None:
         """Return a shard's current time in milliseconds, or None if this replica may not read it.
 
@@ -166,7 +180,12 @@ log = logging.getLogger("shardkv.keeper")
 
 GRACE_SECONDS: Final = 5.0
 RECORD_TIME_SECONDS: Final = 60.0
-ELECTION_POLL_SECONDS: Final = 0.005
+LATE_SECONDS: Final = TICK_SECONDS + STEP_SECONDS_MAX
+"""A longer time between two ticks means that the process was paused, or that its clock was set."""
+OUTAGE_MS_MIN: Final = 3_000
+"""A shorter gap in a shard's time is an election or a migration, which does not stop the group."""
+OUTAGE_ASK_SECONDS: Final = 30.0
+"""How long a leader that seems to have missed an outage waits for a second opinion."""
 ENTRY_SHARDS_MAX: Final = 8
 """Maximum shards per expiry entry. Using several keeps one backlog from delaying the others."""
 SHARD_KEYS_MIN: Final = 32
@@ -200,7 +219,7 @@ class KeyExpirer:
     Args:
         now: Returns the node's clock in seconds, which may jump. Defaults to the event loop's
             clock.
-        wall: Returns the wall clock in milliseconds for an embedded store. None for a cluster node.
+        wall_clocks: Tells the time of day. If None, downtime is not counted.
     """
 
     def __init__(
@@ -210,28 +229,35 @@ class KeyExpirer:
         machine: StoreMachine,
         fairness: RangeFairness,
         now: Callable[[], float] | None = None,
-        wall: Callable[[], int] | None = None,
+        wall_clocks: WallClocks | None = None,
     ) -> None:
         self._fairness = fairness
         self._replica = replica
         self._rsm = rsm
         self._machine = machine
         self._loop = asyncio.get_running_loop()
-        self._now = now = now or self._loop.time
-        self._wall = wall
+        now = now or self._loop.time
+        self._wall_clocks = wall_clocks
+        self._wall = now if wall_clocks is None else wall_clocks.wall
+        self._wall_offsets: Bounds | None = None  # the agreed time, relative to this node's clock
+        self._is_embedded = wall_clocks is not None and wall_clocks.is_embedded
+        self._is_opening = self._is_embedded
         self._steady = SteadyClock(now)
         self._clocks = ShardClocks(self._steady)
-        self._term = Term(0)  # the term in which this replica may read the clocks
+        self._started_in = Term(0), 0  # the term and level in which the clocks may be read
+        self._has_missed_time = False
         # When the grace period ends on the steady clock: for all shards, and for each new arrival.
         self._grace_until = 0.0
         self._shard_grace_until: dict[ShardId, float] = {}
         self._recorded_at = 0.0  # when the time of all shards was last recorded
-        self._ticked_at = now()
+        self._ticked_at = self._wall()
         self._timer: asyncio.TimerHandle | None = None
         self._expiry_task: asyncio.Task[None] | None = None
         self._start_task: asyncio.Task[None] | None = None
         self._batch_keys = KEYS_MIN  # number of keys for the next expiry entry
         self.update_anchors()
+        if wall_clocks is not None:
+            replica.holds_follower_reads = self._holds_follower_reads
 
     def close(self) -> None:
         if self._timer is not None:
@@ -249,29 +275,20 @@ class KeyExpirer:
         recorded, machine.clocks_set = machine.clocks_set, {}
         if loaded:
             self._clocks.anchor_loaded(self._stored_times(loaded))
-            if self._wall is None:
+            if not self._is_embedded:
                 until = self._steady.read() + GRACE_SECONDS
                 self._shard_grace_until.update(dict.fromkeys(loaded, until))
+            if self._clocks.can_advance_time and self._has_outage(loaded, self._wall_offsets):
+                self._has_missed_time = True
         if recorded:
             self._clocks.anchor_recorded(self._stored_times(recorded))
         if self._clocks and self._timer is None:
-            self._ticked_at = self._now()
+            self._check_ticks()
             self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
 
     def _stored_times(self, shards: Iterable[ShardId]) -> Mapping[ShardId, int]:
-        """Return the shard times stored in the rows.
-
-        An embedded store adds the wall time since they were recorded, which includes any time for
-        which it was closed.
-        """
-        times = {}
-        for shard in shards:
-            ttls = self._machine.ttl_table(shard)
-            if ttls is not None and ttls.has_clock:
-                elapsed = self._wall() - ttls.wall if self._wall is not None and ttls.wall else 0
-                # Subtract 1 ms, because both wall clock readings are rounded.
-                times[shard] = ttls.time + max(elapsed - 1, 0)
-        return times
+        tables = {shard: self._machine.ttl_table(shard) for shard in shards}
+        return {shard: ttls.time for shard, ttls in tables.items() if ttls and ttls.has_clock}
 
     # Reading the clocks as the leader
 
@@ -280,16 +297,39 @@ class KeyExpirer:
         return (
             self._clocks.can_advance_time
             and self._rsm.is_leader
-            and self._term == self._replica.core.term
+            and self._started_in == (self._replica.core.term, self._machine.level)
         )
 
+    @property
+    def _is_on_time(self) -> bool:
+        """Whether the process has run without a pause since the clocks were last started."""
+        return not self._has_missed_time and 0 <= self._wall() - self._ticked_at <= LATE_SECONDS
+
+    @property
+    def _is_ready(self) -> bool:
+        return self._can_advance_time and self._is_on_time
+
+    def is_behind(self) -> bool:
+        """Return whether this leader may have keys that expired during downtime. Thread-safe."""
+        if self._timer is None or self._wall_clocks is None:
+            return False
+        return self._rsm.is_leader and not self._is_ready
+
+    def _holds_follower_reads(self) -> bool:
+        replica = self._replica
+        is_new = replica.is_leader and replica.store.applied.term != replica.core.term
+        return is_new or self.is_behind()  # A new leader may not know of its TTLs yet.
+
     async def wait_ready(self) -> None:
-        """Wait until this replica may read the shard clocks.
+        """Wait until this replica may read the shard clocks, and has counted all downtime.
 
         Raises:
             RaftError: This replica is not the leader, or cannot confirm that it is.
         """
-        while not self._can_advance_time:
+        # The second start begins after this call, so it counts every earlier pause.
+        for _ in range(2):
+            if self._is_ready:
+                return
             if not self._rsm.is_leader:
                 raise NotLeader(self._replica.leader)
             await wait_shielded(self._ensure_start_task())
@@ -305,26 +345,84 @@ class KeyExpirer:
         return self._start_task
 
     async def _start_clocks(self) -> None:
-        """Enable clock readings if a read barrier completes within the current term."""
+        """Count the downtime, and enable clock readings if the term has not changed meanwhile."""
         self._clocks.become_follower()
+        self._started_in = Term(0), 0
         term = self._replica.core.term
         try:
             await self._rsm.read()
         except RaftError as error:
             log.debug("group %d: cannot start the shard clocks yet: %s", self._machine.gid, error)
             return
-        if self._rsm.is_leader and self._replica.core.term == term:
-            if self._clocks:  # otherwise there is nothing to renew
-                self._start_grace_period()
-            self._clocks.become_leader()
-            self._term = term
+        level = self._machine.level
+        self._clocks.become_leader()
+        seems_late = self._has_outage(self._clocks.shards, Bounds(0.0, 0.0))
+        seconds = OUTAGE_ASK_SECONDS if seems_late else ASK_SECONDS
+        self._wall_offsets = await self._ask_wall_clocks(seconds)
+        if not self._rsm.is_leader or self._replica.core.term != term:
+            return
+        self._ticked_at, self._has_missed_time = self._wall(), False
+        if level >= DOWNTIME_FORMAT:
+            if not await self._expire_overdue():
+                return
+            self._is_opening = False
+        has_grace = self._clocks and (level < DOWNTIME_FORMAT or not self._is_embedded)
+        self._grace_until = self._steady.read() + (GRACE_SECONDS if has_grace else 0)
+        self._started_in = term, level
 
-    def _start_grace_period(self) -> None:
-        if self._wall is None:
-            self._grace_until = self._steady.read() + GRACE_SECONDS
+    async def _ask_wall_clocks(self, seconds: float = ASK_SECONDS) -> Bounds | None:
+        """Return how far the agreed time is ahead of this node's wall clock, if that is known."""
+        if self._wall_clocks is None or self._machine.level < DOWNTIME_FORMAT:
+            return None
+        agreed = await self._wall_clocks.ask(seconds)
+        if agreed is None or agreed.latest * 1e6 < CLOCK_MICROSECONDS_MIN:
+            return None
+        return agreed.shifted(-self._wall())
+
+    def _missed_ms(self, shard: ShardId, offsets: Bounds | None) -> int:
+        """Return by how much a shard's clock is behind a wall clock with these offsets."""
+        ttls = self._machine.ttl_table(shard)
+        if ttls is None or ttls.next_check == NEVER or not ttls.wall or offsets is None:
+            return 0
+        elapsed = int((self._wall() + offsets.earliest) * 1000) - ttls.wall
+        return max(ttls.time + elapsed - self.time(shard) - 1, 0)  # 1 ms is for rounding.
+
+    def _has_outage(self, shards: Iterable[ShardId], offsets: Bounds | None) -> bool:
+        return any(self._missed_ms(shard, offsets) >= OUTAGE_MS_MIN for shard in shards)
+
+    async def _expire_overdue(self) -> bool:
+        """Add the downtime to the clocks and delete the keys that are due. Return whether done.
+
+        Without an outage, this stops after one entry, because a backlog must not stop the group.
+        """
+        commands, is_outage = [], self._is_opening
+        for shard in self._clocks.shards:
+            if (ttls := self._machine.ttl_table(shard)) is None or ttls.next_check == NEVER:
+                continue
+            self._clocks.advance(shard, missed := self._missed_ms(shard, self._wall_offsets))
+            time, wall = self._cutoff(shard), self._wall_ms()
+            downtime = 0 if self._is_opening else ttls.downtime + missed
+            if missed or ttls.next_check <= time or (wall and not ttls.wall):
+                commands.append(
+                    ExpireKeys(shard, time, wall, 0, (), downtime, not self._is_embedded)
+                )
+            is_outage |= time - max(ttls.time, ttls.next_check) >= OUTAGE_MS_MIN
+        while commands:
+            limit = min(max(KEYS_MAX // len(commands), 1), EXPIRE_KEYS_MAX)
+            if not await self._submit([command._replace(limit=limit) for command in commands]):
+                return False
+            commands = [command for command in commands if is_outage and self._has_due(command)]
+        return True
+
+    def _has_due(self, command: ExpireKeys) -> bool:
+        ttls = self._machine.ttl_table(command.shard)
+        return ttls is not None and ttls.next_check <= command.time
+
+    def _may_expire_keys(self, shard: ShardId) -> bool:
+        return self._machine.level >= DOWNTIME_FORMAT or self._is_grace_over(shard)
 
     def _is_grace_over(self, shard: ShardId) -> bool:
-        """Return whether the shard's grace period is over, so that its keys may expire."""
+        """Return whether the shard's grace period is over, so that its leases may expire."""
         now = self._steady.read()
         if now < self._grace_until:
             return False
@@ -388,15 +486,15 @@ class KeyExpirer:
         The deletion still goes through the log, so all clients observe the same state.
         """
         due: dict[ShardId, list[bytes]] = {}
-        if not self._can_advance_time:
+        if not self._is_ready:
             return
         for shard, key in keys:
             found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
             entry = None if isinstance(found, Answer) else found[1]
             is_due = entry is not None and entry.due <= self._cutoff(shard)
-            if is_due and self._is_grace_over(shard):
+            if is_due and self._may_expire_keys(shard):
                 due.setdefault(shard, []).append(key)
-        while due and self._can_advance_time:
+        while due and self._is_ready:
             batch = {shard: keys[:RENEW_KEYS_MAX] for shard, keys in due.items()}
             await self._propose_expire(batch, 0)
             due = {shard: rest for shard, keys in due.items() if (rest := keys[RENEW_KEYS_MAX:])}
@@ -446,7 +544,11 @@ class KeyExpirer:
         return TtlElapsed(entry.ttl, entry.ttl - self._remaining_ms(shard, entry))
 
     def _wall_ms(self) -> int:
-        return 0 if self._wall is None else max(self._wall(), 0)
+        """Return an upper bound on the agreed time in milliseconds, or 0 if it is not known."""
+        offsets = self._wall_offsets
+        if offsets is None or not self._is_on_time:
+            return 0
+        return ceil((self._wall() + offsets.latest) * 1000)
 
     # Background expiry
 
@@ -455,13 +557,11 @@ class KeyExpirer:
         if not self._clocks or self._rsm.stop_reason is not None:
             return
         self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
-        steady, now = self._steady.read(), self._now()
-        if not 0 <= now - self._ticked_at <= TICK_SECONDS + STEP_SECONDS_MAX:
-            self._start_grace_period()
-        self._ticked_at = now
+        steady = self._steady.read()
+        self._check_ticks()
         if not self._rsm.is_leader:
             return
-        if not self._can_advance_time:
+        if not self._is_ready:
             self._ensure_start_task()
         elif self._expiry_task is None or self._expiry_task.done():
             if self._due_shards():
@@ -471,8 +571,17 @@ class KeyExpirer:
             elif steady - self._recorded_at >= RECORD_TIME_SECONDS:
                 self._recorded_at = steady
                 self._expiry_task = start_background_task(
-                    self.record_time(), "failed to record the shard clocks in the log"
+                    self._compare_and_record_time(), "failed to record the shard clocks in the log"
                 )
+
+    def _check_ticks(self) -> None:
+        self._has_missed_time = not self._is_on_time
+        self._ticked_at = self._wall()
+
+    async def _compare_and_record_time(self) -> None:
+        """Compare the wall clocks again, because they drift apart, and record the time."""
+        self._wall_offsets = await self._ask_wall_clocks() or self._wall_offsets
+        await self.record_time()
 
     def _due_shards(self) -> list[ShardId]:
         """Return the shards that have keys to check, most overdue first."""
@@ -481,12 +590,12 @@ class KeyExpirer:
             ttls = self._machine.ttl_table(shard)
             if ttls is not None and ttls.next_check != NEVER:
                 overdue_ms = self._cutoff(shard) - ttls.next_check
-                if overdue_ms >= 0 and self._is_grace_over(shard):
+                if overdue_ms >= 0 and self._may_expire_keys(shard):
                     overdue.append((-overdue_ms, shard))
         return [shard for _, shard in sorted(overdue)[:ENTRY_SHARDS_MAX]]
 
     async def _expire_due(self) -> None:
-        while self._can_advance_time and (
+        while self._is_ready and (
             shards := self._due_shards()[: self._batch_keys // SHARD_KEYS_MIN]
         ):
             limit = max(self._batch_keys // len(shards), 1)
@@ -531,7 +640,7 @@ class KeyExpirer:
         if unhindered := [shard for shard in others if shard not in deferred]:
             await self._propose_expire(dict.fromkeys(unhindered, ()), limit)
         named = {shard: keys for shard, keys in deferred.items() if keys}
-        if named and self._can_advance_time:
+        if named and self._is_ready:
             await self._propose_expire(named, 0)
         await asyncio.sleep(DEFERRED_SECONDS)
 
@@ -542,35 +651,26 @@ class KeyExpirer:
             for shard in (self._clocks.shards if only is None else (only,))
             if (ttls := self._machine.ttl_table(shard)) is not None and ttls.next_check != NEVER
         ]
-        if shards and self._can_advance_time:
+        if shards and self._is_ready:
             await self._propose_expire(dict.fromkeys(shards, ()), 0)
 
-    async def expire_all_due(self, seconds: float) -> None:
-        """Expire due keys for at most `seconds`. An embedded store calls this while opening."""
-        started = self._loop.time()
-        while not self._can_advance_time and self._loop.time() - started < seconds:
-            with suppress(RaftError):  # the only voter is about to be elected
-                await self.wait_ready()
-            if not self._can_advance_time:
-                await asyncio.sleep(ELECTION_POLL_SECONDS)
-        while (
-            self._can_advance_time
-            and self._loop.time() - started < seconds
-            and (shards := self._due_shards())
-        ):
-            limit = max(EXPIRE_KEYS_MAX // len(shards), 1)
-            if not await self._propose_expire(dict.fromkeys(shards, ()), limit):
-                return
-
     async def _propose_expire(self, shards: Mapping[ShardId, Sequence[bytes]], limit: int) -> bool:
-        wall = self._wall_ms()
+        wall, marks_leases = self._wall_ms(), self._machine.level >= DOWNTIME_FORMAT
         commands = [
             ExpireKeys(
-                shard, self._cutoff(shard), wall, min(limit - at, EXPIRE_KEYS_MAX), tuple(keys)
+                shard,
+                self._cutoff(shard),
+                wall,
+                min(limit - at, EXPIRE_KEYS_MAX),
+                tuple(keys),
+                spares_leases=marks_leases and not self._is_grace_over(shard),
             )
             for shard, keys in shards.items()
             for at in range(0, max(limit, 1), EXPIRE_KEYS_MAX)
         ]
+        return await self._submit(commands)
+
+    async def _submit(self, commands: Sequence[ExpireKeys]) -> bool:
         outcomes = await self._rsm.submit_frame([encode(each) for each in commands], commands)
         done = True
         for outcome in outcomes:

@@ -66,10 +66,10 @@ class NodeServices:
     """See `ReplicatedStateMachine`."""
     now: Callable[[], float] | None = None
     """Returns the time in seconds for `key_expiry.py`. Defaults to the event loop's clock."""
-    wall: Callable[[], int] | None = None
-    """Returns the wall clock in milliseconds. Only an embedded store sets this, so that TTLs keep
-    running while it is closed (`key_expiry.py`).
-    """
+    wall: Callable[[], float] | None = None
+    """Returns the wall clock in seconds. If None, downtime is not counted (`wall_clocks.py`)."""
+    is_embedded: bool = False
+    """Whether the node is an embedded store."""
     write_quorum: int = 0
     """The number of voters that must have a write with `consistency="all"`, or 0 for no minimum."""
     tracing: Tracing | None = None

@@ -25,7 +25,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, repeat
-from math import ceil, isfinite
+from math import ceil, inf, isfinite
 from operator import itemgetter
 from typing import Final, Protocol
 
@@ -78,7 +78,7 @@ class ReplicaReads:
     @property
     def age_ms(self) -> int:
         """An upper bound on the applied state's staleness, rounded up so that 0 means current."""
-        age = self._server.replica.age
+        age = inf if self._server.key_expirer.is_behind() else self._server.replica.age
         return min(ceil(age * 1000), UNKNOWN_AGE_MS) if isfinite(age) else UNKNOWN_AGE_MS
 
     async def wait_until_readable(
@@ -93,6 +93,8 @@ class ReplicaReads:
         try:
             async with asyncio.timeout(BARRIER_SECONDS):
                 await rsm.read()
+                if self._server.key_expirer.is_behind():
+                    await self._server.key_expirer.wait_ready()
         except (RaftError, TimeoutError):  # no leader confirmed a read index
             return self._check_without_barrier(stale, age_ms_max)
         # A read whose causal token is still not covered is rejected individually later.
@@ -240,6 +242,9 @@ async def confirm_reads(servers: Sequence[GroupServer]) -> bool:
             async with asyncio.timeout(BARRIER_SECONDS):
                 for barrier in barriers:
                     await barrier
+        for server in servers:
+            if server.key_expirer.is_behind():
+                await server.key_expirer.wait_ready()
     except (RaftError, TimeoutError):  # no leader confirmed a read index
         return False
     finally:

@@ -8,6 +8,9 @@ Each configuration therefore owns a disjoint *span* of numbers. After a recovery
 from the span of the configuration that names the recovered group. They are higher than every number
 issued earlier, because no span is ever exhausted. A group that was never recovered counts from 1,
 below the span of every configuration.
+
+A copy of a whole store has no configuration that records its loss. Versions are therefore also
+raised to the time of day (`version_floor`), which is far above the spans of most clusters.
 """
 
 from typing import Final
@@ -29,6 +32,20 @@ This is more than one shard ever issues: at 20,000 puts per second, an epoch las
 year. A span holds two epochs. The second is used when a backup is restored, because the original
 cluster may have kept running and been recovered under a configuration with the same number.
 """
+CLOCK_MICROSECONDS_MIN: Final = 1600 * CONFIG_SPAN
+"""A time in 2025. A wall clock that shows an earlier one has not been set."""
+
+
+def version_floor(time: int, start: int) -> int:
+    """Return the number above which a shard issues versions.
+
+    An epoch that starts beyond today's clocks has the time added, so that its versions rise too.
+
+    Args:
+        time: The time to which the versions were last raised, in microseconds, or 0.
+        start: The start of the shard's epoch.
+    """
+    return max(start, time + max(start - CLOCK_MICROSECONDS_MIN, 0))
 
 
 def epoch_start(config: ConfigNumber) -> int:

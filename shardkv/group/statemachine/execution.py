@@ -116,8 +116,8 @@ def write(
     ):
         return rejection
     before, version = version, version or held.highest_deleted
-    if version < held.epoch_start:
-        version = held.epoch_start
+    if version < held.floor:
+        version = held.floor
     version += 1
     held.record_version(version, rows)
     rows.put(key, encode_row(version, value))

@@ -57,7 +57,7 @@ from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig, ShardId
 from shardkv.group.statemachine import chunks, epochs, transitions
 from shardkv.group.statemachine.change_log import LATEST_BYTES_MAX
 from shardkv.group.statemachine.indexes import IndexingRows
-from shardkv.group.statemachine.phases import SETTLED_PHASES, Phase
+from shardkv.group.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
 from shardkv.group.statemachine.rows import (
     ABSENT_RECORD,
     CONFIG_KEY,
@@ -90,11 +90,13 @@ from shardkv.protocol.commands import (
     Freeze,
     Install,
     RaiseFeatureLevel,
+    RaiseVersions,
     RecoverMigration,
     RestartTransfer,
     cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
+from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT
 from shardkv.types import DONE, NO_TRANSFER, Answer, Code
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
@@ -180,6 +182,8 @@ class OwnedShards:
         # both.
         self.clocks_set: dict[ShardId, None] = {}
         self.clocks_loaded: dict[ShardId, None] = {}
+        self.unraised: dict[ShardId, None] = {}
+        """The shards whose versions have not been raised since their epoch began."""
 
     # Queries
 
@@ -393,6 +397,15 @@ class OwnedShards:
         after = config.groups.get(self.gid)
         return before is not None and after is not None and before.uuid != after.uuid
 
+    def _raise_versions(self, held: HeldShard, command: RaiseVersions, rows: Rows) -> Answer:
+        if self.level < DOWNTIME_FORMAT:
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
+        if held.record.phase not in SERVING_PHASES:  # A frozen shard must not change (S4).
+            return self.not_served(held)
+        held.raise_versions(command.time, held.epoch_start, self.track_changes(held, rows))
+        self._refresh_shard(held, rows)
+        return DONE
+
     def _skip_all_lost_ids(self, number: ConfigNumber, rows: Rows) -> None:
         """Skip the session IDs and versions that the entries lost in a recovery may have issued.
 
@@ -597,6 +610,12 @@ class OwnedShards:
         self._refresh_shard(held, rows)
         if is_new_transfer:  # a new change log starts with the whole memory budget
             self._split_change_budget()
+        if after.phase in SERVING_PHASES and before.phase not in SERVING_PHASES:
+            # No leader could raise the shard's versions while it was frozen.
+            time = max(other.raised_at for other in self.shards)
+            if time > held.raised_at:
+                held.raise_versions(time, held.raised_in, self.track_changes(held, rows))
+                self._refresh_shard(held, rows)
         return held
 
     # In-memory caches
@@ -635,6 +654,10 @@ class OwnedShards:
         """Update and check the state derived from a shard's record, also after a reload."""
         if held.refresh(rows, self.config_number) and held.ttls.has_clock:
             self.clocks_loaded[held.id] = None
+        if held.raised_in == held.epoch_start:
+            self.unraised.pop(held.id, None)
+        else:
+            self.unraised[held.id] = None
         if held.record.phase in SETTLED_PHASES:
             self._migrating.pop(held.id, None)
         else:

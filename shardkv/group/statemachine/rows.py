@@ -9,6 +9,8 @@ key (below group and install number)      value
 `s` u16 shard, u64 generation, `d` key    client data: format, u64 version, the value
 `s` u16 shard, u64 generation, `v`        format, u64 highest version issued, u64 highest version
                                           of a deleted key, u64 start of the epoch (`shard.py`)
+`s` u16 shard, u64 generation, `f`        format, u64 time to which the versions were raised, u64
+                                          start of the epoch in which they were (`shard.py`)
 `s` u16 shard, u64 generation, `t` ...    the session table (`raft/host/sessions.py`)
 `s` u16 shard, u64 generation, `u` ...    by u64 session: format, the restricted user who opened it
 `s` u16 shard, u64 generation, `i` ...    idempotency records; their age index is in `j` ... and
@@ -66,6 +68,7 @@ CHANGES: Final = (b"m", b"n")
 """The key range `[lo, hi)` of all change rows, including garbage."""
 
 DATA: Final = b"d"
+RAISED: Final = b"f"
 SESSIONS: Final = b"t"
 VERSIONS: Final = b"v"
 
@@ -77,6 +80,7 @@ _RECORD_FORMAT: Final = 2
 _RECORD_KEY: Final = Struct(">cH")
 _PREFIX: Final = Struct(">cHQ")
 _VERSION: Final = Struct(">BQ")
+_RAISED: Final = Struct(">BQQ")
 _VERSIONS: Final = Struct(">BQQQ")
 _PREFIX_END: Final = ROW_KEYS_END * (COUNTER.size + 1)
 ROW_OVERHEAD_BYTES: Final = _VERSION.size
@@ -255,6 +259,18 @@ def decode_versions(key: bytes, row: bytes) -> tuple[int, int, int]:
         raise RowDamaged(key, row)
     _, highest, highest_deleted, epoch_start = _VERSIONS.unpack(row)
     return highest, highest_deleted, epoch_start
+
+
+def encode_raised(time: int, epoch_start: int) -> bytes:
+    return _RAISED.pack(_FORMAT, time, epoch_start)
+
+
+def decode_raised(key: bytes, row: bytes) -> tuple[int, int]:
+    """Return the arguments of `encode_raised`. Raise `RowDamaged` if the row is malformed."""
+    if len(row) != _RAISED.size or row[0] != _FORMAT:
+        raise RowDamaged(key, row)
+    _, time, epoch_start = _RAISED.unpack(row)
+    return time, epoch_start
 
 
 def encode_config_row(config: bytes, level: int = LEVEL_MIN) -> bytes:

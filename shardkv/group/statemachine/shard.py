@@ -21,6 +21,10 @@ including one to an existing key, gets a version above all versions issued befor
 epoch is stored in the row of the highest versions. Uncommitted entries in the survivor's log are
 not covered, because their versions were assigned by the original group.
 
+A store that was rolled back to a copy has also lost writes, but nothing records that. Its leader
+therefore raises the versions to the time of day (`server/version_raiser.py`). The shard's *floor*
+combines that time with the epoch, and every write gets a version above it.
+
 A group does not serve a shard until it has reached the configuration of the shard's epoch. This
 matters when a group lags far behind the configuration that abandons another group, and re-creates a
 shard that it was waiting for. If the configurations in between assign that shard to the lost group
@@ -37,7 +41,7 @@ from raft.ports import Reader, Rows
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.group.statemachine.batches import BatchResults
 from shardkv.group.statemachine.change_log import ChangeLog, count_changes
-from shardkv.group.statemachine.epochs import config_of_version
+from shardkv.group.statemachine.epochs import config_of_version, version_floor
 from shardkv.group.statemachine.idempotency import ExpiryCursor
 from shardkv.group.statemachine.indexes import ShardIndexes
 from shardkv.group.statemachine.key_history import KeyHistory
@@ -47,13 +51,16 @@ from shardkv.group.statemachine.rows import (
     CHANGES,
     DATA,
     GENERATIONS,
+    RAISED,
     VERSIONS,
     RowDamaged,
     ShardRecord,
     after_prefix,
     changes_prefix,
+    decode_raised,
     decode_record,
     decode_versions,
+    encode_raised,
     encode_versions,
     end_of_rows,
     generation_prefix,
@@ -89,6 +96,7 @@ class HeldShard:
         "epoch_number",
         "epoch_start",
         "expiry_cursor",
+        "floor",
         "highest",
         "highest_deleted",
         "history",
@@ -96,6 +104,8 @@ class HeldShard:
         "indexes",
         "is_named",
         "prefix",
+        "raised_at",
+        "raised_in",
         "record",
         "serves",
         "sessions",
@@ -111,10 +121,13 @@ class HeldShard:
         self.data_prefix = self.prefix + DATA
         self.versions_key = self.prefix + VERSIONS
         # The highest version issued and the highest version of a deleted key. They match their row
-        # in a serving phase, and are 0 otherwise.
+        # in a serving phase, except that the first is at least `floor`, and are 0 otherwise.
         self.highest = 0
         self.highest_deleted = 0
-        self.epoch_start = 0  # all new versions are above this
+        self.floor = 0  # all new versions are above this
+        self.epoch_start = 0
+        self.raised_at = 0  # the time to which the versions were last raised
+        self.raised_in = 0  # the start of the epoch in which they were
         self.epoch_number = ConfigNumber(0)  # the configuration that started the epoch
         self.serves = False  # whether the shard is served to clients
         self.is_named = True  # whether the configuration names the group (`OwnedShards.set_uuid`)
@@ -180,7 +193,7 @@ class HeldShard:
         Raises:
             RowDamaged: The shard has keys but no such row.
         """
-        if self.record.phase in SERVING_PHASES and not self.highest:
+        if self.record.phase in SERVING_PHASES and rows.get(self.versions_key) is None:
             keys = rows.range(self.data_prefix, after_prefix(self.data_prefix))
             if next(iter(keys), None) is not None:
                 raise RowDamaged(self.versions_key, b"")
@@ -194,6 +207,10 @@ class HeldShard:
         start = max(start, before)
         versions = max(start, highest), max(start, highest_deleted), start
         rows.put(self.versions_key, encode_versions(*versions))
+
+    def raise_versions(self, time: int, epoch_start: int, rows: Rows) -> None:
+        """Like `begin_epoch`, but raise the versions to a time in microseconds."""
+        rows.put(self.prefix + RAISED, encode_raised(max(time, self.raised_at), epoch_start))
 
     def record_version(self, version: int, rows: Rows) -> None:
         """Record that `version` was issued to a key."""
@@ -257,6 +274,11 @@ class HeldShard:
         stored = self._stored_versions(rows)
         serves = record.phase in SERVING_PHASES
         self.highest, self.highest_deleted, self.epoch_start = stored if serves else (0, 0, 0)
+        key = self.prefix + RAISED
+        raised = rows.get(key) if serves else None
+        self.raised_at, self.raised_in = (0, 0) if raised is None else decode_raised(key, raised)
+        self.floor = version_floor(self.raised_at, self.epoch_start)
+        self.highest = max(self.highest, self.floor)
         self.epoch_number = config_of_version(stored[2])  # also reported for a frozen shard
         started_serving = self.update_serving(number)
         if serves and not self.ttls.is_loaded:

@@ -74,6 +74,7 @@ from shardkv.protocol.commands import (
     OpenSessionFor,
     Prepare,
     RaiseFeatureLevel,
+    RaiseVersions,
     RecoverMigration,
     RenewTtls,
     Reserve,
@@ -117,6 +118,7 @@ ShardCommand: TypeAlias = (
     | OpenSessionFor
     | ExpireSessions
     | AdvanceShardAge
+    | RaiseVersions
     | Chunk
     | Install
     | Freeze
@@ -350,6 +352,8 @@ class StoreMachine(OwnedShards):
                 return self._expire_sessions(held, command, rows)
             case AdvanceShardAge():
                 return self._advance_age(held, command, rows)
+            case RaiseVersions():
+                return self._raise_versions(held, command, rows)
             case Chunk():
                 return self._stage_chunk(held, command, rows)
             case Install():

@@ -42,6 +42,7 @@ from shardkv.group.statemachine.rows import (
     row_version,
 )
 from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.ttl import is_claim
 from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
@@ -130,7 +131,8 @@ def _write_with_ttl(
     answer = try_write(machine, held, write, rows, verified)
     if answer.code is _OK:
         if ttl:
-            ttls.set_ttl(rows, write.key, answer.details[0], ttl)
+            is_lease = is_claim(write.key, machine.level)
+            ttls.set_ttl(rows, write.key, answer.details[0], ttl, is_lease=is_lease)
         elif before:
             ttls.keep_ttl(rows, write.key, before, answer.details[0])
     return answer

@@ -7,9 +7,10 @@ its snapshots and backups:
 key below the copy's prefix      value
 ===============================  ===================================================================
 `e`                              format, u64 last recorded shard time in ms, u64 wall clock at that
-                                 moment in ms (embedded stores only; otherwise 0)
+                                 moment in ms or 0; in format 2, also u64 downtime in ms
 `l` key                          the key's *TTL entry*: format, u64 version, u64 ttl, u64 due, u64
-                                 check_at; times are in ms of the shard's clock
+                                 check_at; times are in ms of the shard's clock. Format 2 marks a
+                                 lease, whose `due` is stored without the shard's downtime
 `x` u64 check_at, key            the *expiry index*: format; check this key at time `check_at`
 ===============================  ===================================================================
 
@@ -29,6 +30,10 @@ Every key with a TTL eventually expires, and none expires early:
    it to the new deadline. A shorter TTL moves it earlier immediately. Renewing a key every few
    seconds therefore costs one small row write each time.
 
+The *downtime* is the part of the shard's time that no node has measured, and that was added by
+comparing wall clocks. A *lease* is a lock's claim, or a key that its client keeps renewing. Its
+deadline moves with the downtime, so the safety of a lock never depends on a wall clock.
+
 `_index_lo` and `next_check` only avoid stepping over the tombstones of deleted index rows, which
 takes 50 ms per 200,000 rows. Both are lower bounds: a rejected transaction may leave them too low,
 but never too high.
@@ -43,18 +48,21 @@ from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
 from shardkv.group.statemachine.rows import RowDamaged, after_prefix, row_version
 from shardkv.limits import GARBAGE_BYTES_MAX, INTEGER_MAX
-from shardkv.protocol.locks import CLAIM
+from shardkv.protocol.locks import CLAIM, lock_name
+from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT
 
 CLOCK_KEY: Final = b"e"
 _TTL_PREFIX: Final = b"l"
 _INDEX_PREFIX: Final = b"x"
 _FORMAT: Final = 1
 _FORMAT_BYTE: Final = bytes([_FORMAT])
+_DOWNTIME_FORMAT: Final = 2
 _CLOCK_ROW: Final = Struct(">BQQ")
+_DOWNTIME_CLOCK_ROW: Final = Struct(">BQQQ")
 _TTL_ROW: Final = Struct(">BQQQQ")
 _INDEX_TIME: Final = Struct(">Q")
 LOCKED_RETRY_MS: Final = 1000
-"""Delay before a key that is due but locked by a transaction is checked again."""
+"""Delay before a key that is due but locked or in its grace period is checked again."""
 NEVER: Final = INTEGER_MAX
 CLAIMS_MAX: Final = 4096
 
@@ -66,6 +74,12 @@ class TtlEntry(NamedTuple):
     ttl: int
     due: int
     check_at: int
+    is_lease: bool = False
+
+
+def is_claim(key: bytes, level: int) -> bool:
+    """Return whether a key is a lease from its first write on, at this feature level."""
+    return CLAIM in key and level >= DOWNTIME_FORMAT and lock_name(key) is not None
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -84,6 +98,7 @@ class TtlTable:
         "_prefix",
         "_ttl_prefix",
         "claims",
+        "downtime",
         "has_clock",
         "is_loaded",
         "next_check",
@@ -104,6 +119,7 @@ class TtlTable:
         self.time = 0
         """The shard's time as last recorded in the log, in milliseconds."""
         self.wall = 0
+        self.downtime = 0
         self.next_check = NEVER
         """A lower bound on the time at which the next key must be checked."""
         self.claims: OrderedDict[bytes, None] = OrderedDict()
@@ -118,28 +134,43 @@ class TtlTable:
         self.is_loaded = True
         row = rows.get(self._prefix + CLOCK_KEY)
         self.has_clock = row is not None
-        self.time = self.wall = 0
+        self.time = self.wall = self.downtime = 0
         self.next_check, self._index_lo = NEVER, self._prefix + _INDEX_PREFIX
         self.claims.clear()
         if row is None:
             return
-        if len(row) != _CLOCK_ROW.size or row[0] != _FORMAT:
+        if len(row) == _CLOCK_ROW.size and row[0] == _FORMAT:
+            _, self.time, self.wall = _CLOCK_ROW.unpack(row)
+        elif len(row) == _DOWNTIME_CLOCK_ROW.size and row[0] == _DOWNTIME_FORMAT:
+            _, self.time, self.wall, self.downtime = _DOWNTIME_CLOCK_ROW.unpack(row)
+        else:
             raise RowDamaged(self._prefix + CLOCK_KEY, row)
-        _, self.time, self.wall = _CLOCK_ROW.unpack(row)
         self._find_next_check(rows)
 
-    def advance_clock(self, rows: Rows, time: int, wall: int = 0) -> None:
+    def advance_clock(self, rows: Rows, time: int, wall: int = 0, downtime: int = 0) -> None:
         """Advance the shard's clock to the leader's proposed time. It never goes back."""
-        if time > self.time or not self.has_clock:
+        if (time, wall) > (self.time, self.wall) or not self.has_clock:
             self.has_clock = True
             self.time = max(time, self.time)
             self.wall = wall
-            rows.put(self._prefix + CLOCK_KEY, _CLOCK_ROW.pack(_FORMAT, self.time, wall))
+            if downtime or self.downtime:
+                self.downtime = max(downtime, self.downtime)
+                row = _DOWNTIME_CLOCK_ROW.pack(_DOWNTIME_FORMAT, self.time, wall, self.downtime)
+            else:
+                row = _CLOCK_ROW.pack(_FORMAT, self.time, wall)
+            rows.put(self._prefix + CLOCK_KEY, row)
 
     # Operations on one key
 
     def set_ttl(
-        self, rows: Rows, key: bytes, version: int, ttl: int, due: int | None = None
+        self,
+        rows: Rows,
+        key: bytes,
+        version: int,
+        ttl: int,
+        due: int | None = None,
+        *,
+        is_lease: bool = False,
     ) -> None:
         """Set a TTL of `ttl` ms on a key that was just written at `version`.
 
@@ -155,7 +186,7 @@ class TtlTable:
                 rows.delete(self._index_key(old.check_at, key))
             check_at = due
             self._add_to_index(rows, check_at, key)
-        self._write_entry(rows, key, TtlEntry(version, ttl, due, check_at))
+        self._write_entry(rows, key, TtlEntry(version, ttl, due, check_at, is_lease))
 
     def keep_ttl(self, rows: Rows, key: bytes, before: int, version: int) -> None:
         """Carry a key's deadline over from version `before` to the newly written `version`.
@@ -166,12 +197,13 @@ class TtlTable:
         if entry is not None and entry.version == before:
             self._write_entry(rows, key, entry._replace(version=version))
 
-    def renew(self, rows: Rows, key: bytes, version: int) -> bool:
+    def renew(self, rows: Rows, key: bytes, version: int, *, is_lease: bool = False) -> bool:
         """Restart a key's TTL from now, without changing its version.
 
         Args:
             version: The expected version, or 0 for any version. With 0, a key without a TTL is left
                 unchanged.
+            is_lease: Whether the key becomes a lease.
 
         Returns:
             False if the key is absent or was overwritten.
@@ -181,7 +213,8 @@ class TtlTable:
         entry = self._read_entry(rows, key)
         if entry is None or entry.version != version or self.key_version(rows, key) != version:
             return False
-        self._write_entry(rows, key, entry._replace(due=self.time + entry.ttl))
+        due, is_lease = self.time + entry.ttl, is_lease or entry.is_lease
+        self._write_entry(rows, key, entry._replace(due=due, is_lease=is_lease))
         return True
 
     def change_ttl(self, rows: Rows, key: bytes, version: int, ttl: int | None) -> bool:
@@ -224,9 +257,7 @@ class TtlTable:
         """Yield the key, version and remaining ms of each TTL entry with this prefix, in order."""
         lo, start = self._ttl_prefix + prefix, len(self._ttl_prefix)
         for row_key, row in rows.range(lo, after_prefix(lo)):
-            if len(row) != _TTL_ROW.size or row[0] != _FORMAT:
-                raise RowDamaged(row_key, row)
-            _, version, _, due, _ = _TTL_ROW.unpack(row)
+            version, _, due, _, _ = self._parse_entry(row_key, row)
             yield row_key[start:], version, due - self.time if due > self.time else 0
 
     # Expiry
@@ -246,7 +277,7 @@ class TtlTable:
         rows: Rows,
         limit: int,
         keys: Sequence[bytes],
-        is_locked: Callable[[bytes], bool],
+        must_wait: Callable[[bytes, TtlEntry], bool],
         delete: Callable[[bytes, int], None],
     ) -> int:
         """Delete keys that are due at the last recorded time, and return how many were deleted.
@@ -255,14 +286,14 @@ class TtlTable:
             limit: The maximum number of index rows to process, earliest first. The limit on bytes
                 read may stop the scan sooner.
             keys: Keys to check first, regardless of their position in the index.
-            is_locked: Returns whether a transaction has locked a key, which postpones its expiry.
+            must_wait: Returns whether the expiry of a key that is due must be postponed.
             delete: Deletes the data row of a key with the given version.
         """
         expired = 0
         for key in keys:
             entry = self._read_entry(rows, key)
             if entry is not None and entry.due <= self.time:
-                expired += self._expire_key(rows, key, entry, is_locked, delete)[0]
+                expired += self._expire_key(rows, key, entry, must_wait, delete)[0]
         if self.next_check > self.time or not limit:
             return expired
         due: list[tuple[int, bytes]] = []
@@ -283,7 +314,7 @@ class TtlTable:
             if entry is None or entry.check_at != check_at:  # harmless; invariant K3 excludes it
                 rows.delete(self._index_key(check_at, key))
                 continue
-            deleted, read = self._expire_key(rows, key, entry, is_locked, delete)
+            deleted, read = self._expire_key(rows, key, entry, must_wait, delete)
             if deleted:
                 expired += 1
             size += read
@@ -294,7 +325,7 @@ class TtlTable:
         rows: Rows,
         key: bytes,
         entry: TtlEntry,
-        is_locked: Callable[[bytes], bool],
+        must_wait: Callable[[bytes, TtlEntry], bool],
         delete: Callable[[bytes, int], None],
     ) -> tuple[bool, int]:
         """Expire or reschedule one key. Return whether it was deleted, and the bytes read."""
@@ -303,7 +334,7 @@ class TtlTable:
         if row is not None and row_version(self._data_prefix + key, row) == entry.version:
             if entry.due > self.time:
                 recheck_at = entry.due
-            elif is_locked(key):
+            elif must_wait(key, entry):
                 recheck_at = self.time + LOCKED_RETRY_MS
             else:
                 delete(key, entry.version)
@@ -347,15 +378,23 @@ class TtlTable:
             self.claims.move_to_end(key)
             if len(self.claims) > CLAIMS_MAX:
                 self.claims.popitem(last=False)
-        rows.put(self._ttl_prefix + key, _TTL_ROW.pack(_FORMAT, *entry))
+        version, ttl, due, check_at, is_lease = entry
+        if is_lease:
+            row = _TTL_ROW.pack(_DOWNTIME_FORMAT, version, ttl, due - self.downtime, check_at)
+        else:
+            row = _TTL_ROW.pack(_FORMAT, version, ttl, due, check_at)
+        rows.put(self._ttl_prefix + key, row)
 
     def _read_entry(self, rows: Reader, key: bytes) -> TtlEntry | None:
         row = rows.get(self._ttl_prefix + key)
-        if row is None:
-            return None
-        if len(row) != _TTL_ROW.size or row[0] != _FORMAT:
-            raise RowDamaged(self._ttl_prefix + key, row)
-        return TtlEntry(*_TTL_ROW.unpack(row)[1:])
+        return None if row is None else self._parse_entry(self._ttl_prefix + key, row)
+
+    def _parse_entry(self, row_key: bytes, row: bytes) -> TtlEntry:
+        if len(row) != _TTL_ROW.size or row[0] not in (_FORMAT, _DOWNTIME_FORMAT):
+            raise RowDamaged(row_key, row)
+        kind, version, ttl, due, check_at = _TTL_ROW.unpack(row)
+        is_lease = kind == _DOWNTIME_FORMAT
+        return TtlEntry(version, ttl, due + self.downtime if is_lease else due, check_at, is_lease)
 
     def key_version(self, rows: Reader, key: bytes) -> int:
         """Return the key's current version, or 0 if it is absent."""

@@ -21,6 +21,7 @@ from shardkv.group.statemachine.rows import (
     row_version,
 )
 from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.ttl import TtlEntry
 from shardkv.protocol.commands import (
     Command,
     Commit,
@@ -30,7 +31,7 @@ from shardkv.protocol.commands import (
     RenewTtls,
     WithShardTimes,
 )
-from shardkv.protocol.ttl_codec import FORMAT, oldest_format
+from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT, FORMAT, expiry_format, oldest_format
 from shardkv.types import LOCKED, Answer, Code
 
 TTL_AT_FINISH_LEVEL: Final = 4
@@ -73,31 +74,33 @@ def apply_times(
     return command
 
 
-def _advance_clock(machine: OwnedShards, held: HeldShard, time: int, wall: int, rows: Rows) -> Rows:
+def _advance_clock(
+    machine: OwnedShards, held: HeldShard, time: int, wall: int, rows: Rows, downtime: int = 0
+) -> Rows:
     """Advance the shard's clock, and return the view of `rows` to use for further changes."""
     tracked = machine.track_changes(held, rows)
-    held.ttls.advance_clock(tracked, time, wall)
+    held.ttls.advance_clock(tracked, time, wall, downtime)
     machine.clocks_set[held.id] = None
     return tracked
 
 
 def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
     """Delete expired keys. The result's only detail is the number of keys deleted."""
-    if machine.level < FORMAT:
+    if machine.level < expiry_format(command):
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
-    tracked = _advance_clock(machine, held, command.time, command.wall, rows)
+    tracked = _advance_clock(machine, held, command.time, command.wall, rows, command.downtime)
 
     def delete(key: bytes, version: int) -> None:
         held.record_deleted_version(version, tracked)
         tracked.delete(held.data_prefix + key)
         held.add_tombstone(key, tracked)
 
-    def is_locked(key: bytes) -> bool:
-        return held.is_locked(tracked, key)
+    def must_wait(key: bytes, entry: TtlEntry) -> bool:
+        return (command.spares_leases and entry.is_lease) or held.is_locked(tracked, key)
 
-    expired = held.ttls.expire(tracked, command.limit, command.keys, is_locked, delete)
+    expired = held.ttls.expire(tracked, command.limit, command.keys, must_wait, delete)
     return Answer(Code.OK, (expired,))
 
 
@@ -112,7 +115,10 @@ def renew_ttls(machine: OwnedShards, held: HeldShard, command: RenewTtls, rows: 
         return machine.not_served(held)
     tracked, ttls = machine.track_changes(held, rows), held.ttls
     if not command.ttls:
-        renewed = [ttls.renew(tracked, key, version) for key, version in command.keys]
+        is_lease = machine.level >= DOWNTIME_FORMAT
+        renewed = [
+            ttls.renew(tracked, key, version, is_lease=is_lease) for key, version in command.keys
+        ]
         if _has_pending_write(held, command, rows):
             return LOCKED  # the other keys were renewed anyway
         return Answer(Code.OK, tuple([at for at, done in enumerate(renewed) if not done]))

@@ -79,6 +79,7 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.transaction_table import KEEP_TTL, PreparedPart, PreparedWrite
+from shardkv.group.statemachine.ttl import is_claim
 from shardkv.group.statemachine.ttl_commands import TTL_AT_FINISH_LEVEL
 from shardkv.protocol import two_phase_codec
 from shardkv.protocol.command_codec import decode_answer
@@ -366,28 +367,21 @@ def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -
     part = held.txns.pop_part(rows, command.id)
     if part is not None:
         held.update_fast_paths()
-        ttl_starts_now = machine.level >= TTL_AT_FINISH_LEVEL
         if command.committed:
             for write in part.writes:
-                _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
+                _apply_prepared_write(held, write, rows, machine.level)
             index_builds.after_writes(machine, held, part.writes, rows)
         elif command.keeps_guards:
             for write in part.writes:
                 if write.key.startswith(GUARD):
-                    _apply_prepared_write(held, write, rows, ttl_starts_now=ttl_starts_now)
+                    _apply_prepared_write(held, write, rows, machine.level)
         if part.is_piece and command.id in held.txns.parts:
             return LOCKED  # the sender repeats the command for the next piece
     return DONE
 
 
-def _apply_prepared_write(
-    held: HeldShard, write: PreparedWrite, rows: Rows, *, ttl_starts_now: bool
-) -> None:
-    """Apply a prepared write. The lock guarantees that the key is unchanged since the trial run.
-
-    Args:
-        ttl_starts_now: Whether the TTL starts now instead of at `Prepare`.
-    """
+def _apply_prepared_write(held: HeldShard, write: PreparedWrite, rows: Rows, level: int) -> None:
+    """Apply a prepared write. The lock guarantees that the key is unchanged since the trial run."""
     key = held.data_prefix + write.key
     row = None if write.op is Op.PUT else rows.get(key)
     if write.op is Op.DELETE:
@@ -403,5 +397,7 @@ def _apply_prepared_write(
         ttls.keep_ttl(rows, write.key, old_version, write.version)
     elif write.ttl:
         # Even if the `Finish` carried no time, the deadline is at least the one set at `Prepare`.
-        due = max(write.due, ttls.time + write.ttl) if ttl_starts_now else write.due
-        ttls.set_ttl(rows, write.key, write.version, write.ttl, due)
+        due = max(write.due, ttls.time + write.ttl) if level >= TTL_AT_FINISH_LEVEL else write.due
+        ttls.set_ttl(
+            rows, write.key, write.version, write.ttl, due, is_lease=is_claim(write.key, level)
+        )

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import secrets
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -29,9 +29,11 @@ class RowServer:
 
     def __init__(self) -> None:
         self._table: TableWriter | None = None
+        self._is_behind: Callable[[], bool] = bool
 
     def renew(self, now: float) -> None:
-        if self._table is not None:
+        """Renew the lease, unless the table may have keys that expired during a pause."""
+        if self._table is not None and not self._is_behind():
             self._table.renew(now)
 
     def revoke(self) -> None:
@@ -66,6 +68,7 @@ class RowServer:
         stack.callback(asyncio.get_running_loop().remove_reader, listener)
         stack.callback(task.cancel)
         self._table = TableWriter(memory, secrets.randbits(32))
+        self._is_behind = server.key_expirer.is_behind
         server.rsm.row_observer = RowMirror(server, self._table)
         stack.callback(self.revoke)
 

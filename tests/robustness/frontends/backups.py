@@ -23,6 +23,7 @@ from shardkv.redis.data import replies
 from shardkv.redis.data.rows import ReadRow, Rows
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
+from simulator.restores import serve_admin
 from tests.robustness.backup_model import SIBLINGS, BackedUp
 from tests.robustness.frontends.python_client import ClientState
 from tests.robustness.frontends.replies import SIBLING, decode, encode, file_content
@@ -30,7 +31,6 @@ from tests.robustness.model import DATABASE_1, ENCODED, FILE
 from tests.robustness.redis_model import read_all
 from tests.support.following import History
 from tests.support.redis_cluster import _parsed
-from tests.support.simulated_restore import serve_admin
 
 EVERY_SECONDS: Final = 0.001
 """The follower takes steps only during a `point` call, and a point is due at each of them."""

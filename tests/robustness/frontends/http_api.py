@@ -210,6 +210,7 @@ class Http:
         await self._send(f"{method} /copies/{{}}?seen={seen}", key, body)
 
     async def begin_merge(self, key: str) -> int:
+        await self.get(key)
         reply = await self._json("GET /copies/{}", key)
         self._pending["merge", key] = reply["seen"]
         return reply["own"]["version"]

@@ -38,6 +38,7 @@ admin.beat3          OPERATE  DEFERRED
 admin.change_members OPERATE  DEFERRED      audited
 admin.check_drain_move OPERATE DEFERRED
 admin.check_peers    USER     DEFERRED
+admin.clock          USER     DEFERRED
 admin.compact        OPERATE  DEFERRED      audited
 admin.create_group   OPERATE  DEFERRED      audited
 admin.create_replica OPERATE  DEFERRED      audited
@@ -64,7 +65,6 @@ admin.status         USER     ANSWERED
 admin.storage        USER     ANSWERED
 admin.transfer       OPERATE  DEFERRED      audited
 admin.troubles       OPERATE  ANSWERED
-backup.clock         BACKUP   DEFERRED
 backup.close         BACKUP   DEFERRED
 backup.done          BACKUP   DEFERRED      audited
 backup.hold          BACKUP   DEFERRED

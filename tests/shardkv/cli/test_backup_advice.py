@@ -108,23 +108,6 @@ def test_the_choices_and_the_verification_of_a_history_count_keys(cli, monkeypat
     assert [one["keys"] for one in cli.json("backup verify history")["series"]] == [0, 12]
 
 
-def test_a_restore_says_above_which_version_it_starts(cli, monkeypatch) -> None:
-    def restore(machine: str, flags: str = "") -> tuple[int, str]:
-        monkeypatch.setenv("XDG_CONFIG_HOME", str(Path(machine).absolute()))
-        said = cli.run(f"restore full --data new {flags}").err
-        shutil.rmtree("new")
-        return int(re.search(r"start above (\d+)", said)[1]), said
-
-    cli.run("backup full")
-    restore("first")
-    seen, _ = restore("first")
-
-    start, said = restore("second")
-    assert start < seen and "--above-version" in said
-    start, said = restore("third", f"--above-version {seen}")
-    assert start > seen and "--above-version" not in said
-
-
 def test_a_command_word_is_not_taken_for_a_new_directory(cli) -> None:
     for word in ("list", "extract", "verify"):
         assert f"./{word}" in cli.run(f"backup {word}", 2).err

@@ -28,10 +28,11 @@ from shardkv.protocol import admin
 from shardkv.protocol.backup import SETTINGS
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings import sources
+from shardkv.util.wall_clock import wall_ms
+from simulator.memory_backups import keys_of
 from simulator.node import CLUSTER
 from tests.support import users
 from tests.support.following import EPOCH
-from tests.support.memory_backups import keys_of
 from tests.support.simulated_cli import SimulatedCli, simulated_cli
 
 DAY = 86400
@@ -188,18 +189,19 @@ def test_an_uploaded_point_equals_a_full_backup(cli: SimulatedCli, monkeypatch) 
 
 
 @pytest.mark.slow
-def test_an_export_has_the_ttl_that_remained_at_the_backup(cli: SimulatedCli) -> None:
+def test_ttls_count_down_in_a_backup_that_is_exported(cli: SimulatedCli, monkeypatch) -> None:
     cli.wait(cli.kv.put("{a} long", "", ttl=20))
-    cli.wait(cli.kv.put("{a} short", "", ttl=3))  # Its expiry advances the shard's clock.
-    cli.wait(asyncio.sleep(4))
+    cli.wait(cli.kv.put("{a} short", "", ttl=3))
+    written = cli.scene.cluster.nodes["n1"].wall()
     cli.run("backup full")
+    monkeypatch.setattr("shardkv.cli.export_command.wall_ms", lambda: int(written + 4) * 1000)
 
     cli.run("export {a} keys --from full --keep-ttl")
     cli.run("export {a} table --from full --format jsonl")
 
     _, row, _ = map(json.loads, Path("keys/keys.jsonl").read_text().splitlines())
-    assert 15_500 < row["ttl_ms"] < 17_500
-    assert json.loads(Path("table").read_text())["ttl"] == pytest.approx(row["ttl_ms"] / 1000)
+    assert 12_000 < row["expires_ms"] - wall_ms() < 17_500
+    assert 15.5 < json.loads(Path("table").read_text())["ttl"] < 17.5
 
 
 def test_a_backup_during_a_migration_has_every_key(cli: SimulatedCli) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import aio
 from shardkv.cli.export_command import NAME
-from shardkv.client.interchange import native
+from shardkv.client.interchange import native, writers
 from shardkv.client.interchange.rows import ExportResult, ImportOptions
 from shardkv.client.interchange.source import Source
 from shardkv.limits import TTL_SECONDS_MAX
@@ -51,6 +51,8 @@ def test_ttls_at_their_boundaries(
                 return (await get_ttl(key))._replace(left_ms=LEFT_MS.get(key))
 
             monkeypatch.setattr(kv._internals, "get_ttl", frozen_ttl)
+            for module in (native, writers):
+                monkeypatch.setattr(module, "wall_ms", lambda: 1_800_000_000_000)
             for name in ("native", "out.csv", "out.jsonl"):
                 result, ttls = await export(kv, tmp_path / name, keep_ttl=keep_ttl)
                 assert ttls == {b"permanent": None, **kept}, name

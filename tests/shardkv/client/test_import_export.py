@@ -13,12 +13,14 @@ from shardkv import aio
 from shardkv.cli.export_command import NAME
 from shardkv.client.bulk import PutRow
 from shardkv.client.import_export import BATCH_ROWS
+from shardkv.client.interchange import native
 from shardkv.client.interchange.native import FilePart
 from shardkv.client.internals import ClientInternals
 from shardkv.client.row_export import with_ttls
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.types import KeyVersion
+from shardkv.util.wall_clock import wall_ms
 from tests.support.exports import ExportWriter
 
 FORMATS = Path(__file__).parents[2] / "formats"
@@ -134,12 +136,29 @@ class User:
     plan: str = "free"
 
 
-def test_an_export_of_format_3_has_its_indexes_and_the_ttl_of_a_file(kv: shardkv.Store) -> None:
+def test_an_export_of_format_3_has_its_indexes_and_the_ttl_of_a_file(kv, monkeypatch) -> None:
+    monkeypatch.setattr(native, "wall_ms", lambda: 1_800_000_000_000)
     kv.import_file(FORMATS / "export-3.jsonl")
 
     assert kv.view("user/").indexes() == [(("email",), True, "ready"), (("plan",), False, "ready")]
     assert kv.view("user/", User).where(plan="free").first()[0] == "ada", "the default applies"
-    assert kv.remaining("file") > 3000
+    assert 3000 < kv.remaining("file") <= 3600
+
+
+def test_ttls_count_down_in_an_export(kv: shardkv.Store, tmp_path: Path, monkeypatch) -> None:
+    for name, ttl in (("short", 60), ("long", 7200)):
+        kv.put(f"old/{name}", "", ttl=ttl)
+        with kv.files.open(f"old/{name} file", "wb") as file:
+            file.write(bytes(3_000_000))
+        kv.expire(f"old/{name} file", ttl)
+    kv.export_file(tmp_path / "keys.shardkv", prefix="old/")
+    in_an_hour = wall_ms() + 3_600_000
+    monkeypatch.setattr(native, "wall_ms", lambda: in_an_hour)
+
+    assert kv.import_file(tmp_path / "keys.shardkv", prefix="new/").rows == 2
+
+    left = {row.key: round(kv.remaining(row.key), -2) for row in kv.list("new/")}
+    assert left == {b"new/old/long": 3600, b"new/old/long file": 3600}
 
 
 @pytest.mark.slow

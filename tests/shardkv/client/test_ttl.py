@@ -22,10 +22,10 @@ DAY = 86_400.0
 def passing(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
     """Yield a one-element list with the number of seconds by which the wall clock is ahead."""
     ahead = [0.0]
-    now = time.time_ns
+    now = time.time
 
     class Clock:
-        time_ns = staticmethod(lambda: now() + int(ahead[0] * 1e9))
+        time = staticmethod(lambda: now() + ahead[0])
 
     monkeypatch.setattr(embedded, "time", Clock)
     yield ahead

@@ -182,10 +182,10 @@ def test_overdue_key_reports_a_ttl_of_zero(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         clerk, admin = world.cluster.client()
         (shard,) = await clerk.shards_of([b"k"])
-        await clerk.put("k", "v", ttl=2)
+        await clerk.renew({"k": await clerk.put("k", "v", ttl=2)})
         for gid in world.cluster.gids:
             await admin.move(shard, gid)
-        await asyncio.sleep(3)  # no key expires for five seconds after a migration
+        await asyncio.sleep(3)  # no lease expires for five seconds after a migration
 
         assert (await world.http.get("/ttl/k")).json() == {"ttl": 0}
 

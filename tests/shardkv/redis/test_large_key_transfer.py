@@ -23,10 +23,10 @@ from shardkv.redis import segment_gc
 from shardkv.redis.commands import keys
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
+from simulator.memory_backups import MemorySink
 from tests.support import redis_cluster
 from tests.support.clerks import on_the_loop
 from tests.support.exports import ExportWriter, row_exporter
-from tests.support.memory_backups import MemorySink
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, needed
 from tests.support.redis_large import (

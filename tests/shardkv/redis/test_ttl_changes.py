@@ -178,6 +178,7 @@ async def test_watch_detects_a_ttl_change_and_an_elapsed_ttl(world: World) -> No
 async def test_a_key_whose_expiry_the_store_postpones_stays_whole(world: World) -> None:
     client = world.client(0)
     await client.ask("RPUSH k a b", "SET text v PX 900", "PEXPIRE k 900")
+    await world.kv.renew({row.key: row.version async for row in world.kv.list("")})
     await asyncio.gather(*[restart_leader(world, gid) for gid in world.cluster.gids])
     await asyncio.sleep(2)
     assert await world.kv.remaining("k") == 0, "a new leader gives clients time to renew"

@@ -228,7 +228,7 @@ async def test_busy_gateway_does_not_starve_another(world: World) -> None:
         before = backoff.commits
         assert isinstance(await world.client(1).ask("HINCRBY h n 1"), int)
         commits.append(backoff.commits - before)
-    assert sum(commits) / len(commits) < 2 * STREAK_MAX, commits
+    assert max(commits) < 4 * STREAK_MAX, commits
     for task in crowd:
         task.cancel()
 

@@ -22,8 +22,8 @@ from shardkv.cluster.backup.history.remote import RemoteTarget
 from shardkv.cluster.backup.history.targets import LocalTarget, Target, put
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.settings.table import ConfigError
+from simulator.memory_backups import MemorySink
 from tests.support.long_series import write_long_series
-from tests.support.memory_backups import MemorySink
 
 PART = 16
 SIZES = (0, 1, PART - 1, PART, PART + 1, 2 * PART - 1, 2 * PART, 2 * PART + 1, 5 * PART + 3)

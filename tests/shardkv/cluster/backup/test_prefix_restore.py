@@ -26,6 +26,7 @@ from shardkv.cluster.backup.snapshot_file import SnapshotFile
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.protocol.files import HIDDEN, is_head
 from shardkv.protocol.hinted_handoff import ID_BYTES, original_of, sibling_prefix
+from shardkv.util.wall_clock import wall_ms
 from tests.support.embedded_backups import embedded_store
 from tests.support.exports import export_directory
 from tests.support.internal_rows import raw_rows
@@ -77,7 +78,9 @@ async def export(source, place: Path, prefix: bytes, keep_ttl: bool = True):
 def lines_of(path: Path):
     """Return an export's rows, with TTLs rounded to minutes."""
     lines = [json.loads(line) for line in path.read_text().splitlines()[:-1]]
-    return [{**line, "ttl_ms": round(line.get("ttl_ms", 0) / 60_000)} for line in lines]
+    for line in lines:
+        line["minutes"] = round((line.pop("expires_ms", now := wall_ms()) - now) / 60_000)
+    return lines
 
 
 async def contents(kv):
@@ -329,7 +332,7 @@ def test_ttls_cost_an_export_no_read_per_key(expiring: int, tmp_path: Path, monk
             with BackupReader(store.back_up(tmp_path / "backup")) as reader:
                 decodes.clear()
                 path, _ = await export(reader, tmp_path / "export", b"k")
-        assert sum(line["ttl_ms"] == 60 for line in lines_of(path)) == expiring
+        assert sum(line["minutes"] == 60 for line in lines_of(path)) == expiring
         # A chunk may hold the end of one shard's keys, its TTLs, and the next shard's first keys.
         assert max(decodes.values()) <= 5, "three uses, and the searches for siblings and indexes"
 

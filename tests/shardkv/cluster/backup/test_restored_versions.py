@@ -9,15 +9,17 @@ import pytest
 
 from raft.disk.data_store import ReplicaData
 from raft.disk.records import NodeIdentity
-from shardctrler.codec import decode_config, encode_config
+from shardctrler.codec import encode_config
 from shardctrler.commands import Abandon, Code, Recover
 from shardctrler.machine import rewrite_restored_rows
 from shardctrler.types import GroupInfo, GroupMember
 from shardkv.cluster.backup import ancestry
-from shardkv.cluster.backup.restore import CONFIGS_SKIPPED, reserve_config, rewrite_group
+from shardkv.cluster.backup.restore import CONFIGS_SKIPPED, rewrite_group
 from shardkv.datadir import node_directory
-from shardkv.group.statemachine.rows import CONFIG_KEY, decode_config_row
-from shardkv.protocol.commands import AbandonTransfer
+from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN, CONFIG_SPAN
+from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.protocol.commands import AbandonTransfer, RaiseFeatureLevel, RaiseVersions
+from shardkv.types import DONE
 from simulator.node import CLUSTER
 from tests.support.controller_machine import NSHARDS, Controller
 from tests.support.memory_rows import MemoryRows
@@ -25,19 +27,13 @@ from tests.support.simulated_cli import simulated_cli
 from tests.support.stores import Group, configure, put
 
 MEMBER = GroupMember("n1", "n1")
-ROOT = "ab" * 16
-
-
-@pytest.fixture(autouse=True)
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
 
 
 class Cluster:
     """The state machines of a controller and one group, without Raft."""
 
     def __init__(self, rng: Random) -> None:
-        self.rng, self.id = rng, ROOT
+        self.rng, self.clock = rng, CLOCK_MICROSECONDS_MIN
         self.controller, self.group = Controller(), Group(1, NSHARDS)
         self.controller.join(1)
         self.backups: list[tuple] = []
@@ -54,6 +50,9 @@ class Cluster:
 
     def write(self) -> list[int]:
         """Return the versions of a conditional and an unconditional write."""
+        self.clock += 1_000_000
+        raised = self.group.entry(RaiseFeatureLevel(NEWEST_FORMAT), RaiseVersions(0, self.clock))
+        assert raised == [DONE, DONE]
         session, version = self.group.open(), self.group.get(b"lock").version
         writes = put(session, 1, b"lock", b"", if_version=version), put(session, 2, b"lock", b"")
         return [answer.details[0] for answer in self.group.entry(*writes)]
@@ -74,18 +73,17 @@ class Cluster:
 
     def back_up(self) -> None:
         rows = [list(one.rows.range(b"", b"\xff")) for one in (self.controller, self.group)]
-        self.backups.append((self.id, self.group.gid, self.group.machine.config_number, rows))
+        self.backups.append((self.group.gid, self.group.machine.config_number, rows))
 
     def restore(self) -> None:
-        parent, gid, known, saved = self.rng.choice(self.backups)
+        gid, known, saved = self.rng.choice(self.backups)
         index, self.group = self.group.index, Group(gid, NSHARDS)
-        self.id, self.group.index = self.rng.randbytes(16).hex(), index + 1000
+        self.group.index = index + 1000
         self.controller.rows = MemoryRows()
         for one, rows in zip((self.controller, self.group), saved, strict=True):
             one.rows.write(rows)
-        root = ancestry.append(self.controller.rows, ancestry.Ancestor(parent, ""))
         groups = {gid: GroupInfo(self.rng.randbytes(16), (MEMBER,))}
-        number = reserve_config(root, known, pytest.fail)
+        number = known + CONFIGS_SKIPPED
         config = rewrite_restored_rows(self.controller.rows, groups, {}, number)
         rewrite_group(self.group.rows, config)
         for one in (self.controller, self.group):
@@ -111,59 +109,41 @@ def test_versions_rise_in_any_order_of_events(seed: int) -> None:
     assert versions[-1] < 2**53
 
 
-def test_a_recovery_in_the_last_skipped_configuration_is_covered() -> None:
+def test_versions_rise_in_epochs_that_start_beyond_the_clock() -> None:
+    """Seventeen restores by 0.9.0 took a cluster that far."""
     cluster = Cluster(Random(0))
-    cluster.back_up()
-    for _ in range(CONFIGS_SKIPPED):
-        cluster.recover()
-    before = cluster.write()
+    for _ in range(17):
+        cluster.backups.clear()
+        cluster.back_up()
+        cluster.restore()
+    versions = cluster.write()
+    assert versions[0] > cluster.clock + 50 * CONFIG_SPAN
 
-    cluster.restore()
+    for event in (cluster.restore, cluster.restore, cluster.recover):
+        event()
+        versions += cluster.write()
 
-    assert min(cluster.write()) > max(before)
-
-
-def test_unrelated_clusters_and_stray_files_do_not_count(tmp_path: Path) -> None:
-    reserve_config("cd" * 16, 500, pytest.fail)
-    (tmp_path / "shardkv" / f"{ROOT}.restore-900.new").touch()
-
-    assert reserve_config(ROOT, 1, pytest.fail) == 1 + CONFIGS_SKIPPED
-
-
-def test_a_restore_that_cannot_be_recorded_proceeds_with_a_warning(tmp_path: Path) -> None:
-    (tmp_path / "shardkv").touch()
-    lines: list[str] = []
-
-    assert reserve_config(ROOT, 1, lines.append) == 1 + CONFIGS_SKIPPED
-    assert "--above-version" in lines[0]
-
-
-def test_a_restore_warns_before_versions_outgrow_javascript() -> None:
-    lines: list[str] = []
-
-    assert reserve_config(ROOT, 8191 - CONFIGS_SKIPPED, pytest.fail) == 8191
-    reserve_config(ROOT, 1, lines.append)
-
-    assert "2^53" in lines[0] and f"{ROOT}.restore-*" in lines[0]
+    assert versions == sorted(set(versions))
 
 
 @pytest.mark.slow
-def test_the_command_starts_above_a_given_version_and_remembers_it(
+def test_a_restore_records_its_parent_and_writes_nothing_elsewhere(
     tmp_path: Path, monkeypatch, capsys
 ) -> None:
-    async def stored(data: str, cluster: str) -> tuple[int, list[str]]:
+    async def ancestors(cluster: str) -> list[str]:
         identity = NodeIdentity(bytes.fromhex(cluster), "a")
-        databases = await node_directory.open_databases(Path(data, "a"), identity)
+        databases = await node_directory.open_databases(Path("new", "a"), identity)
         try:
-            controller, group = (ReplicaData(databases.data_disk, gid) for gid in (0, 1))
-            number = decode_config(decode_config_row(group.get(CONFIG_KEY))).number
-            return number, [one.cluster for one in ancestry.decode(controller.get(ancestry.KEY))]
+            row = ReplicaData(databases.data_disk, 0).get(ancestry.KEY)
+            return [one.cluster for one in ancestry.decode(row)]
         finally:
             await databases.close()
 
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     with simulated_cli(capsys) as cli:
         cli.run("backup full")
-        for number, flags in ((600, f"--above-version {500 * 2**40 + 7}"), (700, "")):
-            new = json.loads(cli.run(f"restore full --data {number} --names a --json {flags}").out)
-            assert asyncio.run(stored(str(number), new["cluster"])) == (number, [CLUSTER.hex()])
+        new = json.loads(cli.run("restore full --data new --names a --json").out)
+
+    assert asyncio.run(ancestors(new["cluster"])) == [CLUSTER.hex()]
+    assert not (tmp_path / "config").exists()

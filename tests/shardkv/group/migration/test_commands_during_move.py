@@ -442,6 +442,10 @@ CASES = {
         c.ExpireKeys(S0, 7000, 0, len(MANY)), (expiring(*MANY),), is_large=True
     ),
     "ExpireKeys: only the clock": Case(c.ExpireKeys(S0, 2000, 99, 0), (expiring(b"t"),)),
+    "ExpireKeys: after downtime": Case(
+        c.ExpireKeys(S0, 7000, 99, 9, (), 4000, True), (expiring(b"t", LOCK),)
+    ),
+    "RaiseVersions": Case(c.RaiseVersions(S0, 10**15)),
     "ExpireKeys: first time on the clock": Case(c.ExpireKeys(S0, 2000, 0, 0)),
     **{
         f"RenewTtls: {name}": Case(at(2000, command, wall=99), (expiring(b"t", LOCK),))
@@ -741,4 +745,6 @@ def test_cases_have_their_stated_results_and_change_every_kind_of_row():
     layout = source.partition("`s` u16 shard")[2].partition("`m` u16 shard")[0]
     kinds = {kind.encode() for kind in re.findall(r"`([a-rt-z])`", layout)}
     assert written == kinds, "the table in rows.py lists the kinds"
-    assert kinds - deleted == {b"e", b"g", b"h", b"k", b"v"}, "only these rows are never deleted"
+    assert kinds - deleted == {b"e", b"f", b"g", b"h", b"k", b"v"}, (
+        "only these rows are never deleted"
+    )

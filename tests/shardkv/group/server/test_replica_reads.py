@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import dataclass
 from math import inf
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -166,6 +167,7 @@ class FakeServer:
         self.replica = FakeReplica(age=age)
         self.rsm = self
         self.machine = self
+        self.key_expirer = SimpleNamespace(is_behind=lambda: False)
         self.stop_reason: str | None = None
         self.reading = TimeSlice(lambda: 0.0)
         self.barriers = 0

@@ -8,7 +8,6 @@ from dataclasses import replace
 import pytest
 
 from raft.disk.overlay import Overlay
-from raft.types import GroupUuid
 from shardctrler.codec import encode_config
 from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig, ShardId
@@ -565,25 +564,6 @@ def test_restored_group_reuses_no_session_id_or_version() -> None:
     group.restart()
     assert group.machine.record(ShardId(2)).phase is Phase.ABSENT
     assert group.copy(ShardId(2)) == {}, "no rows may be created for other groups' shards"
-
-
-def test_two_restores_start_from_different_versions() -> None:
-    """Yesterday's and today's restore have the same configuration. A client that read from the
-    first cluster must not overwrite a value in the second that it never saw."""
-    history, begins = History(), []
-    group = Group(A)
-    group.apply(configure(history.then(A, A, B, B)))
-    session = group.open(S0)
-    of_today = config_with_new_uuid(history.configs[-1])
-    for new_uuid in (NEW, GroupUuid(b"m" * 16)):
-        restored, overlay = Group(A), Overlay(group.rows)
-        groups = {**of_today.groups, A: GroupInfo(new_uuid, ())}
-        rewrite_group(overlay, replace(of_today, groups=groups))
-        restored.rows.write([*group.rows.range(b"", b"\xff" * 9), *overlay.writes()])
-        restored.machine.reload(restored.rows)
-        begins.append(restored.apply(put(session, 1, b"k", b"v")).details[0])
-
-    assert abs(begins[0] - begins[1]) > 1000
 
 
 @pytest.mark.parametrize("is_reported", [False, True])

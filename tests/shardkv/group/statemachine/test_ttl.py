@@ -58,7 +58,7 @@ class Store:
             self.rows.delete(DATA + key)
 
         self.ttls.advance_clock(self.rows, self.now)
-        return self.ttls.expire(self.rows, most, named, self.locked.__contains__, delete)
+        return self.ttls.expire(self.rows, most, named, lambda key, _: key in self.locked, delete)
 
     def check(self) -> None:
         """K3: each key with a TTL has exactly one row in the expiry index, and no other key has
@@ -143,6 +143,16 @@ def test_released_lock_claims_are_evicted_at_their_expiry_time() -> None:
     store.expire()
 
     assert [*store.ttls.claims] == [b"{a}/lock/held"]
+
+
+def test_a_ttl_that_starts_at_the_recorded_time_is_paired_with_todays_wall_clock() -> None:
+    rows, ttls = MemoryRows(), TtlTable(b"p", b"pd")
+
+    for time, wall in ((5, 1000), (5, 86_401_000), (4, 86_402_000)):
+        ttls.advance_clock(rows, time, wall)
+
+    ttls.load(rows)
+    assert (ttls.time, ttls.wall) == (5, 86_401_000)
 
 
 class BlindToVersions(TtlTable):

@@ -1,4 +1,4 @@
-"""The client's wall clock. It only sets the modification time of files, which nothing relies on."""
+"""The wall clock. It dates files, and the deadlines of keys in an export."""
 
 import time
 
