@@ -39,7 +39,8 @@ RUN test "$(uname -m)" = x86_64 || test "$(uname -m)" = aarch64 || { apt-get upd
 RUN mkdir --mode=0750 /var/lib/shardkv \
     && chown 65532:65532 /var/lib/shardkv
 COPY --from=build /opt/shardkv /opt/shardkv
-RUN /opt/shardkv/bin/python -I -B -c 'from raft.disk.leveldb_binding import binding; print(binding())'
+RUN /opt/shardkv/bin/python -I -B -c 'from raft.disk.leveldb_binding import binding; print(binding())' \
+    && /opt/shardkv/bin/python -I -B -c 'import ctypes; ctypes.CDLL("libseccomp.so.2")'
 ENV PATH=/opt/shardkv/bin:$PATH \
     PYTHONUNBUFFERED=1 \
     PYTHONDONTWRITEBYTECODE=1 \

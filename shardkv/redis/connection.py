@@ -846,8 +846,11 @@ class Dispatcher:
     def _start_subscription(self, name: str, words: Sequence[bytes]) -> None:
         check_arity(name, SUBSCRIPTIONS[name], len(words))
         if self.transaction.queue is not None:
-            raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
-        if name == "pubsub":
+            if name != "pubsub":
+                raise ErrorReply(f"ERR {name.upper()} inside MULTI is not allowed")
+            self.transaction.queue.append(Call(name, words[1:]))
+            self._replies.add(QUEUED)
+        elif name == "pubsub":
             work = partial(self._conn.account.subscribers.pubsub, words[1:])
             self._start_task(lambda: self._wait_out_outage(work))
         else:

@@ -50,9 +50,20 @@ INTERNAL_END: Final = INTERNAL + b"\xff" * (KEY_BYTES_MAX - 2)
 
 
 class KeyspaceScanner:
-    """Runs keyspace commands and tracks the open `SCAN` cursors."""
+    """Runs keyspace commands and tracks the open `SCAN` cursors.
 
-    def __init__(self, kv: StoreClient, point_reads: PointReads, rng: Random) -> None:
+    Args:
+        pubsub: Runs `PUBSUB`, which a transaction or script queries as it does the keyspace.
+    """
+
+    def __init__(
+        self,
+        kv: StoreClient,
+        point_reads: PointReads,
+        rng: Random,
+        pubsub: Callable[[Sequence[bytes]], Awaitable[Reply]],
+    ) -> None:
+        self._pubsub = pubsub
         self._kv = kv
         self._point_reads = point_reads
         self._rng = rng
@@ -168,9 +179,11 @@ class KeyspaceScanner:
     async def query_as_row(self, name: bytes) -> ReadRow:
         """Run a `Rows.query_keyspace` query, and return the result as a row."""
         command, db, args = msgpack.unpackb(name[len(LISTINGS) :])
-        handler, _ = KEYSPACE_COMMANDS[command]
         try:
-            reply = await handler(self, db, args)
+            if command == "pubsub":
+                reply = await self._pubsub(args)
+            else:
+                reply = await KEYSPACE_COMMANDS[command][0](self, db, args)
         except ErrorReply as error:
             reply = error.text
         return ReadRow(msgpack.packb(reply), None, None)

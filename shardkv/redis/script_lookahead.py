@@ -88,7 +88,7 @@ class Lookahead:
         # The default action ends the process even while Lua code is running.
         signal.signal(signal.SIGPROF, signal.SIG_DFL)
         signal.setitimer(signal.ITIMER_PROF, QUIET_SECONDS)
-        for descriptor in (0, 1, source):
+        for descriptor in (0, 1, 2, source):
             os.close(descriptor)
         logging.disable()
 

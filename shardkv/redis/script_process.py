@@ -3,6 +3,9 @@
 The worker caches decoded values between runs, all of which belong to one user. It reuses a value
 only if the gateway has sent exactly the bytes that the value stands for, or if the value is an
 immutable segment.
+
+The worker confines itself before it reads a request, because the interpreter has known memory bugs.
+It cannot import anything after that, so the commands must not import modules or codecs lazily.
 """
 
 import os
@@ -13,11 +16,13 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from labrpc.system.resources import limit_address_space
+from labrpc.system.sandbox import confine
 from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.commands import lua  # Import eagerly, so that startup fails if Lua is missing.
+from shardkv.redis.commands.lua_libraries import DEPTH_MAX
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.rows import ReadRow, Rows, RunResult
+from shardkv.redis.data.rows import ABSENT, ReadRow, Rows, RunResult
 from shardkv.redis.evaluation import execute_calls
 from shardkv.redis.script_frames import (
     HEAD,
@@ -34,11 +39,15 @@ from shardkv.redis.value_cache import ValueCache
 MEMORY_BYTES_MAX: Final = 1024 * MIB
 """Address space limit, which covers the libraries and the values and replies of a run."""
 CACHE_BYTES_MAX: Final = 16 * MIB
-ABSENT: Final = ReadRow(None, 0, None)
 
 
 def main() -> None:
     limit_address_space(MEMORY_BYTES_MAX)  # Lua's own memory limit applies in any case.
+    sys.setrecursionlimit(10 * DEPTH_MAX)
+    try:
+        confine()
+    except OSError as error:
+        sys.exit(f"scripts need a sandbox, which is unavailable: {error}")
     sys.stdout.buffer.write(b"!")
     sys.stdout.buffer.flush()
     cache = ValueCache(CACHE_BYTES_MAX)

@@ -13,6 +13,7 @@ in its process and read or alter later runs, so those runs must not belong to an
 
 import asyncio
 import hashlib
+import logging
 import os
 import sys
 from collections import OrderedDict
@@ -21,7 +22,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import Final, TypeAlias
 
-from shardkv.limits import MIB
+from shardkv.limits import KIB, MIB
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, RunResult
@@ -35,7 +36,9 @@ from shardkv.redis.script_frames import (
     encode_rows,
 )
 from shardkv.settings import sources
+from shardkv.util.text import shown
 
+log = logging.getLogger("shardkv.redis")
 SECONDS_MAX: Final = 5.0
 """Time limit for a script, including the other commands in its transaction.
 
@@ -248,10 +251,11 @@ class _ScriptWorker:
     """One script worker process."""
 
     def __init__(self, process: asyncio.subprocess.Process, user: _User) -> None:
-        assert process.stdin is not None and process.stdout is not None
+        assert process.stdin and process.stdout and process.stderr
         self._process = process
         self._stdin = process.stdin
         self._stdout = process.stdout
+        self._last_error = asyncio.ensure_future(_log_errors(process.stderr))
         self.user: Final = user
         self.is_idle = True
         self.runs = 0
@@ -270,6 +274,7 @@ class _ScriptWorker:
                 "shardkv.redis.script_process",
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE,
+                stderr=asyncio.subprocess.PIPE,  # The gateway's own may be a terminal or a socket.
                 env={**needed, "PYTHONPATH": os.pathsep.join(sys.path)},
             )
         except OSError as error:  # For example, the gateway is out of file descriptors.
@@ -279,9 +284,8 @@ class _ScriptWorker:
             await worker._stdout.readexactly(1)  # Wait for the ready signal.
         except asyncio.IncompleteReadError:
             await worker.kill()
-            raise ErrorReply(
-                "ERR the script worker process failed to start; see the gateway's log"
-            ) from None
+            reason = await worker._last_error
+            raise ErrorReply(f"ERR cannot start a script worker: {reason}") from None
         # The client has disconnected, and nothing else refers to this process.
         except asyncio.CancelledError:
             await worker.kill()
@@ -303,3 +307,12 @@ class _ScriptWorker:
             self._process.kill()
         self._stdin.close()
         await self._process.wait()
+
+
+async def _log_errors(stream: asyncio.StreamReader) -> str:
+    """Log a worker's standard error until it ends, and return the last line."""
+    line = "it exited without a message"
+    while data := await stream.read(64 * KIB):
+        for line in [shown(text, KIB) for text in data.splitlines() if text]:
+            log.warning("script worker: %s", line)
+    return line

@@ -11,12 +11,15 @@ class BlockingProcess:
     def __init__(self, process: "subprocess.Popen[bytes]") -> None:
         self._process = process
         self.stdin = self.stdout = self
+        self.stderr = asyncio.StreamReader()
+        self.stderr.feed_eof()
         self.write, self.kill, self.close = process.stdin.write, process.kill, process.stdin.close
 
     @classmethod
     async def create(cls, *command: str, **options: Any) -> "BlockingProcess":
         """Replace `asyncio.create_subprocess_exec`."""
         options.pop("limit", None)
+        options.pop("stderr", None)  # The test's own captures it.
         return cls(subprocess.Popen(command, **options))  # noqa: ASYNC220
 
     @property

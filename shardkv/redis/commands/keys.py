@@ -62,6 +62,10 @@ def randomkey(rows: Rows, args: Args) -> Reply:
     return rows.rng.choice(keys(rows, [b"*"]) or [None])
 
 
+def pubsub(rows: Rows, args: Args) -> Reply:
+    return rows.query_keyspace("pubsub", args)
+
+
 def rename(rows: Rows, args: Args) -> Reply:
     _rename(rows, args)
     return OK

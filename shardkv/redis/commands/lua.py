@@ -17,8 +17,16 @@ from shardkv.limits import KIB, MIB
 from shardkv.redis.commands.arguments import Args, parse_at_least
 from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.keys import parse_database
-from shardkv.redis.commands.lua_arguments import Arguments, to_number, to_text
-from shardkv.redis.commands.lua_libraries import LIBRARIES, NULL, BooleanKey, Function
+from shardkv.redis.commands.lua_arguments import Arguments, Opaque, to_text
+from shardkv.redis.commands.lua_libraries import (
+    DEPTH_MAX,
+    LIBRARIES,
+    MSGPACK_DEPTH_MAX,
+    NULL,
+    BoxedKey,
+    Function,
+    as_key,
+)
 from shardkv.redis.commands.sorting import sort_in_script
 from shardkv.redis.data.replies import (
     OK,
@@ -39,8 +47,6 @@ from shardkv.redis.data.rows import RowNotLoaded, Rows
 MEMORY_BYTES_MAX: Final = 64 * MIB
 CACHED_SCRIPTS_MAX: Final = 128
 CACHED_SCRIPT_BYTES_MAX: Final = 128 * KIB
-DEPTH_MAX: Final = 100
-"""Maximum nesting depth of a table that is passed out of the interpreter."""
 RESULTS_MAX: Final = 7_900
 """Maximum number of values that a library function returns. Lua's C stack has 8,000 slots."""
 PRECOMPILED: Final = b"\x1b"
@@ -56,40 +62,82 @@ LIBRARY_ERRORS: Final = (
     UnpackException,
 )  # fmt: skip
 
-# Sets up the globals that scripts can see, and removes everything else, in particular `python`,
-# `io`, `os` and `debug`.
+# Sets up the globals that scripts can see, which exclude in particular `python`, `io` and `debug`.
 PRELUDE: Final = rb"""
 local host, libraries, null, version = ...
-local error, type, select, byte, concat = error, type, select, string.byte, table.concat
-local loadstring_, getinfo, clock = loadstring, debug.getinfo, os.clock
-local match, tonumber, modf, unpack_ = string.match, tonumber, math.modf, unpack
-local pcall_, xpcall, rawget = pcall, xpcall, rawget
-local seen = {}
-for name in ([[_G _VERSION assert collectgarbage coroutine error getmetatable ipairs math next pairs
-    pcall rawequal rawget rawset select setmetatable string table tonumber tostring type unpack
-    xpcall]]):gmatch('%S+') do seen[name] = true end
-for name in pairs(_G) do if not seen[name] then _G[name] = nil end end
-string.dump = nil
-package = nil
+local byte, match, concat = string.byte, string.match, table.concat
+local abs, floor, modf, getinfo = math.abs, math.floor, math.modf, debug.getinfo
+local globals = {os = {clock = os.clock}}
+for name in ([[_VERSION assert collectgarbage coroutine error gcinfo getmetatable ipairs math
+    rawequal select setmetatable string table tonumber tostring type
+    xpcall]]):gmatch('%S+') do globals[name] = _G[name] end
 
-function loadstring(text, name)
+local function expected(kind, position, name, found)
+    return ("bad argument #%d to '%s' (%s expected, got %s)"):format(position, name, kind, found)
+end
+
+-- Lua has no read-only tables, so a script gets an empty proxy in place of each.
+local originals = {}
+local function refuse() error('Attempt to modify a readonly table', 2) end
+local function readonly(original)
+    local proxy = setmetatable({}, {__index = original, __newindex = refuse, __metatable = false})
+    originals[proxy] = original
+    return proxy
+end
+for name, act in pairs({next = next, pairs = pairs, rawget = rawget, rawset = rawset}) do
+    globals[name] = function(given, ...)
+        if type(given) ~= 'table' then error(expected('table', 1, name, type(given)), 2) end
+        if name == 'rawset' and originals[given] then return refuse() end
+        return act(originals[given] or given, ...)
+    end
+end
+local environment = readonly(globals)
+
+function globals.loadstring(text, name)
     if type(text) ~= 'string' or byte(text) == 27 then return nil, 'text expected' end
     if name ~= nil and type(name) ~= 'string' and type(name) ~= 'number' then
-        error("bad argument #2 to 'loadstring' (string expected, got " .. type(name) .. ")", 2)
+        error(expected('string', 2, 'loadstring', type(name)), 2)
     end
     -- The parser does not protect the chunk's name from the garbage collector (CVE-2025-49844).
     -- Strings are interned, so passing exactly the name that it will use keeps that one alive.
-    return loadstring_(text, match(name or text, '^%Z*'))
+    local chunk, failure = loadstring(text, match(name or text, '^%Z*'))
+    if chunk then return setfenv(chunk, environment) end
+    return nil, failure
 end
-function load(pieces, name)
+function globals.load(pieces, name)
     local all = {}
     for piece in pieces do
         if piece == '' then break end
         all[#all + 1] = piece
     end
-    return loadstring(concat(all), name)
+    return globals.loadstring(concat(all), name)
 end
-os = {clock = clock}
+
+-- Redis replaces the C library's generator with rand48. Its state has two halves of 24 bits, so
+-- that every product is exact.
+local high, low
+local function int32(number) return (number % 2^32 + 2^31) % 2^32 - 2^31 end
+local function integer(given, position, name)
+    local number = tonumber(given) or error(expected('number', position, name, type(given)), 3)
+    return abs(number) < 2^63 and int32(modf(number)) or 0
+end
+function math.randomseed(seed)
+    seed = integer(seed, 1, 'randomseed') % 2^32
+    high, low = floor(seed / 2^8), seed % 2^8 * 2^16 + 0x330E
+end
+function math.random(...)
+    local product, count = low * 0xECE66D + 11, select('#', ...)
+    high, low = (high * 0xECE66D + low * 0x5DE + floor(product / 2^24)) % 2^24, product % 2^24
+    local fraction = (high * 2^7 + floor(low / 2^17)) % (2^31 - 1) / (2^31 - 1)
+    if count == 0 then return fraction end
+    if count > 2 then error('wrong number of arguments', 2) end
+    local first = count == 2 and integer((...), 1, 'random') or 1
+    local last = integer(select(count, ...), count, 'random')
+    if first > last then
+        error("bad argument #" .. count .. " to 'random' (interval is empty)", 2)
+    end
+    return floor(fraction * int32(last - first + 1)) + first
+end
 
 -- Lua 5.1 computes the number of results in a C int, which can overflow (CVE-2025-46817). The
 -- built-in function only receives plain numbers that were checked here.
@@ -98,30 +146,27 @@ local function index(given, default, position)
     if given == nil then return default end
     local number = tonumber(given)
     if number == nil or number ~= number then
-        error("bad argument #" .. position .. " to 'unpack' (number expected, got "
-            .. (number and 'nan' or type(given)) .. ")", 3)
+        error(expected('number', position, 'unpack', number and 'nan' or type(given)), 3)
     end
     return (modf(number))
 end
-function unpack(list, first, last)
-    if type(list) ~= 'table' then
-        error("bad argument #1 to 'unpack' (table expected, got " .. type(list) .. ")", 2)
-    end
+function globals.unpack(list, first, last)
+    if type(list) ~= 'table' then error(expected('table', 1, 'unpack', type(list)), 2) end
     first, last = index(first, 1, 2), index(last, #list, 3)
     if first > last then return end
     if last - first + 1 >= RESULTS_MAX then error('too many results to unpack', 2) end
     if first < -INDEX_MAX or last > INDEX_MAX then error('index out of range in unpack', 2) end
-    if last - first < 2 then return unpack_(list, first, last) end
+    if last - first < 2 then return unpack(list, first, last) end
     -- The two extra arguments would otherwise take the stack slots of two results.
-    return rawget(list, first), rawget(list, first + 1), unpack_(list, first + 2, last)
+    return rawget(list, first), rawget(list, first + 1), unpack(list, first + 2, last)
 end
 
 local function caught(is_done, ...)  -- Return a failed command's error text, as Redis 7.0 does.
-    local text = not is_done and type((...)) == 'table' and rawget((...), 'err')
-    if text then return false, text end
+    local text = not is_done and type((...)) == 'table' and (...).err
+    if type(text) == 'string' or type(text) == 'number' then return false, text end
     return is_done, ...
 end
-function pcall(...) return caught(pcall_(...)) end
+function globals.pcall(...) return caught(pcall(...)) end
 
 -- Calls a Python function. Many arguments would fill the C stack, so they are passed in a table.
 local function invoke(act, ...)
@@ -138,12 +183,15 @@ for library, functions in pairs(libraries) do
     for name, act in pairs(functions) do
         found[name] = function(...) return checked(invoke(act, ...)) end
     end
-    _G[library] = found
+    globals[library] = found
 end
-cjson.null = null
+local cjson, cmsgpack = globals.cjson, globals.cmsgpack
+getmetatable(null).__tostring = function() return 'userdata: (nil)' end
+cjson.null, cjson._NAME, cjson._VERSION = null, 'cjson', '2.1.0'
+cmsgpack._NAME, cmsgpack._VERSION = 'cmsgpack', 'lua-cmsgpack 0.4.0'
 
-redis = {LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
-    REPL_NONE = 0, REPL_SLAVE = 1, REPL_REPLICA = 1, REPL_AOF = 2, REPL_ALL = 3,
+local redis = {LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+    REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
     REDIS_VERSION = version, REDIS_VERSION_NUM = 0x07000f}
 local call = host.call
 function redis.pcall(...)
@@ -157,50 +205,55 @@ function redis.call(...)
     error({err = found}, 0)
 end
 local BAD_REPLY = 'ERR wrong number or type of arguments'
-function redis.error_reply(text)
-    if type(text) ~= 'string' then return {err = BAD_REPLY} end
+function redis.error_reply(text, ...)
+    if type(text) ~= 'string' or select('#', ...) > 0 then return {err = BAD_REPLY} end
     if byte(text) == 45 then text = text:sub(2) end
-    return {err = text:find(' ') and text or 'ERR ' .. text}
+    local code, rest = match(text:find(' ') and text or 'ERR ' .. text, '^(.- )[\r\n]*(.-)[\r\n]*$')
+    return {err = code .. rest}
 end
-function redis.status_reply(text)
-    if type(text) ~= 'string' then return {err = BAD_REPLY} end
+function redis.status_reply(text, ...)
+    if type(text) ~= 'string' or select('#', ...) > 0 then return {err = BAD_REPLY} end
     return {ok = text}
 end
-local sha1hex, setresp = host.sha1hex, host.setresp
+local function demand(is_true, text) if not is_true then error({err = 'ERR ' .. text}) end end
 function redis.sha1hex(...)
-    if select('#', ...) ~= 1 then error('wrong number of arguments', 2) end
-    return checked(invoke(sha1hex, ...))
+    demand(select('#', ...) == 1, 'wrong number of arguments')
+    return checked(invoke(host.sha1hex, ...))
 end
-function redis.setresp(version) return checked(invoke(setresp, version)) end
-function redis.log(level, text)
-    if text == nil then error('redis.log() requires two arguments or more.', 2) end
-    level = tonumber(level)
-    if not level or level < 0 or level > 3 then error('Invalid debug level.', 2) end
+function redis.setresp(...)
+    demand(select('#', ...) == 1, 'redis.setresp() requires one argument.')
+    local version = modf(tonumber((...)) or 0)
+    demand(version == 2 or version == 3, 'RESP version must be 2 or 3.')
+    invoke(host.setresp, version)
+end
+function redis.log(level, ...)
+    demand(select('#', ...) > 0, 'redis.log() requires two arguments or more.')
+    demand(tonumber(level), 'First argument must be a number (log level).')
+    demand(tonumber(level) > -1 and tonumber(level) < 4, 'Invalid debug level.')
 end
 function redis.replicate_commands() return true end
 function redis.set_repl(to)
     to = tonumber(to)
-    if not to or to < 0 or to > 3 then error('Invalid replication flags.', 2) end
+    demand(to and to > -1 and to < 4,
+        'Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.')
 end
 function redis.debug() end
 function redis.breakpoint() return false end
+globals.redis = redis
 
-setmetatable(_G, {
-    __index = function(_, name)
-        if name == 'debug' then return nil end  -- lupa looks this up and must not get an error.
-        error("Script attempted to access nonexistent global variable '"
-            .. tostring(name) .. "'", 2)
-    end,
-    __newindex = function() error('Attempt to modify a readonly table', 2) end,
-    __metatable = false,
-})
-local rawset, _G = rawset, _G
+for name, value in pairs(globals) do
+    if type(value) == 'table' then globals[name] = readonly(value) end
+end
+getmetatable('').__metatable = readonly({__index = globals.string})
+globals._G = environment
+setmetatable(globals, {__index = function(_, name)
+    error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+end})
 return function(script, keys, arguments, seed)
     math.randomseed(seed)
-    rawset(_G, 'KEYS', keys)
-    rawset(_G, 'ARGV', arguments)
+    globals.KEYS, globals.ARGV = keys, arguments
     local line
-    local is_done, found = xpcall(script, function(failure)
+    local is_done, found = xpcall(setfenv(script, environment), function(failure)
         for level = 2, 20 do  -- A tail call leaves no frame, so the line may remain unknown.
             local place = getinfo(level, 'Sl')
             if not place then break end
@@ -264,7 +317,8 @@ class Interpreter:
         self._dump = lua.eval(b"string.dump")
         self._is_same = lua.eval(b"rawequal")
         self._text_of = lua.eval(b"tostring")
-        self._null = lua.eval(b"newproxy()")
+        self._type_of = lua.eval(b"type")
+        self._null = lua.eval(b"newproxy(true)")
         host = {
             b"call": self._guarded(self._call),
             b"sha1hex": self._guarded(lambda text: _sha1(to_text(text) or b"")),
@@ -273,7 +327,7 @@ class Interpreter:
         libraries = {
             library.encode(): lua.table_from(
                 {
-                    name.encode(): self._guarded(self._with_conversion(name, f))
+                    name.encode(): self._guarded(self._with_conversion(library, name, f))
                     for name, f in functions.items()
                 }
             )
@@ -305,10 +359,12 @@ class Interpreter:
     def compile_script(self, text: bytes) -> Any:
         """Compile a script. Raise `ErrorReply` if it is invalid."""
         if text[:2] == b"#!":
-            head, _, rest = text.partition(b"\n")
+            head, newline, rest = text.partition(b"\n")
+            if not newline:
+                raise ErrorReply("ERR Invalid script shebang")
             engine, *flags = head[2:].split() or [b""]
             if engine != b"lua":
-                raise ErrorReply(f"ERR Could not find scripting engine '{_to_text(engine)}'")
+                raise ErrorReply(f"ERR Unexpected engine in script shebang: #!{_to_text(engine)}")
             for flag in flags:
                 self._apply_shebang_flag(flag)
             text = b"\n" + rest
@@ -365,11 +421,12 @@ class Interpreter:
 
         return wrapper
 
-    def _with_conversion(self, name: str, function: Function) -> Callable[..., Any]:
+    def _with_conversion(self, library: str, name: str, function: Function) -> Callable[..., Any]:
         """Wrap a library function so that it converts its arguments and results for Lua."""
+        nil_at = MSGPACK_DEPTH_MAX if library == "cmsgpack" else None
 
         def wrapper(*args: Any) -> Any:
-            found = function(Arguments(name, [self._lua_to_plain(arg) for arg in args]))
+            found = function(Arguments(name, [self._lua_to_plain(arg, nil_at) for arg in args]))
             if isinstance(found, tuple):
                 if len(found) > RESULTS_MAX:
                     raise ValueError("stack overflow (too many results)")
@@ -401,11 +458,8 @@ class Interpreter:
         except WouldBlock as wait:
             return self._reply_to_lua(wait.empty)
 
-    def _set_protocol(self, version: Any) -> None:
-        chosen = to_number(version)
-        if chosen not in (2, 3):
-            raise ValueError("RESP version must be 2 or 3.")
-        self._protocol = 2 if chosen == 2 else 3
+    def _set_protocol(self, version: int) -> None:
+        self._protocol = version
 
     # Conversion between Python and Lua
 
@@ -447,30 +501,35 @@ class Interpreter:
             found = {key: self._reply_to_lua(each) for key, each in dict(reply).items()}
         return self._lua.table_from({name: self._lua.table_from(found)})
 
-    def _lua_to_plain(self, value: Any, depth: int = 0) -> Any:
-        """Convert a Lua value to a plain Python value for the libraries."""
+    def _lua_to_plain(self, value: Any, nil_at: int | None, depth: int = 0) -> Any:
+        """Convert a Lua value for the libraries. Tables at the depth `nil_at` become nil."""
         kind = lua_type(value)
         if kind is None:
             return value
-        if kind == "userdata" and self._is_same(value, self._null):
-            return NULL
         if kind != "table":
-            raise ValueError(f"Cannot serialise {kind}: type not supported")
+            is_null = self._is_same(value, self._null)
+            return NULL if is_null else Opaque(self._type_of(value).decode())
+        if depth == nil_at:
+            return None
         if depth == DEPTH_MAX:
-            raise ValueError(f"Cannot serialise, excessive depth ({depth + 1})")
+            raise ValueError(f"Cannot serialise, excessive nesting ({depth + 1})")
+        convert = self._lua_to_plain
         return {
-            BooleanKey(key) if isinstance(key, bool) else key: self._lua_to_plain(each, depth + 1)
+            as_key(convert(key, nil_at, depth + 1)): convert(each, nil_at, depth + 1)
             for key, each in value.items()
         }
 
     def _plain_to_lua(self, value: Any) -> Any:
         if value is NULL:
             return self._null
-        if isinstance(value, dict):
-            return self._lua.table_from(
-                {key: self._plain_to_lua(each) for key, each in value.items()}
-            )
-        return value
+        if isinstance(value, BoxedKey):
+            return self._plain_to_lua(value.value)
+        if not isinstance(value, dict):
+            return value
+        table = self._lua.table()
+        for key, each in value.items():
+            table[self._plain_to_lua(key)] = self._plain_to_lua(each)
+        return table
 
     def _lua_to_reply(self, value: Any, depth: int = 0) -> Reply:
         """Convert a script's return value to a reply."""
@@ -489,15 +548,12 @@ class Interpreter:
         # Python would confuse the key `true` with 1.
         found = {key: each for key, each in value.items() if key is not True}
         if isinstance(found.get(b"err"), bytes):
-            return ErrorReply(_to_text(found[b"err"]))
+            return ErrorReply(_to_text(found[b"err"].partition(b"\0")[0]))
         if isinstance(found.get(b"ok"), bytes):
-            return SimpleString(found[b"ok"].replace(b"\r", b" ").replace(b"\n", b" "))
+            status = found[b"ok"].partition(b"\0")[0]
+            return SimpleString(status.replace(b"\r", b" ").replace(b"\n", b" "))
         if isinstance(found.get(b"double"), int | float):
             return float(found[b"double"])
-        if lua_type(found.get(b"map")) == "table":
-            items = found[b"map"].items()
-            to_reply = self._lua_to_reply
-            return Map([(to_reply(k, depth + 1), to_reply(v, depth + 1)) for k, v in items])
         if isinstance(digits := found.get(b"big_number"), bytes):
             return Encoded(encode(digits), b"(%b\r\n" % b" ".join(digits.splitlines()))
         if lua_type(found.get(b"verbatim_string")) == "table":
@@ -505,6 +561,10 @@ class Interpreter:
             kind, text = fields.get(b"format"), fields.get(b"string")
             if isinstance(kind, bytes) and isinstance(text, bytes):
                 return Encoded(encode(text), b"=" + encode(b"%-3.3b:%b" % (kind, text))[1:])
+        if lua_type(found.get(b"map")) == "table":
+            items = found[b"map"].items()
+            to_reply = self._lua_to_reply
+            return Map([(to_reply(k, depth + 1), to_reply(v, depth + 1)) for k, v in items])
         if lua_type(found.get(b"set")) == "table":
             return SetReply([self._lua_to_reply(key, depth + 1) for key in found[b"set"]])
         items = []

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any, Final
 
 NUMBER: Final = re.compile(
@@ -11,6 +12,17 @@ NUMBER: Final = re.compile(
 )
 """The syntax of C's `strtod`, with which Lua and cjson parse numbers."""
 _TYPES: Final = {type(None): "nil", bool: "boolean", bytes: "string", dict: "table"}
+
+
+@dataclass(frozen=True, slots=True)
+class Opaque:
+    """A function, a coroutine or `cjson.null`, of which the libraries know only the type."""
+
+    kind: str
+
+
+def type_name(value: Any) -> str:
+    return value.kind if isinstance(value, Opaque) else _TYPES.get(type(value), "number")
 
 
 def parse_number(text: bytes) -> float:
@@ -68,7 +80,5 @@ class Arguments:
         return ValueError(f"bad argument #{position} to '{self._function}' ({reason})")
 
     def _wrong_type(self, position: int, expected: str) -> ValueError:
-        found = _TYPES.get(type(self._at(position)), "userdata")
-        if position > len(self.values):
-            found = "no value"
+        found = "no value" if position > len(self.values) else type_name(self._at(position))
         return self.error(position, f"{expected} expected, got {found}")

@@ -1,6 +1,6 @@
 """The Lua libraries available to scripts: `cjson`, `cmsgpack`, `struct` and `bit`.
 
-They operate on plain values: bytes, numbers, Booleans, `NULL`, and tables as `Table`.
+They operate on plain values: bytes, numbers, Booleans, `Opaque`, and tables as `Table`.
 """
 
 import math
@@ -8,13 +8,22 @@ import operator
 import re
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from encodings import utf_16_be  # A confined worker could not import it on first use.
 from functools import reduce
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgpack
 
-from shardkv.redis.commands.lua_arguments import NUMBER, Arguments, parse_number, to_number
+from shardkv.redis.commands.lua_arguments import (
+    NUMBER,
+    Arguments,
+    Opaque,
+    parse_number,
+    to_number,
+    type_name,
+)
 
 Plain: TypeAlias = Any
 Table: TypeAlias = dict[Any, Any]
@@ -22,22 +31,30 @@ Table: TypeAlias = dict[Any, Any]
 Function: TypeAlias = Callable[[Arguments], Any]
 
 
-class Null:
-    """The type of `cjson.null`."""
+@dataclass(frozen=True, slots=True, eq=False)
+class BoxedKey:
+    """A key of a `Table` that Python cannot hash, or would confuse with another such as 0 or 1."""
+
+    value: Plain
 
 
-@dataclass(frozen=True, slots=True)
-class BooleanKey:
-    """A Boolean as a key of a `Table`, where Python would confuse it with 0 or 1."""
-
-    value: bool
-
-
-NULL: Final = Null()
+NULL: Final = Opaque("userdata")
+DEPTH_MAX: Final = 1000
+"""Maximum nesting depth of a table that is passed into or out of the interpreter."""
+MSGPACK_DEPTH_MAX: Final = 16
+"""cmsgpack packs more deeply nested tables as nil."""
+INDEX_MAX: Final = 2**31 - 1
+"""cjson encodes a table with a larger key as an object."""
 SPARSE_FROM: Final = 10
 """An array up to this length may have any number of gaps."""
 SPARSE_RATIO: Final = 2
 """A longer array must have at least one item per this many positions."""
+
+
+def as_key(value: Plain) -> Any:
+    if value is None:
+        raise ValueError("table index is nil")
+    return value if type(value) in (bytes, int, float) else BoxedKey(value)
 
 
 def as_array(table: Table) -> list[Plain] | None:
@@ -71,9 +88,9 @@ def json_encode(value: Plain) -> bytes:
     if isinstance(value, int | float):
         return _json_number(value)
     if not isinstance(value, dict):
-        raise ValueError(f"Cannot serialise {value}: type not supported")
+        raise ValueError(f"Cannot serialise {type_name(value)}: type not supported")
     keys = value.keys()
-    if value and all(isinstance(key, int) and key > 0 for key in keys):
+    if value and all(isinstance(key, int) and 0 < key <= INDEX_MAX for key in keys):
         longest = max(keys)
         if longest > SPARSE_FROM and longest > len(value) * SPARSE_RATIO:
             raise ValueError("Cannot serialise table: excessively sparse array")
@@ -94,14 +111,14 @@ def _json_number(value: float) -> bytes:
 def _json_key(key: Plain) -> bytes:
     if isinstance(key, bytes):
         return json_encode(key)
-    if not isinstance(key, int | float):
-        kind = "boolean" if isinstance(key, BooleanKey) else "table"
+    if isinstance(key, BoxedKey):
+        kind = type_name(key.value)
         raise ValueError(f"Cannot serialise {kind}: table key must be a number or string")
     return b'"' + _json_number(key) + b'"'
 
 
 _TOKEN: Final = re.compile(
-    rb'[ \t\r\n]*(?:"([^"\\\0]*+(?:\\.[^"\\\0]*+)*+)"|([][{}:,]|true|false|null|\Z)|((?i:%b))|())'
+    rb'[ \t\r\n]*(?:"([^"\\]*+(?:\\.[^"\\]*+)*+)"|([][{}:,]|true|false|null|\Z)|(?!\.)((?i:%b))|())'
     % NUMBER.pattern,
     re.DOTALL,
 )
@@ -119,17 +136,19 @@ _UNESCAPED: Final = {escape: char for char, escape in _SHORT.items()}
 def json_decode(text: bytes) -> Plain:
     """Decode JSON as cjson does. Raise `ValueError` if it is invalid.
 
-    Unlike the `json` module, cjson accepts any byte but zero in a string, and any number that C can
-    parse.
+    Unlike the `json` module, cjson ends at a zero byte, accepts any other byte in a string, and
+    accepts most numbers that C can parse.
     """
-    tokens = _TOKEN.finditer(text)
+    if len(text) > 1 and 0 in text[:2]:
+        raise ValueError("JSON parser does not support UTF-16 or UTF-32")
+    tokens = _TOKEN.finditer(text.partition(b"\0")[0])
     value = _json_value(next(tokens), tokens)
     if (token := next(tokens))[_FIXED] != b"":
         raise _unexpected(token, "the end")
     return value
 
 
-def _json_value(token: re.Match[bytes], tokens: Iterator[re.Match[bytes]]) -> Plain:
+def _json_value(token: re.Match[bytes], tokens: Iterator[re.Match[bytes]], depth: int = 1) -> Plain:
     if token.lastindex == _STRING:
         return _ESCAPE.sub(_unescape, token[_STRING])
     if token.lastindex == _NUMBER:
@@ -138,6 +157,9 @@ def _json_value(token: re.Match[bytes], tokens: Iterator[re.Match[bytes]]) -> Pl
         return _CONSTANTS[token[_FIXED]]
     if token[_FIXED] not in (b"[", b"{"):
         raise _unexpected(token, "value")
+    if depth > DEPTH_MAX:
+        at = token.end()
+        raise ValueError(f"Found too many nested data structures ({depth}) at character {at}")
     is_object = token[_FIXED] == b"{"
     end = b"}" if is_object else b"]"
     found: Table = {}
@@ -152,7 +174,7 @@ def _json_value(token: re.Match[bytes], tokens: Iterator[re.Match[bytes]]) -> Pl
             if (token := next(tokens))[_FIXED] != b":":
                 raise _unexpected(token, "colon")
             token = next(tokens)
-        found[key] = _json_value(token, tokens)
+        found[key] = _json_value(token, tokens, depth + 1)
         if (token := next(tokens))[_FIXED] == end:
             return found
         if token[_FIXED] != b",":
@@ -163,10 +185,10 @@ def _json_value(token: re.Match[bytes], tokens: Iterator[re.Match[bytes]]) -> Pl
 def _unescape(found: re.Match[bytes]) -> bytes:
     if found[0] in _UNESCAPED:
         return _UNESCAPED[found[0]]
-    try:
-        return bytes.fromhex(found[0].replace(b"\\u", b" ").decode()).decode("utf-16-be").encode()
-    except ValueError:
-        raise ValueError("Expected value but found invalid escape code") from None
+    if len(found[0]) > 2:
+        with suppress(UnicodeError):  # A surrogate lacks its other half.
+            return utf_16_be.decode(bytes.fromhex(found[0].decode().replace("\\u", "")))[0].encode()
+    raise ValueError("Expected value but found invalid escape code")
 
 
 def _unexpected(token: re.Match[bytes], expected: str) -> ValueError:
@@ -195,6 +217,8 @@ def msgpack_encode(args: Arguments) -> bytes:
 
 
 def _msgpack(value: Plain, packer: Any) -> bytes:
+    if isinstance(value, BoxedKey):
+        value = value.value
     if isinstance(value, dict):
         items = as_array(value)
         if items is None:
@@ -207,9 +231,7 @@ def _msgpack(value: Plain, packer: Any) -> bytes:
         return b"\xca" + single
     if isinstance(value, bytes):
         value = value.decode("utf-8", "surrogateescape")
-    elif isinstance(value, BooleanKey):
-        value = value.value
-    return bytes(packer.pack(None if value is NULL else value))
+    return bytes(packer.pack(None if isinstance(value, Opaque) else value))
 
 
 def _pack_float32(number: float) -> bytes:
@@ -231,7 +253,13 @@ def msgpack_decode(data: bytes, count: int = 0, start: int = 0) -> tuple[Plain, 
     """
     if count < 0 or not 0 <= start <= len(data):
         raise ValueError(f"Invalid request to unpack with offset of {start} and limit of {count}.")
-    unpacker = msgpack.Unpacker(max_buffer_size=len(data), raw=True, strict_map_key=False)
+    unpacker = msgpack.Unpacker(
+        max_buffer_size=len(data),
+        raw=True,
+        strict_map_key=False,
+        object_pairs_hook=tuple,
+        max_bin_len=0,  # cmsgpack predates the binary types.
+    )
     unpacker.feed(data[start:])
     wants_all = not count and not start
     found: list[Plain] = []
@@ -251,10 +279,8 @@ def msgpack_decode(data: bytes, count: int = 0, start: int = 0) -> tuple[Plain, 
 def _msgpack_to_plain(value: Any) -> Plain:
     if isinstance(value, list):
         return as_table([_msgpack_to_plain(each) for each in value])
-    if isinstance(value, dict):
-        if None in value:
-            raise ValueError("table index is nil")
-        return {key: _msgpack_to_plain(each) for key, each in value.items()}
+    if type(value) is tuple:
+        return {as_key(_msgpack_to_plain(key)): _msgpack_to_plain(each) for key, each in value}
     if not isinstance(value, bytes | int | float | None):  # An extension type.
         raise ValueError("Bad data format in input.")
     return value - 2**64 if isinstance(value, int) and value >= 2**63 else value
@@ -330,7 +356,7 @@ def struct_pack(args: Arguments) -> bytes:
             raw = _pack_float32(number) if letter == "f" else struct.pack(">d", number)
             packed += raw if order == "big" else raw[::-1]
         else:
-            packed += (int(number) & (1 << 8 * size) - 1).to_bytes(size, order)
+            packed += (int(number) % 256 ** min(size, 8)).to_bytes(size, order)
     return bytes(packed)
 
 
@@ -373,7 +399,8 @@ def struct_unpack(args: Arguments) -> tuple[Plain, ...]:
             if letter in "fd":
                 found += struct.unpack((">" if order == "big" else "<") + letter, raw)
             else:
-                found.append(float(int.from_bytes(raw, order, signed=letter.islower())))
+                low = raw[-8:] if order == "big" else raw[:8]  # Integers have 64 bits in C.
+                found.append(float(int.from_bytes(low, order, signed=letter.islower())))
     return (*found, at + 1)
 
 
@@ -398,9 +425,8 @@ def _signed(number: int) -> int:
 
 
 def _uint32(args: Arguments, position: int) -> int:
-    """Return an argument as an unsigned 32-bit integer."""
-    number = args.number(position)
-    return round(number) % 2**32 if math.isfinite(number) else 0
+    """Return an argument as an unsigned 32-bit integer, rounded as LuaBitOp does."""
+    return int.from_bytes(struct.pack(">d", float(args.number(position)) + (2**52 + 2**51))[4:])
 
 
 def _unary(function: Callable[[int], int]) -> Function:

@@ -314,10 +314,11 @@ COMMANDS: Final[Mapping[str, Command]] = {
 KEYSPACE_QUERIES: Final[Mapping[str, Command]] = {
     "dbsize": Command(keys.dbsize, 1, "readonly", first=0),
     "keys": Command(keys.keys, 2, "readonly", first=0),
+    "pubsub": Command(keys.pubsub, -2, "readonly", first=0),
     "randomkey": Command(keys.randomkey, 1, "readonly", first=0),
     "scan": Command(keys.scan, -2, "readonly", first=0),
 }
-"""The commands of `keyspace_commands.py` in the form in which a transaction or script runs them."""
+"""`PUBSUB` and the commands of `keyspace_commands.py`, as a transaction or script runs them."""
 
 
 def parse_call(words: Sequence[bytes], db: int) -> Call | None:

@@ -162,7 +162,8 @@ async def test_script_waiting_for_rows_neither_times_out_nor_blocks_others(
 
 @in_loop
 async def test_scripts_on_one_key_share_a_commit_but_no_state_or_failure(tmp_path: Path) -> None:
-    count = "string.n = (string.n or 0) + 1 return redis.call('HINCRBY', KEYS[1], 'n', string.n)"
+    # The call returns the previous setting, which is 200 in a new interpreter.
+    count = "return redis.call('HINCRBY', KEYS[1], 'n', collectgarbage('setpause', 201) - 199)"
     async with opened(tmp_path) as (_, batcher):
 
         async def together(calls: Sequence[Call]) -> list[str]:

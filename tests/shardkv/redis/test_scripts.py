@@ -1,6 +1,7 @@
 """Tests for Lua scripts: their capabilities, their sandbox and scripts that never terminate."""
 
 import asyncio
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -16,6 +17,7 @@ from shardkv.redis import scripts
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.listener import serving
+from tests.support.platforms import needs_linux
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, Cluster, environment
 from tests.support.redis_keys import Keys, format_reply
@@ -109,7 +111,8 @@ def test_sandbox_exposes_no_escape_route() -> None:
 
     assert set(seen[2:-2].split('", "')) == {
         "_G", "_VERSION", "ARGV", "KEYS", "assert", "bit", "cjson", "cmsgpack", "collectgarbage",
-        "coroutine", "error", "getmetatable", "ipairs", "load", "loadstring", "math", "next", "os",
+        "coroutine", "error", "gcinfo", "getmetatable",
+        "ipairs", "load", "loadstring", "math", "next", "os",
         "pairs", "pcall", "rawequal", "rawget", "rawset", "redis", "select", "setmetatable",
         "string", "struct", "table", "tonumber", "tostring", "type", "unpack", "xpcall",
     }  # fmt: skip
@@ -284,6 +287,42 @@ def test_a_worker_that_cannot_start_gives_an_error_with_the_cause(
 
     with pytest.raises(ErrorReply, match="cannot start a script worker: No such file"):
         asyncio.run(run_script(scripts.Scripts()))
+
+
+@needs_linux("libseccomp")
+def test_scripts_are_refused_where_the_sandbox_is_unavailable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "libseccomp.so.2").touch()
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
+
+    with pytest.raises(ErrorReply, match=r"need a sandbox.*install the system's libseccomp"):
+        asyncio.run(run_script(scripts.Scripts()))
+    assert "need a sandbox" in caplog.text
+
+
+@needs_linux("/proc")
+@pytest.mark.retryable
+def test_a_worker_is_confined_and_inherits_no_descriptor_or_secret(
+    processes: list[asyncio.subprocess.Process], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def inspect(worker: Path) -> None:
+        assert "Seccomp:\t2" in (worker / "status").read_text()
+        assert len([*(worker / "task").iterdir()]) == 1
+        assert b"canary" not in (worker / "environ").read_bytes()
+        files = [os.readlink(each) for each in (worker / "fd").iterdir()]
+        assert len(files) == 3 and os.readlink("/proc/self/fd/2") not in files
+
+    async def use() -> None:
+        user = scripts.Scripts()
+        await run_script(user)
+        try:
+            inspect(Path(f"/proc/{processes[0].pid}"))
+        finally:
+            await user.close()
+
+    monkeypatch.setenv("SHARDKV_TOKEN", "canary")
+    asyncio.run(use())
 
 
 def test_loadstring_names_its_chunk() -> None:

@@ -51,6 +51,7 @@ class Unpacker:
         use_list: bool = ...,
         raw: bool = ...,
         strict_map_key: bool = ...,
+        object_pairs_hook: type = ...,
         max_buffer_size: int = ...,
         max_str_len: int = ...,
         max_bin_len: int = ...,
