@@ -1,7 +1,7 @@
 """The format of segments, which hold the tree nodes of a large Redis collection.
 
     jobs                    the head: the collection's type, its home and the roots of its trees
-    {jobs}/list/ID          the *home*, whose value is the key that holds the head now
+    {jobs}/list/ID          the *home*, whose value is the key that holds the head
     {jobs}/list/ID/NUMBER   a segment
 
 The keys say `list` for every type, because permissions and version 0.3.0 recognize that form. ID
@@ -62,6 +62,16 @@ def is_segment_value(value: bytes) -> bool:
 def is_head_of(value: bytes | None, home: bytes) -> bool:
     """Return whether a value is a head that refers to this home."""
     return value is not None and value.startswith((TREE_HEAD, LEGACY_HEAD)) and home in value
+
+
+def is_misplaced_head(name: bytes, value: bytes) -> bool:
+    """Return whether a value is a head whose home does not have this key's name."""
+    if not value.startswith(TREE_HEAD):
+        return False
+    fields = msgpack.Unpacker(max_buffer_size=2 * KEY_BYTES_MAX)
+    fields.feed(value[len(TREE_HEAD) : 2 * KEY_BYTES_MAX])
+    _, home = next(fields), next(fields)
+    return bool(home[:-16] != homes_prefix(name))
 
 
 def is_segment_key(name: bytes) -> bool:

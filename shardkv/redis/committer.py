@@ -11,8 +11,10 @@ from shardkv.errors import (
     CheckFailed,
     DiskFull,
     InvalidArgument,
+    OutcomeUnknown,
     PermissionDenied,
     ShardKVError,
+    Unavailable,
     UniqueViolation,
     VersionMismatch,
 )
@@ -20,8 +22,10 @@ from shardkv.protocol.redis_segments import is_immutable, is_segment_key, parse_
 from shardkv.redis import segment_gc
 from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import MESSAGES, MessageIdGenerator, channel_of
+from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, is_loaded
-from shardkv.redis.segment_staging import stage_segments, staged_homes
+from shardkv.redis.segment_moves import Move, plan_moves
+from shardkv.redis.segment_staging import StagedWrites, stage_segments, staged_homes
 from shardkv.redis.store_client import RetryPolicy, StoreClient, allow_collection, internals_of
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
@@ -29,6 +33,7 @@ from shardkv.transactions import TxnWrite, Version
 from shardkv.types import Delete, Put
 
 log = logging.getLogger("shardkv.redis")
+NOT_DELETED: Final = "failed to delete unused segments; the next garbage collection will retry: %s"
 DROPPED_MAX: Final = 64
 """Maximum number of dropped segments that a commit deletes. The rest are deleted later."""
 
@@ -72,38 +77,87 @@ class Committer:
         Returns:
             The new version of each write, or None and the conflicting key. The key is empty if
             other transactions are queued for these keys and must go first, or if `is_current`
-            returned False.
+            returned False. There are no versions if a collection has moved, because the values that
+            were stored then differ from those of the writes.
         """
         kv, name = self._kv, b""
         if not retry_policy.turn and internals_of(kv).key_queues.is_contended(
             contended_keys(checks, writes)
         ):
             return None, b""
+        moves = plan_moves(kv, writes, retry_policy)
+        unused_homes = [move.new_home for move in moves]
         try:
-            staged = await stage_segments(kv, writes, retry_policy)  # Its writes are unconditional.
+            staged = await self._stage(moves, writes, retry_policy)
             checks = [*checks, *staged.checks]
             stamped = [self._to_send(write) for write in staged.writes]
             await writers.release()
             if is_current():
                 done = await kv.txn(checks, stamped, timeout=retry_policy.remaining)
                 await self._await_messages(checks, stamped)
+                if moves:
+                    await self._delete_moved(moves)
+                    return (), b""
                 committed = iter(done.versions)
                 return [
                     staged.versions.get(_key_bytes(w.key)) or next(committed) for w in writes
                 ], b""
+        except ErrorReply:  # A move lacks a segment, probably because the collection has changed.
+            self._sweep(unused_homes)
+            if name := await self._changed_key(writes, retry_policy):
+                return None, name
+            raise
         except CheckFailed as conflict:
             name = _key_bytes(checks[conflict.check].key)
         except VersionMismatch as conflict:
             name = _key_bytes(stamped[conflict.operation or 0].key)
         except (PermissionDenied, InvalidArgument, DiskFull, UniqueViolation):
-            for home in staged_homes(writes):
-                self._start_background_task(segment_gc.sweep(kv, home))
+            self._sweep([*unused_homes, *staged_homes(writes)])
             raise
+        self._sweep(unused_homes)
         if name:
             self._backoff.record_conflict(name)
         if staged.versions:
             self._start_background_task(segment_gc.delete_segments(kv, list(staged.versions)))
         return None, name
+
+    async def _stage(
+        self, moves: Sequence[Move], writes: Sequence[TxnWrite], retry_policy: RetryPolicy
+    ) -> StagedWrites:
+        """Write the segments that precede the commit. No error leaves its outcome in doubt."""
+        checks = []
+        try:
+            for move in moves:
+                check, writes = await move.stage(writes)
+                checks.append(check)
+            staged = await stage_segments(self._kv, writes, retry_policy)
+        except OutcomeUnknown as error:
+            raise Unavailable(
+                f"could not write the segments of a large collection: {error}"
+            ) from error
+        return staged._replace(checks=checks + staged.checks)
+
+    async def _changed_key(self, writes: Sequence[TxnWrite], retry_policy: RetryPolicy) -> bytes:
+        """Return a key that no longer has the version that its write requires, if there is one."""
+        checks = [Version(w.key, w.if_version) for w in writes if w.if_version is not None]
+        try:
+            await self._kv.txn(checks, (), timeout=retry_policy.remaining)
+        except CheckFailed as conflict:
+            return _key_bytes(checks[conflict.check].key)
+        return b""
+
+    async def _delete_moved(self, moves: Sequence[Move]) -> None:
+        """Delete the old segments before the client learns that their name is no longer in use."""
+        try:
+            for move in moves:
+                await segment_gc.delete_segments(self._kv, move.old_segments)
+        except ShardKVError as error:  # The transaction has committed regardless.
+            log.warning(NOT_DELETED, error)
+        self._sweep([move.old_home for move in moves])
+
+    def _sweep(self, prefixes: Sequence[bytes]) -> None:
+        for prefix in prefixes:
+            self._start_background_task(segment_gc.sweep(self._kv, prefix))
 
     def _to_send(self, write: TxnWrite) -> TxnWrite:
         """Mark the row of a collection as intended, or give a message its ID."""
@@ -151,7 +205,7 @@ class Committer:
             home, number = parsed
             if number is None:
                 prefix = home[: home.rindex(b"/") + 1] if write.if_version == 0 else home
-                self._start_background_task(segment_gc.sweep(self._kv, prefix))
+                self._sweep([prefix])
             elif isinstance(write, Delete):
                 self._cache.pop(name)
 
@@ -159,10 +213,7 @@ class Committer:
         def on_done(task: "asyncio.Task[None]") -> None:
             self._background_tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
-                log.warning(
-                    "failed to delete unused segments; the next garbage collection will retry: %s",
-                    error,
-                )
+                log.warning(NOT_DELETED, error)
 
         task = asyncio.ensure_future(work)
         self._background_tasks.add(task)

@@ -282,7 +282,7 @@ class CommandExecutor:
         Args:
             since: When the work began that a competing gateway would have to repeat.
         """
-        if rows is not None:
+        if rows is not None and len(versions) == len(writes):
             self.cache.put_all(rows.rows_after_commit(writes, versions))
         self._committer.collect_segments(writes, dropped)
         names = contended_keys((), [write for write in writes if write.if_version is not None])

@@ -12,7 +12,8 @@ A listed segment was either committed together with a head, or staged by a write
 checks the home's version from before step 1 (`segment_staging.py`). That commit either precedes
 step 2 or fails. In both cases, if the head of step 3 does not refer to the segment, no later head
 will. If the key no longer holds the collection at all, it was either deleted or just renamed. A
-rename rewrites the home, so the collector first deletes the home on condition of its version.
+rename by version 0.9.0 keeps and rewrites the home, so the collector first deletes the home on
+condition of its version.
 
 **Invariant: the collector never changes another program's key.** Native clients may write keys that
 have the form of a segment or a home, so the name proves nothing. The collector deletes a segment

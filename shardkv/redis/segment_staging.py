@@ -9,7 +9,6 @@ version before it deletes anything (`segment_gc.py`), which makes the commit fai
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.limits import KIB, MIB
 from shardkv.protocol.redis_segments import parse_segment_key
 from shardkv.redis.store_client import RetryPolicy, StoreClient, allow_collection, internals_of
@@ -35,34 +34,36 @@ class StagedWrites(NamedTuple):
 async def stage_segments(
     kv: StoreClient, writes: Sequence[TxnWrite], retry_policy: RetryPolicy
 ) -> StagedWrites:
-    """Write the new segments among these writes now, if they are too many for the transaction.
-
-    Raises:
-        ShardKVError: A write failed. The error never leaves the commands' outcome in doubt.
-    """
+    """Write the new segments among these writes now, if they are too many for the transaction."""
     segments, homes, new_homes = _plan_staging(writes)
     if not segments:
         return StagedWrites([], writes, {})
 
     checks = []
     versions: dict[bytes, int] = {}
-    try:
-        for home in homes:
-            if home in new_homes:
-                owner = allow_collection(new_homes[home])
-                versions[home] = await kv.put(home, owner, timeout=retry_policy.remaining)
-            version = (
-                versions.get(home)
-                or (await internals_of(kv).get_ttl(home, timeout=retry_policy.remaining)).version
-            )
-            checks.append(Version(home, version))
-        for some in _split_into_rounds(segments):
-            with retry_policy.uncounted():
-                rows = {key: allow_collection(value) for key, value in some.items()}
-                versions.update(await kv.put_many(rows, timeout=retry_policy.remaining))
-    except OutcomeUnknown as error:
-        raise Unavailable(f"could not write the segments of a large collection: {error}") from error
+    for home in homes:
+        if home in new_homes:
+            owner = allow_collection(new_homes[home])
+            versions[home] = await kv.put(home, owner, timeout=retry_policy.remaining)
+        version = (
+            versions.get(home)
+            or (await internals_of(kv).get_ttl(home, timeout=retry_policy.remaining)).version
+        )
+        checks.append(Version(home, version))
+    versions.update(await write_segments(kv, segments, retry_policy))
     return StagedWrites(checks, [write for write in writes if write.key not in versions], versions)
+
+
+async def write_segments(
+    kv: StoreClient, segments: dict[bytes, bytes], retry_policy: RetryPolicy
+) -> dict[bytes, int]:
+    """Write segments to which no head refers yet, and return their versions."""
+    versions: dict[bytes, int] = {}
+    for some in _split_into_rounds(segments):
+        with retry_policy.uncounted():
+            rows = {key: allow_collection(value) for key, value in some.items()}
+            versions.update(await kv.put_many(rows, timeout=retry_policy.remaining))
+    return versions
 
 
 def staged_homes(writes: Sequence[TxnWrite]) -> list[bytes]:

@@ -40,7 +40,6 @@ from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol.access import Identity
 from shardkv.redis import committer, segment_gc, segment_staging
 from shardkv.redis.accounts import StoreSession
-from shardkv.redis.commands import keys as key_commands
 from shardkv.redis.gateway import Gateway
 from simulator.cluster import SimCluster, SimNode
 from simulator.restores import restore_backup, restore_cut
@@ -55,6 +54,7 @@ from tests.support.exports import export_directory
 from tests.support.http import SimFront, silent
 from tests.support.limited_users import AuthorizedCluster
 from tests.support.redis_keys import use_tiny_segments
+from tests.support.redis_large import rename_in_place
 from tests.support.users import NOBODY, SALT, bearer, secret, user
 
 NSHARDS: Final = 4
@@ -79,8 +79,8 @@ def small_thresholds(plan: Plan) -> Iterator[pytest.MonkeyPatch]:
             patch.setattr(segment_staging, "UNSTAGED_MAX", rng.choice([1, 2, 32]))
             patch.setattr(committer, "DROPPED_MAX", rng.choice([1, 64]))
             # A collection that keeps its segments in a rename needs permission for its old name.
-            if "users" not in plan.features and rng.random() < 0.7:
-                patch.setattr(key_commands, "MOVED_BYTES_MAX", 0)
+            if "users" not in plan.features and rng.random() < 0.3:
+                rename_in_place(patch)
         for module in (files, http_files):
             patch.setattr(module, "CHUNK_BYTES", 16 * 1024)
         patch.setattr(files, "INLINE_BYTES_MAX", 100)

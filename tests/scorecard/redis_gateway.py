@@ -117,6 +117,12 @@ _ROWS = (
         "guarantees.py::test_a_newer_watch_does_not_overtake_a_lagging_one",
         "pubsub", " and not each.behind", "",
     ),
+    (
+        "Q39", "a renamed collection keeps its segments",
+        "large_key_permissions.py::test_a_renamed_collection_has_only_the_permissions_of_its_new_name"
+        "[rename-list]",
+        "committer", "plan_moves(kv, writes, retry_policy)", "[]",
+    ),
 )  # fmt: skip
 
 

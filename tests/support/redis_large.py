@@ -38,6 +38,11 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(committer, "DROPPED_MAX", 1)
 
 
+def rename_in_place(patch: pytest.MonkeyPatch) -> None:
+    """Make renamed collections keep their segments, as the largest did in version 0.9.0."""
+    patch.setattr(committer, "plan_moves", lambda *arguments: [])
+
+
 def filling(kind: str, key: str) -> list[str]:
     """Return the commands that add `MEMBERS` to a key."""
     return [ADD[kind].format(key, member, at) for at, member in enumerate(MEMBERS, 1)]

@@ -1,6 +1,5 @@
 """Generic commands for keys of any type, including expiration."""
 
-from shardkv.limits import MIB
 from shardkv.redis.commands.strings import SYNTAX, Args, expiry_time, parse_integer
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
@@ -8,8 +7,6 @@ from shardkv.redis.data.rows import DATABASES, CachedRow, Rows
 from shardkv.redis.data.structures import Hash, Set, SortedSet, Value
 from shardkv.redis.data.values import pack_effects, type_of
 
-MOVED_BYTES_MAX = 2 * MIB
-"""A collection with more bytes of segments than this is renamed without being read."""
 BAD_DATABASE = "ERR DB index is out of range"
 SAME = "ERR source and destination objects are the same"
 
@@ -85,20 +82,8 @@ def _rename(rows: Rows, args: Args) -> None:
         # Wire format: Redis clients match this text.
         raise ErrorReply("ERR no such key")
     if args[0] != args[1]:
-        rows.put(args[1], value_for_move(entry.value), entry.expires_at)
+        rows.put(args[1], entry.value, entry.expires_at)
         rows.delete(args[0])
-
-
-def value_for_move(value: bytes | Value) -> bytes | Value:
-    """Return the value to store at the new key of a rename or move.
-
-    Permissions on a segment are those on the name embedded in its key, so a renamed collection gets
-    new segments. One that is too large to rewrite keeps its segments, which remain governed by the
-    permissions of its old name.
-    """
-    if isinstance(value, Value) and value.home and value.segment_bytes <= MOVED_BYTES_MAX:
-        return value.copy()
-    return value
 
 
 def copy(rows: Rows, args: Args) -> Reply:
@@ -133,7 +118,7 @@ def move(rows: Rows, args: Args) -> Reply:
     entry, existing = rows.get(args[0]), rows.get(args[0], db)
     if entry is None or existing is not None:
         return 0
-    rows.put(args[0], value_for_move(entry.value), entry.expires_at, db)
+    rows.put(args[0], entry.value, entry.expires_at, db)
     rows.delete(args[0])
     return 1
 

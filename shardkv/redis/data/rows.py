@@ -471,7 +471,7 @@ class Rows:
 
         A user could store a head that names another key's home, and wait for a user with more
         permissions to modify or delete it. A home under another name is therefore trusted only if
-        it points back to the head, as it does after a rename.
+        it points back to the head, as it does after a rename by version 0.9.0.
 
         Raises:
             RowNotLoaded: Such a home has not been read.

@@ -75,6 +75,30 @@ def flush(tree: Tree, store: Store) -> None:
     tree.root = root
 
 
+class TreeBuilder:
+    """Writes a new tree from its items in ascending order, and keeps none of them in memory."""
+
+    def __init__(self, store: Store, is_hashed: bool) -> None:
+        self._store = store
+        self._tree = Tree(is_hashed=is_hashed)
+        self._children: list[Child] = []
+        self._last: Key = None
+
+    def extend(self, leaves: Sequence[Leaf]) -> None:
+        keys = [key for leaf in leaves for key in leaf.keys]
+        if keys:
+            joined = Leaf(keys, [value for leaf in leaves for value in leaf.values])
+            low = _separator(self._last, keys[0]) if self._children else None
+            self._children += _Writer(self._store, self._tree.is_hashed).split(joined, low)
+            self._last = keys[-1]
+
+    def finish(self) -> Node:
+        """Write the branches, and return the root."""
+        self._tree.root = Branch(1, self._children)
+        flush(self._tree, self._store)
+        return self._tree.root
+
+
 def _open_heaviest(tree: Tree) -> None:
     """Open the children to be rewritten, and detach them from their segments."""
     level = [tree.root] if isinstance(tree.root, Branch) else []

@@ -1,6 +1,7 @@
 """Tests expiry, renaming, overwriting, `WATCH` and blocking commands on large collections."""
 
 import asyncio
+from itertools import count
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -8,8 +9,8 @@ from typing import Any
 import pytest
 import redis
 
-from shardkv.redis import segment_gc
-from shardkv.redis.commands import keys
+from shardkv.protocol.redis_segments import is_immutable
+from shardkv.redis import segment_gc, segment_moves, segment_staging
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Leaf
 from shardkv.redis.store_client import allow_collection
@@ -23,6 +24,7 @@ from tests.support.redis_large import (
     filling,
     leaked,
     members,
+    stored,
     tiny,  # noqa: F401
 )
 from tests.support.redis_wire import real_server
@@ -120,6 +122,47 @@ def comparable(reply: Any) -> Any:
     return reply
 
 
+@pytest.mark.parametrize("rival", ["push", "trim", "sweep", "damage"])
+def test_a_rename_loses_nothing_that_happens_while_it_copies(
+    rival: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario(world: World) -> None:
+        client, expected, rounds = world.client(), [*MEMBERS], count()
+        await fill(client, "list", "a")
+
+        async def write_and_interfere(*arguments: Any) -> None:
+            await segment_staging.write_segments(*arguments)
+            if next(rounds):
+                return
+            if rival == "push":
+                expected.append("new")
+                await world.client(1).ask("RPUSH a new")
+            elif rival == "trim":
+                del expected[8:]
+                await world.client(1).ask("LTRIM a 0 7")
+                await asyncio.sleep(0.3)
+            elif rival == "sweep":
+                await segment_gc.sweep(world.kv, b"{")
+            else:
+                rows = await stored(world.kv)
+                names = [n for n in rows if n.startswith(b"{a}") and is_immutable(n)]
+                await segment_gc.delete_segments(world.kv, names)
+
+        monkeypatch.setattr(segment_moves, "READ_AT_ONCE", 1)
+        monkeypatch.setattr(segment_moves, "write_segments", write_and_interfere)
+        reply = await client.ask("RENAME a b")
+
+        if rival == "damage":
+            assert reply.startswith("ERR this value was changed")
+            assert await client.ask("DEL a b") == 1
+        else:
+            assert reply == "OK"
+            assert await world.client(1).ask("LRANGE b 0 -1") == expected
+        assert not await leaked(world.kv)
+
+    run_with_gateways(scenario)
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(4)))
 def test_generic_commands_on_large_keys_reply_as_redis_does(
@@ -162,8 +205,6 @@ def test_generic_commands_on_large_keys_reply_as_redis_does(
         await segment_gc.sweep(world.kv, b"{")
         assert not await leaked(world.kv)
 
-    if seed % 2:  # As if every collection were too large to be rewritten by a rename.
-        monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
     options = {"protocol": 2, "decode_responses": True, "single_connection_client": True}
     with real_server(tmp_path) as port, redis.Redis("127.0.0.1", port, **options) as real:
         real.response_callbacks.clear()

@@ -12,9 +12,9 @@ from shardkv.access.tokens import Credential
 from shardkv.client.engine.inner_forms import allow_collection
 from shardkv.errors import Unauthenticated
 from shardkv.protocol.access import Identity
-from shardkv.redis import segment_gc
+from shardkv.protocol.redis_segments import homes_prefix
+from shardkv.redis import row_reader, segment_gc
 from shardkv.redis.accounts import StoreSession
-from shardkv.redis.commands import keys
 from shardkv.redis.data.values import decode_value, encode_head
 from shardkv.redis.gateway import Gateway
 from tests.support.limited_users import AuthorizedCluster, with_users
@@ -28,6 +28,7 @@ from tests.support.redis_large import (
     filling,
     leaked,
     members,
+    rename_in_place,
     stored,
     tiny,  # noqa: F401
 )
@@ -175,7 +176,7 @@ def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
         ("DEL web/k web/none", "1"),
         ("SUNIONSTORE web/k web/none", "0"),
         (f"SREM web/k {' '.join(MEMBERS[1:])}", "ERR this value was changed"),
-        ("RENAME web/k web/new", "OK"),
+        ("RENAME web/k web/new", "ERR this value was changed"),
     ],
     ids=["delete", "overwrite", "modify", "rename"],
 )
@@ -197,19 +198,79 @@ def test_a_head_that_names_the_home_of_another_collection_cannot_damage_it(
     run_scenario(scenario)
 
 
-def test_a_collection_that_kept_its_segments_needs_permission_for_its_old_name(
-    monkeypatch: pytest.MonkeyPatch,
+async def is_all_under(users: Users, name: bytes) -> bool:
+    """Return whether the store holds only this collection, without waiting for any cleanup."""
+    rows = await stored(users.ops)
+    return name in rows and all(key.startswith(homes_prefix(name)) for key in rows.keys() - {name})
+
+
+@pytest.mark.smoke("rename-list")
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["RENAME web/k other/k"],
+        ["RENAMENX web/k other/k"],
+        ["MULTI", "RENAME web/k web/t", "RENAME web/t other/k", "EXEC"],
+        ["MULTI", "RENAME web/k other/k", "MOVE other/k 1", "EXEC", "SELECT 1", "MOVE other/k 0"],
+    ],
+    ids=["rename", "renamenx", "twice", "move"],
+)
+def test_a_renamed_collection_has_only_the_permissions_of_its_new_name(
+    commands: list[str], kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario(users: Users) -> None:
         ops, other = await users.client(OPS), await users.client(OTHER)
-        await fill(ops, "list", "web/k")
-        assert await ops.ask("RENAME web/k other/k") == "OK"
-        assert await members(ops, "list", "other/k") == MEMBERS
+        await fill(ops, kind, "web/k")
+        await ops.ask("EXPIRE web/k 1000")
+        with monkeypatch.context() as patch:  # The collection is larger than a run may read.
+            patch.setattr(row_reader, "ROWS_BYTES_MAX", 700)
+            assert await ops.ask(*commands) in ("OK", 1, ["OK", "OK"])
 
-        assert (await members(other, "list", "other/k")).startswith("NOPERM")
+        assert await is_all_under(users, b"other/k")
+        assert await other.ask(ADD[kind].format("other/k", "new", 99)) in (1, 31, "99-1")
+        assert await members(other, kind, "other/k") == [*MEMBERS, "new"]
+        assert await members(await users.client(OPS), kind, "other/k") == [*MEMBERS, "new"]
+        assert await other.ask("TTL other/k") > 900
         assert not await leaked(users.ops)
 
-    monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
+    run_scenario(scenario)
+
+
+def test_a_rename_takes_new_elements_along_and_leaves_deleted_ones_behind() -> None:
+    async def scenario(users: Users) -> None:
+        ops = await users.client(OPS)
+        await fill(ops, "set", "web/k")
+        await ops.ask(f"SREM web/k {MEMBERS[0]}")
+        assert any(MEMBERS[0].encode() in row for row in (await stored(users.ops)).values())
+        new = [f"new-{at:02}" for at in range(40)]
+
+        await ops.ask("MULTI", "RENAME web/k other/k", f"SADD other/k {' '.join(new)}", "EXEC")
+
+        assert await is_all_under(users, b"other/k")
+        assert not any(MEMBERS[0].encode() in row for row in (await stored(users.ops)).values())
+        assert await members(ops, "set", "other/k") == MEMBERS[1:] + new
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_collection_that_0_9_renamed_moves_with_its_next_write(kind: str) -> None:
+    async def scenario(users: Users) -> None:
+        ops, other = await users.client(OPS), await users.client(OTHER)
+        await fill(ops, kind, "web/k")
+        with pytest.MonkeyPatch.context() as patch:
+            rename_in_place(patch)
+            assert await ops.ask("RENAME web/k other/k") == "OK"
+        assert await members(ops, kind, "other/k") == MEMBERS
+        assert (await members(other, kind, "other/k")).startswith("NOPERM")
+
+        await ops.ask(ADD[kind].format("other/k", "new", 99))
+
+        assert await is_all_under(users, b"other/k")
+        for client in (ops, other):
+            assert await members(client, kind, "other/k") == [*MEMBERS, "new"]
+
     run_scenario(scenario)
 
 

@@ -20,7 +20,6 @@ from shardkv.cluster.backup.create import BackupCreator
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.lists import ListEntry
 from shardkv.redis import segment_gc
-from shardkv.redis.commands import keys
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.memory_backups import MemorySink
@@ -37,6 +36,7 @@ from tests.support.redis_large import (
     fill,
     leaked,
     members,
+    rename_in_place,
     stored,
     tiny,  # noqa: F401
 )
@@ -188,7 +188,7 @@ def test_an_import_shares_no_segments_with_a_renamed_collection(
             await world.client(1).ask(f"DEL {key}")
             assert not await leaked(world.kv)
 
-    monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
+    rename_in_place(monkeypatch)
     run_with_gateways(scenario)
 
 
@@ -258,7 +258,7 @@ async def test_importing_segments_without_their_head_leaves_their_collection_int
     await fill(client, "list", "q")
     *parts, home, _ = await exported(world, "q")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(keys, "MOVED_BYTES_MAX", 0)  # It keeps its segments.
+        rename_in_place(patch)
         await client.ask("RENAME q r")
 
     await imported(world, [*parts, home], keeps_segments=True)

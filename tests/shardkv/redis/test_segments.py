@@ -11,16 +11,14 @@ from shardkv.errors import InvalidArgument
 from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.protocol.internal_keys import SWEEPER_KEY
 from shardkv.protocol.redis_segments import is_segment_key
-from shardkv.redis import committer, evaluation, segment_gc, segment_staging
-from shardkv.redis.commands import keys
+from shardkv.redis import committer, segment_gc, segment_staging
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data import values
 from shardkv.redis.data.replies import ErrorReply
-from shardkv.redis.data.rows import ReadRow, Rows
 from shardkv.redis.data.values import decode_value
-from shardkv.types import Put
 from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, format_reply, needed, use_tiny_segments
+from tests.support.redis_large import rename_in_place
 from tests.support.seeds import some
 
 MANY = " m" * 12
@@ -88,8 +86,6 @@ def test_a_segmented_collection_answers_like_a_small_one(
         "u": lambda: rng.choice((b"ada", b"bo")),
     }
     use_tiny_segments(monkeypatch)
-    if seed % 2:  # As if every collection were too large to be rewritten by a rename.
-        monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)
     name, *options = READ_ALL[kind].lower().encode().split()
     before_key = [b"stream"] * (kind == "stream")
     read_all = [Call(name.decode(), [*before_key, key, *options]) for key in (b"a", b"{b}")]
@@ -224,26 +220,9 @@ def test_head_copied_to_another_key_cannot_access_the_segments() -> None:
     assert format_reply(store.ask(b"GET", max(store.stored))).startswith("ERR keys of this form")
 
 
-def test_rename_moves_segments_under_the_new_name() -> None:
-    """Permissions on segments are those on the name in their keys."""
-    store, items = Keys(), [b"%04d" % at * 250 for at in range(100)]
-    store.ask(b"RPUSH", b"tmp/r", *items)
-    for words in ((b"RENAME", b"tmp/r", b"new/r"), (b"RENAMENX", b"new/r", b"web/r")):
-        store.ask(*words)
-        assert all(name.startswith(b"{%b}" % words[2]) for name in store.stored.keys() - {words[2]})
-    assert store.ask(b"LRANGE", b"web/r", b"0", b"-1") == items
-
-    seen = {name: ReadRow(data, 1, None) for name, data in store.stored.items()}
-    rows = Rows(seen | {b"\0\1web/r": ReadRow(None, 0, None)}, store.now)
-    assert evaluation.execute_calls([Call("move", [b"web/r", b"1"])], rows) == [1]
-    put = [write.key for write in rows.commit({})[1] if isinstance(write, Put)]
-    assert len(put) > 2 and all(b"\0\1web/r" in name for name in put)
-
-
 @pytest.mark.release
 @gateway_test
 async def test_lists_of_any_length_are_renamed(world: World) -> None:
-    """A list that is too large to rewrite keeps its segments under its old name."""
     client, item = world.client(), "x" * 1000
     for key, count in (("a", 880), ("b", 880), ("c", 2400)):
         for _ in range(4):
@@ -255,7 +234,7 @@ async def test_lists_of_any_length_are_renamed(world: World) -> None:
     await asyncio.sleep(1)
     assert [await client.ask(f"LLEN {key}") for key in "xyz"] == [880, 880, 2400]
     left = await stored(world)
-    assert {name[:3] for name in needed(left)} == {b"{x}", b"{y}", b"{c}"}
+    assert {name[:3] for name in needed(left)} == {b"{x}", b"{y}", b"{z}"}
     assert needed(left) == {*filter(is_segment_key, left)}
 
 
@@ -391,7 +370,7 @@ def test_segments_of_an_expired_list_are_collected(monkeypatch: pytest.MonkeyPat
         assert needed(left) == left.keys() - {b"a"}
         assert await world.client(1).ask("LRANGE a 0 -1") == ITEMS[:9]
 
-    monkeypatch.setattr(keys, "MOVED_BYTES_MAX", 0)  # Its segments stay where they are.
+    rename_in_place(monkeypatch)
     monkeypatch.setattr(segment_gc, "SWEEP_SECONDS", 2)
     monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1)
     run_with_gateways(scenario)
