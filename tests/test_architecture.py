@@ -62,6 +62,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "raft/disk/*",
         "labrpc/grpc/*",
         "labrpc/system/resources.py",
+        "labrpc/system/sandbox.py",
         "labrpc/system/threads.py",
         "shardkv/*",
         "labs/*",

@@ -151,9 +151,9 @@ class Committer:
         try:
             for move in moves:
                 await segment_gc.delete_segments(self._kv, move.old_segments)
+                await segment_gc.sweep(self._kv, move.old_home)  # The run may have dropped others.
         except ShardKVError as error:  # The transaction has committed regardless.
             log.warning(NOT_DELETED, error)
-        self._sweep([move.old_home for move in moves])
 
     def _sweep(self, prefixes: Sequence[bytes]) -> None:
         for prefix in prefixes:

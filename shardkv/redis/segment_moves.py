@@ -42,7 +42,7 @@ class Move:
     """The move of one collection's segments to a home under the key of `head`.
 
     Attributes:
-        old_segments: The keys to delete after the commit.
+        old_segments: The stored segments that were copied, which are garbage after the commit.
     """
 
     def __init__(self, kv: StoreClient, head: Put, value: Value, retry_policy: RetryPolicy) -> None:
@@ -61,13 +61,7 @@ class Move:
         value, policy = self._value, self._retry_policy
         owner = allow_collection(value.owner)
         version = await self._kv.put(self.new_home, owner, timeout=policy.remaining)
-        others = []
-        for write in writes:
-            found = parse_segment_key(key := to_bytes(write.key, "key"))
-            if found is None or found[0] != self.old_home:
-                others.append(write)
-            elif isinstance(write, Delete):
-                self.old_segments.append(key)
+        others = [write for write in writes if _home_of(write) != self.old_home]
         unstored = {write.key: write.value for write in writes if isinstance(write, Put)}
         for tree in value.trees:
             builder = TreeBuilder(self._add_segment, tree.is_hashed)
@@ -137,3 +131,8 @@ def plan_moves(
         if isinstance(head.value, bytes)
         and is_misplaced_head(to_bytes(head.key, "key"), head.value)
     ]
+
+
+def _home_of(write: TxnWrite) -> bytes | None:
+    found = parse_segment_key(to_bytes(write.key, "key"))
+    return None if found is None else found[0]
