@@ -144,7 +144,9 @@ class Account:
         self._sweeping = start_background_task(
             sweep_forever(self.kv), "garbage collection of list segments has stopped"
         )
-        self.keyspace = KeyspaceScanner(self.kv, executor.reader.point_reads, rng)
+        self.keyspace = KeyspaceScanner(
+            self.kv, executor.reader.point_reads, rng, self.subscribers.pubsub
+        )
         executor.reader.list_keys = self.keyspace.query_as_row
         self.connections: dict[Peer, None] = {}
         self.was_used = False
