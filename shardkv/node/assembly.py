@@ -209,7 +209,7 @@ class GroupServices:
         if CONTROLLER not in [record.gid for record in records]:
             self._redirect.serve(self.transport)
         for record in records:
-            await self.start(record.gid)
+            await self.start(record.gid, is_starting=True)
         self.backups.serve(self.transport)
         self.recovery.serve(self.transport)
         self.feed.start()
@@ -217,8 +217,8 @@ class GroupServices:
         self._debt_reporter.start()
         self.cluster_level.start()
 
-    async def start(self, gid: GroupId) -> None:
-        """Start a replica that exists on disk."""
+    async def start(self, gid: GroupId, *, is_starting: bool = False) -> None:
+        """Start a replica that exists on disk. `is_starting` says whether the whole node is."""
         if gid in self.groups or (gid == CONTROLLER and self.controller is not None):
             await self._stop_group(gid)  # the services of an earlier replica that was deleted
         if gid == CONTROLLER:
@@ -238,7 +238,7 @@ class GroupServices:
         if (wall := services.wall) is not None:
             clocks = WallClocks(
                 str(host.node), replica, machine, self.feed, self.transport, wall,
-                is_embedded=services.is_embedded,
+                is_embedded=services.is_embedded, is_starting=is_starting,
             )  # fmt: skip
             versions = VersionRaiser(replica, rsm, machine, clocks, is_first_run=host.started_empty)
         server = GroupServer(

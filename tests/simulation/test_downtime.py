@@ -6,9 +6,9 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv.group.server.key_expiry import OUTAGE_ASK_SECONDS, KeyExpirer
+from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.version_raiser import VersionRaiser
-from shardkv.group.server.wall_clocks import Bounds, WallClocks, agreed_bounds
+from shardkv.group.server.wall_clocks import START_SECONDS, Bounds, WallClocks, agreed_bounds
 from simulator.cluster import SimCluster
 from simulator.node import EPOCH
 from simulator.scenario import RunFailed, ScenarioConfig, play
@@ -27,7 +27,7 @@ def test_an_outside_observer_sees_no_old_version_and_no_overdue_key(seed):
     assert outcome.acknowledged
 
 
-async def own_clock(clocks, *_):
+async def own_clock(clocks, **_):
     return Bounds(clocks.wall(), clocks.wall())
 
 
@@ -148,7 +148,7 @@ def test_a_group_with_one_replica_counts_downtime_without_the_other_nodes():
             node.crash()
         await restart([leader], 30)
 
-        assert await clerk.get("a", timeout=OUTAGE_ASK_SECONDS + 5) is None
+        assert await clerk.get("a", timeout=START_SECONDS + 5) is None
 
     in_cluster(scenario, replicas=1)
 

@@ -67,7 +67,7 @@ from raft.types import Term
 from shardctrler.types import ShardId
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.range_fairness import RangeFairness
-from shardkv.group.server.wall_clocks import ASK_SECONDS, Bounds, WallClocks
+from shardkv.group.server.wall_clocks import Bounds, WallClocks
 from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.ttl import NEVER, TtlEntry
@@ -184,8 +184,6 @@ LATE_SECONDS: Final = TICK_SECONDS + STEP_SECONDS_MAX
 """A longer time between two ticks means that the process was paused, or that its clock was set."""
 OUTAGE_MS_MIN: Final = 3_000
 """A shorter gap in a shard's time is an election or a migration, which does not stop the group."""
-OUTAGE_ASK_SECONDS: Final = 30.0
-"""How long a leader that seems to have missed an outage waits for a second opinion."""
 ENTRY_SHARDS_MAX: Final = 8
 """Maximum shards per expiry entry. Using several keeps one backlog from delaying the others."""
 SHARD_KEYS_MIN: Final = 32
@@ -357,8 +355,7 @@ class KeyExpirer:
         level = self._machine.level
         self._clocks.become_leader()
         seems_late = self._has_outage(self._clocks.shards, Bounds(0.0, 0.0))
-        seconds = OUTAGE_ASK_SECONDS if seems_late else ASK_SECONDS
-        self._wall_offsets = await self._ask_wall_clocks(seconds)
+        self._wall_offsets = await self._ask_wall_clocks(is_patient=seems_late)
         if not self._rsm.is_leader or self._replica.core.term != term:
             return
         self._ticked_at, self._has_missed_time = self._wall(), False
@@ -370,11 +367,11 @@ class KeyExpirer:
         self._grace_until = self._steady.read() + (GRACE_SECONDS if has_grace else 0)
         self._started_in = term, level
 
-    async def _ask_wall_clocks(self, seconds: float = ASK_SECONDS) -> Bounds | None:
+    async def _ask_wall_clocks(self, *, is_patient: bool = False) -> Bounds | None:
         """Return how far the agreed time is ahead of this node's wall clock, if that is known."""
         if self._wall_clocks is None or self._machine.level < DOWNTIME_FORMAT:
             return None
-        agreed = await self._wall_clocks.ask(seconds)
+        agreed = await self._wall_clocks.ask(is_patient=is_patient)
         if agreed is None or agreed.latest * 1e6 < CLOCK_MICROSECONDS_MIN:
             return None
         return agreed.shifted(-self._wall())

@@ -34,8 +34,10 @@ CLOCKS_MIN: Final = 3
 """The fewest clocks among which a wrong one is outvoted."""
 SPREAD_SECONDS_MAX: Final = 1.0
 """Once a majority's bounds are this close, the other nodes are not awaited."""
-ASK_SECONDS: Final = 3.0
-"""How long the other nodes are awaited if those that have responded disagree."""
+ASK_SECONDS: Final = 2.0
+"""How long the other nodes are awaited if those that have responded are too few, or disagree."""
+START_SECONDS: Final = 30.0
+"""How much later than this node the others may start."""
 RETRY_SECONDS: Final = 0.05
 
 
@@ -80,6 +82,7 @@ class WallClocks:
         node: The name of this node.
         wall: Returns this node's wall clock in seconds.
         is_embedded: Whether this node is an embedded store, which has no other nodes.
+        is_starting: Whether this node is just starting, so that the others may be too.
     """
 
     def __init__(
@@ -92,6 +95,7 @@ class WallClocks:
         wall: Callable[[], float],
         *,
         is_embedded: bool,
+        is_starting: bool,
     ) -> None:
         self.wall = wall
         self.is_embedded = is_embedded
@@ -101,21 +105,23 @@ class WallClocks:
         self._feed = feed
         self._transport = transport
         self._loop = asyncio.get_running_loop()
+        self._others_start_by = self._loop.time() + (START_SECONDS if is_starting else 0)
 
-    async def ask(self, seconds: float = ASK_SECONDS) -> Bounds | None:
+    async def ask(self, *, is_patient: bool = False) -> Bounds | None:
         """Return the current time, or None if no majority of the voters responds.
 
         Args:
-            seconds: How long to wait for a majority of all clocks that count.
+            is_patient: Whether to wait for nodes that may be starting, if too few respond.
         """
-        started = self._loop.time()
+        deadline = self._loop.time() + ASK_SECONDS
         while True:
             voters = [str(voter.node) for voter in self._replica.core.membership.voters]
             addresses, count = self._choose_nodes(voters)
             quorum = count // 2 + 1
             readings = await self._read(addresses, quorum)
-            deadline = started + (seconds if len(readings) < quorum else ASK_SECONDS)
-            if len(readings) == count or _agree(readings, quorum) or self._loop.time() >= deadline:
+            until = self._others_start_by if is_patient and len(readings) < quorum else deadline
+            is_late = self._loop.time() >= max(deadline, until)
+            if len(readings) == count or _agree(readings, quorum) or is_late:
                 break
             await asyncio.sleep(RETRY_SECONDS)
         if len(readings) < count and not _agree(readings, quorum):
