@@ -1,24 +1,16 @@
 """Tests that `BatchingServer` behaves like `grpc.aio.Server`, and that it batches calls."""
 
 import asyncio
-import re
-import sys
 import threading
 from contextlib import asynccontextmanager
-from pathlib import Path
-from types import SimpleNamespace
 
 import grpc.aio
 import pytest
 
-from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.server import batching_server
-from labrpc.grpc.server import server as grpc_server
 from labrpc.grpc.server.batching_server import BatchingServer
 from labrpc.grpc.server.completion_queue import EVENTS_PER_TURN_MAX
-from labrpc.grpc.server.server import BATCHING_GRPCIO_MAX
 from labrpc.grpc.transport import GrpcTransport
-from tests.support.grpc_services import Shelf, Stub
+from tests.support.grpc_services import Shelf
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, run, until
 
 METHOD = "/test.Service/Method"
@@ -321,9 +313,7 @@ def test_server_that_cannot_bind_raises_and_stops_cleanly():
 
 
 @pytest.mark.parametrize(("typed", "threads"), [(True, 1), (False, 0)])
-def test_only_a_port_with_the_typed_service_batches(typed, threads, monkeypatch):
-    monkeypatch.setattr(grpc, "__version__", "{}.{}.3".format(*BATCHING_GRPCIO_MAX))
-
+def test_only_a_port_with_the_typed_service_batches(typed, threads):
     async def scenario():
         before = len(event_threads())
         transport = GrpcTransport(CLUSTER, "n1", address=LOOPBACK)
@@ -335,50 +325,3 @@ def test_only_a_port_with_the_typed_service_batches(typed, threads, monkeypatch)
         await transport.close()
 
     run(scenario())
-
-
-def changed_signature(*_):
-    raise TypeError("takes exactly 3 positional arguments")
-
-
-@pytest.mark.parametrize(
-    ("change", "reason"),
-    [
-        (lambda patch: patch.setattr(grpc_server, "BATCHING_GRPCIO_MAX", (1, 0)), "newer than 1.0"),
-        (
-            lambda patch: patch.setitem(sys.modules, "labrpc.grpc.server.batching_server", None),
-            "ModuleNotFoundError",
-        ),
-        (
-            lambda patch: patch.setattr(
-                batching_server, "cygrpc", SimpleNamespace(Server=changed_signature)
-            ),
-            "takes exactly 3",
-        ),
-    ],
-    ids=["untested release", "import fails", "construction fails"],
-)
-def test_unusable_grpcio_falls_back_to_grpc_aio_with_a_warning(change, reason, monkeypatch, caplog):
-    change(monkeypatch)
-
-    async def scenario():
-        before = event_threads()
-        transport = GrpcTransport(CLUSTER, "n1", address=LOOPBACK)
-        transport.serve_kv(Shelf())
-        async with grpc.aio.insecure_channel(await transport.start()) as channel:
-            reply = await Stub(channel)(kv.PutRequest(key=b"k", value=b"v"), kv.PutReply)
-        assert (reply.version, event_threads()) == (1, before)
-        (warning,) = transport.server.warnings
-        assert "slower" in warning and reason in warning
-        assert caplog.messages == [warning]
-        await transport.close()
-
-    run(scenario())
-
-
-def test_pinned_grpcio_uses_the_batching_server():
-    """After raising the pin, run this file on the new release and raise the limit too."""
-    constraints = (Path(__file__).parents[2] / "constraints.txt").read_text()
-    major, minor = re.search(r"^grpcio==(\d+)\.(\d+)", constraints, re.MULTILINE).groups()
-
-    assert (int(major), int(minor)) <= BATCHING_GRPCIO_MAX

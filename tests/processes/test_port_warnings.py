@@ -14,8 +14,6 @@ from tests.support.processes import running, wait_for
 NODE = """
 import resource, sys
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
-from labrpc.grpc.server import server
-server.BATCHING_GRPCIO_MAX = {newest}
 from shardkv.cli import main
 main()
 """
@@ -23,12 +21,10 @@ OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("is_tested", [True, False], ids=["batching", "grpc.aio"])
-def test_idle_connections_leave_room_for_operators_who_are_warned(tmp_path, is_tested):
+def test_idle_connections_leave_room_for_operators_who_are_warned(tmp_path):
     with running(tmp_path / "cluster", nodes=1, replicas=1) as cluster, ExitStack() as stack:
         cluster.kill("n1")
-        source = NODE.format(newest=(99, 0) if is_tested else (1, 0))
-        cluster.restart("n1", program=(sys.executable, "-c", source))
+        cluster.restart("n1", program=(sys.executable, "-c", NODE))
         assert cluster.cli("ctl", "wait").status == 0
         node, request = cluster.nodes["n1"], kv_pb2.GetRequest(key=b"k").SerializeToString()
         for _ in range(260):
@@ -43,6 +39,5 @@ def test_idle_connections_leave_room_for_operators_who_are_warned(tmp_path, is_t
         assert status.status == 0, status
         warnings = "\n".join(json.loads(status.out)["warnings"])
         assert "n1: a gRPC port has reached its limit of 202 connections" in warnings
-        assert ("n1: typed gRPC calls are slower" in warnings) is not is_tested
         assert cluster.cli("backup", str(tmp_path / "backup")).status == 0
         wait_for(lambda: "its limit of 202 connections" in cluster.logs(), "the warning in the log")

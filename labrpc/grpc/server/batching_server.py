@@ -7,7 +7,7 @@ calls start in the same loop iteration and share a round, as HTTP requests do.
 
 HTTP/2, TLS, flow control and deadlines remain the work of grpcio's C core. The server reaches it
 through `grpc._cython.cygrpc`, the binding on which `grpc.server` is built. That module is not a
-public interface, so `server.py` imports this one only on releases of grpcio that have been tested.
+public interface, so `pyproject.toml` allows only the releases of grpcio that have been tested.
 """
 
 import asyncio

@@ -15,6 +15,7 @@ from labrpc.grpc.direct.direct_port import DirectPort
 from labrpc.grpc.handshake import Identity
 from labrpc.grpc.server import reflection
 from labrpc.grpc.server.authorization import Authorizer
+from labrpc.grpc.server.batching_server import BatchingServer
 from labrpc.grpc.server.in_flight import PortInFlight
 from labrpc.grpc.server.kv import KV_SERVICE, KvAuthorizer, kv_service
 from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission
@@ -29,10 +30,6 @@ from labrpc.transport import Address, CallHandler, FrameHandler, NamedFrameHandl
 _SERVICES: Final = tuple(
     service.full_name for service in wire_pb2.DESCRIPTOR.services_by_name.values()
 )
-BATCHING_GRPCIO_MAX: Final = (1, 86)
-"""The newest release of grpcio on which `BatchingServer`, which uses its internals, was tested."""
-_TRIAL_SECONDS: Final = 30.0
-"""Time in which a trial `BatchingServer` must start and stop, even on an overloaded machine."""
 _STOP_GRACE_SECONDS: Final = 0.5
 """Grace period in which closed streams can send their final status to their peers."""
 
@@ -88,7 +85,6 @@ class GrpcServer:
         self._is_serving = True
         self._server: grpc.aio.Server | None = None
         self._connection_watcher: asyncio.Task[None] | None = None
-        self._slow_path_warning = ""
 
     def serve(self, method: str, handler: CallHandler) -> None:
         """Register the handler for `method`. This may be called before or after `start`."""
@@ -135,7 +131,7 @@ class GrpcServer:
         """The port's problems that an operator should know about, one sentence each."""
         direct = self._wire.direct
         fallback = "" if direct is None else direct.warning(self._wire.fallback_callers)
-        found = self._slow_path_warning, self.in_flight.connections.warning, fallback
+        found = self.in_flight.connections.warning, fallback
         return tuple(warning for warning in found if warning)
 
     @property
@@ -166,7 +162,7 @@ class GrpcServer:
             CannotListen: The port cannot be opened for any other reason.
         """
         await self.set_serving(self._is_serving)
-        server = await self._create_server()
+        server = self._create_server()
         server.add_generic_rpc_handlers(self._wire.handlers())
         if self._kv is not None:
             server.add_generic_rpc_handlers(
@@ -203,7 +199,7 @@ class GrpcServer:
         typed = () if self._kv is None else (KV_SERVICE,)
         return (*_SERVICES, *typed, health.SERVICE_NAME, *reflection.SERVICES)
 
-    async def _create_server(self) -> grpc.aio.Server:
+    def _create_server(self) -> grpc.aio.Server:
         """Create a batching server for a port with the typed service, and grpcio's own otherwise.
 
         Only typed calls are numerous: peers and Python clients each keep one stream open.
@@ -214,16 +210,10 @@ class GrpcServer:
         )
         limits = self._limits
         calls_max = limits.node_operations_max + limits.connections_max * STREAMS_PER_CONNECTION_MAX
-        if self._admission is not None:
-            try:
-                return await _batching_server(settings, calls_max, KvScreen(self._admission))
-            except _NoBatching as reason:
-                self._slow_path_warning = (
-                    f"typed gRPC calls are slower because {reason}; "
-                    "upgrade shardkv, or install the grpcio version that its constraints.txt names"
-                )
-                log.warning("%s", self._slow_path_warning, exc_info=reason.__cause__)
-        return grpc.aio.server(options=settings, maximum_concurrent_rpcs=calls_max)
+        if self._admission is None:
+            return grpc.aio.server(options=settings, maximum_concurrent_rpcs=calls_max)
+        screen = KvScreen(self._admission)
+        return BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max, screen=screen)
 
     async def _watch_connections(self, host: str, bound: int) -> None:
         try:
@@ -281,32 +271,3 @@ class GrpcServer:
             self._server = None
         if self._wire.direct is not None:
             await self._wire.direct.abort_lingering()
-
-
-class _NoBatching(Exception):
-    """The installed grpcio cannot run `BatchingServer`. The message says why."""
-
-
-async def _batching_server(
-    settings: options.Options, calls_max: int, screen: KvScreen
-) -> grpc.aio.Server:
-    """Return a `BatchingServer`, or raise `_NoBatching`."""
-    release = tuple(int(part) for part in grpc.__version__.split(".")[:2])
-    if release > BATCHING_GRPCIO_MAX:
-        tested = ".".join(map(str, BATCHING_GRPCIO_MAX))
-        raise _NoBatching(
-            f"grpcio {grpc.__version__} is newer than {tested}, the last release that was tested"
-        )
-    try:
-        from labrpc.grpc.server.batching_server import BatchingServer
-
-        # Even a patch release may change grpcio's internals, so start and stop one without a port.
-        trial = BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max)
-        async with asyncio.timeout(_TRIAL_SECONDS):
-            await trial.start()
-            await trial.stop(None)
-        return BatchingServer(options=settings, maximum_concurrent_rpcs=calls_max, screen=screen)
-    except Exception as error:
-        raise _NoBatching(
-            f"the fast server does not work with grpcio {grpc.__version__} ({error!r:.200})"
-        ) from error
