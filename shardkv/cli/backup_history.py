@@ -146,9 +146,7 @@ async def _started(
 
 
 def _target(place: str) -> Target:
-    if place.startswith("memory://"):
-        raise usage_error("a backup to memory:// would be lost when the command exits")
-    place = place.removeprefix("file://")  # fsspec would not sync the files.
+    place = re.sub("^(file|local)://", "", place)
     return RemoteTarget(place) if is_url(place) else LocalTarget(Path(place).absolute())
 
 
@@ -203,6 +201,7 @@ def _summary_fields(summary: Summary) -> dict[str, object]:
         "deletes": deletes,
         "unlisted_deletes_after": [format_time(point.time) for point in summary.unlogged],
         "damage": summary.damage or None,
+        "archived": summary.is_archived,
     }
 
 
@@ -215,10 +214,11 @@ def _summary_lines(summaries: list[Summary]) -> Iterator[str]:
         label = f"point {format_time(point.time)}"
         return f"{label} with ID {point.id}" if needs_id else label
 
-    for name, cluster, points, gaps, deletes, unlogged, damage, keys in summaries:
+    for name, cluster, points, gaps, deletes, unlogged, damage, keys, is_archived in summaries:
         yield f"series {name}, cluster {cluster or 'unknown'}{catalog.initial_keys_clause(keys)}"
         if points:
             count = {0: "no gaps", 1: "1 gap"}.get(len(gaps), f"{len(gaps)} gaps")
+            count = "archived, so its gaps and deletes are unknown" if is_archived else count
             yield f"  points {format_time(points[0])} to {format_time(points[-1])}, {count}"
         else:
             yield "  no points"
@@ -254,9 +254,7 @@ def extract(place: str, directory: Path, at: str | None) -> Manifest:
             cut, header = await replay.extract(target, point, disk, writer)
         assert header.point is not None
         cluster, made = bytes.fromhex(header.cluster), format_time(point.time)
-        saved = header.point.settings
-        config = catalog.highest_config(target, history, point.series)
-        return writer.finish(cut, cluster=cluster, made=made, settings=saved, highest_config=config)
+        return writer.finish(cut, cluster=cluster, made=made, settings=header.point.settings)
 
     try:
         return run(work())

@@ -10,9 +10,10 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from fsspec.asyn import sync_wrapper
 
 import shardkv
-from shardkv.cluster.backup.history import catalog, pruning, remote, segments
+from shardkv.cluster.backup.history import catalog, errors, pruning, remote, segments
 from shardkv.cluster.backup.history.remote import RemoteTarget
 from shardkv.cluster.backup.history.segments import SegmentName
 from shardkv.cluster.backup.history.targets import put
@@ -138,6 +139,26 @@ def test_a_multipart_upload_appears_whole_or_not_at_all(server, url, monkeypatch
             assert stored.read() == data
 
 
+def test_a_lost_reply_to_the_completion_of_an_upload_is_temporary(server, url, monkeypatch) -> None:
+    monkeypatch.setattr(remote, "PART_BYTES", 5 * MIB)
+    target = RemoteTarget(url)
+    call = target._large_uploads._call_s3
+
+    async def complete_twice(method, *arguments, **options):
+        if method == "complete_multipart_upload":  # as the client does if the reply is lost
+            await call(method, *arguments, **options)
+        return await call(method, *arguments, **options)
+
+    monkeypatch.setattr(
+        target._large_uploads, "call_s3", sync_wrapper(complete_twice, target._files)
+    )
+
+    with pytest.raises(OSError, match="upload does not exist") as caught:
+        put(target, SERIES, "large", bytes(6 * MIB))
+
+    assert errors.classify(caught.value)[0] == errors.TEMPORARY
+
+
 def test_a_listing_of_several_pages_is_complete(server: ObjectStore, url: str) -> None:
     names = [SegmentName(number, 1_800_000_000 + number, False) for number in range(1, 1103)]
     server.files().pipe({f"{url}/{SERIES}/{name}": b"" for name in names})
@@ -172,7 +193,7 @@ def test_a_missing_or_truncated_object_is_named(server, url, cluster: Cluster, t
         ("list {url}", {}, 1, "not a history"),
         ("{url} --keep 3", {}, 2, "--keep-days"),
         ("extract {url} {url}2", {}, 2, "local directory"),
-        ("memory://b", {}, 2, "would be lost"),
+        ("memory://b", {}, 2, "s3://"),
         ("nonesuch://a/b", {}, 2, "nonesuch"),
     ],
 )

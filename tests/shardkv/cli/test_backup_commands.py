@@ -32,17 +32,19 @@ from shardkv.util.wall_clock import wall_ms
 from simulator.memory_backups import keys_of
 from simulator.node import CLUSTER
 from tests.support import users
+from tests.support.buckets import directory_bucket
 from tests.support.following import EPOCH
 from tests.support.simulated_cli import SimulatedCli, simulated_cli
 
 DAY = 86400
-URL = "local://history"
+URL = "s3://history"
 
 
 @pytest.fixture
 def cli(tmp_path: Path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     with simulated_cli(capsys) as cli:
+        cli.bucket = directory_bucket(monkeypatch)
         yield cli
 
 
@@ -182,8 +184,7 @@ def test_an_uploaded_point_equals_a_full_backup(cli: SimulatedCli, monkeypatch) 
         assert cli.json(f"backup verify {summary['backup']}") == summary
         assert exported(cli, summary["backup"], "k/") == keys
     full, point = (files.read_manifest(Path(name)) for name in ("full", "point"))
-    assert point.highest_config == full.config
-    assert replace(point, made=full.made, groups=full.groups, highest_config=0) == full
+    assert replace(point, made=full.made, groups=full.groups) == full
     for field in ("gid", "uuid", "term", "newest_term", "nodes", "keys"):
         assert [getattr(g, field) for g in point.groups] == [getattr(g, field) for g in full.groups]
 
@@ -311,7 +312,35 @@ def test_a_history_and_a_single_backup_are_not_mistaken_for_each_other(cli) -> N
     ):
         assert "backup extract" in cli.run(line, 1).err
     assert "single backup" in cli.run("backup extract full new", 1).err
-    assert "local://absent" in cli.run("backup list local://user:secret@absent", 1).err
+    assert "s3://absent" in cli.run("backup list s3://user:secret@absent", 1).err
+
+
+def test_an_archived_series_blocks_only_its_own_points(cli) -> None:
+    follow(cli, f"{URL} --every 1", asyncio.sleep(6))
+    cli.wait(cli.kv.put("late", "written"))
+    cli.wait(asyncio.sleep(2))
+    cli.run(f"backup {URL}")
+    old, new = cli.json(f"backup list {URL}")["series"]
+    cli.bucket.archived.append(old["name"])
+
+    cli.run(f"backup extract {URL} newest")
+    assert cli.bucket.refused_reads <= 2 < len(old["points"])
+    listed = {one["name"]: one for one in cli.json(f"backup list {URL}")["series"]}
+
+    assert list(exported(cli, "newest", "late")) == ["late"]
+    assert (listed[old["name"]]["archived"], listed[new["name"]]["archived"]) == (True, False)
+    assert listed[old["name"]]["points"] == old["points"]
+    assert "archived" in cli.run(f"backup list {URL}").out
+    assert "archive" in cli.run(f"backup extract {URL} old --at {old['points'][0]}", 1).err
+    cli.bucket.archived[:] = [new["name"]]
+    assert "archive" in cli.run(f"backup extract {URL} not-the-newest", 1).err
+
+
+@pytest.mark.parametrize("protocol", ["sftp", "ftp", "https", "memory"])
+def test_a_url_that_is_not_an_object_store_is_refused(cli, protocol: str) -> None:
+    for verb in ("", "--follow", "list"):
+        error = cli.run(f"backup {verb} {protocol}://user:secret@127.0.0.1/history", 2).err
+        assert "s3://" in error and "secret" not in error
 
 
 def test_a_misplaced_flag_or_argument_is_refused_before_anything_is_written(cli) -> None:

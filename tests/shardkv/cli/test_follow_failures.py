@@ -7,6 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
+from fsspec.implementations.local import LocalFileOpener
 
 from labrpc.errors import Refused
 from shardctrler.last_backup import last_point_time
@@ -14,6 +15,7 @@ from shardkv.cluster.backup.history import follower, pruning, remote, series_wri
 from shardkv.cluster.backup.history.targets import LocalTarget
 from shardkv.protocol import admin
 from shardkv.protocol.backup import HOLD, SETTINGS, NodeSettings
+from tests.support.buckets import directory_bucket, s3_error
 from tests.support.simulated_cli import SimulatedCli, simulated_cli
 
 
@@ -255,12 +257,48 @@ def test_a_target_that_denies_reads_ends_only_a_continuous_backup(cli, monkeypat
         raise PermissionError(errno.EACCES, "refused")
 
     monkeypatch.setattr(follower, "RECORD_SECONDS", 1.0)
+    directory_bucket(monkeypatch)
     monkeypatch.setattr(remote.RemoteTarget, "open", refuse)
     began = cli.now()
 
-    assert "the target denies access" in follow(cli, 8, 1, "local://history --every 1")
+    assert "the target denies access" in follow(cli, 8, 1, "s3://history --every 1")
     assert cli.now() < began + 8
-    assert "cannot check" in cli.run("backup local://history").err
+    assert "cannot check" in cli.run("backup s3://history").err
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        s3_error(OSError, "InvalidToken"),
+        OSError("Forbidden: b/bucket/o\nbackups does not have storage.objects.create access"),
+        Exception("Invalid Credentials, 401"),
+        Exception("This request is not authorized.\nErrorCode:AuthorizationPermissionMismatch"),
+    ],
+    ids=["S3", "GCS 403", "GCS 401", "Azure"],
+)
+def test_an_object_store_that_revokes_access_ends_a_backup(cli, monkeypatch, error) -> None:
+    def refuse(*_):
+        raise error
+
+    cli.loop.call_later(2, monkeypatch.setattr, directory_bucket(monkeypatch), "pipe_file", refuse)
+
+    assert "the target denies access" in follow(cli, 8, 1, "s3://history --every 1")
+
+
+def test_a_snapshot_is_uploaded_again_if_the_server_has_forgotten_it(cli, monkeypatch) -> None:
+    commit, errors = LocalFileOpener.commit, [s3_error(FileNotFoundError, "NoSuchUpload")]
+
+    def lose_first_reply(file) -> None:
+        commit(file)
+        if errors and file.path.endswith(".rows"):
+            raise errors.pop()
+
+    directory_bucket(monkeypatch)
+    monkeypatch.setattr(remote, "PART_BYTES", 16)
+    monkeypatch.setattr(LocalFileOpener, "commit", lose_first_reply)
+
+    assert "the snapshot of group" in follow(cli, 3, 0, "s3://history --every 1")
+    cli.run("backup verify s3://history")
 
 
 def test_the_target_is_opened_off_the_event_loop(cli: SimulatedCli) -> None:

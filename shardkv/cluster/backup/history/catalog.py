@@ -17,7 +17,7 @@ from shardkv.cluster.backup.ancestry import other_clusters
 from shardkv.cluster.backup.history import segments
 from shardkv.cluster.backup.history.segments import SERIES_NAME, Header, RangeDelete, SegmentName
 from shardkv.cluster.backup.history.series_writer import decode_page, range_deletes
-from shardkv.cluster.backup.history.targets import LocalTarget, Target
+from shardkv.cluster.backup.history.targets import Archived, LocalTarget, Target
 from shardkv.cluster.backup.history.times import format_time, parse_compact
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.errors import ShardKVError
@@ -66,8 +66,12 @@ class Series(NamedTuple):
 
     def last_header(self, target: Target) -> Header | None:
         for at in reversed(range(len(self.segments))):
-            with suppress(BackupDamaged):
+            try:
                 return self.header(target, at)
+            except Archived:
+                break  # The segments before it are older, and there may be thousands.
+            except BackupDamaged:
+                continue
         return None
 
     def lineage(self, target: Target) -> list[str]:
@@ -165,12 +169,6 @@ def initial_keys_clause(keys: int | None) -> str:
     return "" if keys is None else f", {keys} keys at the start of the series"
 
 
-def highest_config(target: Target, history: Sequence[Series], series: Series) -> int:
-    """Return the highest configuration recorded for the series' cluster or a related one."""
-    related = [one for one in history if {*one.lineage(target)} & {*series.lineage(target)}]
-    return max((last.config for one in related if (last := one.last_header(target))), default=0)
-
-
 class Summary(NamedTuple):
     """What `backup list` shows of a series."""
 
@@ -182,6 +180,7 @@ class Summary(NamedTuple):
     unlogged: list[Point]  # the points after which log entries, and thus deletes, may be missing
     damage: str  # what hides the later points, or ""
     initial_keys: int | None
+    is_archived: bool = False  # Its gaps and deletes are then unknown.
 
 
 def summarize(target: Target, history: Sequence[Series]) -> list[Summary]:
@@ -223,9 +222,11 @@ def summarize(target: Target, history: Sequence[Series]) -> list[Summary]:
                     last = Point(series, at, name.time)
                     summary.points.append(name.time)
                     deadlines.append((summary, name.time, every + min(5 + every, GAP_SECONDS)))
+        except Archived:
+            summary = summary._replace(points=[one.time for one in series.points], is_archived=True)
         except BackupDamaged as error:
             summary = summary._replace(damage=str(error))
-        if every == EVERY_SECONDS_MAX and len(summary.points) == 1:
+        if every == EVERY_SECONDS_MAX and len(summary.points) == 1 and not summary.is_archived:
             deadlines.pop()  # No point is due after a single backup.
         if last:
             newest[summary.cluster] = max(last, reached or last, key=order)

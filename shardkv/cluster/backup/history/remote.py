@@ -1,4 +1,4 @@
-"""A history at an fsspec URL, such as `s3://bucket/path`.
+"""A history in an object store, at a URL such as `s3://bucket/path`.
 
 Only put, get, list and delete are used. There is no lock and no rename, which is safe because every
 process writes its own series, and a file counts only once a later segment has its hash. fsspec's
@@ -7,32 +7,52 @@ own settings, such as environment variables, provide the credentials.
 
 import contextlib
 import io
+import re
 from collections.abc import Iterator
 from typing import IO, Any, Final
 
 from shardkv.cluster.backup.history.series_writer import TARGET_SECONDS
-from shardkv.cluster.backup.history.targets import NewFile
+from shardkv.cluster.backup.history.targets import Archived, NewFile
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.limits import MIB
 from shardkv.settings.table import ConfigError
 
+PACKAGES: Final = {
+    "s3": "shardkv[s3]", "s3a": "shardkv[s3]", "gs": "gcsfs", "gcs": "gcsfs",
+    "az": "adlfs", "abfs": "adlfs", "abfss": "adlfs",
+}  # fmt: skip
+"""The package for each supported protocol.
+
+Other file systems of fsspec may show a partial file, or cannot be shared between threads.
+"""
 PART_BYTES: Final = 32 * MIB
 """The size of an upload's parts. S3 allows 10,000, which limits a group's snapshot to 312 GiB."""
 SMALL_UPLOAD_BYTES: Final = 256 * 1024
 """Uploads up to this size fit in s3fs's read timeout of 15 s, even on the slowest allowed link."""
 HEADER_BYTES: Final = 64 * 1024
 READ_BYTES: Final = 4 * MIB
-PREFETCH_SEGMENTS: Final = 10  # the size of the S3 client's connection pool
+_ARCHIVED: Final = re.compile(r"\(InvalidObjectState\)|ErrorCode:BlobArchived")
+_DENIED: Final = re.compile(
+    r"\(InvalidToken|\(TokenRefreshRequired|^Forbidden: |, 401$|ErrorCode:Auth(entic|oriz)ation"
+)
+"""The refusals for which s3fs, gcsfs and adlfs do not raise `PermissionError`."""
 
 
 class RemoteTarget:
-    """A `Target` on an fsspec file system.
+    """A `Target` in an object store. It creates no directories, which could create a bucket.
 
     Raises:
-        ConfigError: The URL is invalid, or the package for its protocol is not installed.
+        ConfigError: The URL is not an object store's, or the package for it is not installed.
     """
 
+    prefetch = 10  # segments; the size of the S3 client's connection pool
+
     def __init__(self, url: str) -> None:
+        if (protocol := url.partition("://")[0]) not in PACKAGES:
+            raise ConfigError(
+                f"backups cannot use {protocol}:// URLs; use s3://, gs:// or az://, or mount the "
+                "file system and give a directory"
+            )
         try:
             from fsspec.core import url_to_fs
 
@@ -48,17 +68,11 @@ class RemoteTarget:
                 # Unlike an argument, this attribute leaves the user's `config_kwargs` in effect.
                 self._large_uploads.read_timeout = TARGET_SECONDS
         except ImportError as error:
-            extra = "s3" if url.startswith("s3") else "fsspec"
-            raise ConfigError(
-                f"cannot use this URL: {error}; install the extra `shardkv[{extra}]`"
-            ) from error
+            package = PACKAGES[protocol]
+            raise ConfigError(f"cannot use this URL: {error}; install `{package}`") from error
         except ValueError as error:
             raise ConfigError(f"cannot use this URL: {error}") from error
         self._root: str = root.rstrip("/")
-        # The asynchronous file systems are object stores. Their `mkdir` would create a mistyped
-        # bucket, and they need no directories.
-        self._has_directories = not self._files.async_impl
-        self.prefetch = PREFETCH_SEGMENTS if self._files.async_impl else 0  # needs thread safety
 
     def _path(self, *parts: str) -> str:
         return "/".join([self._root, *filter(None, parts)])
@@ -95,14 +109,9 @@ class RemoteTarget:
             self._files.rm_file(path)
 
     def create_series(self, series: str) -> None:
-        if self._has_directories:
-            with _as_os_error(path := self._path(series)):
-                self._files.makedirs(path, exist_ok=True)
+        """Do nothing, because a series exists as long as it has objects."""
 
-    def delete_series(self, series: str) -> None:
-        if self._has_directories:
-            with _as_os_error(path := self._path(series)):
-                self._files.rmdir(path)
+    delete_series = create_series
 
 
 class _Upload:
@@ -116,7 +125,7 @@ class _Upload:
         self._stream: Any = None
 
     def write(self, data: bytes) -> None:
-        with _as_os_error(self._path):
+        with _as_os_error(self._path, is_multipart=True):
             self._buffer += data
             while len(self._buffer) >= PART_BYTES:  # Some servers require parts of one size.
                 self._stream = self._stream or self._large_uploads.open(
@@ -126,7 +135,7 @@ class _Upload:
                 del self._buffer[:PART_BYTES]
 
     def commit(self) -> None:
-        with _as_os_error(self._path):
+        with _as_os_error(self._path, is_multipart=self._stream is not None):
             if self._stream is None:
                 is_small = len(self._buffer) <= SMALL_UPLOAD_BYTES
                 files = self._files if is_small else self._large_uploads
@@ -149,15 +158,26 @@ class _Upload:
 
 
 @contextlib.contextmanager
-def _as_os_error(path: str) -> Iterator[None]:
-    """Report any failure as an `OSError` with the path. Each backend has exceptions of its own."""
+def _as_os_error(path: str, *, is_multipart: bool = False) -> Iterator[None]:
+    """Report a failure as an `OSError` with the path. Each backend has exceptions of its own.
+
+    Args:
+        is_multipart: Whether "not found" may refer to an upload instead of the target. The server
+            forgets an upload that a lifecycle rule has aborted, or that it has completed although
+            the reply was lost.
+    """
     try:
         yield
     except BackupDamaged:  # from the reader of an open file
         raise
     except Exception as error:
-        kind = type(error) if type(error) in (FileNotFoundError, PermissionError) else OSError
-        if any(code in str(error.__cause__) for code in ("(InvalidToken", "(TokenRefreshRequired")):
-            kind = PermissionError  # s3fs does not recognize these as credential errors.
+        text = str(error.__cause__ or error)  # s3fs leaves the server's code only in the cause.
+        if _ARCHIVED.search(text):
+            raise Archived(f"{path}: is in an archive storage class; restore it first") from error
+        kind = OSError
+        if isinstance(error, PermissionError) or _DENIED.search(text):
+            kind = PermissionError
+        elif isinstance(error, FileNotFoundError) and not is_multipart:
+            kind = FileNotFoundError
         reason = "not found" if str(error) == path else str(error) or type(error).__name__
         raise kind(None, reason, path) from error

@@ -1,4 +1,4 @@
-"""Where a history is stored. All calls block, and raise `OSError` if they fail."""
+"""Where a history is stored. All calls block, and raise `OSError` or `Archived` if they fail."""
 
 import contextlib
 import hashlib
@@ -12,10 +12,15 @@ from labrpc.system.durability import PeriodicSync, sync_directory, sync_file
 from raft import file_checks
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup.manifest import NAME as MANIFEST
+from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
 
 LOCK: Final = "history.lock"
+
+
+class Archived(BackupDamaged):
+    """A file is listed, but cannot be read until it is restored from a class such as Glacier."""
 
 
 class NewFile(Protocol):

@@ -3,14 +3,12 @@
 import asyncio
 import subprocess
 import sys
-import tempfile
 import threading
 from collections import Counter
 from itertools import product
 from pathlib import Path
 from random import Random
 
-import fsspec
 import pytest
 from fsspec.spec import AbstractBufferedFile, AbstractFileSystem
 
@@ -33,11 +31,8 @@ SERIES, NAME = "20270301T020000Z-0123abcd", "group-1-1-0123abcd.rows"
 class Bucket(AbstractFileSystem):
     """An object store in memory. `tests/processes/test_remote_backups.py` uses a real one."""
 
-    protocol = "bucket"
-
     def __init__(self, **options) -> None:
         super().__init__(**options)
-        self.async_impl = True
         self.objects: dict[str, bytes] = {}
         self.uploads: dict[str, list[bytes]] = {}
         self.is_down = False
@@ -104,15 +99,13 @@ class BucketFile(AbstractBufferedFile):
         del self.fs.uploads[self.path]
 
 
-@pytest.fixture(params=["directory", "local URL", "bucket"])
+@pytest.fixture(params=["directory", "bucket"])
 def target(request, tmp_path: Path, monkeypatch) -> Target:
     monkeypatch.setattr(remote, "PART_BYTES", PART)
     monkeypatch.setattr(remote, "READ_BYTES", 7)
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))  # fsspec stages local uploads there.
-    fsspec.register_implementation("bucket", Bucket, clobber=True)
+    monkeypatch.setattr("fsspec.core.url_to_fs", lambda _, **options: (Bucket(**options), "b/h/"))
     (directory := tmp_path / "history").mkdir()
-    url = {"local URL": f"local://{directory}", "bucket": "bucket://b/history/"}.get(request.param)
-    target = RemoteTarget(url) if url else LocalTarget(directory)
+    target = RemoteTarget("gs://b/h/") if request.param == "bucket" else LocalTarget(directory)
     target.create_series(SERIES)
     return target
 

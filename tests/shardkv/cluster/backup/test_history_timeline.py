@@ -9,6 +9,7 @@ from shardkv.cluster.backup.history import catalog
 from shardkv.cluster.backup.history.remote import RemoteTarget
 from shardkv.cluster.backup.history.targets import put
 from shardkv.protocol.commands import DeleteRange
+from tests.support.buckets import directory_bucket
 from tests.support.synthetic_histories import OURS, THEIRS, Step, SyntheticHistory
 
 FIRST = DeleteRange(0, 1, 1, 0, b"p", b"", None, FIRST_STEP_KEYS)
@@ -99,7 +100,8 @@ def test_each_header_is_read_once(monkeypatch) -> None:
 
 @pytest.mark.parametrize("prefixes", [1, 200])
 def test_a_remote_body_is_fetched_only_with_a_huge_header(prefixes, tmp_path, monkeypatch) -> None:
-    history, target, sizes = SyntheticHistory(), RemoteTarget(f"local://{tmp_path}"), []
+    directory_bucket(monkeypatch)
+    history, target, sizes = SyntheticHistory(), RemoteTarget(f"s3://{tmp_path}"), []
     deletes = [FIRST._replace(prefix=b"%500d" % (n % prefixes)) for n in range(200)]
     target.create_series(series := history.add_series(990, [point(1000, *deletes)]))
     for name, data in history.files[series].items():
@@ -114,16 +116,3 @@ def test_a_remote_body_is_fetched_only_with_a_huge_header(prefixes, tmp_path, mo
 
     assert len(catalog.list_series(target)[0].header(target, 1).deletes) == prefixes
     assert (len(data) in sizes) == (prefixes > 1)
-
-
-def test_the_highest_configuration_is_that_of_any_related_cluster() -> None:
-    history = SyntheticHistory()
-    history.add_series(990, [Step(1000, config=3)])
-    history.add_series(1990, [Step(2000, config=103)], THEIRS, ancestors=[OURS])
-    steps = [Step(3000, config=203), Step(3010, config=204), Step(3020)]
-    damaged = history.files[history.add_series(2990, steps, "cc" * 16, ancestors=[OURS])]
-    damaged[max(damaged)] = b""
-    history.add_series(3990, [Step(4000, config=900)], "dd" * 16)
-    listed = catalog.list_series(history)
-
-    assert [catalog.highest_config(history, listed, one) for one in listed] == [204, 204, 204, 900]
