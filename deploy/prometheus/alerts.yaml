@@ -18,13 +18,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node }} is no longer a scrape target: it is missing or was removed in the last hour"
+      # If no node reports the configuration, the groups of the last day are expected.
       - alert: ShardkvGroupWithoutLeader
         expr: |
-          max by (job, group) (shardkv_raft_has_leader) == 0
-            or (
-              group by (job, group) (max_over_time(shardkv_raft_has_leader[1d]))
-                unless group by (job, group) (shardkv_raft_has_leader)
-            )
+          (
+            group by (job, group) (shardkv_shards_assigned)
+              or group by (job, group) (max_over_time(shardkv_raft_has_leader[1d]))
+                unless on (job) shardkv_shards_assigned
+          ) unless max by (job, group) (shardkv_raft_has_leader) == 1
         for: 30s
         labels: {severity: critical}
         annotations:

@@ -31,6 +31,20 @@ tests:
           - exp_labels: {severity: critical, group: "1"}
             exp_annotations: {summary: "group 1 has no leader, so its shards are unavailable"}
 
+  - name: a group whose nodes are all down fires an alert, but one that has left does not
+    interval: 15s
+    input_series:
+      - {series: 'shardkv_shards_assigned{group="1", instance="n1"}', values: "32x22"}
+      - {series: 'shardkv_shards_assigned{group="2", instance="n1"}', values: "32x22"}
+      - {series: 'shardkv_raft_has_leader{group="1", instance="n1"}', values: "1x22"}
+      - {series: 'shardkv_raft_has_leader{group="3", instance="n3"}', values: "1 1 stale"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ShardkvGroupWithoutLeader
+        exp_alerts:
+          - exp_labels: {severity: critical, group: "2"}
+            exp_annotations: {summary: "group 2 has no leader, so its shards are unavailable"}
+
   - name: a healthy cluster does not mask a leaderless group in another cluster
     interval: 15s
     input_series:

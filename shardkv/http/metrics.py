@@ -567,6 +567,15 @@ def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
         for phase, count in sorted(phases.items()):
             shards.add_metric((str(replica.gid), phase), count)
     yield shards
+    if node.view is not None:
+        config = node.view.config
+        yield _gauges(
+            "shardkv_shards_assigned",
+            "Number of shards that the latest configuration assigns to the group. Every node "
+            "reports every group, even one whose replicas are all down.",
+            "group",
+            [(0, 0), *((gid, config.shards.count(gid)) for gid in config.groups)],
+        )
     yield _gauges(
         "shardkv_shards_not_served",
         "Number of shards that the latest configuration assigns to the group but that it is "

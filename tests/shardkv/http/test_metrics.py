@@ -208,6 +208,46 @@ def test_promtool_accepts_the_alert_rules_and_their_tests_pass() -> None:
     assert tested.returncode == 0, tested.stdout
 
 
+def test_the_dashboard_defines_its_variables_without_an_import_dialog() -> None:
+    text = (ROOT / "deploy/grafana/shardkv.json").read_text()
+
+    defined = {variable["name"] for variable in json.loads(text)["templating"]["list"]}
+
+    assert set(re.findall(r"\$\{?([A-Za-z]\w*)", text)) == defined
+
+
+@pytest.mark.slow
+def test_the_dashboard_counts_a_group_whose_nodes_are_all_down(tmp_path: Path) -> None:
+    """Each node has one group. Node 2 stops after two minutes, and node 1 after four."""
+    series = []
+    for number, minutes in ((1, 3), (2, 1)):
+        own = f'job="shardkv", instance="n{number}", group='
+        for name, value in (
+            (f'shardkv_raft_has_leader{{{own}"{number}"}}', 1),
+            (f'shardkv_raft_leads{{{own}"{number}"}}', 1),
+            (f'shardkv_shards{{{own}"{number}", phase="serving"}}', 32),
+            *((f'shardkv_shards_assigned{{{own}"{gid}"}}', 32) for gid in (1, 2)),
+        ):
+            series.append({"series": name, "values": f"{value}x{minutes} stale"})
+    expected = {"Groups without a leader": (0, 1, 2, None), "Shards not serving": (0, 32, None)}
+    checks = [
+        {
+            "expr": dict(expressions())[title].replace("$job", "shardkv"),
+            "eval_time": time,
+            "exp_samples": [] if value is None else [{"labels": "{}", "value": value}],
+        }
+        for title, values in expected.items()
+        for time, value in zip(("1m", "3m", "5m", "2d"), values, strict=False)
+    ]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    document = {"evaluation_interval": "1m", "tests": [test]}
+    (tmp_path / "dashboard.json").write_text(json.dumps(document))
+
+    result = promtool("test", "rules", "dashboard.json", directory=tmp_path)
+
+    assert result.returncode == 0, result
+
+
 @pytest.mark.release
 def test_every_alert_is_tested_and_its_tests_can_fail(tmp_path: Path) -> None:
     """Each rule's comparison is inverted in turn, and one of its tests must then fail."""
