@@ -38,11 +38,13 @@ def load(name: str) -> Any:
 def _load_file(path: Path) -> Any:
     path = path.resolve()
     key = f"labs.loading:{path}"  # cannot collide with an importable name
+    for name in OURS:  # Once they are loaded, no neighbour can shadow them.
+        importlib.import_module(name)
+    if sys.path[0] != str(path.parent):  # as for a script, also for imports inside functions
+        sys.path.insert(0, str(path.parent))
     if key not in sys.modules:
         spec = importlib.util.spec_from_file_location(key, path)
         assert spec is not None and spec.loader is not None, "a .py file always has a loader"
-        if str(path.parent) not in sys.path:
-            sys.path.append(str(path.parent))
         module = sys.modules[key] = importlib.util.module_from_spec(spec)
         try:
             with _neighbours_first(path.parent):
@@ -60,9 +62,6 @@ def _neighbours_first(directory: Path) -> Iterator[None]:
     This applies only within the context. Modules that have already imported either one keep it.
     """
     names = [name for name in OURS if (directory / f"{name}.py").is_file()]
-    if not names:
-        yield
-        return
 
     def are_hidden() -> dict[str, ModuleType]:
         """Remove the modules with these names from `sys.modules` and return them."""
@@ -70,10 +69,8 @@ def _neighbours_first(directory: Path) -> Iterator[None]:
         return {module: sys.modules.pop(module) for module in found}
 
     ours = are_hidden()
-    sys.path.insert(0, str(directory))
     try:
         yield
     finally:
-        sys.path.remove(str(directory))
         are_hidden()
         sys.modules.update(ours)

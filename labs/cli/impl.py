@@ -1,5 +1,6 @@
 """Selection of tests for `--impl`: 3A to 3D for a Raft, and kvraft for a key/value server."""
 
+import sys
 from typing import Final, NamedTuple
 
 from labs.cli import catalog
@@ -44,7 +45,9 @@ def applicable_tests(name: str, part: str, edition: str | None) -> ApplicableTes
         listed = f"{', '.join(most)} and {last}"
         raise InterfaceMismatch(f"--impl applies to {listed}, not to {part}{of}")
     (place,) = places
+    path = sys.path.copy()
     found = load(name)
+    sys.path[:] = path  # pytest's workers inherit it, and must first import the project's packages
     if place == KVRAFT:
         return ApplicableTests(place, _edition_of_server(found, part, edition))
     if foreign_kv.is_server(found):

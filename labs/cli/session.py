@@ -18,6 +18,7 @@ from labs.cli.catalog import LabTest
 from labs.cli.checkout import find_checkout
 from labs.harness.edition import configure, plain_id, seed_marked
 from labs.harness.run_stats import RunStats
+from shardkv.cli import output
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,5 +209,7 @@ def _pytest(choice: RunOptions, arguments: Sequence[str], ear: object) -> None:
         pytest.ExitCode.NO_TESTS_COLLECTED,
     )
     if status not in ended_well:
+        if lost := output.finish():  # pytest has taken the listener's failure for a crash.
+            raise output.OutputLost(lost.reason)
         sys.stderr.write(said.getvalue())
         raise SystemExit(130 if status == pytest.ExitCode.INTERRUPTED else 3)

@@ -44,3 +44,26 @@ def test_labs_can_run_an_implementation_named_raft_py(tmp_path: Path) -> None:
         run = ("-m", "labs", "run", "3A", "initial", "--edition", "2025", "--impl", named)
         done = python(*run, at=tmp_path)
         assert "1 passed, 0 failed" in done.stdout, done.stdout + done.stderr
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("jobs", ["1", "2"])
+def test_an_implementation_imports_from_its_own_directory_first(jobs: str, tmp_path: Path) -> None:
+    (own := tmp_path / "solution").mkdir()
+    shutil.copy(RAFT, own / "raft.py")
+    for name in ("early", "late"):
+        (tmp_path / f"{name}.py").write_text("raise ValueError('the wrong neighbour')\n")
+        (own / f"{name}.py").touch()
+    (own / "mine.py").write_text(
+        "import early\n"
+        "from raft import CompactRaft\n"
+        "class Mine(CompactRaft):\n"
+        "    def get_state(self):\n"
+        "        import late\n"
+        "        return super().get_state()\n"
+    )
+
+    run = ("run", "3A", "initial", "--jobs", jobs, "--impl", "solution/mine.py:Mine")
+    done = python("-m", "labs", *run, at=tmp_path)
+
+    assert "2 passed, 0 failed" in done.stdout, done.stdout + done.stderr

@@ -446,9 +446,9 @@ def test_an_installed_package_says_that_the_tests_are_in_the_sources(tmp_path: P
 
 
 @pytest.mark.release
-def test_list_exits_141_silently_on_a_closed_pipe() -> None:
-    """`labs list | head -1` must not print a traceback."""
-    line = '"$0" -m labs list 3A | true; exit ${PIPESTATUS[0]}'
+@pytest.mark.parametrize("words", ["list 3A", "run 3A", "run 3A --jobs 2"])
+def test_a_closed_pipe_ends_a_command_silently(words: str) -> None:
+    line = f'"$0" -m labs {words} | true; exit ${{PIPESTATUS[0]}}'
     ended = subprocess.run(
         ["bash", "-c", line, sys.executable], cwd=ROOT, capture_output=True, text=True, check=False
     )
