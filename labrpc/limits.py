@@ -64,14 +64,15 @@ RESPONSE_READ_SECONDS_MAX: Final = 30.0
 """Time that a caller has to read one batch of responses before it is disconnected."""
 
 RECONNECT_INITIAL_MILLISECONDS: Final = 100
-RECONNECT_CONNECT_MILLISECONDS: Final = 400
-"""Timeout of gRPC's first connection attempt, including the handshake.
-
-It is short because a caller waits this long for a hung or dead machine before it tries another. For
-high-latency links, each further attempt gets more time, up to `RECONNECT_MAX_MILLISECONDS`.
-"""
 RECONNECT_MAX_MILLISECONDS: Final = 1000
-"""Maximum backoff between connection attempts, and maximum timeout of one attempt."""
+"""The initial and the maximum backoff between connection attempts."""
+
+CONNECT_SECONDS: Final = 2.0
+"""Timeout of one gRPC connection attempt, which takes three round trips: TCP, TLS and HTTP/2.
+
+Linux repeats a SYN after 1 s and then after 2 s more, so a longer attempt would be slower to find a
+machine that has come back.
+"""
 
 STREAM_IDLE_SECONDS: Final = 30.0
 """Idle timeout for a streaming call of the typed service.

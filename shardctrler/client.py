@@ -91,7 +91,10 @@ log = logging.getLogger(__name__)
 TIMEOUT_SECONDS: Final = 10.0
 """The default timeout for a request, including retries."""
 ATTEMPT_SECONDS: Final = 1.0
-"""Time to wait for one replica before trying another."""
+"""Time to wait for one replica before trying another.
+
+The duration of the last attempt is added, up to as much again, because replicas may be far away.
+"""
 WATCH_SECONDS: Final = 10.0
 CLOSE_SECONDS: Final = 1.0
 BACKOFF_SECONDS_MIN: Final = 0.02
@@ -133,6 +136,7 @@ class ControllerClient:
         self._seeds = tuple(endpoints)
         self._endpoints = list(endpoints)
         self._rng = rng
+        self._latency = 0.0
         self._first_seq = first_seq or partial(draw_first_seq, rng)
         self._timeout_seconds = timeout_seconds
         self._loop = asyncio.get_running_loop()
@@ -489,7 +493,10 @@ class ControllerClient:
                     )
                 raise Unavailable(f"no controller replica responded; last attempt: {attempts.last}")
             to = self._leader or self._endpoints[self._next]
-            reply = await self._attempt(to, method, body, min(left, attempt_seconds), attempts)
+            began, seconds = self._loop.time(), min(left, attempt_seconds + self._latency)
+            reply = await self._attempt(to, method, body, seconds, attempts)
+            if method in (QUERY, CHANGE):  # The other requests are long polls.
+                self._latency = min(self._loop.time() - began, ATTEMPT_SECONDS)
             if reply is not None and reply.status is Status.OK:
                 self._leader = to
                 return reply.payload

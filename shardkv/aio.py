@@ -89,7 +89,7 @@ _LAZY: Final = {
 """Public classes that are imported on first use. This repeats the imports above for run time."""
 
 NAME: Final = CLIENT
-IDENTITY_SECONDS: Final = 2.0
+IDENTITY_SECONDS: Final = 4.0
 """Timeout for verifying the client's credentials with one node before trying the next."""
 CLOSED_SECONDS: Final = 30.0
 """The default timeout of `wait_until_closed`. A node's shutdown may take ten seconds."""

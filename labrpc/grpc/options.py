@@ -3,11 +3,11 @@
 from typing import Final
 
 from labrpc.limits import (
+    CONNECT_SECONDS,
     HANDSHAKE_SECONDS,
     KEEPALIVE_SECONDS,
     KEEPALIVE_TIMEOUT_SECONDS,
     MESSAGE_BYTES_MAX,
-    RECONNECT_CONNECT_MILLISECONDS,
     RECONNECT_INITIAL_MILLISECONDS,
     RECONNECT_MAX_MILLISECONDS,
     STREAMS_PER_CONNECTION_MAX,
@@ -38,8 +38,9 @@ CLIENT: Final[Options] = (
     ("grpc.http2.max_frame_size", MESSAGE_BYTES_MAX),
     # By default, a peer that was down for 90 s is retried only after 16 s.
     ("grpc.initial_reconnect_backoff_ms", RECONNECT_INITIAL_MILLISECONDS),
-    ("grpc.min_reconnect_backoff_ms", RECONNECT_CONNECT_MILLISECONDS),
     ("grpc.max_reconnect_backoff_ms", RECONNECT_MAX_MILLISECONDS),
+    # Despite its name, this is the timeout of an attempt. It does not lengthen the backoff.
+    ("grpc.min_reconnect_backoff_ms", int(CONNECT_SECONDS * 1000)),
     # Give each channel its own connection, so that bulk frames never share one with other traffic
     # and closing a channel closes its connection.
     ("grpc.use_local_subchannel_pool", 1),
@@ -51,13 +52,13 @@ CLIENT: Final[Options] = (
 )
 
 CLOSE_WHEN_IDLE: Final[Options] = (
-    ("grpc.max_connection_idle_ms", RECONNECT_MAX_MILLISECONDS // 3),
+    ("grpc.max_connection_idle_ms", RECONNECT_MAX_MILLISECONDS * 3 // 4),
 )
 """Options for a port whose peers always keep a stream open.
 
 A peer of version 0.3.0 or earlier retries a rejected stream on the same connection, and resolves
-the name again only once that is closed. gRPC takes up to twice this time to close it, which is
-still less than that peer's maximum backoff.
+the name again only once that is closed. The time must therefore be less than that peer's maximum
+backoff. It must exceed a round trip, for which every new connection is idle.
 """
 
 TYPED_HANDSHAKE_SECONDS: Final = 60.0

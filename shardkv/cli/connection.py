@@ -207,7 +207,9 @@ async def connect_cluster(
         credential = node_secret.reloading_proof(
             caller.read_node_secret, found.cluster, caller.name
         )
-    transport = GrpcTransport(found.cluster, caller.name, tls=tls, credential=credential)
+    transport = GrpcTransport(
+        found.cluster, caller.name, tls=tls, credential=credential, connects_first=True
+    )
     conn = ClusterConnection(transport, addresses, found.cluster, tls=tls)
     try:
         if credential is not None and caller.login is not None:

@@ -36,7 +36,7 @@ NO_USERS: Final = (
     "If the cluster was just started with admin_password_file, add `--timeout 60` to wait"
 )
 POLL_SECONDS: Final = 0.25
-NODE_SECONDS: Final = 2.0
+NODE_SECONDS: Final = 4.0
 """How long one node may take to report whether it has users."""
 
 

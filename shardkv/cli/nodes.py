@@ -577,7 +577,9 @@ async def _query_cluster(
     secret = secret_of(found.cluster)
     can_authenticate = bool(secret) or (settings.tls and settings.tls_client_auth)
     credential = node_secret.proof(secret, found.cluster, "init")
-    transport = GrpcTransport(found.cluster, "init", tls=tls, credential=credential)
+    transport = GrpcTransport(
+        found.cluster, "init", tls=tls, credential=credential, connects_first=True
+    )
     try:
         await asyncio.gather(
             *(check_join_auth(transport, to, found, proves=can_authenticate) for to in endpoints)

@@ -34,7 +34,8 @@ from shardkv.util.text import plural
 
 SERVED: Final = ("serving", "moving")
 """The phases in which a shard serves clients."""
-READ_SECONDS: Final = 1.0
+READ_SECONDS: Final = 2.0
+"""The timeout of a test read: a round trip to the leader, and one from there to a quorum."""
 
 
 def shards_served(seen: Statuses, excluded: Collection[int | None] = ()) -> frozenset[int]:

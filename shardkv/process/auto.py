@@ -81,8 +81,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("shardkv.auto")
 
-SEED_TIMEOUT_SECONDS: Final = 2.0
-"""The timeout for a request to a seed."""
+SEED_TIMEOUT_SECONDS: Final = 4.0
+"""The timeout for a request to a seed, which takes five round trips on a new connection."""
 POLL_SECONDS: Final = 0.5
 """The polling interval."""
 LOG_INTERVAL_SECONDS: Final = 30.0
@@ -90,7 +90,7 @@ LOG_INTERVAL_SECONDS: Final = 30.0
 BOOTSTRAP_SECONDS: Final = 60.0
 """The timeout for one bootstrap attempt."""
 CONTROLLER_SECONDS: Final = 2.0
-"""The timeout for a request to the controller."""
+"""The timeout for asking whether the controller exists."""
 LOCK_SUFFIX: Final = ".lock"
 
 
@@ -367,7 +367,9 @@ class _UninitializedNode:
 
     def _client_transport(self, cluster: bytes) -> GrpcTransport:
         credential = node_secret.proof(self._secret(cluster), cluster, self._config.node)
-        return GrpcTransport(cluster, self._config.node, tls=self._tls, credential=credential)
+        return GrpcTransport(
+            cluster, self._config.node, tls=self._tls, credential=credential, connects_first=True
+        )
 
     async def _check_join_auth(self, cluster: bytes, address: str) -> None:
         """Raise `ConfigError` if the cluster has users and would not authenticate this node."""
@@ -487,12 +489,7 @@ class _Bootstrapper:
         """Retry until the cluster is bootstrapped and its replication factor is recorded."""
         transport = transport_as_node(self._directory, self._settings)
         seeds = self._settings.seeds
-        client = ControllerClient(
-            transport,
-            endpoints_of(seeds),
-            Random(secrets.randbits(64)),
-            timeout_seconds=CONTROLLER_SECONDS,
-        )
+        client = ControllerClient(transport, endpoints_of(seeds), Random(secrets.randbits(64)))
         try:
             reported = ""
             while not (is_bootstrapped := await self._is_bootstrapped(client)):
@@ -521,7 +518,7 @@ class _Bootstrapper:
                     Operator(transport, {}),
                     requested=self._bootstrap.replicas,
                     initial_nodes=1 if is_promoted else len(self._settings.seeds),
-                    timeout=CONTROLLER_SECONDS,
+                    timeout=BOOTSTRAP_SECONDS,
                 ):
                     return
             except ShardCtrlerError as error:

@@ -17,7 +17,8 @@ from shardkv.diagnosis.ask_nodes import CALL_SECONDS, call_node, try_call
 from shardkv.protocol.placement import PING, Pong
 from shardkv.protocol.self_check import FailedConnection, Rehearsal
 
-CONNECT_SECONDS: Final = 2.0
+CONNECT_SECONDS: Final = 4.0
+"""The timeout of a call on a new connection, which takes five round trips."""
 
 
 class _Failure(NamedTuple):

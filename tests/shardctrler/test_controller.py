@@ -178,6 +178,21 @@ def test_clients_change_exactly_once_through_losses_and_crashes(seed: int) -> No
     run(main())
 
 
+def test_a_client_waits_longer_for_a_distant_controller() -> None:
+    async def main() -> None:
+        world = ControllerWorld(3)
+        await world.start()
+        await world.register_nodes(world.client())
+        far = Faults(delay_seconds_min=0.55, delay_seconds_max=0.55)
+        for node in world.nodes:
+            world.network.set_faults(far, Address("client2"), Address(node))
+            world.network.set_faults(far, Address(node), Address("client2"))
+
+        assert len((await world.client().newest()).directory.nodes) == 3
+
+    run(main())
+
+
 def test_minority_serves_no_queries_and_commits_no_changes() -> None:
     """The history must never fork, and a partitioned leader answers no linearizable query."""
 

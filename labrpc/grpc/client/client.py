@@ -29,6 +29,7 @@ from labrpc.limits import (
     BATCH_BYTES_MAX,
     BATCH_ITEMS_MAX,
     BODY_BYTES_MAX,
+    HANDSHAKE_SECONDS,
     HEARTBEAT_SECONDS,
     METHOD_BYTES_MAX,
     SILENT_INTERVALS_MAX,
@@ -62,10 +63,15 @@ class _Unsent(NamedTuple):
 
 
 class CallStream:
-    """The calls to one address. The stream connects on the first call and then stays open."""
+    """The calls to one address. The stream connects on the first call and then stays open.
 
-    def __init__(self, opener: StreamOpener) -> None:
+    Args:
+        connects_first: Whether a call's timeout starts only when the stream is open.
+    """
+
+    def __init__(self, opener: StreamOpener, connects_first: bool = False) -> None:
         self._opener = opener
+        self._connects_first = connects_first
         self._address = opener.address
         self._ids = itertools.count(1)
         self._pending: dict[int, asyncio.Future[bytes]] = {}
@@ -74,6 +80,7 @@ class CallStream:
         self._wakeup = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._stream: Stream | None = None
+        self._opening: asyncio.Future[RpcError | None] | None = None  # set while calls wait for it
         self._send_scheduled = False  # whether `_send` is already scheduled
         self._cancel_reason = ""  # why `_run` was canceled, if it was
         self._silent_intervals = 0  # the intervals that have begun since the last response
@@ -106,6 +113,12 @@ class CallStream:
         )
         loop = asyncio.get_running_loop()
         self.call_count += 1
+        if self._connects_first and self._stream is None:
+            opened = self._opening = self._opening or loop.create_future()
+            self._task = self._task or loop.create_task(self._run())
+            await asyncio.wait([opened], timeout=HANDSHAKE_SECONDS)
+            if opened.done() and (error := opened.result()):
+                raise error
         request_id = next(self._ids)
         future: asyncio.Future[bytes] = loop.create_future()
         expires = loop.time() + timeout
@@ -128,6 +141,11 @@ class CallStream:
             self._unsent.pop(request_id, None)
             del future  # its error refers to this frame, and that cycle would keep `body` alive
 
+    def _finish_opening(self, error: RpcError | None) -> None:
+        if self._opening is not None:
+            self._opening.set_result(error)
+            self._opening = None
+
     def replacement(self) -> "CallStream | None":
         """Return a replacement stream, so that a direct connection is tried again.
 
@@ -140,7 +158,7 @@ class CallStream:
             self._opener.disconnect()
         elif not self._opener.should_retry_direct:
             return None
-        return CallStream(self._opener)
+        return CallStream(self._opener, self._connects_first)
 
     def check_peer(self) -> None:
         """Close the stream if its peer has turned out to be the wrong node."""
@@ -192,12 +210,14 @@ class CallStream:
             self._task = None
             why, self._cancel_reason = self._cancel_reason, ""
             error = error or Unreachable(why or f"the connection to {self._address} was closed")
+            self._finish_opening(error)
             for request_id in list(self._pending):
                 unsent = request_id in self._unsent
                 self._fail(request_id, error if unsent else Unknown(f"no response: {error}"))
 
     async def _run_stream(self, stream: Stream) -> None:
         self._stream = stream
+        self._finish_opening(None)
         writer = asyncio.create_task(self._write_loop(stream))
         watchdog = asyncio.create_task(self._close_when_silent())
         try:

@@ -6,9 +6,10 @@ from typing import Final, NamedTuple
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc import options
-from labrpc.grpc.client.diagnosis import HANDSHAKE_SECONDS, PEER_USES_HTTP_1, diagnose, short_reason
+from labrpc.grpc.client.diagnosis import PEER_USES_HTTP_1, diagnose, short_reason
 from labrpc.grpc.status import call_errors
 from labrpc.grpc.tls import Tls, dial
+from labrpc.limits import CONNECT_SECONDS
 from labrpc.transport import Address
 
 _STATUS: Final = f"/{kv.DESCRIPTOR.services_by_name['Kv'].full_name}/Status"
@@ -53,7 +54,7 @@ async def fetch_cluster_info(
         except call_errors() as error:
             code, details = error.code().name, error.details() or "no response"
             if code in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
-                handshake_timeout = min(timeout, HANDSHAKE_SECONDS)
+                handshake_timeout = min(timeout, CONNECT_SECONDS)
                 if reason := await diagnose(address, tls, seconds=handshake_timeout):
                     raise Refused("UNAUTHENTICATED", reason) from None
                 if (why := short_reason(code, details)) == PEER_USES_HTTP_1:

@@ -26,12 +26,11 @@ from labrpc.limits import (
     KEEPALIVE_SECONDS,
     KEEPALIVE_TIMEOUT_SECONDS,
     MESSAGE_BYTES_MAX,
-    RECONNECT_CONNECT_MILLISECONDS,
     STREAM_RATE_MIN,
 )
 from labrpc.system.sockets import error_text
 
-WAIT_SECONDS: Final = RECONNECT_CONNECT_MILLISECONDS / 1000
+WAIT_SECONDS: Final = 0.4
 """How long after the start of a connection attempt new streams wait for it.
 
 Later streams fail immediately, so that their callers try another node.

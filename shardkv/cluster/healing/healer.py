@@ -113,7 +113,7 @@ RECORD_AFTER_SECONDS: Final = 3.0
 A controller that `ctl recover` has just re-created must first receive the states that its survivor
 missed.
 """
-RECORD_SECONDS: Final = 1.0
+RECORD_SECONDS: Final = 3.0
 """The timeout for recording node states. The next poll retries."""
 
 

@@ -39,7 +39,7 @@ from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.levels")
 
-QUERY_SECONDS: Final = 0.5
+QUERY_SECONDS: Final = 1.0
 RETRY_SECONDS: Final = 1.0
 """Interval between attempts to raise a level that some node is blocking."""
 BOOTSTRAP_SECONDS: Final = 10.0
