@@ -44,7 +44,8 @@ spec:
             timeoutSeconds: 10
           resources:
             requests: {cpu: 100m, memory: 128Mi}
-            limits: {memory: 512Mi}
+            # The gateway's buffers can hold about 1 GiB under load, and Lua scripts need more.
+            limits: {memory: 2Gi}
           securityContext:
             runAsNonRoot: true
             runAsUser: 65532

@@ -2,6 +2,8 @@
 
 import io
 import json
+import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -14,7 +16,7 @@ from typing import Any
 import pytest
 
 from tests.support.containers import Host, require_tools, succeeded
-from tests.support.helm import CHART, DOMAIN, HELM_PYTHON, HookFailed, Release
+from tests.support.helm import CHART, DOMAIN, HELM_PYTHON, HookFailed, Release, render
 from tests.support.pods import LOAD
 from tests.support.processes import ROOT, run_program, wait_for
 from tests.support.restore_commands import packed, unpacking
@@ -279,3 +281,18 @@ def test_the_deployment_records_points_and_its_next_pod_continues_them(release: 
     assert backup("extract", "/backups", "/backups/extracted")["keys"] == 121
     assert len(backup("list", "/backups")["series"]) == 1
     assert second.poll() is None and "warning" not in log.read_text()
+
+
+def test_a_changed_storage_size_leaves_an_existing_claim_template_alone(tmp_path: Path) -> None:
+    """Helm's library has no cluster to ask, so the live object is written into a copy."""
+
+    def stateful_set(chart: Path, size: str) -> dict[str, Any]:
+        manifests = render(chart, {"storage": {"size": size}}, "upgrade")
+        return next(one for one in manifests if one["kind"] == "StatefulSet")
+
+    live = stateful_set(CHART, "10Gi")
+    helpers = shutil.copytree(CHART, tmp_path / "chart") / "templates" / "_helpers.tpl"
+    found = f"fromJson {json.dumps(json.dumps(live))} }}}}"
+    helpers.write_text(re.sub(r"lookup .*", lambda _: found, helpers.read_text()))
+
+    assert stateful_set(tmp_path / "chart", "20Gi") == live != stateful_set(CHART, "20Gi")

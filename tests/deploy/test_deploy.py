@@ -23,6 +23,9 @@ from shardkv.client import credentials
 from shardkv.cluster.backup.history.catalog import EVERY_SECONDS_MAX
 from shardkv.http.login import LOGIN_SECONDS
 from shardkv.process.auto import with_default_addresses
+from shardkv.redis.connection import ALL_AHEAD_BYTES_MAX
+from shardkv.redis.gateway import HELD_BYTES_MAX, UNSENT_BYTES_MAX
+from shardkv.redis.transaction import ALL_QUEUED_BYTES_MAX
 from shardkv.settings import sources, table
 
 ROOT = Path(__file__).parents[2]
@@ -133,6 +136,15 @@ def test_gateway_recipes_use_valid_flags_and_listen_only_locally() -> None:
     node = yaml(DEPLOY / "compose" / "compose.3.yaml")["services"]["kv-0"]
     assert service["environment"]["SHARDKV_ENDPOINTS"] == node["environment"]["SHARDKV_SEEDS"]
     assert "[fast,redis]" in (DEPLOY / "Dockerfile").read_text()
+
+
+def test_the_sidecar_has_memory_for_full_buffers() -> None:
+    pod = yaml(DEPLOY / "kubernetes" / "redis-sidecar.yaml")["spec"]["template"]["spec"]
+    limit = pod["initContainers"][0]["resources"]["limits"]["memory"]
+    buffers = HELD_BYTES_MAX + UNSENT_BYTES_MAX + ALL_AHEAD_BYTES_MAX + ALL_QUEUED_BYTES_MAX
+
+    # Python's objects, the caches and the scripts' processes need as much again.
+    assert int(limit[:-2]) * {"Mi": 2**20, "Gi": 2**30}[limit[-2:]] >= 2 * buffers
 
 
 def test_the_root_compose_file_and_the_recipes_are_one_project() -> None:

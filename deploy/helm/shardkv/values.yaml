@@ -49,6 +49,7 @@ auth:
 insecureListen: false
 
 storage:
+  # To enlarge existing volumes, see "Enlarging the disks" in docs/deployment.md.
   size: 10Gi
   # Defaults to the cluster's default StorageClass.
   className: ""

@@ -16,6 +16,13 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/component: node
 {{- end }}
 
+{{- /* Kubernetes forbids changing a claim template, so an existing StatefulSet keeps its size. */}}
+{{- define "shardkv.claimSize" -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "shardkv.name" .) }}
+{{- (first .spec.volumeClaimTemplates).spec.resources.requests.storage }}
+{{- else }}{{ .Values.storage.size }}{{ end }}
+{{- end }}
+
 {{- define "shardkv.account" -}}
 {{- if .Values.serviceAccount.create }}{{ default (include "shardkv.name" .) .Values.serviceAccount.name }}
 {{- else }}{{ default "default" .Values.serviceAccount.name }}{{ end }}

@@ -267,4 +267,4 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.storage.size }}
+            storage: {{ include "shardkv.claimSize" . }}
