@@ -1,8 +1,10 @@
 """Tests that `BatchingServer` behaves like `grpc.aio.Server`, and that it batches calls."""
 
 import asyncio
+import re
 import threading
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import grpc.aio
 import pytest
@@ -325,3 +327,12 @@ def test_only_a_port_with_the_typed_service_batches(typed, threads):
         await transport.close()
 
     run(scenario())
+
+
+def test_only_tested_releases_of_grpcio_can_be_installed():
+    """After raising the pin, run this file on the new release and raise the bound too."""
+    root = Path(__file__).parents[2]
+    pin = re.search(r"^grpcio==(\d+)\.(\d+)", (root / "constraints.txt").read_text(), re.MULTILINE)
+    bound = re.search(r'"grpcio>=[\d.]+,<([\d.]+)"', (root / "pyproject.toml").read_text())
+
+    assert bound and bound[1] == f"{pin[1]}.{int(pin[2]) + 1}"
