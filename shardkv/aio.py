@@ -41,7 +41,7 @@ from shardkv.util.closing import run_shielded
 from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
 from shardkv.util.lazy_import import fork_safe, importing_many, load
 from shardkv.util.recorded_endpoints import RecordedEndpoints
-from shardkv.util.text import quoted
+from shardkv.util.text import quoted, split_addresses
 
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
@@ -265,7 +265,7 @@ def parse_endpoints(endpoints: object) -> Sequence[str]:
         return endpoints
     if (directory := named_directory(endpoints)) is not None:
         return [os.path.realpath(directory)]  # A forked child must not follow a switched link.
-    items = endpoints.split(",") if isinstance(endpoints, str) else endpoints
+    items = split_addresses(endpoints) if isinstance(endpoints, str) else endpoints
     given = list(items) if isinstance(items, Iterable) else [items]
     texts = [address.strip() for address in given if isinstance(address, str)]
     if len(texts) < len(given):

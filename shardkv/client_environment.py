@@ -15,7 +15,7 @@ from shardkv.settings import env, values
 from shardkv.settings.values import ConfigError
 from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
 from shardkv.util.recorded_endpoints import RecordedEndpoints
-from shardkv.util.text import quoted
+from shardkv.util.text import quoted, split_addresses
 
 if TYPE_CHECKING:
     from shardkv.client.credentials import Login
@@ -75,7 +75,7 @@ def local_node_addresses() -> tuple[str, ...]:
 def parse_endpoints(text: str, source: str) -> tuple[str, ...]:
     """Parse `host:port,host:port` and remove duplicates. `source` labels error messages."""
     found: dict[str, None] = {}
-    for item in text.split(","):
+    for item in split_addresses(text):
         try:
             found[values.address(item.strip())] = None
         except ValueError as error:

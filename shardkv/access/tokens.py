@@ -17,7 +17,7 @@ import unicodedata
 from typing import Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
-from shardkv.util.pem import redact_tokens
+from shardkv.util.pem import redact_credentials
 from shardkv.util.text_files import BOM
 
 SECRET_BYTES: Final = 32
@@ -70,7 +70,7 @@ def check_name(name: str) -> str:
     if _NAME.fullmatch(name) is None:
         raise InvalidArgument(
             f"a user name must be 1 to {NAME_CHARACTERS_MAX} characters from a-z, 0-9, _ and "
-            f"-, got {redact_tokens(name)!r:.80}"
+            f"-, got {redact_credentials(name)!r:.80}"
         )
     return name
 

@@ -79,6 +79,8 @@ def location_or_off(text: str) -> str:
 def address(text: str) -> str:
     """Validate `host:port` or `[IPv6]:port`, with a port from 1 to 65535."""
     form = "must be HOST:PORT, such as 127.0.0.1:7400 or [::1]:7400"
+    if "@" in text:
+        raise ValueError(f"{form}, without a user name or password")
     if "://" in text:
         raise ValueError(f"{form}, without {quoted(text.split('://')[0] + '://')}")
     host, colon, port = text.rpartition(":")

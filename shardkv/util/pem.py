@@ -1,4 +1,4 @@
-"""Lenient PEM parsing, and redaction of keys, certificates and tokens in messages.
+"""Lenient PEM parsing, and redaction of keys, certificates and credentials in messages.
 
 A certificate or key can be given as a file path or as the PEM text itself, because CI systems store
 secrets as text. Text around the blocks is dropped, and each block is reformatted. Windows line
@@ -32,6 +32,9 @@ _BARE: Final = re.compile(r"[A-Za-z0-9+/=]{100,}", re.ASCII)
 """Matches a key whose BEGIN and END lines were removed, or that was base64-encoded again."""
 _TOKEN: Final = re.compile(r"(skv1\.[a-z0-9_-]+\.)[A-Za-z0-9_-]{8,}")
 """Matches a user's token (`access/tokens.py`), even if a message has truncated it."""
+_WORD_WITH_AT: Final = re.compile(r"(?<!\S)(\S*)@([^\s@]*)")
+_URL_USER: Final = re.compile(r":/{1,2}[^:/@]*:")
+_HOST_AND_PORT: Final = re.compile(r"[^/]*:\d")
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -78,14 +81,24 @@ def has_token(text: str) -> bool:
     return _TOKEN.search(text) is not None
 
 
-def redact_tokens(text: str) -> str:
-    """Return a text with the secret part of every token replaced by asterisks."""
-    return _TOKEN.sub(r"\1***", text)
+def redact_credentials(text: str) -> str:
+    """Return a text with asterisks for the secret part of each token and each URL's password."""
+    return _TOKEN.sub(r"\1***", _WORD_WITH_AT.sub(_without_password, text))
+
+
+def _without_password(word: re.Match[str]) -> str:
+    """Redact `scheme://user:password@host` and `user:password@host:port`."""
+    login, host = word.groups()
+    if user := _URL_USER.search(login):
+        return f"{login[: user.end()]}***@{host}"
+    if ":" in login and "://" not in login and _HOST_AND_PORT.match(host):
+        return f"{login.partition(':')[0]}:***@{host}"
+    return word[0]
 
 
 def redact_secrets(message: str) -> str:
-    """Return a message without the tokens, keys and certificates that it quotes, even in part."""
-    message = redact_tokens(message)
+    """Return a message without the credentials, keys and certificates that it quotes."""
+    message = redact_credentials(message)
     if "-----" not in message:
         return message
     return _SECRET_TEXT.sub(REDACTED, message)

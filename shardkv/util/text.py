@@ -7,7 +7,7 @@ from os import PathLike, fspath
 from typing import Final
 
 from shardctrler.types import CONTROLLER
-from shardkv.util.pem import redact_secrets
+from shardkv.util.pem import redact_credentials, redact_secrets
 
 SHOWN_CHARACTERS_MAX: Final = 64
 SHOWN_PATH_CHARACTERS_MAX: Final = 256
@@ -52,8 +52,15 @@ def one_line(text: str, characters_max: int) -> str:
 
 
 def quoted(value: str | bytes | PathLike[str]) -> str:
-    """Return `shown(value)` in quotes."""
+    """Return `shown(value)` in quotes, for a message. Credentials in text are redacted."""
+    if isinstance(value, str):  # Once it is truncated, a password cannot be recognized.
+        value = redact_credentials(value)
     return f"'{shown(value)}'"
+
+
+def split_addresses(text: str) -> list[str]:
+    """Split a list at its commas, unless one may be in a password that `quoted` must redact."""
+    return [text] if "@" in text else text.split(",")
 
 
 def plural(noun: str, count: int) -> str:
