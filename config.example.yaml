@@ -85,14 +85,15 @@ node: n1
 # (integer, 0 to 31536000 s; SHARDKV_RIGHTS_AGE_MAX_SECONDS, --rights-age-max-seconds)
 #rights_age_max_seconds: 0
 
-# file with the shared secret that nodes use to authenticate each other when certificates are not
-# required. It must have at least 32 characters and be the same on all nodes. If off, use
+# file with the shared secret that nodes use to authenticate each other. Without one, they rely on
+# their certificates. It must have at least 32 characters and be the same on all nodes. If off, use
 # node.secret in the node's directory
 # (path or off; SHARDKV_NODE_SECRET_FILE, --node-secret-file)
 #node_secret_file: off
 
-# file with a password of at least 12 characters. A new cluster then requires authentication from
-# the start and has an operator named admin. Has no effect after bootstrap
+# file with a password of at least 12 characters. If the cluster has no users, the node creates the
+# operator admin and turns authentication on before it serves a client. Has no effect on a cluster
+# that has users
 # (path or off; SHARDKV_ADMIN_PASSWORD_FILE, --admin-password-file)
 #admin_password_file: off
 

@@ -202,10 +202,11 @@ class Shardkv(Cluster):
     def _require_login(self, tls: Certificates) -> None:
         operator, user = self.running.data / "operator.token", self.running.data / "user.token"
         address = ("--endpoints", ",".join(self.running.endpoints), "--tls-ca", tls.ca)
+        as_operator = ("--token-file", str(operator))
         for words in (
             ("user", "add", "operator", "--operate", "--token", str(operator)),
-            ("user", "add", USER, "--write", PREFIX, "--token", str(user)),
-            ("access", "on", "--yes", "--token-file", str(operator)),
+            ("user", "add", USER, "--write", PREFIX, "--token", str(user), *as_operator),
+            ("access", "on", "--yes", *as_operator),  # for releases before 0.10.0
         ):
             run([*self.build.program, *words, *address])
         self._token = user.read_text().strip()

@@ -1,4 +1,4 @@
-"""Prefix-based key permissions. This module is on the hot path and performs no I/O.
+"""Permissions on keys. This module is on the hot path and performs no I/O.
 
 A permission covers the keys that start with its prefix. Some keys are stored on behalf of another
 name, such as a lock or a list, and are authorized as that name:
@@ -14,6 +14,8 @@ Key                          Covered by a prefix of
 a row of an index            the whole indexed prefix, since entries reveal its keys and values
 other `HIDDEN...`            only the permission for all keys, since it is part of a file
 ===========================  ======================================================================
+
+A permission on an exact key covers that key, and the lock, list and siblings that have its name.
 """
 
 import re
@@ -39,18 +41,22 @@ _STAMP_DIGITS: Final = b"0123456789abcdef"
 
 
 class KeyPermissions(NamedTuple):
-    """The key prefixes that a user may read and write."""
+    """The key prefixes and the exact keys that a user may read and write."""
 
     name: str
     reads: tuple[bytes, ...]
     """The readable prefixes. They include `writes`, since versions and conditions reveal a key."""
     writes: tuple[bytes, ...]
+    read_keys: tuple[bytes, ...] = ()
+    write_keys: tuple[bytes, ...] = ()
 
     def may_read(self, key: bytes) -> bool:
+        if key in self.read_keys:
+            return True
         return _covers(self.reads, key, whole=True) or _is_channel_prefix(self.reads, key)
 
     def may_write(self, key: bytes) -> bool:
-        return _covers(self.writes, key, whole=True)
+        return _covers(self.writes, key, whole=True) or key in self.write_keys
 
     def may_list(self, prefix: bytes) -> bool:
         """Return whether all keys with this prefix may be read.
@@ -88,6 +94,11 @@ LIST: Final = RequiredPermission(KeyPermissions.may_list, "list keys with prefix
 DELETE_PREFIX: Final = RequiredPermission(
     KeyPermissions.may_delete_prefix, "delete keys with prefix"
 )
+
+
+def derived_prefixes(keys: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    """Return the prefixes of the keys that are stored on behalf of these exact keys."""
+    return tuple(b"{%b}%b" % (key, suffix) for key in keys for suffix in _DERIVED_KEY_SUFFIXES)
 
 
 def unrestricted_prefixes(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:

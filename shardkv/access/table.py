@@ -8,6 +8,9 @@ Format 2 adds the backup permission to the flags, and an expiry time to each sec
 0.3.0 rejects that format as a whole, so it can neither ignore the new fields nor drop them in a
 rewrite: its nodes admit no clients, and its CLI changes no users.
 
+Format 3 appends `[read key, ...], [write key, ...]` to each user, for permissions on exact keys. It
+is likewise used only while a user has one, so no older version can take such a key for a prefix.
+
 The first user is `anybody`, which represents unauthenticated clients. There is no separate switch
 for authentication. It is off while `anybody` has the operate permission, which is the default
 (`OPEN`), and is turned on by revoking that permission.
@@ -23,7 +26,7 @@ import msgpack
 from shardctrler.commands import ACCESS_BYTES_MAX
 from shardkv.access import tokens
 from shardkv.access.permissions import ALL as ALL
-from shardkv.access.permissions import KeyPermissions
+from shardkv.access.permissions import KeyPermissions, derived_prefixes
 from shardkv.access.tokens import SALT_BYTES, SECRET_BYTES, Credential
 from shardkv.errors import BadCommand, InvalidArgument
 from shardkv.protocol.fields import array, blob, list_of, string, uint
@@ -81,6 +84,9 @@ class User(NamedTuple):
     secrets: tuple[StoredSecret, ...] = ()
     can_back_up: bool = False
     """Whether the user may take backups, which contain all data, without being an operator."""
+    read_keys: tuple[bytes, ...] = ()
+    """The exact keys that are readable."""
+    write_keys: tuple[bytes, ...] = ()
 
     @property
     def tokens(self) -> tuple[StoredSecret, ...]:
@@ -94,14 +100,21 @@ class User(NamedTuple):
     @property
     def permissions(self) -> KeyPermissions:
         """The user's effective permissions on keys."""
-        return _key_permissions(self.name, self.reads, (ALL,) if self.is_operator else self.writes)
+        writes = (ALL,) if self.is_operator else self.writes
+        return _key_permissions(self.name, self.reads, writes, self.read_keys, self.write_keys)
 
 
 @lru_cache(1024)  # Every HTTP and typed gRPC request of a limited user needs it.
 def _key_permissions(
-    name: str, reads: tuple[bytes, ...], writes: tuple[bytes, ...]
+    name: str,
+    reads: tuple[bytes, ...],
+    writes: tuple[bytes, ...],
+    read_keys: tuple[bytes, ...],
+    write_keys: tuple[bytes, ...],
 ) -> KeyPermissions:
-    return KeyPermissions(name, tuple(dict.fromkeys((*writes, *reads))), writes)
+    writes += derived_prefixes(write_keys)
+    reads = tuple(dict.fromkeys((*writes, *reads, *derived_prefixes(read_keys))))
+    return KeyPermissions(name, reads, writes, read_keys + write_keys, write_keys)
 
 
 class UserTable(NamedTuple):
@@ -116,8 +129,20 @@ class UserTable(NamedTuple):
         return self.users[0]
 
     @property
+    def has_users(self) -> bool:
+        """Whether there is a user other than `anybody`."""
+        return len(self.users) > 1
+
+    @property
+    def operators(self) -> list[str]:
+        """The names of the operators who can log in."""
+        return [user.name for user in self.users if user.is_operator and user.may_log_in]
+
+    @property
     def format(self) -> int:
         """The oldest format that can represent the table."""
+        if any(user.read_keys or user.write_keys for user in self.users):
+            return 3
         is_extended = any(
             user.can_back_up or any(secret.expires for secret in user.secrets)
             for user in self.users
@@ -207,8 +232,7 @@ def check_table(table: UserTable) -> None:
     certificates = [name for user in table.users for name in user.certificates]
     if len(set(certificates)) != len(certificates):
         raise InvalidArgument("a certificate name must not belong to more than one user")
-    operators = [user for user in table.users if user.is_operator]
-    if not any(user.may_log_in or user.name == ANYBODY for user in operators):
+    if not (table.operators or table.anybody.is_operator):
         raise InvalidArgument(
             "this change would leave no user who can operate the cluster; first run `shardkv "
             "user add NAME --operate --password`"
@@ -227,6 +251,7 @@ def encode_table(table: UserTable) -> bytes:
             list(user.writes),
             list(user.certificates),
             [[int(kind), digest, expires][:fields] for kind, digest, expires in user.secrets],
+            *([list(user.read_keys), list(user.write_keys)] if version > 2 else []),
         ]
         for user in table.users
     ]
@@ -251,7 +276,7 @@ def decode_table(data: bytes) -> UserTable:
         row = msgpack.unpackb(data)
     except (ValueError, msgpack.UnpackException) as error:
         raise BadCommand("the user table is not valid msgpack") from error
-    if type(row) is not list or len(row) != 3 or row[0] not in (1, 2):
+    if type(row) is not list or len(row) != 3 or row[0] not in (1, 2, 3):
         raise BadCommand("the user table has an unsupported format")
     table = UserTable(blob("salt", SALT_BYTES)(row[1]), _users_decoder(row[0])(row[2]))
     check_table(table)
@@ -265,6 +290,8 @@ def _user(
     writes: Sequence[bytes],
     certificates: Sequence[str],
     secrets: Sequence[StoredSecret],
+    read_keys: Sequence[bytes] = (),
+    write_keys: Sequence[bytes] = (),
 ) -> User:
     return User(
         tokens.check_name(name),
@@ -274,6 +301,8 @@ def _user(
         tuple(certificates),
         tuple(secrets),
         bool(flags & _BACKS_UP),
+        tuple(read_keys),
+        tuple(write_keys),
     )
 
 
@@ -296,5 +325,6 @@ def _users_decoder(version: int) -> Callable[[object], tuple[User, ...]]:
         prefixes,
         list_of("certificate names", string("certificate name"), 0, CERTIFICATE_NAMES_MAX),
         list_of("secrets", secret, 0, SECRETS_MAX),
+        *((prefixes, prefixes) if version > 2 else ()),
     )
     return list_of("users", user, 1, USERS_MAX)

@@ -28,7 +28,7 @@ from shardkv.errors import InvalidCredentials, Unavailable
 from shardkv.protocol.access import Identity
 from shardkv.settings import sources
 from shardkv.settings.secret_files import path_of, read_stream
-from shardkv.util.text import shown
+from shardkv.util.text import plural, shown
 from shardkv.util.text_files import BOM
 
 NO_USERS: Final = (
@@ -216,6 +216,9 @@ def format_permissions(user: User | Identity) -> str:
         for verb, prefixes in (("write", user.writes), ("read", user.reads))
         if prefixes
     ]
+    for verb, keys in (("write", user.write_keys), ("read", user.read_keys)):
+        if keys:
+            parts.append(f"{verb} the {plural('key', len(keys))} {', '.join(map(shown, keys))}")
     if user.can_back_up:
         parts.append("take backups")
     if parts:
@@ -231,4 +234,6 @@ def user_json(user: User | Identity) -> dict[str, object]:
         "backup": bool(user.can_back_up),
         "read": [shown(prefix) for prefix in user.reads],
         "write": [shown(prefix) for prefix in user.writes],
+        "read_keys": [shown(key) for key in user.read_keys],
+        "write_keys": [shown(key) for key in user.write_keys],
     }

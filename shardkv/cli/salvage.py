@@ -14,7 +14,7 @@ from shardkv.cli.failures import refused
 from shardkv.cli.request import PathType, Request, cluster_options_with_timeout, print_result, run
 from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import Deliveries
-from shardkv.datadir import node_directory, offline
+from shardkv.datadir import node_directory, offline, permissions
 from shardkv.errors import Unfinished
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.hinted_handoff.replicas import Replicas
@@ -49,6 +49,7 @@ def salvage(request: Request, directory: Path, dry_run: bool) -> None:
         keys = offline.read(directory).hinted_keys
         print_result(request, {"keys": keys}, f"would deliver the hinted writes of {keys:,} keys\n")
         return
+    permissions.check_owner_keeps_access(directory)
     lock = node_directory.NodeLock(directory)
     try:
         hint_queue = run(_salvage(request, directory), write=True)

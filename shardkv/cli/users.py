@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import unquote
@@ -27,7 +27,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import ShardCtrlerError
 from shardkv.access import tokens
-from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserTable
+from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.cli.confirmation import confirm, yes_option
 from shardkv.cli.connection import ClusterConnection, connect_controller
@@ -89,8 +89,8 @@ Examples:
 def user() -> None:
     """Manage users and their permissions.
 
-    Unauthenticated clients act as the user `anybody`, which has full access until you run `shardkv
-    access on`.
+    Unauthenticated clients act as the user `anybody`, which has full access until you create the
+    first operator.
 
     Each command waits until all nodes have applied the change. If some have not, it lists them and
     exits with status 3.
@@ -130,6 +130,22 @@ def operator_options(command: Callable[..., None]) -> Callable[..., None]:
     return with_node
 
 
+certificate_option = click.option(
+    "--cert",
+    "certificates",
+    multiple=True,
+    metavar="NAME",
+    help="Authenticate as this user any client whose certificate has this subject alternative "
+    "name.",
+)
+keep_keys_option = click.option(
+    "--keep-keys",
+    is_flag=True,
+    help="With the first operator, leave all keys open until `shardkv access on`, for a staged "
+    "rollout.",
+)
+
+
 def permission_options(command: Callable[..., None]) -> Callable[..., None]:
     """Add the permission options to a command, and pass them as `permissions`."""
 
@@ -137,13 +153,21 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
         "--read",
         multiple=True,
         metavar="PREFIX",
-        help="Allow getting, listing and watching keys with this prefix.",
+        help="Allow getting, listing and watching keys with this prefix. A prefix that ends in "
+        "a letter or digit must be followed by *.",
     )
     @click.option(
         "--write",
         multiple=True,
         metavar="PREFIX",
         help="Allow reading and writing keys with this prefix.",
+    )
+    @click.option("--read-key", multiple=True, metavar="KEY", help="Allow reading this one key.")
+    @click.option(
+        "--write-key",
+        multiple=True,
+        metavar="KEY",
+        help="Allow reading and writing this one key.",
     )
     @click.option("--read-all", is_flag=True, help="Allow reading every key.")
     @click.option("--write-all", is_flag=True, help="Allow reading and writing every key.")
@@ -157,20 +181,16 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
         is_flag=True,
         help="Allow everything, including managing users, nodes and backups.",
     )
-    @click.option(
-        "--cert",
-        "certificates",
-        multiple=True,
-        metavar="NAME",
-        help="Authenticate as this user any client whose certificate has this subject "
-        "alternative name.",
-    )
+    @certificate_option
+    @keep_keys_option
     @escaped_option
     @wraps(command)
     def with_permissions(
         *args: Any,
         read: Sequence[str],
         write: Sequence[str],
+        read_key: Sequence[str],
+        write_key: Sequence[str],
         read_all: bool,
         write_all: bool,
         backup: bool,
@@ -178,7 +198,7 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
         escaped: bool,
         **kwargs: Any,
     ) -> None:
-        if operate and (read or write or read_all or write_all):
+        if operate and (read or write or read_key or write_key or read_all or write_all):
             raise usage_error(
                 "--operate grants full access and cannot be combined with read or write permissions"
             )
@@ -188,7 +208,9 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
             raise usage_error("--cert: the name must not be empty")
         reads = _prefixes("--read", read, read_all, escaped)
         writes = _prefixes("--write", write, write_all, escaped)
-        command(*args, permissions=UserPermissions(operate, reads, writes, backup), **kwargs)
+        read_keys, write_keys = _keys(read_key, escaped), _keys(write_key, escaped)
+        permissions = UserPermissions(operate, reads, writes, backup, read_keys, write_keys)
+        command(*args, permissions=permissions, **kwargs)
 
     return with_permissions
 
@@ -203,21 +225,29 @@ expires_option = single_option(
 
 
 def _prefixes(option: str, given: Sequence[str], every: bool, escaped: bool) -> tuple[bytes, ...]:
-    if "" in given:  # usually an unset shell variable
-        raise usage_error(
-            f"{option}: an empty prefix would cover every key; use {option}-all if you intend that"
-        )
-    prefixes = tuple(key_bytes(prefix, escaped=escaped) for prefix in given)
-    for prefix in map(os.fsdecode, prefixes):
-        if prefix.endswith("*"):
-            _warn(
-                f"{option} {quoted(prefix)}: prefixes are not patterns, so * matches only a "
-                "literal *"
+    """Return the prefixes of an option. One that may be meant as a whole name must end in `*`."""
+    prefixes = []
+    for text in given:
+        prefix = key_bytes(text.removesuffix("*"), escaped=escaped) if text.strip("*") else ALL
+        if prefix == ALL:  # usually an unset shell variable
+            raise usage_error(
+                f"{option}: an empty prefix would cover every key; use {option}-all if you intend "
+                "that"
             )
-        elif prefix[-1].isalnum():
-            longer, closed = quoted(prefix + "site"), quoted(prefix + "/")
-            _warn(f"{option} {quoted(prefix)} also covers {longer}; did you mean {closed}?")
-    return (ALL,) if every else prefixes
+        if os.fsdecode(prefix)[-1].isalnum() and not text.endswith("*"):
+            raise usage_error(
+                f"{option} {quoted(text)} would also cover {quoted(text + '0')}; use "
+                f"{option}-key {quoted(text)} for this key, {option} {quoted(text + '/')} for the "
+                f"keys below it, or {option} {quoted(text + '*')} for every key that starts with it"
+            )
+        prefixes.append(prefix)
+    return (ALL,) if every else tuple(prefixes)
+
+
+def _keys(given: Sequence[str], escaped: bool) -> tuple[bytes, ...]:
+    if "" in given:
+        raise usage_error("--read-key and --write-key: the key must not be empty")
+    return tuple(key_bytes(key, escaped=escaped) for key in given)
 
 
 def _warn(text: str) -> None:
@@ -230,6 +260,7 @@ def _warn(text: str) -> None:
 Examples:
   shardkv user add ops --operate --password
   shardkv user add web --write web/ --read shared/ --token web.token
+  shardkv user add probe --read-key config/version --token probe.token
   shardkv user add nightly --read-all --cert nightly.example
   shardkv user add backups --backup --token backups.token --expires 90d
   shardkv user add prometheus --token prometheus.token     # metrics, no keys
@@ -260,11 +291,13 @@ def add(
     lifetime: float | None,
     permissions: UserPermissions,
     certificates: Sequence[str],
+    keep_keys: bool,
 ) -> None:
     """Create a user that authenticates with a password, token or certificate.
 
-    A user without permissions can view the cluster status but no keys. If you are not logged in and
-    create an operator with a password, you are logged in as that operator.
+    The first user must be an operator, and creating it turns authentication on. If you are not
+    logged in and create an operator with a password, you are logged in as that operator. A user
+    without permissions can view the cluster status but no keys.
     """
     if not (asks or file or certificates):
         raise usage_error(
@@ -274,13 +307,13 @@ def add(
     if lifetime is not None and file is None:
         raise usage_error("--expires applies only to tokens; specify --token FILE")
     token = _new_token(name)
-    typed = None
+    typed = secrets.token_hex() if asks else None  # The dry run needs a password.
     expires = _expiry(lifetime)
 
-    def edit(table: UserTable) -> UserTable:
-        table = edits.with_new_user(table, name, permissions, certificates)
+    def edit(before: UserTable) -> UserTable:
+        table = edits.with_new_user(before, name, permissions, certificates)
         table = edits.with_token(table, token, expires) if file is not None else table
-        return edits.with_password(table, name, typed)
+        return edits.enforced(before, edits.with_password(table, name, typed), keep_keys=keep_keys)
 
     with _token_file(file, token) as write_token:
         if asks:
@@ -289,7 +322,10 @@ def add(
         write_token()
         done = _change(request, edit)
     lines = _token_lines(file, expires)
-    lines += _log_in(request, done, name, typed) if typed is not None else []
+    if typed is not None:
+        lines += _log_in(request, done, name, typed)
+    elif file is not None and done.by_anybody and not done.changed.users.is_open:
+        lines.append(f"pass --token-file {shown(file)} to act as {name}")
     _report(request, done, name, lines)
 
 
@@ -316,6 +352,7 @@ def set_(
     no_cert: bool,
     permissions: UserPermissions,
     certificates: Sequence[str],
+    keep_keys: bool,
 ) -> None:
     """Replace a user's permissions. The change also applies to open connections.
 
@@ -330,12 +367,13 @@ def set_(
             "nothing to set: specify --read, --write, --backup, --operate or --no-rights"
         )
 
-    def edit(table: UserTable) -> UserTable:
+    def edit(before: UserTable) -> UserTable:
+        table = before
         if any(permissions) or no_rights:
             table = edits.with_permissions(table, name, permissions)
         if certificates or no_cert:
             table = edits.with_certificates(table, name, certificates)
-        return table
+        return edits.enforced(before, table, keep_keys=keep_keys)
 
     _report(request, _change(request, edit), name)
 
@@ -452,10 +490,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     could have created a user until now, the command lists the operators and prompts for
     confirmation.
     """
-    permissions = edits.ALL_KEYS if keep_keys else edits.NO_PERMISSIONS
-
-    def closed(table: UserTable) -> UserTable:
-        return edits.with_permissions(table, ANYBODY, permissions)
+    closed = partial(edits.with_access_on, keep_keys=keep_keys)
 
     async def preview(admin: UserAdmin) -> tuple[UserTable, list[tuple[str, ConnectedClient]]]:
         table = (await admin.dry_run(closed)).table
@@ -463,7 +498,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
 
     seen, programs = query_users(request, preview)
     if closed(seen) != seen:
-        click.echo(f"operators: {', '.join(_operators(seen))}", err=True)
+        click.echo(f"operators: {', '.join(seen.operators)}", err=True)
         if count := sum(not one.stays_connected for _, one in programs):
             outcome = "will lose administrative access" if keep_keys else "will be rejected"
             _warn(
@@ -477,21 +512,16 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
             )
 
     def edit(table: UserTable) -> UserTable:
-        if _operators(table) != _operators(seen):
+        if table.operators != seen.operators:
             raise InvalidArgument(
                 "the set of operators changed in the meantime; run the command again"
             )
         return closed(table)
 
     done = _change(request, edit)
-    reply = (
-        "administration is restricted to operators; keys stay open"
-        if keep_keys
-        else "authentication is required"
-    )
-    lines = [f"access is on: {reply}"]
+    lines = [_describe_access(done.changed.users)]
     if done.by_anybody:
-        lines.append(f"you are not logged in; run `shardkv login {_operators(seen)[0]}`")
+        lines.append(f"you are not logged in; run `shardkv login {seen.operators[0]}`")
     _finish(request, done, {"access": "keep-keys" if keep_keys else "on"}, lines)
 
 
@@ -505,8 +535,7 @@ def off(request: Request) -> None:
     done = _change(
         request, lambda table: edits.with_permissions(table, ANYBODY, edits.ALL_PERMISSIONS)
     )
-    line = "access is off: unauthenticated clients have full access"
-    _finish(request, done, {"access": "off"}, [line])
+    _finish(request, done, {"access": "off"}, [_describe_access(done.changed.users)])
 
 
 @click.command(epilog="Example: shardkv access who")
@@ -580,8 +609,12 @@ def _connection_json(one: ConnectedClient) -> dict[str, object]:
     }
 
 
-def _operators(table: UserTable) -> list[str]:
-    return [one.name for one in table.users if one.is_operator and one.may_log_in]
+def _describe_access(users: UserIndex) -> str:
+    if users.is_open:
+        return "access is off: unauthenticated clients have full access"
+    if users.is_protected:
+        return "access is on: authentication is required"
+    return "access is on: administration is restricted to operators; keys stay open"
 
 
 def _all_operators_expire(table: UserTable) -> bool:
@@ -649,10 +682,9 @@ def _report(
         else f"{name} may {format_permissions(one)}"
     )
     lines = [first, *more]
-    if known.is_open and name != ANYBODY:
-        lines.append(
-            "unauthenticated clients still have full access until you run `shardkv access on`"
-        )
+    is_first_operator = known.table.operators == [name] and not show_credentials
+    if is_first_operator or (known.is_open and name != ANYBODY):
+        lines.append(_describe_access(known))
     if name != ANYBODY and not _has_valid_credential(one):
         _warn(f"{name} has no valid credential; run `shardkv user token {name} --to FILE`")
     _finish(request, done, _user_details(one), lines)

@@ -63,6 +63,12 @@ def read(directory: Path) -> Access | None:
     return access
 
 
+def is_received(directory: Path, *, with_users: bool) -> bool:
+    """Return whether a table is stored. If `with_users` is set, it must also have a user."""
+    access = read(directory)
+    return access is not None and (not with_users or decode_users(access).table.has_users)
+
+
 def write(directory: Path, access: Access) -> None:
     """Persist the table, which takes two fsyncs.
 

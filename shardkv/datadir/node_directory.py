@@ -10,6 +10,7 @@
     shards                the number of shards (`shard_count.py`); re-created if lost
     endpoints             the last known addresses of the cluster's nodes; may be lost
     node.secret           the shared secret for node authentication (`node_secret.py`)
+    secret-required       exists once this node requires that secret from the others
     access                the last user table from the controller (`access_file.py`)
     token-usage           when each token was last used here (`token_usage_file.py`); may be lost
     nodes                 the last list of nodes from the controller; may be lost

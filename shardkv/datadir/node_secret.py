@@ -1,4 +1,4 @@
-"""`DIR/node.secret`: the shared secret with which nodes authenticate without certificates.
+"""`DIR/node.secret`: the shared secret with which nodes authenticate each other.
 
 Anyone who can read it has full access to the cluster.
 
@@ -20,6 +20,8 @@ from shardkv.settings.values import ConfigError
 from shardkv.util import text_files
 
 FILE: Final = "node.secret"
+REQUIRED_FILE: Final = "secret-required"
+"""Exists once all nodes were seen to have the secret (`node/auth/secret_rollout.py`)."""
 BYTES_MIN: Final = 32
 
 

@@ -1,4 +1,4 @@
-"""Checks that this user can open an embedded store, and would not lock its owner out."""
+"""Checks that this user can open a store's directory, and would not lock its owner out."""
 
 import os
 import re
@@ -25,7 +25,7 @@ def check(store: Path) -> None:
     """Raise `DataUnusable` if this user cannot open a store, or must not. Nothing is changed."""
     if problem := first_problem(store):
         raise DataUnusable(problem)
-    _check_owner_keeps_access(store)
+    check_owner_keeps_access(store)
 
 
 def first_problem(store: Path) -> str:
@@ -101,7 +101,7 @@ def chown_advice(store: Path, user: int) -> str:
     return f"give the store to UID {user} by running `{command}` as root"
 
 
-def _check_owner_keeps_access(store: Path) -> None:
+def check_owner_keeps_access(store: Path) -> None:
     """Refuse root if the files that it creates would be unreadable for the store's owner."""
     database = store / LOG_DATABASE
     if os.geteuid() != 0 or not file_checks.is_dir(database):
@@ -114,6 +114,6 @@ def _check_owner_keeps_access(store: Path) -> None:
             return
     raise DataUnusable(
         f"{database}: belongs to the user with UID {owner}, who could not read the files that "
-        "root would create; nothing was changed. Run this program as that user, open the store "
-        f"with shared=True, or {chown_advice(store, 0)}"
+        "root would create; nothing was changed. Run this program as that user, open an embedded "
+        f"store with shared=True, or {chown_advice(store, 0)}"
     )

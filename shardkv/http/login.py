@@ -147,6 +147,8 @@ def _user_document(user: User) -> dict[str, Any]:
         "operate": user.is_operator,
         "read": _texts(user.reads),
         "write": _texts(user.writes),
+        "read_keys": _texts(user.read_keys),
+        "write_keys": _texts(user.write_keys),
     }
 
 

@@ -761,6 +761,8 @@ _USER: Final[dict[str, Spec]] = {
     },
     "read": array_of(STRING, description="Readable key prefixes."),
     "write": array_of(STRING, description="Writable key prefixes."),
+    "read_keys": array_of(STRING, description="Readable exact keys."),
+    "write_keys": array_of(STRING, description="Writable exact keys."),
 }
 WHOAMI: Final[Spec] = {
     "responses": {

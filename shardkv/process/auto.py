@@ -35,15 +35,15 @@ from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardkv.cluster.admin.auth_setup import (
+    ADMIN_NEEDS_NODE_AUTH,
     check_join_auth,
-    enable_initial_auth,
     read_admin_password,
 )
 from shardkv.cluster.admin.bootstrap import Wait
 from shardkv.cluster.admin.configuration import endpoints_of, join_initial_groups
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replication_factor import record_initial_replication
-from shardkv.datadir import location_check, node_directory, node_secret
+from shardkv.datadir import location_check, node_directory, node_secret, permissions
 from shardkv.datadir.shard_count import agreed_count
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import ShardKVError
@@ -127,6 +127,7 @@ def run(
     _, settings = _load_settings(flags, file)
     node_directory.reject_mount_point(directory)
     location_check.check(directory, new=not node_directory.exists(directory))
+    permissions.check_owner_keeps_access(directory)
     lock = _lock_directory(directory)
     try:
         if not node_directory.exists(directory):
@@ -353,11 +354,7 @@ class _UninitializedNode:
         if settings.admin_password_file is not None:
             read_admin_password(settings.admin_password_file)
             if not secret:
-                raise ConfigError(
-                    "admin_password_file requires node_secret_file, with the same secret on "
-                    "every node, so that the nodes can authenticate each other; generate one "
-                    f"with `openssl rand -hex {node_secret.BYTES_MIN}`"
-                )
+                raise ConfigError(ADMIN_NEEDS_NODE_AUTH)
         return secret
 
     def _secret(self, cluster: bytes) -> bytes:
@@ -561,8 +558,6 @@ class _Bootstrapper:
         controller, *initial_groups = step
         try:
             await operator.bootstrap_groups([controller], deadline=deadline)
-            password_file = self._settings.admin_password_file
-            await enable_initial_auth(client, password_file, secrets.token_bytes, deadline=deadline)
             await join_initial_groups(client, operator, initial_groups, deadline=deadline)
         except (ShardKVError, ShardCtrlerError, RpcError, ConfigError) as error:
             return str(error)

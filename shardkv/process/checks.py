@@ -9,9 +9,10 @@ from pathlib import Path
 from labrpc.system.resources import raise_open_file_limit
 from raft.disk.records import NodeIdentity
 from raft.errors import DataUnusable
-from shardkv.datadir import location_check, node_directory, shard_count
+from shardkv.cluster.admin.auth_setup import ADMIN_NEEDS_NODE_AUTH, read_admin_password
+from shardkv.datadir import access_file, location_check, node_directory, node_secret, shard_count
 from shardkv.datadir.disk_space import BALLAST_FILE, OPENING_BYTES, release_ballast
-from shardkv.node import open_files
+from shardkv.node import open_files, promotion
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.settings.values import OFF
@@ -34,9 +35,22 @@ def check_start(
         shard_count.check(directory, settings, nshards)
     check_resources(directory, is_rehearsal=is_rehearsal)
     check_tracing(settings.config)
+    check_admin_password(directory, settings.config)
     if settings.config.log_to != "stderr":
         _check_log_file(directory / node_directory.LOG_FILE)
     return identity, settings
+
+
+def check_admin_password(directory: Path, settings: NodeConfig) -> None:
+    """Raise `ConfigError` if a node would have to create `admin`, but could not."""
+    if settings.admin_password_file is None or access_file.is_received(directory, with_users=True):
+        return
+    read_admin_password(settings.admin_password_file)
+    has_secret = settings.node == promotion.NODE or node_secret.read(
+        directory, settings.node_secret_file
+    )
+    if not (has_secret or (settings.tls and settings.tls_client_auth)):
+        raise ConfigError(ADMIN_NEEDS_NODE_AUTH)
 
 
 def _check_log_file(file: Path) -> None:

@@ -1,6 +1,7 @@
 """A node's credentials and authentication, and the transports that use them."""
 
 import asyncio
+import logging
 import secrets
 import time
 from collections.abc import Callable
@@ -11,14 +12,20 @@ from typing import Final, TypeVar
 
 from labrpc.address_book import AddressBook
 from labrpc.errors import Refused, RpcError
+from labrpc.grpc.server.authorization import PeerInfo
 from labrpc.grpc.tls import Tls, TlsMaterial
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.system.resources import open_file_limit
 from labrpc.transport import PING, Address
 from raft.host.background import cancel_and_wait, start_supervised_task
+from shardctrler.client import ControllerClient
+from shardctrler.errors import ShardCtrlerError
 from shardkv.access.tokens import node_proof
+from shardkv.cluster.admin.auth_setup import ACCESS_IS_OFF, ADMIN, create_admin
+from shardkv.cluster.admin.users import UserAdmin
 from shardkv.datadir import node_directory, node_secret
+from shardkv.errors import ShardKVError
 from shardkv.group.server.authorization import AuthorizingService
 from shardkv.node import open_files
 from shardkv.node.auth.access_feed import AccessFeed
@@ -32,19 +39,24 @@ from shardkv.node.auth.node_tls import (
     certificate_problems,
     tls_files_of,
 )
-from shardkv.node.auth.older_nodes import OldNodeFilter
-from shardkv.node.auth.peer_admission import NODES_FILE, KnownNodes
+from shardkv.node.auth.peer_admission import NODES_FILE, KnownNodes, is_node
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.node.auth.secret_reloader import CHECK_SECONDS, SecretReloader
+from shardkv.node.auth.secret_rollout import SecretRollout
 from shardkv.node.auth.token_monitor import TokenMonitor
 from shardkv.process import event_file, logs
 from shardkv.settings import tls_contexts
 from shardkv.settings.table import NodeConfig
 
+log = logging.getLogger("shardkv.access")
+
 T = TypeVar("T")
 
 PROBE_SECONDS: Final = 1.5
 """Timeout for trying a secret on a peer."""
+POLL_SECONDS: Final = 0.05
+USERS_SINCE: Final = 2
+"""The first protocol version with users. An older node would serve every client on its ports."""
 
 
 @dataclass(frozen=True)
@@ -139,25 +151,27 @@ class NodeAuth:
         self._secrets = SecretReloader(
             *_secret_readers(directory, config), self._rejecting_peers, self._on_secrets_changed
         )
+        self._rollout = SecretRollout(directory, lambda: self.secret, self.known_nodes.peers)
         self._authorizers: list[RpcAuthorizer] = []
         self._transports: list[GrpcTransport] = []
         self._presented = self.secret
         self._reloading: asyncio.Task[None] | None = None
-        proves = bool(self.secret) or (self.tls is not None and config.tls_client_auth)
+        self._protecting: asyncio.Task[None] | None = None
+        self._why_unprotected = ""
         self.access = AccessFeed(
             directory,
             run_in_thread,
-            proves=proves,
+            proves=bool(self.secret) or (self.tls is not None and config.tls_client_auth),
             age_max=config.rights_age_max_seconds,
-            starts_protected=proves and config.admin_password_file is not None,
+            needs_users=config.admin_password_file is not None,
             wall_clock=time.time,
         )
         self.authenticator = authenticator = self.access.authenticator
         self.token_monitor = TokenMonitor(authenticator, directory, run_in_thread)
         file = directory / node_directory.AUDIT_FILE
-        log = logs.audit_writer(file, bytes_max=config.log_bytes_max, files=config.log_files)
-        authenticator.audit = AuditLog(log.put, lambda: event_file.time_text(time.time()))
-        self.audit_writer = log
+        audit = logs.audit_writer(file, bytes_max=config.log_bytes_max, files=config.log_files)
+        authenticator.audit = AuditLog(audit.put, lambda: event_file.time_text(time.time()))
+        self.audit_writer = audit
         self.logins = CredentialVerifier(
             authenticator, run_in_thread, time.monotonic, secrets.token_bytes
         )
@@ -177,11 +191,38 @@ class NodeAuth:
             self._follow_files, "reloading the node's credentials failed"
         )
 
+    def start_protecting(self, controller: ControllerClient, is_ready: Callable[[], bool]) -> None:
+        """Create the operator `admin` in the background, if clients are held back until then.
+
+        Args:
+            is_ready: Returns whether the controller knows this node's present address.
+        """
+        if (file := self._config.admin_password_file) is not None:
+            users = UserAdmin(self._transports[0], controller, secrets.token_bytes)
+            self._protecting = start_supervised_task(
+                partial(self._protect, users, file, is_ready), f"creating {ADMIN} failed"
+            )
+
+    async def _protect(self, users: UserAdmin, file: Path, is_ready: Callable[[], bool]) -> None:
+        while self.access.awaits_users:
+            if not (self.access.lacks_users and is_ready()):
+                await asyncio.sleep(POLL_SECONDS)
+                continue
+            try:
+                await create_admin(users, file, secrets.token_bytes)
+            except (ShardKVError, ShardCtrlerError) as error:
+                why = f"clients are rejected until admin_password_file takes effect: {error}"
+                if why != self._why_unprotected:
+                    log.warning("%s", why)
+                self._why_unprotected = why
+            await asyncio.sleep(CHECK_SECONDS)
+
     async def _follow_files(self) -> None:
         while True:
             await self._refresh_certificates()
             await asyncio.sleep(CHECK_SECONDS)
             await self._secrets.check()
+            await self._rollout.check(self._transports[0], self.authenticator.reauthenticate)
 
     async def _refresh_certificates(self) -> None:
         if self.tls is not None:
@@ -189,7 +230,7 @@ class NodeAuth:
 
     async def close(self) -> None:
         """Stop what `start` has started."""
-        await cancel_and_wait(self._reloading)
+        await cancel_and_wait(self._reloading, self._protecting)
         await self.token_monitor.close()
 
     @property
@@ -203,8 +244,18 @@ class NodeAuth:
         return bool(self._secrets.accepted)
 
     def warnings(self, now: float, *, show_paths: bool = True) -> tuple[str, ...]:
-        """Return the warnings about certificates and secrets. `now` is a Unix time."""
+        """Return the warnings about certificates, secrets and users. `now` is a Unix time."""
         found = self.tls.warnings(now, show_paths=show_paths) if self.tls is not None else ()
+        if self._why_unprotected and self.access.awaits_users:
+            found += (self._why_unprotected,)
+        if (users := self.authenticator.current) and users.is_open and users.table.has_users:
+            found += (ACCESS_IS_OFF,)
+        if self._rollout.waiting_for and self.tls is not None and self.authenticator.has_users:
+            found += (
+                "any certificate for a node's host has full access, because the node secret is "
+                f"not required until {', '.join(self._rollout.waiting_for)} can confirm having "
+                "it: copy node.secret or node_secret_file from this node to every other node",
+            )
         if self._secrets.problems and not show_paths:
             return (*found, f"the node secret was not reloaded: {HIDDEN_REASON}")
         return (*found, *self._secrets.problems)
@@ -216,6 +267,15 @@ class NodeAuth:
 
     def _proof(self, to: str) -> bytes:
         return node_proof(self.secret, self._cluster, self._config.node, to) if self.secret else b""
+
+    def _is_node_without_secret(self, peer: PeerInfo, *, has_certificate: bool) -> bool:
+        if peer.version < USERS_SINCE or (self.secret and self._rollout.is_complete):
+            return False
+        if has_certificate:
+            return is_node(peer.sender, peer.names, self.known_nodes)
+        # A rolling restart is adding the secret and `admin_password_file`. It could not continue if
+        # this node rejected the remaining ones, which still serve every client anyway.
+        return self.access.lacks_users and peer.sender in self.known_nodes.peers()
 
     def _on_secrets_changed(self) -> None:
         for authorizer in self._authorizers:
@@ -258,25 +318,25 @@ class NodeAuth:
         known = self.known_nodes if tls is not None and config.tls_client_auth else None
 
         def make(endpoint: AuditEndpoint, address: str, limits: PortLimits) -> GrpcTransport:
-            is_peers, authorizer = endpoint == "peers", None
-            # With TLS, every peer presents a certificate, which is sufficient (`node_tls.py`).
-            if tls is None or not is_peers:
-                callers = RpcAuthorizer(
-                    self.authenticator, self._cluster, self.secret, known,
-                    only_nodes=is_peers, keys=keys, accepted=self._secrets.accepted,
-                )  # fmt: skip
-                self._authorizers.append(callers)
-                authorizer = AuditedCalls(callers, self.authenticator, endpoint)
-            port_tls = None
+            is_peers, port_tls = endpoint == "peers", None
             if tls is not None:
                 port_tls = tls.peers if is_peers else tls.clients
+            has_certificate = tls is not None and (is_peers or config.tls_client_auth)
+            callers = RpcAuthorizer(
+                self.authenticator, self._cluster, self.secret, known,
+                only_nodes=is_peers, keys=keys, accepted=self._secrets.accepted,
+                is_node_without_secret=partial(
+                    self._is_node_without_secret, has_certificate=has_certificate
+                ),
+            )  # fmt: skip
+            self._authorizers.append(callers)
             return self._make_transport(
                 address=Address(address),
                 bind=Address(config.bind_address(address)),
                 tls=port_tls,
                 limits=limits,
                 direct_port_offset=config.direct_port_offset,
-                authorizer=OldNodeFilter(authorizer, self.authenticator, only_nodes=is_peers),
+                authorizer=AuditedCalls(callers, self.authenticator, endpoint),
                 close_idle=is_peers,
             )
 

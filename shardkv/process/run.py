@@ -19,7 +19,7 @@ from typing import Final
 from raft.disk.records import NodeIdentity
 from raft.host.background import cancel_and_wait
 from shardkv import __version__
-from shardkv.datadir import node_directory, store_path
+from shardkv.datadir import node_directory, permissions, store_path
 from shardkv.node import promotion
 from shardkv.process import logs, restored
 from shardkv.process.checks import check_start
@@ -73,6 +73,7 @@ def run(
         derived = _own_flags(directory, file) if derive_flags is None else derive_flags()
         return load_settings(directory, {**derived, **flags}, file)
 
+    permissions.check_owner_keeps_access(directory)
     lock = node_directory.NodeLock(directory)
     try:
         identity, settings = check_start(directory, load)

@@ -12,11 +12,10 @@ running it again after a crash finishes the job:
    turns out to list it. A node that joined later is started too if its directory is `DIR/NAME`,
    but its failure does not stop the others.
 3. Bootstrap the controller and the groups, and add their members (`admin/bootstrap.py`).
-4. Enable authentication if `admin_password_file` is set, join the initial groups in one
-   configuration, and record that in the file `founded`. From then on, the controller's
-   configuration and the groups' logs are the source of truth for placement, and `cluster.yaml` only
-   describes the initial layout. Step 3 therefore never adds back a node that has since been
-   replaced.
+4. Join the initial groups in one configuration, and record that in the file `founded`. From then
+   on, the controller's configuration and the groups' logs are the source of truth for placement,
+   and `cluster.yaml` only describes the initial layout. Step 3 therefore never adds back a node
+   that has since been replaced.
 
 Each node inherits the read end of a pipe whose write end only this process holds. When this process
 exits, even by `kill -9`, the nodes see end-of-file and stop. The next `up` waits for that
@@ -51,7 +50,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, View
 from shardkv.client.credentials import without_logins
-from shardkv.cluster.admin.auth_setup import enable_initial_auth, read_admin_password
+from shardkv.cluster.admin.auth_setup import read_admin_password
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.cluster_init import (
     BOOTSTRAP_FILE,
@@ -68,7 +67,14 @@ from shardkv.cluster.admin.configuration import endpoints_of, join_initial_group
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replication_factor import record_initial_replication
 from shardkv.cluster.backup.replication import complete_restore
-from shardkv.datadir import access_file, cluster_file, location_check, node_directory, node_secret
+from shardkv.datadir import (
+    access_file,
+    cluster_file,
+    location_check,
+    node_directory,
+    node_secret,
+    permissions,
+)
 from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
 from shardkv.datadir.membership import known_membership
@@ -405,17 +411,13 @@ class Launcher:
                 "every group to have a leader and all its replicas" + self._unstarted_nodes_note()
             )
             if not location_check.is_present(marker):
-                password_file = _shared_config(self._shared).admin_password_file
-                await enable_initial_auth(
-                    client, password_file, secrets.token_bytes, deadline=deadline
-                )
                 finish = partial(complete_restore, client=client, transport=transport)
                 await self._replicate_restored(operator, initial_groups, finish)
                 # Replication may have taken a long time.
                 deadline = asyncio.get_running_loop().time() + START_SECONDS
                 await join_initial_groups(client, operator, initial_groups, deadline=deadline)
-                await self._wait_for_user_table(deadline)
                 replace_file(marker, "Step 4 of `shardkv up` is done.\n")
+            await self._wait_for_user_table(deadline)
             await wait_for_groups(client, operator, deadline=deadline)
             await record_initial_replication(
                 client,
@@ -510,14 +512,16 @@ class Launcher:
             )
 
     async def _wait_for_user_table(self, deadline: float) -> None:
-        """Wait until every new node has stored the user table.
+        """Wait until every node has stored the user table, with users if `admin` is to exist.
 
         A node rejects clients until then, and would keep rejecting them if the controller lost its
         quorum.
         """
-        for name, entry in self._file.nodes.items():
+        needs_users = _shared_config(self._shared).admin_password_file is not None
+        for name in self._file.nodes.keys() & self._processes.keys():
+            entry = self._entries[name]
             self._wait_reason = f"{name} to receive the user table"
-            while access_file.read(Path(entry.data)) is None:
+            while not access_file.is_received(Path(entry.data), with_users=needs_users):
                 if asyncio.get_running_loop().time() > deadline:
                     raise Unavailable(f"{name} has not received the user table; see {entry.log}")
                 await asyncio.sleep(0.05)
@@ -656,6 +660,8 @@ def up(
         if password_file is not None and not location_check.is_present(marker):
             read_admin_password(password_file)  # Validate the password before creating anything.
         plan.data.mkdir(parents=True, exist_ok=True)
+        for directory in plan.data.iterdir():
+            permissions.check_owner_keeps_access(directory)
         names = (cluster_file.NAME, BOOTSTRAP_FILE)
         if not any(location_check.is_present(plan.data / name) for name in names):
             check_directory_empty(plan.data)  # Check this before the lock file is created.

@@ -16,7 +16,7 @@ TABLE: Final = "access.table"
 It works even while the controller is unavailable.
 """
 USAGE: Final = "access.usage"
-"""The RPC that returns `TokenUsage`. A node serves it if and only if it reads table format 2."""
+"""The RPC that returns `TokenUsage`."""
 CALLERS_MAX: Final = 200
 REMEMBERED_SECONDS: Final = 120.0
 """How long an anonymous caller is remembered. It exceeds the polling interval of most monitors."""
@@ -37,10 +37,12 @@ class Identity(NamedTuple):
     reads: tuple[bytes, ...]
     writes: tuple[bytes, ...]
     can_back_up: int = 0  # 1 if the user has the backup permission
+    read_keys: tuple[bytes, ...] = ()
+    write_keys: tuple[bytes, ...] = ()
 
     def compatible(self) -> tuple[object, ...]:
         """Return the fields to send. Version 0.3.0 rejects a reply that has `can_back_up`."""
-        return self if self.can_back_up else self[:-1]
+        return self if any(self[4:]) else self[:4]
 
 
 class TokenUsage(NamedTuple):

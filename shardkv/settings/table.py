@@ -43,8 +43,7 @@ from shardkv.util.text import quoted
 
 AUTH_HINT: Final = (
     "has full access until you enable authentication: `shardkv user add ops --operate "
-    "--password`, `shardkv user add NAME --write PREFIX --token FILE` for each program, "
-    "`shardkv access on`"
+    "--password`, then `shardkv user add NAME --write PREFIX --token FILE` for each program"
 )
 """The suffix of warnings that apply only while authentication is disabled."""
 NO_COMPRESSION: Final = "none"
@@ -196,14 +195,14 @@ class NodeConfig:
         default=0, low=0, high=31_536_000, unit="s")
     )  # fmt: skip
     node_secret_file: Path | None = _key(  # noqa: RUF009
-        Key(SECRET_FILE, "file with the shared secret that nodes use to authenticate each other "
-        "when certificates are not required. It must have at least 32 characters and be "
+        Key(SECRET_FILE, "file with the shared secret that nodes use to authenticate each other. "
+        "Without one, they rely on their certificates. It must have at least 32 characters and be "
         "the same on all nodes. If off, use node.secret in the node's directory")
     )  # fmt: skip
     admin_password_file: Path | None = _key(  # noqa: RUF009
-        Key(SECRET_FILE, "file with a password of at least 12 characters. A new cluster then "
-        "requires authentication from the start and has an operator named admin. Has no "
-        "effect after bootstrap")
+        Key(SECRET_FILE, "file with a password of at least 12 characters. If the cluster "
+        "has no users, the node creates the operator admin and turns authentication on before "
+        "it serves a client. Has no effect on a cluster that has users")
     )  # fmt: skip
     shards: int = _key(
         Key(INTEGER, "number of shards, fixed when the cluster is created. Each node stores it and "

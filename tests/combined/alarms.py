@@ -5,7 +5,7 @@ import math
 import re
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -33,7 +33,6 @@ CLEAR_SECONDS: Final = 5
 """The time within which docs/monitoring.md says that a finding clears."""
 COMMON_WARNINGS: Final = (NO_USER_TABLE,)
 """A new node logs this once if it is called in its first moments."""
-RESTART_WARNINGS: Final = ("admin_password_file is ignored after the bootstrap",)
 
 
 @dataclass
@@ -99,9 +98,9 @@ def monitoring(cli: Callable[..., ProgramResult]) -> Iterator[StatusMonitor]:
     assert not monitor.false_alarms, "\n".join(monitor.false_alarms)
 
 
-def check_logs(directories: Iterable[Path], expected: Collection[str] = ()) -> None:
+def check_logs(directories: Iterable[Path]) -> None:
     """Fail on every error in the nodes' logs, and on warnings that match no expected pattern."""
-    patterns, unexpected = (*COMMON_WARNINGS, *expected), []
+    patterns, unexpected = COMMON_WARNINGS, []
     for directory in directories:
         logs = list(directory.rglob("node.log*"))
         assert logs, f"{directory} has no log"

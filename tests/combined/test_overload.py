@@ -7,7 +7,7 @@ from typing import Final
 import pytest
 
 from bench.cpu_quota import cpu_quota
-from tests.combined.alarms import RESTART_WARNINGS, StatusMonitor, check_logs
+from tests.combined.alarms import StatusMonitor, check_logs
 from tests.combined.clients import MEGABYTES, STEP_SECONDS, Clients, client_processes, timed
 from tests.combined.flood import ACKNOWLEDGED
 from tests.combined.operations import (
@@ -85,4 +85,4 @@ def test_renewal_and_a_rolling_restart_succeed_during_overload(tmp_path: Path) -
         assert results[0]["outcomes"].keys() == {ACKNOWLEDGED}, "the light client had errors"
         assert [result["lost"] for result in results] == [[], [], []]
         assert after == before, "the renewal caused an election"
-    check_logs((node.data for node in cluster.nodes), RESTART_WARNINGS)
+    check_logs(node.data for node in cluster.nodes)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.combined.alarms import RESTART_WARNINGS, check_logs
+from tests.combined.alarms import check_logs
 from tests.combined.clients import STEP_SECONDS, Clients, client_processes, timed
 from tests.combined.operations import (
     add_application,
@@ -116,4 +116,4 @@ def test_a_point_in_the_middle_of_a_bulk_load_is_restored_exactly(tmp_path: Path
             clients.finish()
             cluster.run("ctl", "compact", "--timeout", str(STEP_SECONDS))
             clients.verify()
-        check_logs(directories, RESTART_WARNINGS)
+        check_logs(directories)

@@ -6,7 +6,7 @@ from typing import Final
 import pytest
 
 import shardkv
-from tests.combined.alarms import RESTART_WARNINGS, check_logs
+from tests.combined.alarms import check_logs
 from tests.combined.clients import MEGABYTES, STEP_SECONDS, client_processes, timed
 from tests.combined.operations import (
     add_application,
@@ -68,4 +68,4 @@ def test_a_rolling_upgrade_succeeds_during_a_bulk_load(release: str, tmp_path: P
             print(indexer.call("index_and_verify_records"))
         compare_replicas(cluster)
         check_value_files(node.data for node in cluster.nodes)
-    check_logs((node.data for node in cluster.nodes), RESTART_WARNINGS)
+    check_logs(node.data for node in cluster.nodes)

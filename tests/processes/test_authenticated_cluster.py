@@ -97,7 +97,7 @@ def test_secrets_never_leak_into_output_files_or_traces(tmp_path: Path) -> None:
 def hunt(cluster: Cluster, spans: list[bytes]) -> None:
     require_linux("/proc")
     here, backup = cluster.endpoints[0], cluster.directory / "backup"
-    file = add_user(cluster, "web", "--write", "a", "--write", "job", **ADMIN)
+    file = add_user(cluster, "web", "--write", "a*", "--write", "job*", **ADMIN)
     web, wrong = read_token_file(file), Credential("web", b"a wrong token of the user web..."[:32])
     mistyped, misplaced = "not the password of admin", "typed-where-the-name-belongs"
     places: dict[str, bytes] = {}
@@ -189,11 +189,15 @@ def hunt(cluster: Cluster, spans: list[bytes]) -> None:
         ("backup", "clients", "admin"),
     }
     assert any("may not write 'b'" in line["outcome"] for line in lines)
-    changes = [(line["user"], line["what"]) for line in lines if line["what"].startswith("users")]
-    assert sorted(changes) == [
+    changes = {  # Several nodes may try to create `admin` at once.
+        (line["user"].split()[0], line["what"])
+        for line in lines
+        if line["what"].startswith("users")
+    }
+    assert changes == {
         ("admin", "users: add web (write 'a', write 'job')"),
-        ("node up", "users: set anybody (no permissions); add admin (operate)"),
-    ]
+        ("node", "users: set anybody (no permissions); add admin (operate)"),
+    }
     assert (cluster.nodes["n1"].data / "audit.log").stat().st_mode & 0o777 == 0o600
 
 
@@ -245,8 +249,6 @@ def test_cluster_bootstraps_with_auth_and_admits_nodes_with_its_secret(
 
         wait_for(copies, "three copies", 60, pause=0.2)
         assert run_program("ctl", "wait", "--timeout", "20", **asks, **own).status == 0
-        assert "admin_password_file is ignored" in (tmp_path / "kv-1.log").read_text()
-        assert "admin_password_file is ignored" not in (tmp_path / "kv-0.log").read_text()
 
 
 def test_users_survive_a_restore_and_quorum_loss_recovery(tmp_path: Path) -> None:

@@ -129,7 +129,7 @@ def test_auto_replicates_a_store_and_its_nodes_share_a_secret(cluster: Cluster) 
     added = cluster.cli("user", "add", "ops", "--operate", "--password", stdin=b"a long password\n")
     assert added.status == 0, added
     kill(first)
-    with shardkv.connect(cluster.endpoints) as kv:
+    with shardkv.connect(cluster.endpoints, user="ops", password="a long password") as kv:
         check_contents(kv, version)
 
 

@@ -257,7 +257,7 @@ def test_version_0_3_neither_gets_nor_misreads_the_new_fields(tmp_path: Path) ->
         for option in (("--expires", "90d"), ("--backup",)):
             words = ("user", "add", "new", *option, "--token", str(file))
             ended = cluster.cli(*words, SHARDKV_TOKEN_FILE=str(ops))
-            assert ended.status == 1 and "n2, n3 run an older version" in ended.err
+            assert ended.status == 1 and "need feature level 5" in ended.err
             assert not file.exists()
         listed = cluster.cli("user", "tokens", SHARDKV_TOKEN_FILE=str(ops))
         assert listed.status == 3 and "n3 runs an older version" in listed.err

@@ -149,8 +149,9 @@ def test_token_file_is_written_only_if_the_token_is_valid(cluster: Cluster) -> N
     assert (holds(old), holds(new)) == (True, True)
     as_ops(cluster, "user", "token", "job", "--drop-old")
     assert (holds(old), holds(new)) == (False, True)
-    assert "also covers" in as_ops(cluster, "user", "set", "job", "--read", "job").err
-    assert cluster.cli("user", "set", "job", "--read", "", **ops).status == 2
+    as_ops(cluster, "user", "set", "job", "--read", "job*")
+    for prefix in ("", "*", "job", "jé"):
+        assert cluster.cli("user", "set", "job", "--read", prefix, **ops).status == 2
     listed = json.loads(as_ops(cluster, "user", "list", "--json").out)["users"]
     assert [(one["read"], one["write"]) for one in listed if one["user"] == "job"] == [
         (["job"], [])
@@ -246,9 +247,11 @@ def test_enabling_auth_does_not_disrupt_clients_with_tokens(
     async def scenario() -> None:
         async with aio.connect(cluster.endpoints) as stranger:
             await stranger.put("live", "0")
-            cluster.token = await asyncio.to_thread(add_user, cluster, "ops", "--operate")
+            cluster.token = await asyncio.to_thread(
+                add_user, cluster, "ops", "--operate", "--keep-keys"
+            )
             token = await asyncio.to_thread(
-                add_user, cluster, "load", "--write", "l", "--write", "register", "--write", "step"
+                add_user, cluster, "load", "--write", "l*", "--write", "reg*", "--write", "step*"
             )
             monkeypatch.setenv("SHARDKV_TOKEN_FILE", str(token))
             load = Load(cluster.endpoints, pause=0.01, timeout=60.0, impatience=60.0)
@@ -368,12 +371,9 @@ def test_with_certificates_older_clients_are_users_and_older_nodes_are_refused(
 
         assert world.old_client("put", "a", "b", **web) == "version 1\n"
         assert "nothing was done" in world.old_client("get", "a", "--timeout", "3", **other)
-        cluster.start_node(n4, program=world.old)
-        logs = [one.data / "node.log" for one in cluster.nodes.values()]
-        wait_for(
-            lambda: any("'n4' runs an older version" in log.read_text() for log in logs),
-            "a refusal of n4",
-        )
+        cluster.start_node(n4, "--log-level", "debug", program=world.old)
+        log = n4 / "node.log"
+        wait_for(lambda: log.exists() and "who you are" in log.read_text(), "a refusal of n4")
         directory = str(cluster.nodes["n1"].data)
         assert b"web" in cluster.cli("user", "list", "--as-node", directory, **node).out
         assert b"n4" not in as_ops(cluster, "status", **other).out

@@ -18,8 +18,7 @@ def rows() -> list[Row]:
                   "[at once]")),
         Row("P15", "`admin_password_file` requires no login until the user table exists",
             Edit("shardkv.node.auth.access_feed",
-                 "self._starts_protected\n                and self._access is None",
-                 "False and self._access is None"), ("test",),
+                 "if not self.awaits_users:", "if True:"), ("test",),
             tests("tests/shardkv/node/auth/test_access_feed.py::"
                   "test_cluster_bootstrapped_with_auth_is_never_open")),
     ]  # fmt: skip

@@ -12,8 +12,7 @@ def protect(cluster: Cluster, *, keep_keys: bool = False, **env: str) -> Path:
     unless it gets `SHARDKV_TOKEN_FILE=...`. `env` has any other variables that commands need, such
     as `SHARDKV_TLS_CA`.
     """
-    cluster.token = add_user(cluster, "ops", "--operate", **env)
-    as_ops(cluster, "access", "on", "--yes", *["--keep-keys"] * keep_keys, **env)
+    cluster.token = add_user(cluster, "ops", "--operate", *["--keep-keys"] * keep_keys, **env)
     return cluster.token
 
 

@@ -25,6 +25,8 @@ def separate_machines(cluster: Cluster) -> Iterator[dict[str, Reader]]:
             shutil.copy(files.ca, home / "ca.crt")
             shutil.copy(files.certificate, home / "tls.crt")
             shutil.copy(files.key, home / "tls.key")
+            if name in hosts:
+                (home / "node-secret").write_text("5e" * 32)
             found[name] = stack.enter_context(closing(Reader(home)))
             found[name].cluster = Cluster(home)
             found[name].cluster.base_port = cluster.base_port

@@ -1,26 +1,24 @@
-"""Authentication setup for bootstrapping a cluster and for joining one.
+"""Authentication setup for a cluster without users, and for a node that joins a cluster.
 
-*A cluster with `admin_password_file` never runs without authentication.* Before the first
-configuration, the bootstrap node gives the controller a user table that contains the operator
-`admin`. Until then, nodes accept only other nodes (`node/auth/access_feed.py`), so an
-unauthenticated client cannot install its own table first.
+*A node with `admin_password_file` never serves a cluster that has no users.* It admits only other
+nodes (`node/auth/access_feed.py`) until it, or another such node, has created the operator `admin`
+and turned authentication on. A cluster that has users is never changed, so one whose operator has
+turned authentication off stays open.
 """
 
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from labrpc.errors import Refused, RpcError
 from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.transport import Address, Transport
-from shardctrler.client import ControllerClient
-from shardctrler.errors import AccessChanged
 from shardkv.access import tokens
 from shardkv.access.rules import from_rpc_refusal
-from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable, encode_table
+from shardkv.access.table import ANYBODY, User, UserTable
+from shardkv.cluster.admin.users import UserAdmin, with_password
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.access import TABLE
 from shardkv.settings import secret_files
@@ -29,10 +27,19 @@ from shardkv.settings.values import ConfigError
 log = logging.getLogger("shardkv.access")
 ADMIN: Final = "admin"
 RPC_SECONDS: Final = 2.0
+ACCESS_IS_OFF: Final = (
+    "the cluster has users, but unauthenticated clients have full access until you run `shardkv "
+    "access on`"
+)
+ADMIN_NEEDS_NODE_AUTH: Final = (
+    "admin_password_file requires node_secret_file, with the same secret on every node, so that "
+    "the nodes can authenticate each other; generate one with `openssl rand -hex 32`. To keep the "
+    "cluster open, remove admin_password_file"
+)
 NODE_AUTH_REQUIRED: Final = (
     "this cluster requires authentication, so a node must prove its identity: give it the "
-    "node secret (node_secret_file: a copy of node.secret from another node's directory), or "
-    "a certificate that covers the host of another node"
+    "node secret (node_secret_file: a copy of node.secret from another node's directory) or, "
+    "if the nodes have no secret, a certificate that covers the host of another node"
 )
 
 
@@ -51,41 +58,32 @@ def read_admin_password(file: Path) -> str:
     raise ConfigError(f"admin_password_file: {secret_files.display_name(file)}: {why}")
 
 
-async def enable_initial_auth(
-    client: ControllerClient,
-    file: Path | None,
-    random_bytes: Callable[[int], bytes],
-    *,
-    deadline: float,
-) -> None:
-    """Restrict access to the user `admin`, with the password in `file`.
-
-    This is idempotent: it does nothing if `file` is None or the cluster already has a configuration
-    or a user table.
+async def create_admin(users: UserAdmin, file: Path, random_bytes: Callable[[int], bytes]) -> None:
+    """Restrict access to the user `admin`, with the password in `file`, unless there are users.
 
     Args:
         random_bytes: Returns the given number of random bytes.
 
     Raises:
         ConfigError: The file has no valid password.
-        ShardCtrlerError: The controller is unavailable or rejected the table.
+        ShardKVError, ShardCtrlerError: As for `UserAdmin.change`.
     """
-    if file is None:
+    before = (await users.users()).table
+    if before.has_users:
         return
-    loop = asyncio.get_running_loop()
-    view = await client.newest(timeout=deadline - loop.time())
-    if view.config.number or (await client.access(timeout=deadline - loop.time())).version:
-        return
-    salt = random_bytes(tokens.SALT_BYTES)
-    if invisible := secret_files.describe_invisible(read_admin_password(file)):
+    password = read_admin_password(file)
+    if invisible := secret_files.describe_invisible(password):
         log.warning("admin_password_file: %s", invisible)
-    credential = await loop.run_in_executor(
-        None, tokens.derive_credential, ADMIN, read_admin_password(file), salt
+    salt = before.salt or random_bytes(tokens.SALT_BYTES)
+    table = UserTable(salt, (User(ANYBODY), User(ADMIN, is_operator=True)))
+    loop = asyncio.get_running_loop()
+    protected = await loop.run_in_executor(None, with_password, table, ADMIN, password)
+    await users.change(lambda newest: newest if newest.has_users else protected)
+    log.info(
+        "admin_password_file has turned authentication on. If clients without credentials need "
+        "the keys, run `shardkv login %s` and `shardkv access on --keep-keys`",
+        ADMIN,
     )
-    stored = StoredSecret(SecretKind.PASSWORD, tokens.digest_of(credential.secret))
-    table = UserTable(salt, (User(ANYBODY), User(ADMIN, is_operator=True, secrets=(stored,))))
-    with suppress(AccessChanged):  # An earlier attempt succeeded, but its reply was lost.
-        await client.set_access(encode_table(table), expected=0, timeout=deadline - loop.time())
 
 
 async def check_join_auth(

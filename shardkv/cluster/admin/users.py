@@ -7,12 +7,12 @@ the newer table, so no change overwrites another.
 **Creating the first table requires every node.** A controller replica of an older version stops at
 a command that it does not know. Also, once a table exists, nodes accept only authenticated peers,
 so a node that cannot authenticate would be partitioned from the others. Every registered node must
-therefore respond to `access.version`, and all nodes must be able to authenticate each other, either
-by requested client certificates or by a shared secret. The same check runs before authentication is
-enabled on an open cluster, because a node that misses the change would stay open.
+therefore respond to `access.version`, and all nodes must be able to authenticate each other: by a
+shared secret or, if no node has one, by requested client certificates. The same check runs before
+authentication is enabled on an open cluster, because a node that misses the change would stay open.
 
-**The first expiring token or backup permission also requires every node**, because it changes the
-table's format (`access/table.py`), and a node that cannot read the table rejects all clients.
+**A newer table format requires a feature level** (`access/table.py`), because a node that cannot
+read the table rejects all clients.
 
 **No change may take away the last operator's last usable credential.** `check_table` cannot ensure
 that, because it knows neither the time nor whether the nodes request certificates.
@@ -21,12 +21,14 @@ that, because it knows neither the time nor whether the nodes request certificat
 import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import chain
 from typing import Final, NamedTuple, TypeAlias
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import AccessChanged
+from shardctrler.feature_level import cluster_level
 from shardkv.access import tokens
 from shardkv.access.rules import from_rpc_refusal
 from shardkv.access.table import (
@@ -61,6 +63,11 @@ POLL_SECONDS: Final = 0.05
 CAS_ATTEMPTS_MAX: Final = 100
 CLOCK_SKEW_SECONDS: Final = 300
 """A token that expires this soon is not relied on: the nodes' clocks may be ahead of ours."""
+_FORMAT_LEVELS: Final = {
+    2: ("expiring tokens and the backup permission", 5),
+    3: ("permissions on exact keys", 9),
+}
+"""What each table format adds, and the feature level from which every node reads it."""
 
 TableEdit: TypeAlias = Callable[[UserTable], UserTable]
 """A table edit. It may be called more than once, and raises `InvalidArgument` if not applicable."""
@@ -73,6 +80,8 @@ class UserPermissions(NamedTuple):
     reads: tuple[bytes, ...] = ()
     writes: tuple[bytes, ...] = ()
     can_back_up: bool = False
+    read_keys: tuple[bytes, ...] = ()
+    write_keys: tuple[bytes, ...] = ()
 
 
 NO_PERMISSIONS: Final = UserPermissions()
@@ -110,14 +119,17 @@ def with_user_removed(table: UserTable, name: str) -> UserTable:
 
 def with_permissions(table: UserTable, name: str, permissions: UserPermissions) -> UserTable:
     """Return the table with a user's permissions replaced."""
-    reads, writes = (tuple(dict.fromkeys(some)) for some in (permissions.reads, permissions.writes))
-    if (count := max(len(reads), len(writes))) > PREFIXES_MAX:
+    given = (permissions.reads, permissions.writes, permissions.read_keys, permissions.write_keys)
+    reads, writes, read_keys, write_keys = lists = [tuple(dict.fromkeys(some)) for some in given]
+    if (count := max(map(len, lists))) > PREFIXES_MAX:
         raise InvalidArgument(
             f"a user is limited to {PREFIXES_MAX} read prefixes and {PREFIXES_MAX} write "
-            f"prefixes, got {count}"
+            f"prefixes, and as many exact keys, got {count}"
         )
-    if (longest := max(map(len, (*reads, *writes)), default=0)) > PREFIX_BYTES_MAX:
-        raise InvalidArgument(f"a prefix is limited to {PREFIX_BYTES_MAX} bytes, got {longest}")
+    if (longest := max(map(len, chain(*lists)), default=0)) > PREFIX_BYTES_MAX:
+        raise InvalidArgument(
+            f"an exact key or a prefix is limited to {PREFIX_BYTES_MAX} bytes, got {longest}"
+        )
     user = require_user(table, name)
     return table.with_user(
         user._replace(
@@ -125,8 +137,35 @@ def with_permissions(table: UserTable, name: str, permissions: UserPermissions) 
             reads=reads,
             writes=writes,
             can_back_up=permissions.can_back_up,
+            read_keys=read_keys,
+            write_keys=write_keys,
         )
     )
+
+
+def with_access_on(table: UserTable, *, keep_keys: bool) -> UserTable:
+    """Return the table with the permissions of `anybody` revoked, except perhaps those on keys."""
+    return with_permissions(table, ANYBODY, ALL_KEYS if keep_keys else NO_PERMISSIONS)
+
+
+def enforced(before: UserTable, after: UserTable, *, keep_keys: bool = False) -> UserTable:
+    """Return the result of an edit of permissions, such that they are in force.
+
+    The first operator turns authentication on. Until then, any client could change the table, so
+    no other user can be given permissions. A cluster that has an operator stays as open as it is.
+    """
+    if not before.operators:
+        if not after.operators:
+            raise InvalidArgument(
+                "permissions have no effect until the cluster has an operator; first run "
+                "`shardkv user add NAME --operate --password`"
+            )
+        return with_access_on(after, keep_keys=keep_keys)
+    if keep_keys:
+        raise InvalidArgument(
+            "--keep-keys applies only to the first operator; run `shardkv access on --keep-keys`"
+        )
+    return after
 
 
 def with_certificates(table: UserTable, name: str, certificates: Iterable[str]) -> UserTable:
@@ -267,12 +306,12 @@ _UPGRADE_ADVICE: Final = "run an older version; upgrade them"
 
 
 def _check_secrets(statuses: Mapping[str, AccessStatus]) -> None:
-    if all(reply.requires_certificates for reply in statuses.values()):
-        return
     fingerprints = [
         reply.secret_fingerprint for reply in statuses.values() if reply.secret_fingerprint
     ]
     if not fingerprints:
+        if all(reply.requires_certificates for reply in statuses.values()):
+            return
         raise InvalidArgument(
             "the nodes could not authenticate each other; write the same secret (`openssl "
             f"rand -hex 32`) to {SECRET_FILE} in each node's directory, or set "
@@ -285,7 +324,7 @@ def _check_secrets(statuses: Mapping[str, AccessStatus]) -> None:
         model = next(node for node in statuses if node not in others)
         raise InvalidArgument(
             f"{', '.join(others)} could not authenticate to the other nodes; copy "
-            f"{SECRET_FILE} from the directory of {model} to each node listed, and restart it"
+            f"{SECRET_FILE} from the directory of {model} to each node listed"
         )
 
 
@@ -376,9 +415,7 @@ class UserAdmin:
 
     async def last_used(self) -> LastUsed:
         """Collect the last-use times of tokens from all registered nodes."""
-        return await self._last_used(await self._node_addresses())
-
-    async def _last_used(self, nodes: Mapping[str, str]) -> LastUsed:
+        nodes = await self._node_addresses()
         answers = await call_all(self._transport, list(nodes.values()), access.USAGE, TokenUsage)
         times: dict[bytes, int] = {}
         older: list[str] = []
@@ -392,26 +429,18 @@ class UserAdmin:
                 (older if _is_old_version(reply) else silent).append(node)
         return LastUsed(times, tuple(older), tuple(silent))
 
-    async def _check_format_2(self, nodes: Mapping[str, str]) -> None:
-        """Check that every node reads table format 2, as those that serve `access.usage` do."""
-        loop = asyncio.get_running_loop()
-        until = loop.time() + NODES_SECONDS
-        found = await self._last_used(nodes)
-        while found.silent and loop.time() < until:
+    async def _check_format(self, number: int) -> None:
+        """Check that every node reads a table format, allowing time for the level to rise."""
+        features, level = _FORMAT_LEVELS[number]
+        until = asyncio.get_running_loop().time() + NODES_SECONDS
+        while cluster_level((await self._controller.newest()).directory) < level:
+            if asyncio.get_running_loop().time() >= until:
+                raise InvalidArgument(
+                    f"nothing was changed: {features} need feature level {level}, so first "
+                    "upgrade every node that `shardkv status` shows with an older version. Start "
+                    "any node that is down, or run `shardkv ctl forget NODE` if it is lost"
+                )
             await asyncio.sleep(POLL_SECONDS)
-            found = await self._last_used(nodes)
-        needs = (
-            "nothing was changed: expiring tokens and the backup permission require every node "
-            "to support them, but"
-        )
-        if found.older:
-            does = "runs an older version; upgrade it" if len(found.older) == 1 else _UPGRADE_ADVICE
-            raise InvalidArgument(f"{needs} {', '.join(found.older)} {does} first")
-        if found.silent:
-            raise Unfinished(
-                f"{needs} {', '.join(found.silent)} did not respond. Start any node that is "
-                "down, or run `shardkv ctl forget NODE` if it is permanently lost"
-            )
 
     async def _prepare_table(
         self, before: UserIndex, edit: TableEdit, nodes: Mapping[str, str]
@@ -429,7 +458,7 @@ class UserAdmin:
             )
             check_nodes(answers, table)
         if table.format > before.table.format:
-            await self._check_format_2(nodes)
+            await self._check_format(table.format)
         await self._check_operator_remains(before.table, table, nodes)
         return table
 

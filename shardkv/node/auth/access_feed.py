@@ -9,8 +9,8 @@ switches all endpoints to it at once.
 - *Only this node is partitioned.* A removed user may still be admitted here. `age` reports how long
   that may have been the case, and `rights_age_max_seconds` limits it.
 - *The node has not received the table yet, or its file is damaged.* Only other nodes are admitted.
-- *The cluster is being bootstrapped with `admin_password_file`.* Only other nodes are admitted
-  until the table exists.
+- *The node has an `admin_password_file`, and the cluster has no users yet.* Only other nodes are
+  admitted until it has (`cluster/admin/auth_setup.py`).
 - *The controller was recovered from a survivor and lost its latest changes.* This node keeps its
   newer table, and `shardkv ctl recover` restores that table to the controller.
 """
@@ -59,7 +59,7 @@ class AccessFeed:
             with users, so it does not wait for the table.
         age_max: Seconds without contact with the controller after which only nodes are admitted. 0
             means no limit.
-        starts_protected: Whether a new cluster gets its user table before its first configuration.
+        needs_users: Whether only nodes are admitted until the cluster has a user.
         wall_clock: Returns seconds since the epoch.
     """
 
@@ -70,7 +70,7 @@ class AccessFeed:
         *,
         proves: bool,
         age_max: float = 0.0,
-        starts_protected: bool = False,
+        needs_users: bool = False,
         wall_clock: Callable[[], float] = no_clock,
     ) -> None:
         self._directory = directory
@@ -79,14 +79,15 @@ class AccessFeed:
         self._saved = access_file.read(directory)
         self._access = NO_ACCESS if self._saved is None and not proves else self._saved
         users = None if self._access is None else access_file.decode_users(self._access)
+        self.awaits_users = needs_users and not (users and users.table.has_users)
+        """Whether clients are held back because the cluster is not known to have a user."""
         new = location_check.is_present(directory / node_directory.NEW_FILE)
         self.authenticator = Authenticator(
-            users,
+            None if self.awaits_users else users,
             self._request_refresh,
-            bootstrapping=new and not starts_protected,
+            bootstrapping=new and not needs_users,
             wall_clock=wall_clock,
         )
-        self._starts_protected = starts_protected
         self.is_refused = False
         """Whether the controller's last response rejected this node's credentials."""
         self._loop = asyncio.get_running_loop()
@@ -113,6 +114,11 @@ class AccessFeed:
     def latest(self) -> Access:
         """The latest table received here, even if it is too old to admit clients."""
         return self._access or NO_ACCESS
+
+    @property
+    def lacks_users(self) -> bool:
+        """Whether clients are held back, and the last table received has no user."""
+        return self.awaits_users and self._access is not None
 
     def expect_user_table(self) -> None:
         """Treat a missing table as lost, because the directory is marked as having users."""
@@ -178,7 +184,7 @@ class AccessFeed:
                     await self._changed.wait()
 
     def _check_staleness(self) -> None:
-        if not self._age_max or self._access is None or not self._access.version:
+        if not (self._age_max and self._access and self._access.version) or self.awaits_users:
             return
         if self.age > self._age_max:
             if self.authenticator.has_table:
@@ -215,8 +221,6 @@ class AccessFeed:
             return False
         async with self._fetch_lock:
             known, requested_at = self._access or NO_ACCESS, self._loop.time()
-            # This must be read before the query.
-            is_bootstrapped = self._feed is not None and self._feed.number > 0
             try:
                 newest = await self._client.access(known, timeout=RPC_SECONDS)
             except PermissionDenied:
@@ -228,12 +232,6 @@ class AccessFeed:
                 log.debug("failed to fetch the user table from the controller: %s", error)
                 return False
             self.is_refused = False
-            if (
-                self._starts_protected
-                and self._access is None
-                and not (newest.version or is_bootstrapped)
-            ):
-                return True  # the table does not exist yet; its creation wakes the watch
             if newest.version < known.version:
                 log.warning(
                     "the controller's user table is older than this node's; see `ctl recover`"
@@ -255,7 +253,9 @@ class AccessFeed:
             await self._write_marker()
         await self._run_in_thread(lambda: access_file.write(self._directory, newest))
         self._access = self._saved = newest
-        self.authenticator.replace(users)
+        self.awaits_users &= not users.table.has_users
+        if not self.awaits_users:
+            self.authenticator.replace(users)
         log.info("loaded user table version %d", newest.version)
 
 

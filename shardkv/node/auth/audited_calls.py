@@ -269,6 +269,7 @@ def _describe_permissions(user: User) -> str:
     permissions = (
         ["operate"] if user.is_operator else keys("write", user.writes) + keys("read", user.reads)
     )
+    permissions += keys("write key", user.write_keys) + keys("read key", user.read_keys)
     permissions += ["backup"] if user.can_back_up else []
     names = [f"certificate {name}" for name in user.certificates]
     return ", ".join((permissions or ["no permissions"]) + names)

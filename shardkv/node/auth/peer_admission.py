@@ -1,7 +1,8 @@
 """Peer admission: which certificates may act as a node, and why legitimate nodes are admitted.
 
 Clients and nodes have certificates from the same CA. A certificate alone therefore does not make
-its holder a node, and the name that a peer claims is not trusted.
+its holder a node, and the name that a peer claims is not trusted. These checks are in
+addition to the node secret, which `rpc_authorizer.py` requires in a cluster that has users.
 
 **Rule.** A peer may act as node `n` if `n` is known here and the certificate names `n`'s ID or one
 of its known hosts. The peer may then act only as `n`, in every frame and message (`Host.receive`).
@@ -18,9 +19,9 @@ The rule is enforced on the peer port. It is also enforced on the client port fo
 nodes call: transferring a shard, reporting a group's members, and registering (`NodeGuard`).
 
 **Registration.** A node becomes known by registering through the client port. Its certificate must
-name its ID or the host of an address that it registers. Any certificate holder may register, since
-that port gives such a holder full access anyway. However, the registration is recorded in the
-controller's log and shown by `shardkv status`, and no peer can send Raft messages without it.
+name its ID or the host of an address that it registers. Any caller with full access to that port
+may register. However, the registration is recorded in the controller's log and shown by `shardkv
+status`, and no peer can send Raft messages without it.
 Legitimate nodes are admitted in each of these cases:
 
 - *A cluster is bootstrapped or restored.* The controller group starts with one voter, which needs

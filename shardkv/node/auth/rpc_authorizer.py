@@ -1,7 +1,7 @@
 """Authentication and authorization of the native RPC protocol on the client and peer ports.
 
-- *A node* has full access. It authenticates with its certificate (`peer_admission.py`), or proves
-  in its handshake that it has the shared node secret.
+- *A node* has full access. It proves in its handshake that it has the shared node secret. Its
+  certificate (`peer_admission.py`) is enough only until all nodes have one (`secret_rollout.py`).
 - *A user* authenticates with a token or a certificate (`authenticator.py`). Operators have full
   access, except to node-only RPCs.
 - *Every caller* has full access while authentication is not enforced.
@@ -28,7 +28,7 @@ from shardkv.access.tokens import Credential, parse_token
 from shardkv.errors import InvalidCredentials, PermissionDenied, Unavailable
 from shardkv.group.server.authorization import AuthorizingService, RestrictedCaller, filter_reply
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
+from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard
 from shardkv.protocol.access import (
     CALLERS,
     CALLERS_MAX,
@@ -94,6 +94,7 @@ class RpcAuthorizer:
         known: The known nodes if certificates identify the callers, otherwise None.
         only_nodes: Whether only nodes may use this port.
         accepted: Other node secrets that callers may use.
+        is_node_without_secret: Returns whether a peer that has not proved a secret is a node.
     """
 
     def __init__(
@@ -106,7 +107,9 @@ class RpcAuthorizer:
         only_nodes: bool = False,
         keys: Keys = lambda: None,
         accepted: Iterable[bytes] = (),
+        is_node_without_secret: Callable[[PeerInfo], bool] = lambda _: False,
     ) -> None:
+        self._is_node_without_secret = is_node_without_secret
         self._authenticator = authenticator
         self._cluster = cluster
         self.set_secrets(secret, accepted)
@@ -134,8 +137,9 @@ class RpcAuthorizer:
             except (PermissionDenied, Unavailable) as error:
                 raise to_rpc_refusal(error, peer.version) from None
             return Identity(
-                user.name, int(user.is_operator), user.reads, user.writes, int(user.can_back_up)
-            ).compatible()
+                user.name, int(user.is_operator), user.reads, user.writes, int(user.can_back_up),
+                user.read_keys, user.write_keys,
+            ).compatible()  # fmt: skip
 
         async def callers(_: Empty) -> ConnectedClients:
             now = asyncio.get_running_loop().time()
@@ -190,7 +194,7 @@ class RpcAuthorizer:
     def _reject_unauthenticated(self, peer: PeerInfo) -> None:
         """Reject a caller that acts as a node without having authenticated as one.
 
-        Until the cluster has users, such a caller is accepted on ports that require no certificate.
+        Until the cluster has users, such a caller is accepted, since any client has full access.
         """
         if self._authenticator.has_users:
             raise PermissionDenied(
@@ -209,7 +213,7 @@ class RpcAuthorizer:
             proofs = (tokens.node_proof(secret, *context) for secret in self._accepted)
             if any(hmac.compare_digest(credential, proof) for proof in proofs):
                 return True
-        return self._known is not None and is_node(peer.sender, peer.names, self._known)
+        return self._is_node_without_secret(peer)
 
 
 def _presented_token(peer: PeerInfo) -> Credential | None:

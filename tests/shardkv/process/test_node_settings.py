@@ -311,10 +311,9 @@ def test_node_requires_the_password_or_secret_from_its_files(tmp_path: Path) -> 
         (tmp_path / name).write_text(text)
     with threaded_node(tmp_path / "node", **{name: tmp_path / name for name in texts}) as running:
         login = basic("admin", texts["admin_password_file"])
-        wait_for(lambda: running.node._auth.authenticator.has_users, "the user table")
+        wait_for(lambda: running.node._auth.authenticator.has_table, "the user table")
         assert running.http("GET", "/kv/ready")[0] == 401
         assert running.http("GET", "/kv/ready", headers=login)[0] == 200
-        assert running.node._auth.access._starts_protected
         assert running.node._auth.secret == texts["node_secret_file"].encode()
 
 

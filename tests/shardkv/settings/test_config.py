@@ -246,7 +246,7 @@ def test_insecure_listen_settings_produce_warnings() -> None:
     assert warned() == warned(**tls) == warned(**tls, **public) == ()
     seen, reached = warned(insecure_listen="true", **public)
     assert "TLS is disabled: all traffic" in seen
-    assert "anyone who can reach the ports" in reached and "`shardkv access on`" in reached
+    assert "anyone who can reach the ports" in reached and "`shardkv user add ops" in reached
     assert "has no effect" in warned(insecure_listen="true", **tls)[0]
     assert "tls_client_auth is off" in warned(tls_client_auth="false", **tls, **public)[0]
 

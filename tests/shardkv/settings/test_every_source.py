@@ -200,6 +200,8 @@ def test_each_setting_takes_effect_or_is_refused(
     commands, refused, ignored = Commands(monkeypatch), set(), set()
     for key in sorted(TABLE.keys() - not_applicable(command, source)):
         given = {one: samples[one] for one in (TLS if key in TLS else {key})}
+        if key == "admin_password_file":
+            given["node_secret_file"] = samples["node_secret_file"]
         words, env = command_line(command, tmp_path / key, given), {}
         file = tmp_path / f"{key}.yaml"
         file.write_text(sources.render(given, "for a test"))

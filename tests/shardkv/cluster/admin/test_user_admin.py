@@ -133,6 +133,7 @@ BY_CERTIFICATE = UserTable(b"", (User(ANYBODY), User("ops", True, certificates=(
         ((NONE,), TABLE, "openssl rand"),
         ((OTHER, SAME, SAME), TABLE, "n1 could not authenticate to the other nodes"),
         ((SAME, CERTIFIED), TABLE, "n2 could not authenticate"),
+        ((SAME._replace(requires_certificates=1), CERTIFIED), TABLE, "n2 could not authenticate"),
         ((SAME, SAME), BY_CERTIFICATE, "do not request client certificates"),
     ],
 )

@@ -185,12 +185,25 @@ def test_cluster_bootstrapped_with_auth_is_never_open(tmp_path: Path) -> None:
         (tmp_path / node_directory.NEW_FILE).touch()
         world = ControllerWorld(7)
         await world.start()
-        node = Hearing(world, tmp_path, starts_protected=True).start()
+        node = Hearing(world, tmp_path, needs_users=True).start()
         await asyncio.sleep(10)
         assert not node.authenticator.is_bootstrapping and not node.authenticator.has_table
 
         await node.until_received((await world.client().set_access(WITH, expected=0)).version)
         assert node.authenticator.users.is_protected
+
+    run(main())
+
+
+def test_admin_password_holds_clients_of_an_open_cluster_back(tmp_path: Path) -> None:
+    async def main() -> None:
+        world = ControllerWorld(7)
+        await world.start()
+        node = Hearing(world, tmp_path, needs_users=True)
+        assert not node.authenticator.has_table
+        node.start()
+        await asyncio.sleep(10)
+        assert node.access.lacks_users and not node.authenticator.has_table
 
     run(main())
 

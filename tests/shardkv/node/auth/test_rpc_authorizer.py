@@ -14,7 +14,7 @@ from shardkv.access.table import ALL, ANYBODY, OPEN, StoredSecret, User, UserInd
 from shardkv.access.table import SecretKind as Kind
 from shardkv.access.tokens import Credential, digest_of, node_proof
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard
+from shardkv.node.auth.peer_admission import KnownNodes, NodeGuard, is_node
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from tests.support.wire import CLUSTER, echo
 
@@ -136,7 +136,13 @@ def test_certificate_authenticates_node_or_user(tmp_path: Path) -> None:
     known.update_registered([("n2", ("10.0.0.2:7400",))])
     nightly = User("nightly", reads=(ALL,), certificates=("nightly.example",))
     table = PROTECTED.table.with_user(nightly)
-    authorizer = RpcAuthorizer(Authenticator(UserIndex(2, table), no_refresh), CLUSTER, b"", known)
+    authorizer = RpcAuthorizer(
+        Authenticator(UserIndex(2, table), no_refresh),
+        CLUSTER,
+        b"",
+        known,
+        is_node_without_secret=lambda caller: is_node(caller.sender, caller.names, known),
+    )
 
     assert isinstance(authorizer.policy_for(peer(b"", "10.0.0.2", sender="n2")), NodeGuard)
     assert isinstance(authorizer.policy_for(peer(b"", "n2", sender="n2")), NodeGuard)
