@@ -123,6 +123,11 @@ class TableWriter:
         body = _FIELDS.pack(slot, row.version, len(key)) + key + value
         checksum = crc32(body, self._words[_SALT_WORD])
         self._memory[at : at + size] = _FRAME.pack(checksum, size) + body
+        # Until the record is visible, this place may hold an intact older record of the same key
+        # from the ring's previous round, which a reader would return. So the record must be visible
+        # before its offset. The reader needs no barrier, because the address of its copy depends
+        # on the offset, and Arm orders such loads. The tag needs none, because keys are compared.
+        self._order_stores()
         self._words[slot + _SLOTS] = at
         self._words[slot] = tag
 
@@ -178,6 +183,8 @@ class TableWriter:
         """Make earlier stores visible before later ones, which ARM does not do by itself.
 
         Releasing a lock and acquiring it again is the only memory barrier that Python offers.
+        Earlier stores cannot pass the release, later ones cannot pass the acquisition, and Arm
+        keeps those two in order.
         """
         for _ in range(2):
             self._barrier.acquire()

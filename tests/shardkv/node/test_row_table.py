@@ -128,6 +128,28 @@ def open_table(size: int, clock: Callable[[], float] = lambda: 0.0):
     return memory, table, reader
 
 
+def test_no_stale_row_is_read_if_the_index_becomes_visible_before_the_records() -> None:
+    """On Arm, the stores since the last barrier may become visible in any order."""
+    memory, table, _ = open_table(TINY_BYTES)
+    ring_at, visible = table._ring_at, bytearray(memory)
+
+    class Barrier:
+        def acquire(self) -> None:
+            visible[:] = memory
+
+        def release(self) -> None:
+            pass
+
+    table._barrier = Barrier()
+    reader = TableReader(lambda: 0.0, lambda: None)
+    table.add(b"key", Row(b"value", 1))
+    for version in range(2, 50):  # The ring goes round, so each record overwrites a stale one.
+        row = Row(b"value", version)
+        table.replace([b"key"], {b"key": row}.get)
+        reader.use(memory[:ring_at] + visible[ring_at:])
+        assert reader.get(b"key") in (row, None)
+
+
 def test_a_key_with_the_same_hash_is_a_miss() -> None:
     assert crc32(COLLIDING[0]) == crc32(COLLIDING[1])
     _, table, reader = open_table(TINY_BYTES)
