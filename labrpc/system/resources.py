@@ -41,6 +41,12 @@ def raise_open_file_limit() -> int:
     return open_file_limit()
 
 
+def address_space_limit() -> int | None:
+    """Return the limit on this process's virtual memory in bytes, or None if it has none."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_AS)
+    return soft if soft != resource.RLIM_INFINITY else None
+
+
 def limit_address_space(size: int) -> None:
     """Limit virtual memory to `size` bytes, unless the limit is lower already or this is macOS."""
     with contextlib.suppress(ValueError, OSError):

@@ -127,6 +127,8 @@ class PublishedFiles:
         self._alarm = ""
         self._files = {path: _inode_of(path) for path in (directory / SOCKET, directory / INFO)}
         self._files[directory / ALARM] = os.fstat(self._alarm_file).st_ino
+        if (rows := _inode_of(directory / ROWS_SOCKET)) is not None:  # Not all systems have it.
+            self._files[directory / ROWS_SOCKET] = rows
 
     def lost_file(self) -> Path | None:
         """Return a file that was deleted or replaced, or None if all are in place."""

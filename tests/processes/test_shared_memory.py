@@ -9,6 +9,8 @@ import os
 import pickle
 import shutil
 import signal
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -25,7 +27,7 @@ from shardkv.client.internals import internals_of
 from shardkv.datadir.shared_files import NodeInfo
 from shardkv.limits import TRANSACTION_OPERATIONS_MAX
 from tests.support.platforms import needs_linux
-from tests.support.processes import wait_for
+from tests.support.processes import is_running, wait_for
 from tests.support.shared_stores import kill_node, without_leftovers
 
 pytestmark = needs_linux("sealed shared memory")
@@ -174,3 +176,30 @@ def test_every_blocking_handle_reads_from_memory(store: Path, monkeypatch) -> No
                 return False
 
             wait_for(reads_locally, "gets that send no request")
+
+
+@pytest.mark.parametrize("lost", ["", "clients", "socket.rows"])
+def test_open_client_reads_shared_memory_again_after_a_cleanup_job(store: Path, lost: str) -> None:
+    with share(store) as kv:
+        kv.put("key", "old")
+        warm(kv, "key")
+        pid, path = NodeInfo.read(store).pid, store / ".shardkv-shared" / lost
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+        wait_for(lambda: not is_running(pid), "the exit of the node")
+        kv.put("key", "new")
+        warm(kv, "key")
+        assert kv.get("key") == b"new"
+
+
+@pytest.mark.parametrize("mib", [200, 256, 400])
+def test_store_works_under_a_memory_limit_or_names_it(store: Path, mib: int) -> None:
+    program = "import shardkv, sys; shardkv.open(sys.argv[1], shared=True).put('key', 'value')"
+    command = ["prlimit", f"--as={mib * 2**20}", sys.executable, "-c", program, store]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    if mib < 256:
+        assert f"{mib} MiB of virtual memory (`ulimit -v`)" in ended.stderr
+    else:
+        assert ended.returncode == 0, ended.stderr

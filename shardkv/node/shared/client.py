@@ -105,7 +105,7 @@ class SharedStore:
         self._may_create = False
         self._cluster = info.cluster
         cluster = bytes.fromhex(info.cluster)
-        self.rows.start(self._files / shared_files.ROWS_SOCKET, cluster)
+        self._read_shared_memory()
         return cluster, partial(GrpcTransport, cluster, sender, open_socket=self._open_socket)
 
     async def connection(self, sender: str, timeout: float = TIMEOUT_SECONDS) -> Connection:
@@ -178,7 +178,11 @@ class SharedStore:
                 f"{self.directory}: was replaced by another store while it was in use. Put the "
                 "original back, or open the store again to use the new one"
             )
+        self._read_shared_memory()  # If the clients' lock was deleted, joining has stopped that.
         return connection
+
+    def _read_shared_memory(self) -> None:
+        self.rows.start(self._files / shared_files.ROWS_SOCKET, bytes.fromhex(self._cluster))
 
     async def _wait_for_info(self) -> NodeInfo:
         """Return the running node's description. If that is lost, wait for the next node."""

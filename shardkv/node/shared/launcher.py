@@ -18,12 +18,16 @@ from pathlib import Path
 from typing import Final
 
 from labrpc.system.descriptors import close_now
+from labrpc.system.resources import address_space_limit
 from shardkv.datadir.shared_files import DirectoryLock
 from shardkv.errors import DataUnusable, InvalidArgument, ShardKVError, StoreInUse, Unavailable
+from shardkv.limits import MIB
 from shardkv.settings.env import environment
 from shardkv.util.lazy_import import fork_safe
 
 LOCK_DESCRIPTOR: Final = 3
+ADDRESS_BYTES_MIN: Final = 256 * MIB
+"""The address space that a node needs for its code, its threads' stacks and the row table."""
 _REPORT: Final = "shardkv-report "
 _OUTPUT_CHARACTERS_MAX: Final = 2000
 _KEPT_VARIABLES: Final = (
@@ -52,6 +56,17 @@ def report_for(error: Exception | None) -> bytes:
     return f"\n{_REPORT}{json.dumps(fields)}\n".encode()
 
 
+def describe_memory_limit() -> str:
+    """Describe the limit that a node would inherit from this process, or return ""."""
+    limit = address_space_limit()
+    if limit is None:
+        return ""
+    return (
+        f"the store's node inherits a limit of {limit // MIB} MiB of virtual memory (`ulimit -v`), "
+        f"and needs {ADDRESS_BYTES_MIN // MIB} MiB plus the size of its tables; raise the limit"
+    )
+
+
 async def start_node(store: Path, shards: int | None, lock: DirectoryLock) -> bool:
     """Start a node, and wait for its report. Return False if it was killed without any output.
 
@@ -63,6 +78,8 @@ async def start_node(store: Path, shards: int | None, lock: DirectoryLock) -> bo
     """
     with ExitStack() as stack:
         try:
+            if (address_space_limit() or ADDRESS_BYTES_MIN) < ADDRESS_BYTES_MIN:  # It could hang.
+                raise OSError(describe_memory_limit())
             with fork_safe():  # A forked child would keep the pipe open and the lock held.
                 reading, writing = os.pipe()
                 stack.callback(close_now, reading)
@@ -77,13 +94,14 @@ async def start_node(store: Path, shards: int | None, lock: DirectoryLock) -> bo
         stack.callback(_reap, child)
         output = await _read_to_end(reading)
     before, found, report = output.partition(_REPORT)
+    hint = f"\nNote that {limit}" if (limit := describe_memory_limit()) else ""
     if found:
         if fields := json.loads(report.partition("\n")[0]):
-            raise _error_of(store, fields["type"], fields["message"])
+            raise _error_of(store, fields["type"], fields["message"] + hint)
         return True
     if before.strip():
         reason = before.strip()[-_OUTPUT_CHARACTERS_MAX:]
-        raise Unavailable(f"{store}: the store's node failed to start:\n{reason}")
+        raise Unavailable(f"{store}: the store's node failed to start:\n{reason}{hint}")
     return False
 
 
@@ -97,6 +115,8 @@ def _spawn(store: Path, shards: int | None, lock: int, output: int) -> int:
         )
     command = [python, "-P", "-c", _BOOTSTRAP, str(store), str(shards or 0), *_import_path()]
     variables = {name: text for name, text in environment().items() if name in _KEPT_VARIABLES}
+    if address_space_limit() is not None:  # glibc would reserve 64 MiB of it for each thread.
+        variables["MALLOC_ARENA_MAX"] = "1"
     with ExitStack() as stack:
         nothing = os.open(os.devnull, os.O_RDONLY)
         stack.callback(close_now, nothing)
