@@ -69,7 +69,7 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
     """Only the numbers of each row are compared."""
     number, day = f"{limits.INTEGER_MAX:,}", 24 * 3600
     most, pending = limits.VALUE_BYTES_MAX, shared_state.OPERATIONS_BYTES_MAX
-    assert session_expiry.SESSION_IDLE_SECONDS_WHEN_FULL == 120, "two minutes"
+    assert session_expiry.SURPLUS_IDLE_SECONDS == 5, "five seconds"
     rows = {
         "a key": f"{limits.KEY_BYTES_MIN} to {limits.KEY_BYTES_MAX:,} bytes",
         "a value, also after an append": f"0 to {most:,} bytes ({most // limits.MIB} MiB)",
@@ -96,7 +96,7 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         f"{grpc_kv.WATCHES_MAX} by gRPC",
         "operations in flight": f"{shared_state.OPERATIONS_MAX:,} of a client, or "
         f"{pending // limits.MIB} MiB",
-        "clients that write to one shard within two minutes": f"{limits.SESSIONS_MAX:,}; those of "
+        "clients that write to one shard within five seconds": f"{limits.SESSIONS_MAX:,}; those of "
         "HTTP and gRPC count as their node",
         "shards of a cluster": f"1 to {limits.SHARDS_MAX:,}; {limits.SHARDS_DEFAULT} where not "
         "given; fixed when it is made",

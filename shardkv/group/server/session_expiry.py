@@ -6,12 +6,22 @@ age of each shard about once a minute. It records which sessions are idle, and s
 (`idle_sessions.py`), after 1, 2, 4, 8, ... minutes of leadership. Whenever it fails, its successor
 therefore inherits at least half of the observed idle time, and a stable leader writes almost
 nothing.
+
+Clients do not close their sessions, because one that is dropped or killed could not. Instead, a
+shard with more than `SESSIONS_KEPT` sessions expires the least recently used ones as fast as new
+ones are opened, so any number of short-lived clients can follow each other.
+
+**Invariant: a retried request is never applied twice, however early its session expires.** A
+session's number is never assigned again, so the retry is rejected (`raft/host/sessions.py`). Its
+client resends it in a new session only if every earlier attempt was answered, and otherwise raises
+`OutcomeUnknown`. The idle timeouts only make that error rare.
 """
 
 import asyncio
 import logging
 from collections.abc import Sequence
 from itertools import islice
+from math import ceil
 from typing import Final, TypeAlias
 
 from raft.errors import RaftError
@@ -46,8 +56,13 @@ NOTES_PER_SCAN_MAX: Final = 64
 """Maximum number of notes written at a time. Each covers up to 64 sessions in two log entries."""
 SESSION_IDLE_SECONDS: Final = 1800.0
 """Idle time after which a session expires. A write still pending in it has an unknown outcome."""
-SESSION_IDLE_SECONDS_WHEN_FULL: Final = 120.0
-"""The idle timeout in a shard whose session table is more than three quarters full."""
+SESSIONS_KEPT: Final = SESSIONS_MAX * 3 // 4
+"""This many of a shard's most recently used sessions always get the whole idle timeout."""
+SURPLUS_IDLE_SECONDS: Final = 5.0
+"""The idle timeout of the others. It lets a client retry a write whose response was lost."""
+GROWTH_CHECK_SECONDS: Final = 1.0
+GROWTH_SESSIONS: Final = SESSIONS_MAX // 8
+"""A shard is scanned early if it has gained this many sessions, or has space for fewer."""
 
 _IdleSince: TypeAlias = dict[tuple[ShardId, int], tuple[int, float]]
 """Each session's last sequence number, and the loop time since which it has been unchanged."""
@@ -69,7 +84,11 @@ class SessionExpiry:
         state = self._leader_state = LeaderExpiryState(self._server)
         while True:
             await state.scan()
-            await asyncio.sleep(SURVEY_SECONDS)
+            for _ in range(checks := ceil(SURVEY_SECONDS / GROWTH_CHECK_SECONDS)):
+                applied = self._server.replica.applied
+                await asyncio.sleep(SURVEY_SECONDS / checks)
+                if self._server.replica.applied > applied:  # Waiting clients retry through the log.
+                    await state.scan_growing_shards()
 
     # For embedded stores, whose process may run for only a second
 
@@ -91,6 +110,7 @@ class LeaderExpiryState:
         self._loop = asyncio.get_running_loop()
         self._scans = 0
         self._idle_since: _IdleSince = {}
+        self._counts: dict[ShardId, int] = {}  # the sessions that each shard's last scan has left
         self._scanned_at = 0.0  # start time of the last scan
         self._age_recorded_at: dict[ShardId, float] = {}
         """The loop time up to which each shard's age is recorded, if it has records or notes."""
@@ -112,6 +132,18 @@ class LeaderExpiryState:
             await self._write_notes()
         self._scans += 1
 
+    async def scan_growing_shards(self) -> None:
+        """Expire the sessions of the shards that could be full before the next `scan`."""
+        machine, commands = self._server.machine, []
+        for shard, count in [*self._counts.items()]:
+            held = machine.shards[shard]
+            limit = min(count + GROWTH_SESSIONS, SESSIONS_MAX - GROWTH_SESSIONS)
+            if held.serves and held.sessions.count(self._server.replica.store.reader) >= limit:
+                used = await self._sessions_of(shard)
+                commands += self._scan_shard(shard, used, self._idle_since)
+        if commands:
+            await self._propose(commands)
+
     def _scan_shard(
         self, shard: ShardId, used: Sequence[SessionPosition], before: _IdleSince
     ) -> list[Command]:
@@ -119,6 +151,7 @@ class LeaderExpiryState:
         machine = self._server.machine
         rows = self._server.replica.store.reader
         stats, now = machine.idempotency_stats(rows, shard), self._loop.time()
+        self._counts[shard] = 0
         if stats is None:  # another group serves it
             self._age_recorded_at.pop(shard, None)
             return []
@@ -134,6 +167,7 @@ class LeaderExpiryState:
             if not self._notes[shard, note]:
                 del self._notes[shard, note]
                 idle.append((SessionId(note), last))
+        self._counts[shard] = len(used) - len(idle)
         commands = _expire_commands(shard, idle)
         if not stats.records and not notes:  # nothing in this shard depends on its age
             self._age_recorded_at.pop(shard, None)
@@ -270,12 +304,15 @@ def idle_sessions(
     seen: _IdleSince,
 ) -> list[tuple[SessionId, int]]:
     """Return the sessions that reached the idle timeout, and record all positions in `seen`."""
-    full = len(used) > SESSIONS_MAX * 3 // 4
-    idle_limit = SESSION_IDLE_SECONDS_WHEN_FULL if full else SESSION_IDLE_SECONDS
-    idle: list[tuple[SessionId, int]] = []
+    by_age = []
     for session, last in used:
         last_before, since = before.get((shard, session), (-1, now))
-        seen[shard, session] = (last, since if last == last_before else now)
-        if last == last_before and now - since >= idle_limit:
-            idle.append((SessionId(session), last))
-    return idle
+        since = since if last == last_before else now
+        seen[shard, session] = (last, since)
+        by_age.append((since, SessionId(session), last))
+    surplus = len(used) - SESSIONS_KEPT
+    return [
+        (session, last)
+        for rank, (since, session, last) in enumerate(sorted(by_age))
+        if now - since >= (SURPLUS_IDLE_SECONDS if rank < surplus else SESSION_IDLE_SECONDS)
+    ]
