@@ -162,7 +162,7 @@ node: n1
 #heal_dead_seconds: 30
 
 # minimum free disk space. Below it, a node rejects client writes other than deletes and transfers
-# its leaderships away; 0 disables the check
+# its leaderships away. The reserve for compactions applies if it is larger, also with 0
 # (integer, 0 to 50 %; SHARDKV_FREE_PERCENT_MIN, --free-percent-min)
 #free_percent_min: 5
 

@@ -548,8 +548,9 @@ class TooManyLogins(Overloaded):
 class DiskFull(ShardKVError):
     """There is not enough free disk space for the write. Nothing was written.
 
-    Free space is below the `free_percent_min` watermark either on a majority of the group's voters,
-    or on its leader while no other replica can take over. Reads and deletes still work.
+    Free space is below `free_percent_min` or the reserve for compactions, either on a majority of
+    the group's voters, or on its leader while no other replica can take over. Reads and deletes
+    still work.
 
     Args:
         shard: The shard of the rejected write.
@@ -567,8 +568,9 @@ class DiskFull(ShardKVError):
         else:
             text = (
                 f"not enough free disk space on the leader of group {group} or on a majority "
-                "of its voters (below free_percent_min): nothing was written; free some "
-                "space, delete keys or add nodes (`shardkv ctl plan` says how many are needed)"
+                "of its voters (below free_percent_min or the reserve for compactions): nothing "
+                "was written; free some space, delete keys or add nodes (`shardkv ctl plan` says "
+                "how many are needed)"
             )
         text += ". Too few free inodes or damaged data files have the same effect"
         super().__init__(text)

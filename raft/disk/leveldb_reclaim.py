@@ -19,6 +19,7 @@ anchor, because LevelDB flushes them before it compacts the range.
 
 import asyncio
 import logging
+import re
 import shutil
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -29,7 +30,7 @@ from typing import TYPE_CHECKING, Final
 
 from raft.disk.delete_runs import RUN_IDLE_SECONDS, DeleteRuns
 from raft.disk.leveldb_options import MIB
-from raft.disk.preallocation import wal_files
+from raft.disk.preallocation import wal_bytes, wal_files
 from raft.disk.range_splitting import split_range
 from raft.disk.second_links import SecondLinks
 from raft.disk.worker import Job, Worker
@@ -44,11 +45,6 @@ PIECE_BYTES: Final = 64 * MIB
 """The amount that `reclaim` compacts at a time. `close` waits for the current piece."""
 RECLAIM_TIME_FRACTION: Final = 0.1
 """Maximum fraction of the time that `reclaim` may run."""
-RECLAIM_FREE_BYTES: Final = 384 * MIB
-"""Free space that `reclaim` needs before it compacts a piece, or 1.25 times the size of all tables
-if that is less. LevelDB writes new tables before it deletes the old ones, and the first piece
-always rewrites all of the newest tables.
-"""
 FLUSH_POLL_SECONDS: Final = 0.02
 FLUSH_WAIT_SECONDS_MAX: Final = 60.0
 """Bounds the wait for a flush that has failed."""
@@ -56,6 +52,7 @@ KEY_MAX: Final = b"\xff" * 32
 """An upper bound on all keys except the index rows of large values, which are small."""
 ANCHOR_KEY: Final = b""
 """The smallest possible key. No row may have it."""
+_LEVEL_SIZE: Final = re.compile(rb"^ +(\d+) +\d+ +(\d+) ", re.MULTILINE)
 
 
 class Reclaimer:
@@ -219,8 +216,23 @@ class Reclaimer:
     def _can_rewrite(self) -> bool:
         if not self.can_create_files():
             return False
-        needed = min(RECLAIM_FREE_BYTES, self.size(b"", KEY_MAX) * 5 // 4)
-        return not self.has_views() and shutil.disk_usage(self._path).free >= needed
+        return not self.has_views() and shutil.disk_usage(self._path).free >= self.working_bytes()
+
+    def working_bytes(self) -> int:
+        """Return the most that a flush and a compaction write before they delete anything.
+
+        Tables of level 0 overlap each other, so one compaction may rewrite all of them, the next
+        flushed table, and level 1. Any other compaction takes at most a piece.
+        """
+        if self.is_closing:
+            return 0
+        upper = lower = 0
+        for level, mib in _LEVEL_SIZE.findall(self._db.get_property(b"leveldb.stats") or b""):
+            if int(level) <= 1:
+                upper += int(mib) * MIB
+            else:
+                lower += int(mib) * MIB
+        return 2 * wal_bytes(self._path) + upper + min(lower, PIECE_BYTES)
 
     def _compact_all(self) -> None:
         for lo, hi in split_range(b"", KEY_MAX, self.size, PIECE_BYTES):

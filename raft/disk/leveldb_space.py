@@ -25,6 +25,7 @@ from raft.disk.leveldb_files import SET_ASIDE
 from raft.disk.leveldb_options import MIB, LevelDBOptions
 from raft.disk.leveldb_reclaim import Reclaimer
 from raft.disk.leveldb_rows import KEYSPACE_END, rows_from
+from raft.disk.preallocation import wal_bytes
 from raft.disk.range_heads import Range, RangeHead, first_rows
 from raft.disk.second_links import SecondLinks
 from raft.disk.worker import Job, Worker, resolve_future
@@ -115,6 +116,12 @@ class DatabaseSpace:
         """Return the free space that would be left after a flush. This blocks."""
         buffered = 2 * self._parts.buffered()  # once in the WAL, once in a table
         return self._free_bytes() - buffered - FLUSH_SPARE_BYTES
+
+    def working_bytes(self) -> int:
+        """Return the free space needed to store the buffered writes, and to free dead space."""
+        parts = self._parts
+        copied = min(parts.large.batch_files.size, SPARE_BYTES)  # the live values of a batch file
+        return 2 * parts.buffered() + parts.reclaimer.working_bytes() + copied
 
     def is_exhausted(self) -> bool:
         """Return whether a flush cannot fit even without a margin, or the directory is unusable."""
@@ -277,12 +284,7 @@ class DatabaseSpace:
 
     def _free_bytes(self) -> int:
         """Return the free space, minus what it takes to turn the WAL into a table."""
-        path = self._parts.path
-        free = shutil.disk_usage(path).free
-        for wal in file_checks.entries(path, ".log"):
-            with contextlib.suppress(FileNotFoundError):
-                free -= wal.stat().st_size
-        return free
+        return shutil.disk_usage(self._parts.path).free - wal_bytes(self._parts.path)
 
     def _rewrite(self, keys: Sequence[bytes]) -> None:
         """Write the current state of `keys` again, so that their tables get compacted.

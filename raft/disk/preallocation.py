@@ -19,6 +19,7 @@ This is safe for the following reasons:
   corruption. `leveldb_files.py` distinguishes that case from real corruption.
 """
 
+import contextlib
 import errno
 import fcntl
 import logging
@@ -44,6 +45,15 @@ def wal_files(path: Path) -> list[Path]:
     """Return the WAL file of each unflushed memtable, oldest first. Raises OSError."""
     files = [file for file in file_checks.entries(path, ".log") if file.stem.isdecimal()]
     return sorted(files, key=lambda file: int(file.stem))
+
+
+def wal_bytes(path: Path) -> int:
+    """Return the size of the WAL files in a LevelDB directory. Raises OSError."""
+    size = 0
+    for wal in wal_files(path):
+        with contextlib.suppress(FileNotFoundError):  # A flush has just ended.
+            size += wal.stat().st_size
+    return size
 
 
 def newest_wal(path: Path) -> Path | None:

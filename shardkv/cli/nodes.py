@@ -361,7 +361,7 @@ def up(
     prefixes = given.get("hinted_handoff_prefixes", given.get(HINTED_HANDOFF_KEY))
     with location_check.as_data_unusable(data):
         is_new = not file_checks.exists(data / cluster_file.NAME)
-    location_check.check(data, new=is_new)
+    location_check.check(data, new=is_new, nodes=nodes or NODES_DEFAULT)
     make_streams_nonblocking()
     plan = ClusterOptions(
         data=data.absolute(),

@@ -1,15 +1,18 @@
 """Disk space monitoring: a low watermark for client writes, and a ballast file for recovery.
 
-A full disk stops a node, because a failed write is never retried. If all disks of a group fill at
-the same rate, all its nodes stop. A node therefore rejects client writes while it still has space
-for what keeps the group running: terms, votes, membership changes, shard transfers and deletes. It
-resumes automatically at a higher watermark, and the gap prevents flapping. Leadership is
-transferred from a node with a full disk to one with free space (`healing/leadership.py`).
+A full disk stops a node or an embedded store, because a failed write is never retried. Client
+writes are therefore rejected while there is still space for what keeps a group running: terms,
+votes, membership changes, shard transfers and deletes. They resume at a higher watermark, and the
+gap prevents flapping. Leadership is transferred from a node with a full disk to one with free space
+(`healing/leadership.py`).
 
-The *ballast* is a file that only reserves space. LevelDB needs free space to open a database,
-because it rewrites its log and tables. A node that stopped on a full disk could therefore not
-restart, but it can once the ballast is deleted. The ballast is re-created at the next start with
-enough free space.
+The watermark is a percentage of the volume, but never less than the *reserve*. LevelDB writes new
+files before it deletes old ones, and its flushes and compactions cannot be put off. Without space
+for them, a store could neither reopen nor free the space of a deleted key. The reserve is measured
+from the files that they would rewrite, so a small store can use a small volume.
+
+The *ballast* is a file that only reserves space. If another program has used up the reserve, a node
+deletes the ballast in order to start. It is re-created at the next start with enough free space.
 """
 
 import asyncio
@@ -20,16 +23,33 @@ import shutil
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from labrpc.system.files import allocate, inode_usage
 from raft import file_checks
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.limits import MIB
 
+if TYPE_CHECKING:
+    from raft.disk.leveldb import LevelDB
+
 log = logging.getLogger("shardkv.disk_space")
 
 CHECK_SECONDS: Final = 1.0
+CACHE_SECONDS: Final = 0.05
+"""How long `check_before_write` relies on a measurement."""
+PENDING_BYTES: Final = 8 * MIB
+"""Allowance for the data written before the next check."""
+REPLICATION_BYTES: Final = 32 * MIB
+"""A node's further allowance, for the writes that leaders admit before they hear that it is full,
+and for the deletes that follow.
+"""
+NODE_BYTES_MIN: Final = 128 * MIB
+"""The free space that a new node needs. With less, its reserve would leave hardly any for data."""
+RESERVED_INODES: Final = 128
+"""Allowance for the files of pending large values, of one compaction and of reopening."""
+AMPLE_BYTES: Final = 1024 * MIB
+"""With this much free space for each node on the volume, the reserve need not be measured."""
 RESUME_FACTOR: Final = 1.2
 """Writes resume when the free space reaches this multiple of the watermark."""
 SPARE_BYTES: Final = 256 * MIB
@@ -64,7 +84,7 @@ class DiskUsage(NamedTuple):
 
 
 OPENING_BYTES: Final = 64 * MIB
-"""The space needed to open a node's databases, which flushes their memtables to files."""
+"""The most space that opening a node's databases needs. It flushes their memtables to files."""
 OPENING_INODES: Final = 16
 """The number of files that this may create."""
 
@@ -80,32 +100,45 @@ def disk_usage(directory: Path) -> DiskUsage:
 class DiskSpace:
     """Checks the free space once per second from `start` until `close`, and after large writes.
 
-    The attribute `has_disk_space` says whether client writes are accepted.
-
     Args:
         read_usage: Returns the current usage of the volume. If it fails, the state is unchanged.
         percent_min: The watermark as a percentage of the space and of the inodes, or 0 for none.
-        on_low_space: Called after each check that finds too little space, to free what it can.
+
+    Attributes:
+        has_disk_space: Whether client writes are accepted.
+        working_bytes: The part of the reserve that flushes and compactions need.
     """
 
-    def __init__(
-        self,
-        read_usage: Callable[[], DiskUsage],
-        percent_min: float = 5.0,
-        on_low_space: Callable[[], None] = lambda: None,
-    ) -> None:
+    def __init__(self, read_usage: Callable[[], DiskUsage], percent_min: float = 5.0) -> None:
         self.has_disk_space = True
         self.space = UNLIMITED
+        self.working_bytes = 0
         self._read_usage = read_usage
         self._percent_min = percent_min
-        self._on_low_space = on_low_space
+        self._disks: Sequence[LevelDB] = ()
+        self._nodes = 1
+        self._allowance = 0
+        self._cached_until = -inf
         self._task: asyncio.Task[None] | None = None
+
+    def reserve_for(self, data: "LevelDB", raft_log: "LevelDB", *, nodes: int = 0) -> None:
+        """Keep a reserve for these databases, and free their dead space while the disk is full.
+
+        Args:
+            nodes: The number of nodes on the volume, or 0 for an embedded store. Replicas receive
+                the same writes, so they flush and compact at the same time.
+        """
+        self._disks = data, raft_log
+        self._nodes, self._allowance = max(nodes, 1), nodes * REPLICATION_BYTES
+        data.on_growth = raft_log.on_growth = self.check_after_writes
+        data.views.watermark = self.watermark_bytes
 
     def start(self) -> None:
         self.check()
         self._task = start_supervised_task(self._run, "the disk space monitor failed")
 
     async def close(self) -> None:
+        self._disks = ()
         await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
@@ -115,12 +148,16 @@ class DiskSpace:
 
     def watermark_bytes(self) -> int:
         """Return the free space below which client writes are rejected."""
+        return max(self._percent_bytes, self.working_bytes + self._allowance)
+
+    @property
+    def _percent_bytes(self) -> int:
         return int(self.space.total * self._percent_min / 100)
 
     @property
     def reserved_bytes(self) -> int:
         """The free space at which client writes resume."""
-        return int(self.space.total * self._percent_min * RESUME_FACTOR / 100)
+        return int(self.watermark_bytes() * RESUME_FACTOR)
 
     def has_spare_space(self) -> bool:
         """Return whether the node can afford to keep log entries for a backup or a follower."""
@@ -131,46 +168,74 @@ class DiskSpace:
         """The low disk space warning for health reports, if there is one."""
         if self.has_disk_space:
             return ()
-        watermark = self._percent_min
-        free = f"{self.space.percent:.1f} % of the disk is free"
-        if self.space.inode_percent < self.space.percent:
-            free = f"{self.space.inode_percent:.1f} % of the disk's inodes are free (see `df -i`)"
+        space, percent = self.space, self._percent_min
+        free = f"{space.percent:.1f} % of the disk is free"
+        watermark, enough = f"free_percent_min ({percent:g})", f"{percent * RESUME_FACTOR:.1f} %"
+        if space.free >= self.reserved_bytes:
+            free = f"{space.inode_percent:.1f} % of the disk's inodes are free (see `df -i`)"
+        elif self.watermark_bytes() > self._percent_bytes:
+            free = f"{space.free // MIB} MiB of the disk is free"
+            watermark, enough = "the reserve for compactions", f"{self.reserved_bytes // MIB} MiB"
         return (
-            f"only {free}, which is below "
-            f"free_percent_min ({watermark:g}): client writes are rejected until "
-            f"{watermark * RESUME_FACTOR:.1f} % is free",
+            f"only {free}, which is below {watermark}: client writes are rejected until "
+            f"{enough} is free",
         )
 
     def measure(self) -> tuple[int, int]:
         """Return the free and total bytes now. A transfer can fill a disk between two checks."""
         with contextlib.suppress(OSError):  # `check` logs the failure
-            self.space = self._read_usage()
+            self._measure()
         return self.space.free, self.space.total
+
+    def _measure(self) -> None:
+        self.space = self._read_usage()
+        disks = self._disks if self.space.free < AMPLE_BYTES * self._nodes else ()
+        needs = [disk.space.working_bytes() for disk in disks]
+        self.working_bytes = (sum(needs) + PENDING_BYTES) * self._nodes if needs else 0
+
+    def _is_above(self, factor: float) -> bool:
+        """Return whether the free bytes and inodes reach this multiple of the watermark."""
+        return (
+            self.space.free >= int(self.watermark_bytes() * factor)
+            and self.space.inode_percent >= self._percent_min * factor
+            and self.space.has_inodes(RESERVED_INODES if self._disks else 0)
+        )
+
+    def check_before_write(self) -> bool:
+        """Return `has_disk_space` without `start`, so that an idle store never checks the disk."""
+        if self._disks and (now := asyncio.get_running_loop().time()) >= self._cached_until:
+            self._cached_until = now + CACHE_SECONDS
+            self.measure()
+            if self._is_above(1 if self.has_disk_space else RESUME_FACTOR) != self.has_disk_space:
+                self.check()
+            if not self.has_disk_space and self._task is None:
+                self.start()  # Space must be freed even if no more writes come.
+        return self.has_disk_space
 
     def check_after_writes(self) -> None:
         """Check the watermark early. A bulk load can use all space below it within a second."""
         if self.has_disk_space:
             self.measure()
-            if min(self.space.percent, self.space.inode_percent) < self._percent_min:
+            if not self._is_above(1):
                 self.check()
 
     def check(self) -> None:
         """Check the free space now."""
         try:
-            space = self.space = self._read_usage()
+            self._measure()
         except OSError as error:
             log.warning("failed to determine the free disk space: %s", error)
             return
-        watermark = self._percent_min
-        percent = min(space.percent, space.inode_percent)
-        if self.has_disk_space and percent < watermark:
+        if self.has_disk_space and not self._is_above(1):
             self.has_disk_space = False
             log.warning("%s. Free up disk space", *self.warnings)
-        elif not self.has_disk_space and percent >= watermark * RESUME_FACTOR:
+        elif not self.has_disk_space and self._is_above(RESUME_FACTOR):
             self.has_disk_space = True
+            percent = self.space.percent
             log.warning("%.1f %% of the disk is free: accepting client writes again", percent)
         if not self.has_disk_space:
-            self._on_low_space()
+            for disk in self._disks:
+                disk.reclaim()
 
 
 MEASURE_SECONDS: Final = 60.0

@@ -7,23 +7,26 @@ report the same errors, using the path that the user gave.
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from labrpc.errors import CannotListen
 from labrpc.system.files import inode_usage
 from raft import file_checks
 from raft.errors import DataUnusable
-from shardkv.datadir.disk_space import OPENING_BYTES, OPENING_INODES
+from shardkv.datadir import LOG_DATABASE
+from shardkv.datadir.disk_space import NODE_BYTES_MIN, OPENING_INODES
+from shardkv.limits import MIB
 
 
-def check(path: Path, *, new: bool) -> None:
+def check(path: Path, *, new: bool, nodes: int = 1) -> None:
     """Reject a path that cannot hold a node's data.
 
     Args:
         path: A directory, which need not exist.
         new: Whether new data will be created there. Free space is not checked for an existing node,
             which may have a ballast to release and checks the space itself.
+        nodes: The number of new nodes.
 
     Raises:
         DataUnusable: The path is a file or a dangling link, is not writable, or is on a full disk.
@@ -51,13 +54,24 @@ def check(path: Path, *, new: bool) -> None:
             )
             raise DataUnusable(f"{path}: is not writable: {why}")
         free = shutil.disk_usage(ancestor).free
-        if new and free < OPENING_BYTES:
+        if new and free < NODE_BYTES_MIN * nodes:
             raise DataUnusable(
-                f"{path}: only {free} bytes of disk space are free, but opening the databases "
-                f"requires {OPENING_BYTES}"
+                f"{path}: only {free // MIB} MiB of disk space are free, but at least "
+                f"{NODE_BYTES_MIN * nodes // MIB} MiB are required ({NODE_BYTES_MIN // MIB} MiB "
+                "per node). Free some space, or use a larger volume"
             )
         if new:
             check_inodes(ancestor)
+
+
+def nodes_on_volume(directory: Path) -> int:
+    """Count a node and those beside it on its volume, as `shardkv up` lays them out."""
+    device, nodes = directory.stat().st_dev, 0
+    with suppress(PermissionError):  # The nodes of one user can list their parent.
+        for sibling in file_checks.entries(directory.absolute().parent):
+            with suppress(OSError):  # not a node of this user
+                nodes += (sibling / LOG_DATABASE / "CURRENT").stat().st_dev == device
+    return max(nodes, 1)
 
 
 def check_inodes(directory: Path) -> None:

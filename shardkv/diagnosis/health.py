@@ -202,7 +202,7 @@ def _node(status: NodeStatus, observed: Observation) -> Iterator[Finding]:
     health = next((one for one in polled if one.node == node), None)
     disk = observed.progress.get(node) or health
     if disk is not None and not disk.has_disk_space:
-        text = f"free disk space on {node} is below free_percent_min, in bytes or inodes"
+        text = f"free disk space or inodes on {node} are below free_percent_min or the reserve"
         if has_data_file_problems(observed.self_checks.get(node, SelfCheck()).rehearsal):
             text = f"{node} has damaged data files or a full disk"
         if all(replica.superseded for replica in status.replicas):

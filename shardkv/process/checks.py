@@ -4,14 +4,16 @@ import importlib
 import logging
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from labrpc.system.resources import raise_open_file_limit
+from raft.disk.preallocation import wal_bytes
 from raft.disk.records import NodeIdentity
 from raft.errors import DataUnusable
 from shardkv.cluster.admin.auth_setup import ADMIN_NEEDS_NODE_AUTH, read_admin_password
 from shardkv.datadir import access_file, location_check, node_directory, node_secret, shard_count
-from shardkv.datadir.disk_space import BALLAST_FILE, OPENING_BYTES, release_ballast
+from shardkv.datadir.disk_space import BALLAST_FILE, OPENING_BYTES, PENDING_BYTES, release_ballast
 from shardkv.node import open_files, promotion
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError, NodeConfig
@@ -105,8 +107,12 @@ def check_resources(directory: Path, *, is_rehearsal: bool = False) -> None:
     elif free < OPENING_BYTES and (given := release_ballast(directory)):
         log.warning("the disk is full; released %d bytes of ballast", given)
         free = shutil.disk_usage(directory).free
-    if free < OPENING_BYTES:
+    needed = PENDING_BYTES
+    with suppress(OSError):  # Opening the databases reports a missing or unreadable one.
+        for name in (node_directory.LOG_DATABASE, node_directory.DATA_DATABASE):
+            needed = min(OPENING_BYTES, needed + 2 * wal_bytes(directory / name))
+    if free < needed:
         raise DataUnusable(
-            f"{directory}: only {free} bytes are free, but a node needs {OPENING_BYTES} to "
+            f"{directory}: only {free} bytes are free, but a node needs {needed} to "
             "open its databases; nothing was changed. Free some space and start the node again"
         )

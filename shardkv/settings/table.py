@@ -268,7 +268,8 @@ class NodeConfig:
     )  # fmt: skip
     free_percent_min: int = _key(
         Key(INTEGER, "minimum free disk space. Below it, a node rejects client writes other than "
-        "deletes and transfers its leaderships away; 0 disables the check",
+        "deletes and transfers its leaderships away. The reserve for compactions applies if it "
+        "is larger, also with 0",
         default=5, low=0, high=50, unit="%")
     )  # fmt: skip
     ballast_bytes: int = _key(

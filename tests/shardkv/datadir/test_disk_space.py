@@ -192,14 +192,6 @@ def test_ballast_leaves_space_to_open_the_database(tmp_path: Path) -> None:
     assert make_ballast(tmp_path, 72 * MIB, DiskUsage(72 * MIB, 20 * 1024 * MIB), 0.0) == 0
 
 
-def test_reclaim_callback_runs_while_disk_space_is_low() -> None:
-    volume, asked = [DiskUsage(free, 100) for free in (50, 9, 11, 12, 50)], []
-    space = DiskSpace(lambda: volume.pop(0), 10.0, lambda: asked.append(space.space.free))
-    while volume:
-        space.check()
-    assert asked == [9, 11]
-
-
 def test_database_sizes_include_large_values_and_are_cached(tmp_path: Path) -> None:
     """A database of many gigabytes has ten thousand files, and every status request needs its
     size."""

@@ -69,7 +69,7 @@ def test_full_or_read_only_disk_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
-    with pytest.raises(DataUnusable, match="new: only 1000 bytes of disk space are free"):
+    with pytest.raises(DataUnusable, match="new: only 0 MiB of disk space are free"):
         location_check.check(tmp_path / "new", new=True)
     location_check.check(tmp_path, new=False)  # an existing node releases its ballast first
 

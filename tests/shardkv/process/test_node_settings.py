@@ -86,7 +86,8 @@ async def free_percent_min(parts: Parts) -> list[int]:
     monitor, usable = parts.node._disk_space, {}
     with pytest.MonkeyPatch.context() as patch:
         for percent in range(10, -1, -1):
-            patch.setattr(monitor, "_read_usage", partial(DiskUsage, percent << 40, 100 << 40))
+            free = (percent << 40) + (1 << 30)  # The reserve applies even at 0%.
+            patch.setattr(monitor, "_read_usage", partial(DiskUsage, free, 100 << 40))
             monitor.check()
             verdicts = parts.assembly._services.has_disk_space(), parts.healer._own().has_disk_space
             usable |= {at: percent for at, has_space in enumerate(verdicts) if has_space}
