@@ -48,7 +48,6 @@ EXCEPTIONS: Final = {
     "Hints, sample data and size estimates, which must skip an unrelated unreadable directory": {
         "shardkv/cli/demo.py": ["directory.rglob", "path.is_file", "root.rglob"],
         "shardkv/datadir/disk_space.py": ["os.walk"],
-        "shardkv/datadir/reopen_reserve.py": ["self._directory.glob", "self._directory.glob"],
     },
     "The last source of endpoints: it must skip `lost+found`, and finding nothing is an error": {
         "shardkv/client_environment.py": ["Path().glob"],

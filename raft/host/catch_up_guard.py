@@ -5,7 +5,8 @@ the log, and would promote the replica or hand over to it with gigabytes still t
 
 Invariant: the guard only delays or drops messages and discards incomplete snapshots, as a network
 or a restart could, so it cannot affect Raft's safety. It never sees heartbeats, votes, or the
-appends to a replica that has every committed entry.
+appends to a replica that has every committed entry, unless its disk is full and the leader's is
+not. The other voters then form a quorum, and client writes would fill this disk to the last byte.
 """
 
 import asyncio
@@ -27,10 +28,15 @@ UNCHECKED_BYTES: Final = 256 * KIB
 """A replica that lacks less than this always catches up, because it may be needed for deletes."""
 UNFLUSHED_SHARE_MAX: Final = 1 / 8
 """The limit on unflushed data, as a share of the free space, which does not reflect it yet."""
+SNAPSHOT_SPARE_BYTES: Final = 16 * MIB
+"""Appends stop this much earlier, so that a snapshot fits after most of the data was deleted."""
 REPORT_SECONDS: Final = 10.0
 """A shorter pause is not reported, because a compaction may be about to release space."""
+RETRY_SECONDS_MIN: Final = 60.0
 RETRY_SECONDS: Final = 3600.0
-"""A discarded snapshot is retried after this long even without more space: it may have shrunk."""
+"""A discarded snapshot is retried even without more space, because deletes may have shrunk it. The
+backoff doubles between these bounds.
+"""
 UNAPPLIED_BYTES_MAX: Final = 4 * MIB
 """Appends wait while more than this is committed but not applied."""
 APPLY_POLL_SECONDS: Final = 0.005
@@ -49,6 +55,7 @@ class _CatchUp:
     free_max: int = 0
     stopped_at: float = inf
     needed: int = 0  # the free space from which a discarded snapshot is worth another attempt
+    backoff: float = RETRY_SECONDS_MIN / 2
     waiting: list[tuple[AppendEntries | SnapshotChunk, str]] = field(default_factory=list)
     """The messages that wait for a flush."""
     held: list[tuple[AppendEntries, str]] = field(default_factory=list)
@@ -63,11 +70,13 @@ class CatchUpGuard:
 
     Attributes:
         read_usage: Returns the current free and total bytes of the volume.
+        working_bytes: Returns the free space that the node's flushes and compactions need.
         lagging: The replicas that are catching up. The host removes those that have finished.
     """
 
     def __init__(self, flush: Callable[[], Awaitable[None]]) -> None:
         self.read_usage: Callable[[], tuple[int, int]] = lambda: (1 << 60, 1 << 60)
+        self.working_bytes: Callable[[], int] = lambda: 0
         self.lagging: dict[Replica, _CatchUp] = {}
         self._flush = flush
         self._unflushed = 0
@@ -109,7 +118,11 @@ class CatchUpGuard:
             size = sum([len(entry.data) for entry in message.entries])
         if state.received >= UNCHECKED_BYTES:
             free, total = self.read_usage()
-            if not self._has_space(replica, state, free, catch_up_headroom(total, state.received)):
+            working = self.working_bytes()
+            if isinstance(message, AppendEntries):
+                working += min(working, SNAPSHOT_SPARE_BYTES)
+            headroom = max(working, catch_up_headroom(total, state.received))
+            if not self._has_space(replica, state, free, headroom):
                 return False  # Even a probe is dropped, or the leader would resend the entries.
             if state.waiting or self._unflushed > free * UNFLUSHED_SHARE_MAX:
                 if not state.waiting:
@@ -123,7 +136,7 @@ class CatchUpGuard:
     def _has_space(self, replica: Replica, state: _CatchUp, free: int, headroom: int) -> bool:
         now, receiver = self._clock(), replica.transfers.receiver
         state.free_max = max(state.free_max, free)
-        if free > headroom and (free >= state.needed or now > state.stopped_at + RETRY_SECONDS):
+        if free > headroom and (free >= state.needed or now > state.stopped_at + state.backoff):
             state.stopped_at, state.needed = inf, 0
             return True
         if state.stopped_at == inf:
@@ -131,6 +144,7 @@ class CatchUpGuard:
             log.warning("%s", _warning(replica.gid))
             if receiver.is_incomplete:
                 receiver.abort()
+                state.backoff = min(2 * state.backoff, RETRY_SECONDS)
                 state.needed = min(state.free_max, free + state.received) + headroom // 2
                 state.received = UNCHECKED_BYTES  # The next attempt is checked from its start.
         return False

@@ -423,7 +423,8 @@ class Host:
         elif replica.uuid != uuid:
             self.dropped["another group's uuid"] += 1
         elif isinstance(content, SnapshotChunk) or (
-            isinstance(content, AppendEntries) and content.commit > replica.core.log.last.index
+            isinstance(content, AppendEntries)
+            and (content.commit > replica.core.log.last.index or self._is_outgrown(replica))
         ):
             if self.catch_up.admit(replica, content, address):
                 replica.receive(content, address, traces)
@@ -431,6 +432,12 @@ class Host:
             if self.catch_up.lagging and isinstance(content, AppendEntries):
                 self.catch_up.lagging.pop(replica, None)
             replica.receive(content, address, traces)
+
+    def _is_outgrown(self, replica: Replica) -> bool:
+        """Return whether this disk is full although the leader may still accept client writes."""
+        if self._codec.has_disk_space():
+            return False
+        return replica.leader is not None and not self._is_full(replica.leader)
 
     def on_peer_down(self, address: str) -> None:
         """Start early elections in the groups that the process at `address` led until it died."""

@@ -52,8 +52,7 @@ from shardkv.datadir import (
     store_path,
 )
 from shardkv.datadir.background_check import BackgroundCheck, start_of_shard
-from shardkv.datadir.disk_space import disk_usage
-from shardkv.datadir.reopen_reserve import ReopenReserve
+from shardkv.datadir.disk_space import DiskSpace, disk_usage
 from shardkv.datadir.storage_inspector import TAKEN_OVER
 from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.store_path import check_shard_range, check_shards
@@ -317,18 +316,15 @@ async def _open_locked(
             databases.monitor.last_resort = COPY_OUT_ADVICE
             promotion.check_sole_member(directory, databases.log_store)
             nshards = await _count_shards(directory, settings, databases, shards)
-            clock = asyncio.get_running_loop().time
-            has_disk_space = ReopenReserve(
-                directory, lambda: disk_usage(directory), clock, databases.data_disk.reclaim_files
-            )
-            closing.callback(has_disk_space.close)
-            databases.data_disk.views.watermark = has_disk_space.watermark_bytes
+            space = DiskSpace(lambda: disk_usage(directory), percent_min=0)
+            space.reserve_for(databases.data_disk, databases.log_disk)
+            closing.push_async_callback(space.close)
             storage = _Storage(
                 identity,
                 databases.log_store,
                 databases.data_disk,
                 nshards,
-                has_disk_space,
+                space.check_before_write,
                 DISK_COMPACTION,
                 is_shared=is_shared,
                 monitor=databases.monitor,

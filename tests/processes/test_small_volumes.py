@@ -117,6 +117,15 @@ def test_three_nodes_share_one_volume(tmp_path, value_bytes):
         exercise(cluster, value_bytes, rounds=3)
 
 
+@real
+@pytest.mark.parametrize("value_bytes", [100, 200_000])
+@in_mount_namespace
+def test_follower_with_a_smaller_volume_falls_behind_and_catches_up(tmp_path, value_bytes):
+    with running(tmp_path, settings=DEFAULTS) as cluster:
+        move_to_volumes(cluster, [384, 384, 192])
+        exercise(cluster, value_bytes, rounds=1, deleted="0123456789abcdef")
+
+
 @pytest.mark.gate
 @in_mount_namespace
 def test_node_fills_the_smallest_volume_restarts_and_recovers(tmp_path):

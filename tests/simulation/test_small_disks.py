@@ -167,6 +167,22 @@ def test_a_full_voter_that_dies_pauses_a_migration_only_for_a_while() -> None:
     run_scenario(scenario, CompactionConfig())
 
 
+def test_a_follower_stops_before_its_disk_overflows_while_the_others_have_space() -> None:
+    async def scenario(scene: Scene) -> None:
+        node = next(n for n in scene.cluster.nodes.values() if n is not scene.cluster.leader(ONE))
+        set_disk(node, 8, 200)
+        await asyncio.sleep(2)
+        node.host.catch_up.working_bytes = lambda: 3 * MIB
+        await scene.write(12)
+        assert node.alive and node.drive.free_bytes > 5 * MIB
+
+        set_disk(node, 100)
+        await asyncio.sleep(10)
+        assert node.host.replicas[ONE].applied > 120
+
+    run_scenario(scenario, CompactionConfig())
+
+
 def test_a_discarded_snapshot_does_not_count_against_a_smaller_one(monkeypatch) -> None:
     monkeypatch.setattr(catch_up_guard, "RETRY_SECONDS", 25)
 

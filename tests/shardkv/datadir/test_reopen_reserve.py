@@ -6,48 +6,8 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.datadir.disk_space import DiskUsage
-from shardkv.datadir.reopen_reserve import AMPLE_BYTES, CACHE_SECONDS, PENDING_BYTES, ReopenReserve
 from shardkv.limits import MIB
 from tests.support.small_disk import small_disk
-
-
-@pytest.mark.parametrize(
-    ("free", "total", "accepts"), [(0, 0, True), (9, 900, False), (500, 900, True)]
-)
-def test_reserve_includes_inodes(tmp_path: Path, free: int, total: int, accepts: bool) -> None:
-    usage = DiskUsage(AMPLE_BYTES, AMPLE_BYTES, free, total)
-    assert ReopenReserve(tmp_path, lambda: usage, lambda: 0.0)() is accepts
-
-
-class Volume:
-    def __init__(self, free: int) -> None:
-        self.free, self.now, self.looks = free, 0.0, 0
-
-    def look(self) -> DiskUsage:
-        self.looks += 1
-        if self.free < 0:
-            raise OSError("gone")
-        return DiskUsage(self.free, 1 << 40)
-
-
-def test_reopen_reserve_counts_logs_twice_and_tables_once(tmp_path: Path) -> None:
-    (tmp_path / "log").mkdir()
-    (tmp_path / "log" / "7.log").write_bytes(bytes(3000))
-    (tmp_path / "log" / "5.ldb").write_bytes(bytes(500))
-    volume = Volume(PENDING_BYTES + 6500)
-    has_disk_space = ReopenReserve(tmp_path, volume.look, lambda: volume.now)
-
-    assert has_disk_space()
-    volume.free -= 1
-    assert has_disk_space(), "the measurement is cached"
-    volume.now += CACHE_SECONDS
-    assert not has_disk_space()
-    volume.free, volume.now = -1, 2 * CACHE_SECONDS
-    assert not has_disk_space(), "a failed measurement changes nothing"
-    volume.free, volume.now = AMPLE_BYTES, 3 * CACHE_SECONDS
-    assert has_disk_space()
-    assert volume.looks == 4
 
 
 @pytest.mark.release
