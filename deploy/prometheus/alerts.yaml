@@ -122,7 +122,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} is rejecting client writes because its free disk space is below free_percent_min"
+          summary: "{{ $labels.instance }} is rejecting client writes because its free disk space is below free_percent_min or its reserve"
       - alert: ShardkvWritesKept
         expr: shardkv_kept_age_seconds > 300 or shardkv_kept_damaged > 0
         for: 1m

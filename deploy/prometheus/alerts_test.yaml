@@ -302,7 +302,7 @@ tests:
         alertname: ShardkvDiskFull
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
-            exp_annotations: {summary: "n1 is rejecting client writes because its free disk space is below free_percent_min"}
+            exp_annotations: {summary: "n1 is rejecting client writes because its free disk space is below free_percent_min or its reserve"}
 
   - name: stale permissions fire an alert only if the cluster has users
     interval: 1m

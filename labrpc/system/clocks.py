@@ -4,6 +4,7 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 
 def unfrozen_monotonic() -> Callable[[], float]:
@@ -23,14 +24,17 @@ def unfrozen_monotonic() -> Callable[[], float]:
     return clock
 
 
-def monotonic_with_suspend() -> float:
-    """Return monotonic seconds, including the time during which the machine was suspended.
+def _clock_with_suspend() -> Callable[[], float]:
+    """Only Linux needs a special clock for this.
 
-    Only Linux needs a special clock. The monotonic clock of Windows and `CLOCK_MONOTONIC` of macOS
-    both advance during a suspend.
+    The monotonic clock of Windows and `CLOCK_MONOTONIC` of macOS both advance during a suspend.
     """
     if sys.platform == "win32":
-        seconds = unfrozen_monotonic()()
+        clock = unfrozen_monotonic()
     else:
-        seconds = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-    return seconds
+        clock = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    return clock
+
+
+monotonic_with_suspend: Final = _clock_with_suspend()
+"""Returns monotonic seconds, including the time during which the machine was suspended."""

@@ -142,8 +142,8 @@ def backup(
     seconds. `list` shows its points, gaps and prefix deletes. `extract` turns a point into an
     ordinary backup in NEW_DIR, for `shardkv restore` or `shardkv export --from`.
 
-    DIR can be an fsspec URL, such as s3://bucket/path, which always holds a history. Without
-    --follow, the command adds a single point to it.
+    DIR can be the URL of an object store, such as s3://bucket/path, which always holds a history.
+    Without --follow, the command adds a single point to it.
 
     With `verify`, check the integrity of a backup, or replay a whole history. `verify`, `list` and
     `extract` do not need a cluster.

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from labrpc.clock import monotonic
+from labrpc.system.clocks import monotonic_with_suspend
 from raft.disk.leveldb_binding import binding
 from shardkv import version
 from shardkv.datadir import shared_files
@@ -120,7 +120,7 @@ def _watch_directory(
 
 def _renew_lease(clients: DirectoryLock, rows: RowServer) -> None:
     """Exit if the store is deleted or moved, because another store may soon have its path."""
-    before_check = monotonic()  # A pause after the check must not extend the lease.
+    before_check = monotonic_with_suspend()  # A pause after the check must not extend the lease.
     if not clients.is_in_place():
         rows.revoke()
         _exit("the store's directory was deleted, moved or made inaccessible", status=1)

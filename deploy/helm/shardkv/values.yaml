@@ -49,6 +49,7 @@ auth:
 insecureListen: false
 
 storage:
+  # At least 1Gi per node process, of which up to about 300 MiB stay free for compactions.
   # To enlarge existing volumes, see "Enlarging the disks" in docs/deployment.md.
   size: 10Gi
   # Defaults to the cluster's default StorageClass.

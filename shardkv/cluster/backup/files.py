@@ -171,7 +171,6 @@ class BackupWriter:
         cluster: bytes,
         made: str,
         settings: BackupSettings | None = None,
-        highest_config: int = 0,
     ) -> Manifest:
         """Write the manifest and rename the directory, which commits the backup.
 
@@ -194,7 +193,6 @@ class BackupWriter:
             settings=settings,
             rotated_as=self._rotated_as,
             exact=True,
-            highest_config=highest_config,
         )
         # An earlier cut may have included a group that has since left.
         for path in self._staging.iterdir():

@@ -6,7 +6,7 @@
 The first line has the same layout in all formats, so an older version can detect a format that it
 does not support. A directory whose manifest is missing or has the wrong hash is not a backup.
 
-`nodes`, `settings`, `rotated_as`, `exact` and `highest_config` are optional fields of format 1.
+`nodes`, `settings`, `rotated_as` and `exact` are optional fields of format 1.
 Versions that do not know them ignore them, so they can still restore the data of a newer backup.
 """
 
@@ -68,7 +68,6 @@ class Manifest:
     settings: BackupSettings | None = None  # None if the backup's version did not record them
     rotated_as: str = ""  # the name that `backup --keep` gave it; "" if it must never be pruned
     exact: bool = False  # whether all groups are known to be from one instant
-    highest_config: int = 0  # of all related clusters in the history that it was extracted from
 
     @property
     def is_one_instant(self) -> bool:
@@ -86,7 +85,7 @@ def file_name(gid: int) -> str:
 
 def encode(manifest: Manifest) -> bytes:
     fields = asdict(manifest)
-    for name in ("nodes", "settings", "rotated_as", "exact", "highest_config"):
+    for name in ("nodes", "settings", "rotated_as", "exact"):
         if fields[name] in (None, 0, ""):
             del fields[name]
     body = json.dumps(fields, indent=1, sort_keys=True).encode() + b"\n"
@@ -139,7 +138,6 @@ def _parse_manifest(content: dict[str, Any]) -> Manifest:
         settings=_parse_settings(content["settings"]) if "settings" in content else None,
         rotated_as=_parse_text(content["rotated_as"]) if "rotated_as" in content else "",
         exact=content.get("exact") is True,
-        highest_config=_parse_number(content.get("highest_config", 0)),
     )
 
 

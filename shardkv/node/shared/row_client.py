@@ -15,6 +15,7 @@ from typing import Final
 from weakref import WeakSet
 
 from labrpc.clock import monotonic
+from labrpc.system.clocks import monotonic_with_suspend
 from labrpc.system.shared_memory import clock_identity, receive_mapping
 from labrpc.system.sockets import connect_unix
 from labrpc.system.support import register_at_fork
@@ -35,7 +36,7 @@ class RowClient:
     """
 
     def __init__(self) -> None:
-        self._reader = TableReader(monotonic, self._on_lapse)
+        self._reader = TableReader(monotonic_with_suspend, self._on_lapse)
         self.get = self._reader.get
         self._loop: asyncio.AbstractEventLoop | None = None
         self._path = Path()

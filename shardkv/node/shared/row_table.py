@@ -21,7 +21,8 @@ A get that finds a row is linearizable because of these invariants:
    stored value cannot imitate a record.
 3. **A table is used only during its lease.** The table of a dead node stays correct until another
    process writes to the store, and that process first waits for the lease to end. All processes
-   read the machine's monotonic clock, which cannot be set, and which a suspend stops for all alike.
+   read the machine's monotonic clock, which cannot be set. It counts a suspend, after which the
+   table may have keys that have expired.
 """
 
 from collections.abc import Callable, Iterable
