@@ -108,7 +108,6 @@ QUICK_RETRY_SECONDS: Final = 0.025
 A group replaces a dead leader process within that time (`raft/core/failover.py`), so exponential
 backoff from the start would cause most of the outage.
 """
-SHED_DELAY_SECONDS: Final = 0.005
 _ANSWERED: Final = Status.ANSWERED  # Enum lookups are slow.
 _BUSY: Final = FailureReason.BUSY
 _REDIRECTS_MAX: Final = 3
@@ -210,15 +209,15 @@ class LeaderLink(Link[Pending]):
     def try_shed(self, pending: Pending, now: float) -> bool:
         """Fail a new operation if the backlog is too long for it, and return whether so.
 
-        It then needs no sequence number, and therefore no further session. The failure is slightly
-        delayed, so that a caller that retries at once does not spin.
+        It then needs no sequence number, and therefore no further session. The failure is delayed,
+        so that a caller that retries at once does not use up its tries on a short backlog.
         """
         # Every frame that may be sent can be filled. Otherwise, a low rate would keep itself low.
         ahead = len(self._queue) - self._frame_operations * self._spare_frames
         if ahead <= 0 or not self.backlog.should_shed(pending, now, ahead):
             return False
         if not self._shed:
-            self._loop.call_later(SHED_DELAY_SECONDS, self._fail_shed)
+            self._loop.call_later(min(RETRY_SECONDS, pending.deadline - now), self._fail_shed)
         self._shed.append(pending)
         return True
 

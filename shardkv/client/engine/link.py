@@ -49,8 +49,6 @@ QUEUED_MIN: Final = 1_024
 """Finished operations are purged from the queue only when it is longer than this."""
 FAILURE_MEMORY_SECONDS: Final = 10.0
 """How long a failure is quoted in timeout errors, unless a successful reply clears it earlier."""
-SHEDDING_LATE_SECONDS_MAX: Final = 0.04
-"""Replaces `LATE_SECONDS_MAX` during overload, so that batching causes no operation to be shed."""
 LATE_REPLY_SECONDS_MAX: Final = 30.0
 """How long after a frame was sent its reply is still accepted."""
 
@@ -182,7 +180,11 @@ class Link(Generic[P]):
         return with_cause(RequestShed(f"{cause}: nothing was done"), cause)
 
     def _prepare_backlog(self, count: int) -> None:
-        """Bring the `count` operations that are most worth sending to the front of the queue."""
+        """Bring the `count` operations that are most worth sending to the front of the queue.
+
+        An operation is shed only if another takes its place. Otherwise, merely waiting for the next
+        frame could get it shed, and its retries too, and that would count as further overload.
+        """
         backlog, now = self.backlog, self._loop.time()
         is_newest_first = now < backlog.newest_first_until
         may_shed = now < backlog.sheds_until
@@ -197,7 +199,7 @@ class Link(Generic[P]):
             pending = self._queue.pop() if takes_newest else self._queue.popleft()
             if pending.future.done():
                 backlog.on_abandoned(pending, now)
-            elif backlog.should_shed(pending, now):
+            elif len(chosen) + len(self._queue) >= count and backlog.should_shed(pending, now):
                 self._callbacks.on_error(pending, self.shed_error())
             else:
                 chosen.append(pending)
@@ -233,8 +235,7 @@ class Link(Generic[P]):
         return len(self._queue) >= many or self._is_due(self._late_seconds)
 
     def _record_latency(self, seconds: float) -> None:
-        longest = SHEDDING_LATE_SECONDS_MAX if self.backlog.is_shedding else LATE_SECONDS_MAX
-        self._late_seconds = min(max(LINGER_SECONDS, 2 * seconds), longest)
+        self._late_seconds = min(max(LINGER_SECONDS, 2 * seconds), LATE_SECONDS_MAX)
 
     def _is_due(self, seconds: float) -> bool:
         """Return whether `seconds` have passed since the last frame. If not, schedule a check."""

@@ -63,8 +63,12 @@ class Throttle:
 
     @property
     def frame_cost_max(self) -> float:
-        """The cost at which a frame is closed. Several frames keep the pipeline full."""
-        return max(self.window / 3, min(self.window, EFFICIENT_COST))
+        """The cost at which a frame is closed. Two frames keep the pipeline full.
+
+        Each further one costs the leader a round of replication. The delay of those rounds would
+        shrink the window and its frames, until they could not even carry a moderate load.
+        """
+        return max(self.window / 2, min(self.window, EFFICIENT_COST))
 
     def on_success(self, load: int, latency: float, delay: float, steps: int = 1) -> None:
         """Record a frame that the node admitted.
