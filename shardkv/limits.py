@@ -42,6 +42,13 @@ LARGE_TRANSACTION_BYTES_MAX: Final = 16 * MIB
 
 They bound how long its keys stay locked. Only the client checks them.
 """
+APPENDED_BYTES_MAX: Final = 64 * MIB
+"""Maximum total size of the values that result from the appends of one command.
+
+Only the leader checks it, because the sizes depend on the stored values.
+"""
+INDEXED_APPEND_FACTOR: Final = 16
+"""An indexed record counts this many times toward that limit, because each append parses it."""
 RANGE_KEYS_MAX: Final = 10_000
 RANGE_BYTES_MAX: Final = 16 * MIB
 """Limits on the keys and values in all ranges that one transaction checks."""

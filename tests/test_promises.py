@@ -79,6 +79,8 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         f"{limits.LARGE_TRANSACTION_BYTES_MAX // limits.MIB} MiB of keys and values. For one key, "
         f"{limits.TRANSACTION_OPERATIONS_MAX} and "
         f"{limits.TRANSACTION_KEY_BYTES_MAX // limits.KIB:,} KiB",
+        "appends": f"{limits.APPENDED_BYTES_MAX // limits.MIB} MiB, or "
+        f"{limits.APPENDED_BYTES_MAX // limits.INDEXED_APPEND_FACTOR // limits.MIB} MiB if indexed",
         "ranges": f"{limits.RANGE_KEYS_MAX:,} keys; {limits.RANGE_BYTES_MAX // limits.MIB} MiB",
         "a snapshot of keys": f"{limits.TRANSACTION_OPERATIONS_MAX} keys of "
         f"{limits.TRANSACTION_BYTES_MAX // limits.KIB} KiB, or {limits.RANGE_KEYS_MAX:,} keys; "

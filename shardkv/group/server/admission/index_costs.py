@@ -1,17 +1,27 @@
-"""What maintaining indexes costs every replica, as estimated by the leader.
+"""What indexes and appends cost every replica, as estimated by the leader.
 
 A short write may change the entries of dozens of indexes, and an append of one byte makes a replica
-parse the whole record. The leader adds such work to the weight of a command (`check_costs.py`).
+rewrite the whole value, and parse it if it is indexed. The leader adds such work to the weight of a
+command (`check_costs.py`). No other write parses a large old record (`statemachine/indexes.py`).
+
+A command is applied in one step, so the leader refuses one whose appends exceed
+`APPENDED_BYTES_MAX`. **Invariant: a refusal never contradicts a result.** It is not recorded, and
+concerns only this attempt. A command whose result is recorded is therefore admitted, and the whole
+frame is refused as invalid, after which clients of all versions isolate the command, and report an
+unknown outcome or ask the home shard if an earlier attempt may still be applied.
 """
 
 from collections.abc import Sequence
 from typing import Final
 
+from labrpc.errors import Refused
+from raft.disk.overlay import Overlay
 from raft.ports import Reader
+from shardkv.group.statemachine.idempotency import IdempotencyTable
 from shardkv.group.statemachine.range_delete import ENTRIES_PER_STEP
-from shardkv.group.statemachine.shard import HeldShard
+from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.limits import APPENDED_BYTES_MAX, INDEXED_APPEND_FACTOR, MIB, VALUE_BYTES_MAX
 from shardkv.protocol.commands import (
     Addition,
     Batch,
@@ -19,62 +29,108 @@ from shardkv.protocol.commands import (
     ClientRequest,
     Commit,
     DeleteRange,
+    Finish,
     HintedWrite,
     Mutation,
     Op,
+    Participant,
     Prepare,
 )
 
 FREE_INDEXES: Final = 4
 """A write to this many indexes costs about two plain ones, which other limits already bound."""
+FREE_WRITES: Final = APPENDED_BYTES_MAX // VALUE_BYTES_MAX
+"""Without an index, this many writes cannot exceed the limit, so their keys are not read."""
 WRITTEN_ENTRY_WEIGHT: Final = 96
 """What a write counts for each further index, in bytes. It replaces an old entry with a new one."""
 DELETED_ENTRY_WEIGHT: Final = 16
 """The same for each entry that a step of a range delete may remove."""
-PARSED_BYTES_PER_WEIGHT: Final = 4
+APPENDED_BYTES_PER_WEIGHT: Final = 64
+_TOO_MUCH_APPENDED: Final = (
+    "the values that result from the appends of a batch or transaction are limited to "
+    f"{APPENDED_BYTES_MAX // MIB} MiB in total, or "
+    f"{APPENDED_BYTES_MAX // INDEXED_APPEND_FACTOR // MIB} MiB of indexed records; "
+    "make fewer appends at a time"
+)
 
 
 def index_weight(machine: StoreMachine, command: ClientRequest, rows: Reader | None) -> int:
-    """Return what a command's index work counts toward the size of its entry, in bytes.
+    """Return what a command's indexes and appends count toward the size of its entry, in bytes.
 
     Args:
         rows: The applied rows, or None to assume that the command appends to the largest records.
+
+    Raises:
+        Refused: According to `rows`, the command is new and its appends exceed the limit.
     """
     shards = machine.shards
     if isinstance(command, Commit):
-        weight = 0
+        count = 0
         for shard, _, writes in command.parts:
-            if writes and shards[shard].indexes.prefixes:
-                weight += _weight_of_writes(shards[shard], writes, rows)
-        return weight
-    held = shards[command.shard]
-    if not held.indexes.prefixes:
+            count += len(writes)
+            if count > FREE_WRITES or (writes and shards[shard].indexes.prefixes):
+                return _weight_of_writes(machine, command, command.parts, rows)
         return 0
-    if isinstance(command, Mutation | HintedWrite):
+    held = shards[command.shard]
+    if isinstance(command, Batch | Prepare):
+        writes = command.writes
+        if len(writes) <= FREE_WRITES and not held.indexes.prefixes:
+            return 0
+    elif not held.indexes.prefixes:
+        return 0
+    elif isinstance(command, Mutation | HintedWrite):
         if command.op is not Op.APPEND and len(held.indexes.by_head) <= FREE_INDEXES:
             return 0
-        return _weight_of_writes(held, (BatchWrite(command.op, command.key),), rows)
-    if isinstance(command, Batch | Prepare):
-        return _weight_of_writes(held, command.writes, rows)
-    if isinstance(command, DeleteRange):
+        writes = (BatchWrite(command.op, command.key),)
+    elif isinstance(command, Finish) and command.committed:  # Any locked key may get an append.
+        keys = [key for key, id_ in held.txns.write_locks.items() if id_ == command.id]
+        writes = tuple([BatchWrite(Op.APPEND, key) for key in keys if held.indexes.covering(key)])
+    elif isinstance(command, DeleteRange):
         entries = command.keys_max * len(held.indexes.overlapping(command.prefix))
         return DELETED_ENTRY_WEIGHT * min(entries, ENTRIES_PER_STEP)
-    return 0
+    else:
+        return 0
+    return _weight_of_writes(machine, command, [Participant(command.shard, (), writes)], rows)
 
 
 def _weight_of_writes(
-    held: HeldShard, writes: Sequence[BatchWrite | Addition], rows: Reader | None
+    machine: StoreMachine, command: ClientRequest, parts: Sequence[Participant], rows: Reader | None
 ) -> int:
-    indexes, weight = held.indexes, 0
-    has_many = len(indexes.by_head) > FREE_INDEXES
-    for write in writes:
-        is_append = isinstance(write, BatchWrite) and write.op is Op.APPEND
-        if (has_many or is_append) and (count := len(indexes.covering(write.key))):
-            weight += WRITTEN_ENTRY_WEIGHT * max(0, count - FREE_INDEXES)
-            if is_append:
-                weight += _stored_bytes(held, write.key, rows) // PARSED_BYTES_PER_WEIGHT
-    return weight
+    weight = appended = 0
+    for shard, _, writes in parts:
+        held = machine.shards[shard]
+        has_many = len(held.indexes.by_head) > FREE_INDEXES
+        sizes: dict[bytes, int] = {}  # of the values that earlier writes have left
+        for write in writes:
+            key = write.key
+            if has_many:
+                count = len(held.indexes.covering(key))
+                weight += WRITTEN_ENTRY_WEIGHT * max(0, count - FREE_INDEXES)
+            if isinstance(write, Addition):
+                sizes[key] = 0
+            elif write.op is not Op.APPEND:
+                sizes[key] = len(write.value)
+            elif appended <= APPENDED_BYTES_MAX:  # Beyond that, reading on would itself stall.
+                old = sizes[key] if key in sizes else _stored_bytes(held.data_prefix + key, rows)
+                size = sizes[key] = old + len(write.value)
+                appended += size * INDEXED_APPEND_FACTOR if held.indexes.covering(key) else size
+    if appended > APPENDED_BYTES_MAX and rows is not None and _is_new(machine, command, rows):
+        raise Refused("INVALID_ARGUMENT", _TOO_MUCH_APPENDED)
+    return weight + appended // APPENDED_BYTES_PER_WEIGHT
 
 
-def _stored_bytes(held: HeldShard, key: bytes, rows: Reader | None) -> int:
-    return VALUE_BYTES_MAX if rows is None else len(rows.get(held.data_prefix + key) or b"")
+def _stored_bytes(row_key: bytes, rows: Reader | None) -> int:
+    if rows is None:
+        return VALUE_BYTES_MAX
+    row = rows.get(row_key)
+    return 0 if row is None else len(row) - ROW_OVERHEAD_BYTES
+
+
+def _is_new(machine: StoreMachine, command: ClientRequest, rows: Reader) -> bool:
+    """Return whether a command is a batch or a transaction that has no recorded result."""
+    if not isinstance(command, Batch | Commit | Prepare) or not machine.is_fresh(rows, command):
+        return False
+    if isinstance(command, Prepare) or command.idempotency_key is None:
+        return True
+    table = IdempotencyTable(Overlay(rows), machine.shards[command.shard].prefix)
+    return table.lookup(command.idempotency_key, b"") is None

@@ -15,6 +15,7 @@ from typing import Final
 
 from raft.ports import Reader
 from shardctrler.types import ShardId
+from shardkv.group.server.admission.index_costs import index_weight
 from shardkv.group.server.admission.lost_writes import LossGate
 from shardkv.group.server.range_fairness import RangeFairness, Writer, deferral_of
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -102,6 +103,9 @@ class ProposalFilter:
 
         Args:
             has_disk_space: Whether there is enough free disk space for client writes.
+
+        Raises:
+            Refused: The command appends too much (`index_costs.py`).
         """
         machine = self._machine
         if isinstance(command, Mutation):
@@ -169,6 +173,7 @@ class ProposalFilter:
         if self.fairness.is_relevant(command):
             if not self._machine.is_fresh(self._rows(), command):
                 return None  # A duplicate must not reserve, because no client would release it.
+            index_weight(self._machine, command, self._rows())  # It refuses too much to parse.
             if (deferral := self.fairness.check(command)) is not None:
                 return deferral
         if isinstance(command, Mutation | Batch | Commit):

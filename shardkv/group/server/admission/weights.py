@@ -46,6 +46,9 @@ class WeightLimit:
         Args:
             writes: The position of each proposal in the frame.
             results: The frame's results, in which those of the rejected writes are set.
+
+        Raises:
+            Refused: A command appends too much (`index_costs.py`).
         """
         admitted: list[int] = []
         kept: list[Proposal] = []
