@@ -617,8 +617,9 @@ class Host:
             deadline = replica.tick(now)
             if now < deadline < NEVER:  # otherwise its turn records the next deadline
                 self._deadlines.schedule(replica, self._next_check_time(deadline, now))
-        self._schedule_turn()  # the turn sends the heartbeats
-        self._arm_timer()
+        # The turn sends the heartbeats. If it were scheduled, they would wait for all the work of
+        # another iteration, and a burst could depose the leader.
+        self._run_turn()
 
     def _next_check_time(self, deadline: float, now: float) -> float:
         """Return when to check `deadline`: at the node's last heartbeat time before it.
