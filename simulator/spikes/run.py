@@ -10,6 +10,7 @@ from math import ceil
 from typing import Final
 
 from labrpc.sim.chance import RngStreams
+from labrpc.sim.loop import VirtualLoop
 from raft.host.host import CompactionConfig
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardId
@@ -55,7 +56,12 @@ class SpikeRun:
         self._seconds = load.timeout if load.is_burst else seconds
         self._total_seconds = self._seconds + (0 if load.is_burst else CALM_SECONDS)
         self._factor = factor
-        self._now = asyncio.get_running_loop().time
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, VirtualLoop)
+        # A node's clock includes its work, as time slices need, only if it starts with a CPU.
+        for node in ("n1", "n2", "n3"):
+            loop.limit_cpu(node)
+        self._now = loop.time
         chance = self._chance = RngStreams(f"spike/{seed}")
         cluster = self._cluster = SimCluster(
             chance, nodes=3, groups=load.groups, nshards=SHARDS, compaction=CompactionConfig()

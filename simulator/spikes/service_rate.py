@@ -12,9 +12,11 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from math import inf
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
+from labrpc.sim import network
 from labrpc.sim.loop import VirtualLoop
 from labrpc.sim.network import SimChannel, _Call
 from shardkv.group.server.group import GroupServer
@@ -95,6 +97,8 @@ def finite_service_rate(nodes: Iterable[str], costs: Costs = SLOW_NODE) -> Itera
 
     receive, respond, decode, run, apply, read = costs
     patches = [
+        # The kernel transmits a frame, so it does not wait for its sender's next iteration.
+        patch.object(network, "UNQUEUED_SECONDS_MAX", inf),
         before(SimChannel, "_arrive", lambda _, frame, target: receive.of(1, len(frame))),
         before(_Call, "_arrive", lambda call: receive.of(1, len(call.body))),
         before(_Call, "_deliver", lambda _, outcome: receive.of(1, _size(outcome))),

@@ -43,6 +43,17 @@ def test_cluster_meets_its_targets_during_a_spike(name: str, seconds: float, see
         assert report.crashes and report.moves and report.goodput
 
 
+@pytest.mark.parametrize(
+    "seed", [12, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(13, 36)]]
+)
+def test_a_burst_causes_no_election(seed: int) -> None:
+    print(f"replay: python -m simulator.spikes burst --seed {seed}")
+
+    report = play(seed, LOADS["burst"])
+
+    assert (report.elections, report.failed_requests, report.lost) == (0, 0, [])
+
+
 # The checks themselves
 
 
