@@ -32,7 +32,8 @@ from shardkv.errors import (
     Unavailable,
     VersionMismatch,
 )
-from shardkv.group.server.key_expiry import STEP_SECONDS_MAX, KeyExpirer
+from shardkv.group.server.key_expiry import KeyExpirer
+from shardkv.group.server.shard_clocks import STEP_SECONDS_MAX
 from shardkv.group.statemachine.execution import SAFE_APPEND_LEVEL
 from shardkv.group.statemachine.rows import end_of_rows, generation_prefix
 from shardkv.group.statemachine.shard import HeldShard

@@ -159,6 +159,7 @@ COMPILED = (
     "shardkv/group/server/group_machine.py",
     "shardkv/group/server/incoming_shards.py",
     "shardkv/group/server/key_expiry.py",
+    "shardkv/group/server/shard_clocks.py",
     "shardkv/group/server/leader_task.py",
     "shardkv/group/server/feature_levels.py",
     "shardkv/group/server/request_metrics.py",

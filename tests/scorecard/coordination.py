@@ -21,7 +21,7 @@ from shardkv.client.watch_state import Stage, WatchState
 from shardkv.client.write_plan import Shape, WriteRequest, Written
 from shardkv.group.server import key_expiry
 from shardkv.group.server.change_feed import ChangeFeed
-from shardkv.group.server.key_expiry import ShardClocks, SteadyClock
+from shardkv.group.server.shard_clocks import ShardClocks, SteadyClock
 from shardkv.group.statemachine import ttl_commands, two_phase_commit
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.shard import HeldShard

@@ -32,6 +32,7 @@ async def own_clock(clocks, **_):
 
 
 @pytest.mark.slow
+@pytest.mark.patches
 @pytest.mark.parametrize(
     ("invariant", "target", "name", "bug"),
     [

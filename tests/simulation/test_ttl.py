@@ -15,7 +15,8 @@ from shardctrler.types import ShardId
 from shardkv.client.clerk import Clerk
 from shardkv.client.recipes.leases import Lease
 from shardkv.group.server import key_expiry
-from shardkv.group.server.key_expiry import KeyExpirer, ShardClocks
+from shardkv.group.server.key_expiry import KeyExpirer
+from shardkv.group.server.shard_clocks import ShardClocks
 from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.protocol.commands import RenewTtls, WithShardTimes
 from shardkv.protocol.kv import Proposal

@@ -65,7 +65,7 @@ class NodeServices:
     yield_cpu: Callable[[], object] | None = None
     """See `ReplicatedStateMachine`."""
     now: Callable[[], float] | None = None
-    """Returns the time in seconds for `key_expiry.py`. Defaults to the event loop's clock."""
+    """Returns the time in seconds for `shard_clocks.py`. Defaults to the event loop's clock."""
     wall: Callable[[], float] | None = None
     """Returns the wall clock in seconds. If None, downtime is not counted (`wall_clocks.py`)."""
     is_embedded: bool = False

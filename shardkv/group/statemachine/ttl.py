@@ -24,7 +24,7 @@ Every key with a TTL eventually expires, and none expires early:
    identically on every replica. Reads never consult a clock.
 2. *No key expires early.* `ExpireKeys` reads both the TTL entry and the data row. It deletes the
    key only if the entry names the row's version and is due according to the time recorded in the
-   log. `server/key_expiry.py` explains why that time never runs ahead.
+   log. `server/shard_clocks.py` explains why that time never runs ahead.
 3. *No key is missed.* Every TTL entry has exactly one index row, at time `check_at <= due`. A
    renewal or a longer TTL leaves the index row in place, and the `ExpireKeys` that reaches it moves
    it to the new deadline. A shorter TTL moves it earlier immediately. Renewing a key every few

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.group.server.key_expiry import STEP_SECONDS_MAX, ShardClocks, SteadyClock
+from shardkv.group.server.shard_clocks import STEP_SECONDS_MAX, ShardClocks, SteadyClock
 from tests.support.seeds import some
 
 DRIFT = 0.05
