@@ -4,7 +4,6 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 
 def unfrozen_monotonic() -> Callable[[], float]:
@@ -24,17 +23,14 @@ def unfrozen_monotonic() -> Callable[[], float]:
     return clock
 
 
-def _clock_with_suspend() -> Callable[[], float]:
-    """Only Linux needs a special clock for this.
+def monotonic_with_suspend() -> float:
+    """Return monotonic seconds, including the time during which the machine was suspended.
 
-    The monotonic clock of Windows and `CLOCK_MONOTONIC` of macOS both advance during a suspend.
+    Only Linux needs a special clock. The monotonic clock of Windows and `CLOCK_MONOTONIC` of macOS
+    both advance during a suspend.
     """
     if sys.platform == "win32":
-        clock = unfrozen_monotonic()
+        seconds = unfrozen_monotonic()()
     else:
-        clock = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-    return clock
-
-
-monotonic_with_suspend: Final = _clock_with_suspend()
-"""Returns monotonic seconds, including the time during which the machine was suspended."""
+        seconds = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    return seconds

@@ -6,7 +6,8 @@ the log, and would promote the replica or hand over to it with gigabytes still t
 Invariant: the guard only delays or drops messages and discards incomplete snapshots, as a network
 or a restart could, so it cannot affect Raft's safety. It never sees heartbeats, votes, or the
 appends to a replica that has every committed entry, unless its disk is full and the leader's is
-not. The other voters then form a quorum, and client writes would fill this disk to the last byte.
+not. Client writes would then fill this disk to the last byte. If the other voters do not commit
+what such a replica has dropped, the group needs it for deletes, and it accepts some more.
 """
 
 import asyncio
@@ -32,6 +33,8 @@ SNAPSHOT_SPARE_BYTES: Final = 16 * MIB
 """Appends stop this much earlier, so that a snapshot fits after most of the data was deleted."""
 REPORT_SECONDS: Final = 10.0
 """A shorter pause is not reported, because a compaction may be about to release space."""
+NEEDED_SECONDS: Final = 0.5
+"""Entries that are still uncommitted this long after they were dropped need this replica."""
 RETRY_SECONDS_MIN: Final = 60.0
 RETRY_SECONDS: Final = 3600.0
 """A discarded snapshot is retried even without more space, because deletes may have shrunk it. The
@@ -56,6 +59,7 @@ class _CatchUp:
     stopped_at: float = inf
     needed: int = 0  # the free space from which a discarded snapshot is worth another attempt
     backoff: float = RETRY_SECONDS_MIN / 2
+    dropped_at: float = inf  # when an append of uncommitted entries was first dropped
     waiting: list[tuple[AppendEntries | SnapshotChunk, str]] = field(default_factory=list)
     """The messages that wait for a flush."""
     held: list[tuple[AppendEntries, str]] = field(default_factory=list)
@@ -122,7 +126,12 @@ class CatchUpGuard:
             if isinstance(message, AppendEntries):
                 working += min(working, SNAPSHOT_SPARE_BYTES)
             headroom = max(working, catch_up_headroom(total, state.received))
-            if not self._has_space(replica, state, free, headroom):
+            if free <= headroom and _is_uncommitted(replica, message):
+                state.dropped_at = min(state.dropped_at, now := self._clock())
+                if now < state.dropped_at + NEEDED_SECONDS:
+                    return False
+                state.received, state.dropped_at = 0, inf
+            elif not self._has_space(replica, state, free, headroom):
                 return False  # Even a probe is dropped, or the leader would resend the entries.
             if state.waiting or self._unflushed > free * UNFLUSHED_SHARE_MAX:
                 if not state.waiting:
@@ -169,6 +178,10 @@ class CatchUpGuard:
         for message, sender in held:
             if self._admit_to_disk(replica, message, sender):
                 replica.receive(message, sender)
+
+
+def _is_uncommitted(replica: Replica, message: AppendEntries | SnapshotChunk) -> bool:
+    return isinstance(message, AppendEntries) and message.commit <= replica.core.log.last.index
 
 
 def _warning(gid: GroupId) -> str:

@@ -183,6 +183,26 @@ def test_a_follower_stops_before_its_disk_overflows_while_the_others_have_space(
     run_scenario(scenario, CompactionConfig())
 
 
+def test_two_full_followers_still_commit_the_deletes_of_a_leader_with_space() -> None:
+    keys = [b"%d" % number + bytes(4000) for number in range(400)]
+
+    async def scenario(scene: Scene) -> None:
+        await scene.write(1)
+        await scene.clerk.put_many(dict.fromkeys(keys, b""))
+        leader = scene.cluster.leader(ONE)
+        for node in (scene.cluster.nodes[name] for name in OLD if name != leader.name):
+            set_disk(node, 8, 200)
+            node.host.catch_up.working_bytes = lambda: 10 * MIB
+        await asyncio.sleep(2)
+
+        for key in keys:
+            await scene.clerk.delete(key)
+
+        assert await scene.clerk.count() == 10
+
+    run_scenario(scenario, CompactionConfig())
+
+
 def test_a_discarded_snapshot_does_not_count_against_a_smaller_one(monkeypatch) -> None:
     monkeypatch.setattr(catch_up_guard, "RETRY_SECONDS", 25)
 
