@@ -103,7 +103,7 @@ class Committer:
                     staged.versions.get(_key_bytes(w.key)) or next(committed) for w in writes
                 ], b""
         except ErrorReply:  # A move lacks a segment, probably because the collection has changed.
-            self._sweep(unused_homes)
+            self._discard(unused_homes)
             if name := await self._changed_key(writes, retry_policy):
                 return None, name
             raise
@@ -112,9 +112,10 @@ class Committer:
         except VersionMismatch as conflict:
             name = _key_bytes(stamped[conflict.operation or 0].key)
         except (PermissionDenied, InvalidArgument, DiskFull, UniqueViolation):
-            self._sweep([*unused_homes, *staged_homes(writes)])
+            self._discard(unused_homes)
+            self._sweep(staged_homes(writes))
             raise
-        self._sweep(unused_homes)
+        self._discard(unused_homes)
         if name:
             self._backoff.record_conflict(name)
         if staged.versions:
@@ -158,6 +159,10 @@ class Committer:
     def _sweep(self, prefixes: Sequence[bytes]) -> None:
         for prefix in prefixes:
             self._start_background_task(segment_gc.sweep(self._kv, prefix))
+
+    def _discard(self, homes: Sequence[bytes]) -> None:
+        for home in homes:
+            self._start_background_task(segment_gc.discard(self._kv, home))
 
     def _to_send(self, write: TxnWrite) -> TxnWrite:
         """Mark the row of a collection as intended, or give a message its ID."""

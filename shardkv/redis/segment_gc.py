@@ -89,6 +89,13 @@ async def sweep(kv: StoreClient, prefix: bytes) -> None:
             await _collect(kv, home, segments)
 
 
+async def discard(kv: StoreClient, home: bytes) -> None:
+    """Delete a home that the caller has created but never committed, even on a full disk."""
+    with suppress(PermissionDenied):
+        await kv.delete(home)  # Otherwise, the sweep would have to rewrite it.
+    await sweep(kv, home)
+
+
 async def can_list(kv: StoreClient, prefix: bytes) -> bool:
     """Return whether the user has permission to list the segments under this prefix."""
     try:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import redis
 
+from shardkv.datadir.disk_space import DiskUsage
 from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis import segment_gc, segment_moves, segment_staging
 from shardkv.redis.data.segments import encode_segment
@@ -159,6 +160,30 @@ def test_a_rename_loses_nothing_that_happens_while_it_copies(
             assert reply == "OK"
             assert await world.client(1).ask("LRANGE b 0 -1") == expected
         assert not await leaked(world.kv)
+
+    run_with_gateways(scenario)
+
+
+def test_a_rename_that_fills_the_disk_leaves_no_partial_copy(monkeypatch) -> None:
+    async def scenario(world: World) -> None:
+        client = world.client()
+        await fill(client, "list", "a")
+
+        async def write_and_fill(*arguments: Any) -> None:
+            await segment_staging.write_segments(*arguments)
+            for node in world.cluster.nodes.values():
+                node.space = DiskUsage(1, 2**30)
+                node.disk_space.start()
+            await asyncio.sleep(3)
+
+        monkeypatch.setattr(segment_moves, "READ_AT_ONCE", 1)
+        monkeypatch.setattr(segment_moves, "write_segments", write_and_fill)
+
+        assert "disk" in await client.ask("RENAME a b")
+
+        await asyncio.sleep(1)
+        assert not [name for name in await stored(world.kv) if name.startswith(b"{b}")]
+        assert await client.ask("LRANGE a 0 -1") == [*MEMBERS]
 
     run_with_gateways(scenario)
 
