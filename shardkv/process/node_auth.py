@@ -271,7 +271,8 @@ class NodeAuth:
     def _is_node_without_secret(self, peer: PeerInfo, *, has_certificate: bool) -> bool:
         if peer.version < USERS_SINCE or (self.secret and self._rollout.is_complete):
             return False
-        if has_certificate:
+        # Without client certificates, a cluster that has users has always required the secret.
+        if has_certificate and (self._config.tls_client_auth or not self.authenticator.has_users):
             return is_node(peer.sender, peer.names, self.known_nodes)
         # A rolling restart is adding the secret and `admin_password_file`. It could not continue if
         # this node rejected the remaining ones, which still serve every client anyway.
