@@ -30,7 +30,7 @@ from shardkv.cli import backup, backup_history, connection, recover, request
 from shardkv.client.clerk import Clerk
 from shardkv.client.credentials import Login
 from shardkv.cluster.backup import restore
-from shardkv.cluster.backup.history import targets
+from shardkv.cluster.backup.history import remote, targets
 from shardkv.errors import Unavailable
 from tests.drills.cluster import ADDRESSES, Cluster
 from tests.drills.model import CRASH, Model, Moment, Violation
@@ -148,6 +148,7 @@ class World:
         patch.setattr(targets, "hashlib", SimpleNamespace(sha256=number_lock))
         patch.setattr(targets._LocalFile, "commit", commit_file)
         patch.setattr(_Bucket, "world", self)
+        patch.setitem(remote.PACKAGES, PROTOCOL, "")
         fsspec.register_implementation(PROTOCOL, _Bucket)
 
     def check_space(self) -> None:
@@ -227,7 +228,7 @@ class _Bucket(LocalFileSystem):
     world: World | None = None
 
     def __init__(self, **options: object) -> None:
-        super().__init__(**options)
+        super().__init__(**options, auto_mkdir=True)
         self._credentials = self.world.credentials
 
     @classmethod
@@ -246,6 +247,12 @@ class _Bucket(LocalFileSystem):
     def _open(self, *arguments, **options):
         self._authenticate()
         return super()._open(*arguments, **options)
+
+    def rm_file(self, path) -> None:
+        """As in an object store, a directory exists only while it has files."""
+        super().rm_file(path)
+        if not any((directory := Path(self._strip_protocol(path)).parent).iterdir()):
+            directory.rmdir()
 
     def pipe_file(self, path, value, **options) -> None:
         self.world.check_space()

@@ -29,7 +29,7 @@ SECRET_FILE: Final = "node.secret"
 AUXILIARY_FILES: Final = (
     *("node.log", "audit.log", "events.jsonl", "ballast", "founder"),
     *("endpoints", "nodes", "restarts", "token-usage", "data/set-aside/*"),
-    "data/SPLITS-CHECKED",
+    *("data/SPLITS-CHECKED", "secret-required"),
     *_in_databases("LOG", "LOG.old", "LOCK", "OWNER"),
 )
 """Files that hold no data. They share a case and its restart, under the same oracle."""

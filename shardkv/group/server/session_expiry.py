@@ -82,9 +82,10 @@ class SessionExpiry:
 
     async def _run(self) -> None:
         state = self._leader_state = LeaderExpiryState(self._server)
+        checks = ceil(SURVEY_SECONDS / GROWTH_CHECK_SECONDS)
         while True:
             await state.scan()
-            for _ in range(checks := ceil(SURVEY_SECONDS / GROWTH_CHECK_SECONDS)):
+            for _ in range(checks):
                 applied = self._server.replica.applied
                 await asyncio.sleep(SURVEY_SECONDS / checks)
                 if self._server.replica.applied > applied:  # Waiting clients retry through the log.

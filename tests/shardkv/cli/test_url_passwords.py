@@ -92,18 +92,18 @@ def test_no_variable_is_repeated_with_its_password(url, capsys, monkeypatch, tmp
 @pytest.mark.parametrize("url", URLS)
 def test_no_python_error_repeats_a_password(url, monkeypatch) -> None:
     async def with_asyncio() -> None:
-        await shardkv.aio.connect(url)
+        await shardkv.aio.connect(url, timeout=0.01)
 
     def from_environment() -> None:
         monkeypatch.setenv("SHARDKV_ENDPOINTS", url)
-        shardkv.connect()
+        shardkv.connect(timeout=0.01)
 
     for call in (
-        lambda: shardkv.connect(url),
-        lambda: shardkv.connect([url]),
+        lambda: shardkv.connect(url, timeout=0.01),
+        lambda: shardkv.connect([url], timeout=0.01),
         lambda: asyncio.run(with_asyncio()),
         lambda: shardkv.connect("127.0.0.1:1", user=url, password="a long password", timeout=0.01),
-        lambda: fsspec.filesystem("shardkv", endpoints=url).ls("a"),
+        lambda: fsspec.filesystem("shardkv", endpoints=url, timeout=0.01).ls("a"),
         from_environment,
     ):
         with pytest.raises(shardkv.ShardKVError) as caught:

@@ -121,6 +121,7 @@ unavailable 503
 
 unavailable 503 FAILED_PRECONDITION Refused
 | retry-after: 1
+    Archived
     BackupDamaged BackupFailed ChangeAborted ClusterMismatch Conflict DataUnusable DecodeError
     DeliveryCanceled FileError FileNotWritten FileReplaced GroupExistsElsewhere HistoryDiverged
     InconsistentShard InsufficientSpace LinkBroken LockLost LockTimeout MembersRefused NoSuchPoint

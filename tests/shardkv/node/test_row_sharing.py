@@ -35,6 +35,7 @@ pytestmark = needs_linux("sealed shared memory")
 async def shared(store: Path, monkeypatch) -> AsyncIterator[tuple[EmbeddedNode, Clerk]]:
     """Yield a node and its client, whose clock stays within the lease."""
     monkeypatch.setattr(row_client, "monotonic", lambda: 0.0)
+    monkeypatch.setattr(row_client, "monotonic_with_suspend", lambda: 0.0)
     rows = RowServer()
     async with open_node(store, shards=1, timeout=60, is_shared=True) as node:
         shared_files.create(store, os.geteuid(), os.getegid())
@@ -140,7 +141,7 @@ def test_a_new_node_waits_for_the_lease_before_it_opens_the_data(tmp_path, monke
 
 def test_a_pause_after_the_directory_check_does_not_extend_the_lease(monkeypatch) -> None:
     now, renewals = [0.0], []
-    monkeypatch.setattr(shared_node, "monotonic", lambda: now[0])
+    monkeypatch.setattr(shared_node, "monotonic_with_suspend", lambda: now[0])
 
     class PausedCheck:
         def is_in_place(self) -> bool:

@@ -6,12 +6,14 @@ import pytest
 
 from labrpc.sim.loop import run
 from labrpc.transport import Address
+from shardctrler.feature_level import raise_level_command
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable
 from shardkv.cluster.admin import users
 from shardkv.cluster.admin.users import UserAdmin
 from shardkv.errors import InvalidArgument
 from shardkv.protocol import access, admin
 from shardkv.protocol.access import AccessStatus, TokenUsage
+from shardkv.protocol.command_codec import NEWEST_FORMAT
 from tests.support.controllers import ControllerWorld
 from tests.support.users import SALT
 
@@ -64,7 +66,9 @@ async def admin_of(table: UserTable, *, asks_certificates: bool = False) -> User
     """Return an admin, whose clock shows `NOW`, of a simulated controller with this table."""
     world = ControllerWorld(1)
     await world.start()
-    await world.register_nodes(world.client())
+    await world.register_nodes(controller := world.client())
+    for _ in range(2):  # The first command only creates the record.
+        await controller.change(raise_level_command(await controller.newest(), NEWEST_FORMAT))
 
     async def reply(message: AccessStatus | TokenUsage, _: bytes) -> bytes:
         return admin.encode(message)
