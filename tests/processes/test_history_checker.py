@@ -58,6 +58,10 @@ LISTS = {
         [append(1, "a", 1, 2, 2), append(2, "b", 3, 4, 1), final("b;a;")],
     ),
     "another version": ("another version", [append(1, "a", 1, 2, 2), final("a;")]),
+    "a restart": (
+        None,
+        [append(1, "a", 1, 2, 1), append(1, "b", 3, 4, 10**15), read("a;b;", 5, 6, 10**15)],
+    ),
     "a stale read": (
         "stale read",
         [append(1, "a", 1, 2, 1), append(1, "b", 3, 4, 2), read("a;", 5, 6, 1), final("a;b;")],

@@ -6,7 +6,7 @@ checked separately, as one of two types:
 - *Lists* are keys that are only appended to and read, with unique elements. The final read defines
   the order. Each acknowledged append must appear exactly once, each append with an unknown outcome
   at most once, and failed appends never. Each client's order must be preserved, reads and responses
-  must be consistent with real time, and an append's version must be its position in the list.
+  must be consistent with real time, and each append must add 1 to the version, or make it jump.
 - *Registers* are keys that are put, conditionally put, deleted and read, with unique values. They
   are checked with Wing and Gong's search and Lowe's memoization. Version rules are also checked on
   histories of any length: each version has one value, versions never decrease over time, and a
@@ -21,6 +21,8 @@ from dataclasses import dataclass
 from math import inf
 
 STEPS_MAX = 2_000_000
+JUMP_MIN = 100_000
+"""After a restart, versions jump to the clock in microseconds, and so by more than this."""
 
 
 class Violation(AssertionError):
@@ -112,8 +114,6 @@ def check_list(operations: Sequence[Operation]) -> None:
             continue
         if element not in place:
             raise Violation(f"acknowledged and lost: {append}")
-        if append.version != place[element]:
-            raise Violation(f"append number {place[element]} was told another version: {append}")
         before, earlier = last.get(append.client, (0, append))
         if before > place[element]:
             raise Violation(f"a client's order was not kept:\n  {earlier}\n  {append}")
@@ -122,12 +122,20 @@ def check_list(operations: Sequence[Operation]) -> None:
         found = elements_of(read.result)
         if found != elements[: len(found)]:
             raise Violation(f"what was read is no beginning of the final list: {read}")
-        if read.version != len(found):
-            raise Violation(f"{len(found)} appends and another version: {read}")
-    _check_real_time_order(
-        [(read, len(elements_of(read.result)), False) for read in reads]
-        + [(o, place[e], True) for e, o in appends.items() if e in place]
-    )
+    places = [(read, len(elements_of(read.result)), False) for read in reads]
+    places += [(o, place[e], True) for e, o in appends.items() if e in place]
+    _check_list_versions([(at, o) for o, at, _ in places if o.outcome == "ok"])
+    _check_real_time_order(places)
+
+
+def _check_list_versions(places: list[tuple[int, Operation]]) -> None:
+    """Check the version that each operation saw, given the length of the list at that time."""
+    length = version = 0
+    for at, operation in sorted(places, key=lambda each: each[0]):
+        is_jump = at > length and operation.version > version + JUMP_MIN
+        if not is_jump and operation.version != version + at - length:
+            raise Violation(f"{at} appends and another version: {operation}")
+        length, version = at, operation.version
 
 
 def _check_real_time_order(places: list[tuple[Operation, int, bool]]) -> None:
@@ -155,7 +163,7 @@ def check_register(operations: Sequence[Operation], *, steps_max: int = STEPS_MA
     """Check the puts, conditional puts, deletes and gets of one initially absent key."""
     value_of = _values_of_versions(operations)
     for operation in operations:
-        _check_condition(operation)
+        _check_condition(operation, operations)
     _check_real_time_order(
         [
             (o, o.version, o.kind != "get" and o.outcome == "ok")  # a refused cas is a read
@@ -175,11 +183,11 @@ def check_register(operations: Sequence[Operation], *, steps_max: int = STEPS_MA
     _search([step for step in steps if step is not None], steps_max)
 
 
-def _check_condition(operation: Operation) -> None:
+def _check_condition(operation: Operation, history: Sequence[Operation]) -> None:
     """Check that a conditional put succeeded if and only if its condition held.
 
     A successful put increments the version, except that a re-created key starts above the deleted
-    version.
+    version. After a restart, it jumps to the clock instead, but past no version of another write.
     """
     if operation.kind != "cas":
         return
@@ -187,7 +195,9 @@ def _check_condition(operation: Operation) -> None:
     if operation.outcome == "refused" and version == expected:
         raise Violation(f"refused at the version that it expected: {operation}")
     if operation.outcome == "ok" and expected and version != expected + 1:
-        raise Violation(f"done at another version than it expected: {operation}")
+        is_jump = version > expected + JUMP_MIN
+        if not is_jump or any(expected < other.version < version for other in history):
+            raise Violation(f"done at another version than it expected: {operation}")
 
 
 def _values_of_versions(operations: Sequence[Operation]) -> dict[int, bytes | None]:
