@@ -537,7 +537,7 @@ def test_a_history_raises_versions_without_a_record_of_earlier_restores(
         source = tmp_path / f"backup-{number}"
         assert run_program("backup", "extract", history, str(source), "--at", point).status == 0
         new = restored(source, tmp_path / f"new-{number}")
-        assert len(list(home.rglob("*.restore-*"))) == 1
+        assert not home.exists()
         try:
             start(new)
             with shardkv.connect(new.endpoints) as kv:
