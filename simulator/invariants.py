@@ -188,7 +188,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "result, and every client can write again [end of a `rollback` run]"
     ),
     "C14": (
-        "a version or a fencing token is above all earlier ones of its key or lock, also after a "
+        "the versions of a key and the fencing tokens of a lock strictly increase, even across a "
         "rollback or a restore [every write of a `downtime` run]"
     ),
     # Transactions. C1, C2 and C8 are also checked against the map.
