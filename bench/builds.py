@@ -21,9 +21,9 @@ versions = map(version, ("aetcd", "grpcio", "protobuf"))
 print("aetcd {} on grpcio {} and protobuf {}".format(*versions))
 """
 _DESCRIBE: Final = """
-import json, os, platform, sys, raft.core.raft, shardkv.version
+import json, os, platform, sys, raft.core.raft, shardkv.common.version
 print(json.dumps({
-    "version": shardkv.version.__version__, "python": platform.python_version(),
+    "version": shardkv.common.version.__version__, "python": platform.python_version(),
     "compiled": not raft.core.raft.__file__.endswith(".py"),
     "source": os.path.dirname(shardkv.__file__),
     "interpreter": os.path.realpath(sys._base_executable),

@@ -38,8 +38,8 @@ from bench.growth import filled, on_the_loop
 from bench.measuring import median, quantile, save
 from shardkv import aio
 from shardkv.cli.bench import ValueGenerator, Workload
-from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
+from shardkv.store.async_store import AsyncStore
 
 EVENTS: Final = ("restart", "newcomer", "compaction")
 READY_SECONDS_MAX: Final = 120.0
@@ -56,7 +56,7 @@ class Spans:
     errors: int = 0
     stopped: bool = False
 
-    async def put(self, kv: Clerk, key: bytes, value: bytes) -> None:
+    async def put(self, kv: AsyncStore, key: bytes, value: bytes) -> None:
         began = time.time()
         try:
             await kv.put(key, value)
@@ -65,7 +65,7 @@ class Spans:
         else:
             self.done.append((began, time.time()))
 
-    async def closed_loops(self, kv: Clerk, load: Workload, rng: Random) -> None:
+    async def closed_loops(self, kv: AsyncStore, load: Workload, rng: Random) -> None:
         """Run `load.clients` closed-loop clients until `stopped` is set."""
         values = ValueGenerator(rng, load.value_bytes)
 
@@ -77,7 +77,7 @@ class Spans:
 
         await asyncio.gather(*(client() for _ in range(load.clients)))
 
-    async def at_a_rate(self, kv: Clerk, load: Workload, rate: float, rng: Random) -> None:
+    async def at_a_rate(self, kv: AsyncStore, load: Workload, rate: float, rng: Random) -> None:
         """Send `rate` puts per second for `load.seconds`, regardless of latency (open loop)."""
         values, tasks = ValueGenerator(rng, load.value_bytes), set[asyncio.Task[None]]()
         begun, sent = time.perf_counter(), 0

@@ -34,9 +34,9 @@ from bench.cluster import Running, cluster
 from bench.measuring import cpu_seconds, median, memory_megabytes, save
 from shardkv import aio
 from shardkv.cli.bench import BenchSummary, Measurements, ValueGenerator, Workload, measure
-from shardkv.client.clerk import Clerk
 from shardkv.datadir.disk_space import directory_bytes
 from shardkv.process.event_loop import loop_factory
+from shardkv.store.async_store import AsyncStore
 
 SMALL: Final = 10_000
 IN_FLIGHT: Final = 1_000
@@ -56,7 +56,7 @@ def on_the_loop(work: Coroutine[Any, Any, T]) -> T:
         return runner.run(work)
 
 
-async def fill(kv: Clerk, first: int, end: int, value_bytes: int, prefix: bytes) -> float:
+async def fill(kv: AsyncStore, first: int, end: int, value_bytes: int, prefix: bytes) -> float:
     """Write the keys numbered `[first, end)`, named as in `shardkv.cli.bench`.
 
     Returns:

@@ -48,12 +48,12 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv import aio
-from shardkv.client.clerk import Clerk
 from shardkv.client.discovery import find_cluster
-from shardkv.limits import MOVE_BUDGET_PERCENT
+from shardkv.common.limits import MOVE_BUDGET_PERCENT
+from shardkv.common.routing import SlotRouting
 from shardkv.process.event_loop import loop_factory
 from shardkv.protocol import admin
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 
 SHARDS = 64
 TAG = b"{handover}"
@@ -76,7 +76,7 @@ MIB = 1024 * 1024
 class Load:
     """A load generator that records the start and end time of each put, in seconds."""
 
-    kv: Clerk
+    kv: AsyncStore
     rate: float  # Puts per second, or 0 for a closed loop at full load.
     spread: bool = False  # Whether to write to all shards instead of only the migrating one.
     spans: list[tuple[float, float]] = field(default_factory=list)
@@ -184,7 +184,7 @@ class Watch:
                 await asyncio.sleep(0.05)
 
 
-async def fill(kv: Clerk, mib: int, filled: int) -> None:
+async def fill(kv: AsyncStore, mib: int, filled: int) -> None:
     """Grow the shard from `filled` to `mib` MiB."""
     keys = [TAG + b"f%d" % number for number in range(filled * 1024, mib * 1024)]
     for at in range(0, len(keys), 256):
@@ -192,7 +192,7 @@ async def fill(kv: Clerk, mib: int, filled: int) -> None:
 
 
 async def measure(
-    kv: Clerk, control: ControllerClient, watch: Watch, shard: ShardId, moves: int, rate: float
+    kv: AsyncStore, control: ControllerClient, watch: Watch, shard: ShardId, moves: int, rate: float
 ) -> dict[str, Any]:
     """Move the shard back and forth under load, and print and return the results."""
     load = Load(kv, rate)

@@ -21,7 +21,7 @@ import shardkv
 from bench.measuring import save
 from raft.ports import LazyWrite
 from shardkv.group.server.key_index.index import KeyIndex
-from shardkv.sync import Store
+from shardkv.store.blocking_store import Store
 
 HOT_KEYS: Final = 100_000
 BATCH_KEYS: Final = 10_000

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import raft.core.raft
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 
 RESULTS: Final = Path(__file__).parent / "results"
 TICKS_A_SECOND: Final = os.sysconf("SC_CLK_TCK")

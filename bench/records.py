@@ -27,7 +27,7 @@ import shardkv
 from bench.cluster import Running, cluster
 from bench.measuring import median, save
 from bench.ranges import Call, cpu_per_call, cpu_seconds
-from shardkv.client.views.codecs import model_codec
+from shardkv.records.codecs import model_codec
 
 STORED: Final = 20_000
 """The records that each queried view holds."""

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from bench.clients import ROWS
 from bench.pages.tables import Found
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 
 SHARED_OPTIONS: Final = ("runs", "rounds", "seconds")
 """The options that the performance page states once for all rows."""

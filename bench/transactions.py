@@ -28,12 +28,12 @@ from bench.peers import etcd
 from raft.types import GroupId
 from shardkv import aio
 from shardkv.cli.bench import ValueGenerator, Workload, fill
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Transaction
+from shardkv.common.routing import SlotRouting
+from shardkv.common.transactions import Add, AtLeast, TxnResult, Version
+from shardkv.common.types import Put
 from shardkv.errors import CheckFailed
-from shardkv.routing import SlotRouting
-from shardkv.transactions import Add, AtLeast, TxnResult, Version
-from shardkv.types import Put
+from shardkv.store.async_store import AsyncStore
 
 ACCOUNTS: Final = 10
 OPENING: Final = 1_000_000
@@ -77,7 +77,7 @@ async def measured(
     }
 
 
-async def loads(kv: Clerk, load: Workload) -> dict[str, Act]:
+async def loads(kv: AsyncStore, load: Workload) -> dict[str, Act]:
     """Write the initial keys, and return the operation of each load by name."""
     await fill(kv, load, Random(0))
     draw = ValueGenerator(Random(1), load.value_bytes).next_value

@@ -27,8 +27,8 @@ from shardctrler.types import ShardConfig
 from shardkv import aio
 from shardkv.client.discovery import find_cluster
 from shardkv.cluster.admin.operator import Operator
+from shardkv.common.routing import SlotRouting
 from shardkv.protocol.admin import leader_of
-from shardkv.routing import SlotRouting
 
 FULL_GROUP: Final = GroupId(1)
 IN_FLIGHT: Final = 32

@@ -27,8 +27,8 @@ from bench.peers import etcd
 from bench.stores import OURS
 from shardkv import aio
 from shardkv.cli.bench import Workload
-from shardkv.client.clerk import Clerk
 from shardkv.client.watches import Watch
+from shardkv.store.async_store import AsyncStore
 
 WATCHED: Final = "watched/"
 CASES: Final = ((100, False), (1, False), (100, True))
@@ -58,7 +58,7 @@ async def reached(
     """Measure the latency from each put until each watcher receives its event."""
     found: list[float] = []
 
-    async def listen(kv: Clerk) -> None:
+    async def listen(kv: AsyncStore) -> None:
         async for change in kv.watch(WATCHED):
             assert change.value is not None
             found.append(time.time() - float(change.value))
@@ -172,11 +172,11 @@ async def many(running: Running, watches: int) -> Figures:
     return found
 
 
-async def _watch(kv: Clerk, prefix: str) -> Watch:
+async def _watch(kv: AsyncStore, prefix: str) -> Watch:
     return await kv.watch(prefix)
 
 
-async def puts(kv: Clerk, seconds: float) -> float:
+async def puts(kv: AsyncStore, seconds: float) -> float:
     """Return puts per second with 100 puts in flight."""
     loop = asyncio.get_running_loop()
     begun, done = loop.time(), 0

@@ -34,8 +34,6 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from shardkv.client.clerk import TIMEOUT_SECONDS_MAX
-from shardkv.client.clerk import Clerk as StoreClerk
 from shardkv.errors import OutcomeUnknown, VersionMismatch
 from shardkv.group.migration.driver import MigrationDriver
 from shardkv.group.server.config_feed import ConfigFeed
@@ -43,6 +41,7 @@ from shardkv.group.server.group import GroupServer
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.service import StoreService
 from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.store.async_store import TIMEOUT_SECONDS_MAX, AsyncStore
 
 NSHARDS: Final = 1
 PRODUCTION: Final = RaftConfig()
@@ -161,7 +160,7 @@ class _Clerk:
 
     def __init__(self, transport: LabTransport, servers: Sequence[str], rng: Random) -> None:
         """Create a clerk that tries the named `servers` in order to find the leader."""
-        self._clerk = StoreClerk(
+        self._clerk = AsyncStore(
             transport,
             FixedController(servers),
             rng=rng,

@@ -58,6 +58,7 @@ from shardctrler.types import (
     ShardId,
     View,
 )
+from shardkv.common.types import Answer, Code, TransferId
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.group_machine import GroupStateMachine
@@ -67,7 +68,6 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import Chunk, Configure, Drop, Freeze, Install, cursor_counter
 from shardkv.protocol.migration import PullRequest
-from shardkv.types import Answer, Code, TransferId
 
 FREEZE: Final = "ShardGrp.FreezeShard"
 INSTALL: Final = "ShardGrp.InstallShard"

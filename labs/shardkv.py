@@ -23,14 +23,13 @@ from labs.shardctrler import KV_CONFIG, NSHARDS, controller_client, uuid_of
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.client.clerk import TIMEOUT_SECONDS_MAX
-from shardkv.client.clerk import Clerk as StoreClerk
 from shardkv.group.migration.driver import MigrationDriver
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.service import StoreService
 from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.store.async_store import TIMEOUT_SECONDS_MAX, AsyncStore
 
 NewMachine = Callable[[GroupId, int], StoreMachine]
 
@@ -136,7 +135,7 @@ class Clerk:
         self, ends: Mapping[Address, LabEnd], controllers: Sequence[Address], rng: Random
     ) -> None:
         transport = LabTransport(ends)
-        self._clerk = StoreClerk(
+        self._clerk = AsyncStore(
             transport,
             controller_client(transport, controllers, rng),
             rng=rng,

@@ -41,9 +41,8 @@ from shardctrler.types import (
     next_config,
 )
 from shardctrler.types import ShardConfig as GroupsConfig
-from shardkv.client.clerk import TIMEOUT_SECONDS_MAX
-from shardkv.client.clerk import Clerk as StoreClerk
 from shardkv.errors import OutcomeUnknown, VersionMismatch
+from shardkv.store.async_store import TIMEOUT_SECONDS_MAX, AsyncStore
 
 log = logging.getLogger(__name__)
 
@@ -222,7 +221,7 @@ class Clerk:
     """
 
     def __init__(self, ends: Mapping[Address, LabEnd], ctrler: ShardCtrler, rng: Random) -> None:
-        self._clerk = StoreClerk(
+        self._clerk = AsyncStore(
             LabTransport(ends),
             _CurrentOnly(ctrler),
             rng=rng,

@@ -32,11 +32,11 @@ from labrpc.system.support import IS_CLIENT_ONLY, needs_wsl
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client import simulation_hooks
-from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, Clerk
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.internals import internals_of
 from shardkv.client.txn.optimistic import Transaction as Transaction
 from shardkv.errors import InvalidArgument
+from shardkv.store.async_store import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, AsyncStore
 from shardkv.util.closing import run_shielded
 from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
 from shardkv.util.lazy_import import fork_safe, importing_many, load
@@ -50,40 +50,40 @@ if TYPE_CHECKING:
     from labrpc.grpc.tls import Tls
     from shardkv.client.credentials import Login
     from shardkv.client.discovery import Connection
-    from shardkv.client.recipes import files, locks
-    from shardkv.client.recipes.cache import Cache as Cache
-    from shardkv.client.recipes.files import FileReader as FileReader
-    from shardkv.client.recipes.files import Files as Files
-    from shardkv.client.recipes.files import FileWriter as FileWriter
-    from shardkv.client.recipes.leases import Lease as Lease
-    from shardkv.client.recipes.locks import Lock as Lock
-    from shardkv.client.views.async_query import Query as Query
-    from shardkv.client.views.async_view import TransactionView as TransactionView
-    from shardkv.client.views.async_view import View as View
-    from shardkv.client.views.async_view import ViewWatch as ViewWatch
     from shardkv.client.watches import Watch as Watch
-    from shardkv.node.shared.client import SharedStore
+    from shardkv.embedded.shared.client import SharedStore
+    from shardkv.recipes import files, locks
+    from shardkv.recipes.cache import Cache as Cache
+    from shardkv.recipes.files import FileReader as FileReader
+    from shardkv.recipes.files import Files as Files
+    from shardkv.recipes.files import FileWriter as FileWriter
+    from shardkv.recipes.leases import Lease as Lease
+    from shardkv.recipes.locks import Lock as Lock
+    from shardkv.records.async_query import Query as Query
+    from shardkv.records.async_view import TransactionView as TransactionView
+    from shardkv.records.async_view import View as View
+    from shardkv.records.async_view import ViewWatch as ViewWatch
     from shardkv.settings.tls import TlsFiles
 
     FileOpening = files.FileOpening
     HeldLock = locks.HeldLock
 
-Store = Clerk
+Store = AsyncStore
 """The asyncio client, which `open` and `connect` return."""
 
 _LAZY: Final = {
-    "Cache": ("shardkv.client.recipes.cache", "Cache"),
-    "FileOpening": ("shardkv.client.recipes.files", "FileOpening"),
-    "FileReader": ("shardkv.client.recipes.files", "FileReader"),
-    "Files": ("shardkv.client.recipes.files", "Files"),
-    "FileWriter": ("shardkv.client.recipes.files", "FileWriter"),
-    "HeldLock": ("shardkv.client.recipes.locks", "HeldLock"),
-    "Lease": ("shardkv.client.recipes.leases", "Lease"),
-    "Lock": ("shardkv.client.recipes.locks", "Lock"),
-    "Query": ("shardkv.client.views.async_query", "Query"),
-    "TransactionView": ("shardkv.client.views.async_view", "TransactionView"),
-    "View": ("shardkv.client.views.async_view", "View"),
-    "ViewWatch": ("shardkv.client.views.async_view", "ViewWatch"),
+    "Cache": ("shardkv.recipes.cache", "Cache"),
+    "FileOpening": ("shardkv.recipes.files", "FileOpening"),
+    "FileReader": ("shardkv.recipes.files", "FileReader"),
+    "Files": ("shardkv.recipes.files", "Files"),
+    "FileWriter": ("shardkv.recipes.files", "FileWriter"),
+    "HeldLock": ("shardkv.recipes.locks", "HeldLock"),
+    "Lease": ("shardkv.recipes.leases", "Lease"),
+    "Lock": ("shardkv.recipes.locks", "Lock"),
+    "Query": ("shardkv.records.async_query", "Query"),
+    "TransactionView": ("shardkv.records.async_view", "TransactionView"),
+    "View": ("shardkv.records.async_view", "View"),
+    "ViewWatch": ("shardkv.records.async_view", "ViewWatch"),
     "Watch": ("shardkv.client.watches", "Watch"),
 }
 """Public classes that are imported on first use. This repeats the imports above for run time."""
@@ -109,14 +109,14 @@ if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
         return getattr(load(module), attribute)
 
 
-class Opening(AbstractAsyncContextManager[Clerk]):
+class Opening(AbstractAsyncContextManager[AsyncStore]):
     """The return value of `open` and `connect`: a store that is not open yet.
 
     Use it in `async with` to close the store at the end of the block, or await it and call
     `Store.aclose` later.
     """
 
-    def __init__(self, whole: AbstractAsyncContextManager[Clerk]) -> None:
+    def __init__(self, whole: AbstractAsyncContextManager[AsyncStore]) -> None:
         self._manager = whole
         self._is_open = False
         self._closing = asyncio.Lock()  # A second closer waits until the first has finished.
@@ -131,11 +131,11 @@ class Opening(AbstractAsyncContextManager[Clerk]):
                 obj=self,
             )
 
-    def __await__(self) -> Generator[Any, Any, Clerk]:
+    def __await__(self) -> Generator[Any, Any, AsyncStore]:
         """Open and return the store, which stays open until `aclose` is called."""
         return self.__aenter__().__await__()
 
-    async def __aenter__(self) -> Clerk:
+    async def __aenter__(self) -> AsyncStore:
         clerk = await self._manager.__aenter__()
         self._is_open = True
         internals_of(clerk).set_close_callback(partial(self.__aexit__, None, None, None))
@@ -155,8 +155,8 @@ class Opening(AbstractAsyncContextManager[Clerk]):
 
 
 def clerk_maker(
-    tracer_provider: "TracerProvider | None", make: Callable[..., Clerk] = Clerk
-) -> Callable[..., Clerk]:
+    tracer_provider: "TracerProvider | None", make: Callable[..., AsyncStore] = AsyncStore
+) -> Callable[..., AsyncStore]:
     """Return a factory for clients, which trace their operations if a provider is given."""
     if tracer_provider is None:
         return make
@@ -201,7 +201,7 @@ def open(  # The name deliberately mirrors the builtin.
         store = shared_store_class().to_open(path, shards)
         return Opening(connected(str(store.directory), seconds, None, store=store))
     with importing_many():
-        from shardkv.node import embedded  # Loads the server, which clients do not need.
+        from shardkv.embedded import single_node as embedded
 
     return Opening(embedded.open_store(embedded.directory_of(path), shards=shards, timeout=seconds))
 
@@ -234,7 +234,7 @@ def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[
     if IS_CLIENT_ONLY:
         raise InvalidArgument(needs_wsl("an embedded store"))
     with fork_safe():
-        from shardkv.node.shared import closing
+        from shardkv.embedded.shared import closing
 
     return closing.pauses_until_closed(path, timeout)
 
@@ -244,7 +244,7 @@ def shared_store_class() -> "type[SharedStore]":
     if IS_CLIENT_ONLY:
         raise InvalidArgument(needs_wsl("an embedded store"))
     with importing_many():
-        from shardkv.node.shared.client import SharedStore
+        from shardkv.embedded.shared.client import SharedStore
 
     return SharedStore
 
@@ -350,7 +350,7 @@ def connect(
         endpoints = str(named_directory(endpoints))
     if isinstance(endpoints, EllipsisType):
         with fork_safe():
-            from shardkv.client_environment import connect_arguments
+            from shardkv.store.environment import connect_arguments
 
             endpoints, tls, login = connect_arguments(tls, login, clear_login=clear_login)
     return Opening(connected(endpoints, timeout, tls, tracer_provider, login=login, lazy=lazy))
@@ -369,7 +369,7 @@ async def connected(
     lazy: bool = False,
     store: "SharedStore | None" = None,
     fenced: bool = True,
-) -> AsyncIterator[Clerk]:
+) -> AsyncIterator[AsyncStore]:
     """Implement `connect`, with credentials that are already parsed.
 
     Args:
@@ -399,10 +399,10 @@ async def connected(
         client_tls, login = _credentials_for(addresses, tls, login)
         retry = again and not lazy  # The calls of a lazy client retry by themselves.
         log_in = partial(_log_in, addresses, timeout, client_tls, login, sender, book, retry=retry)
-    make: Callable[..., Clerk] = Clerk
+    make: Callable[..., AsyncStore] = AsyncStore
     if lazy:
         with fork_safe():
-            from shardkv.client.lazy import Connector, LazyClerk
+            from shardkv.store.lazy import Connector, LazyClerk
 
         connector = Connector(log_in)
         closing.push_async_callback(connector.close)
@@ -447,7 +447,7 @@ def _allowed_endpoints(given: str | Sequence[str]) -> Sequence[str]:
 
 
 def _use_shared_store(
-    clerk: Clerk, store: "SharedStore", connection: "Connection", *, is_traced: bool
+    clerk: AsyncStore, store: "SharedStore", connection: "Connection", *, is_traced: bool
 ) -> None:
     client = internals_of(clerk)
     client.set_compactor(partial(store.compact, connection.transport))

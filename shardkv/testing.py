@@ -25,17 +25,17 @@ from typing import Final, Self, TypeVar
 from labrpc.clock import new_event_loop
 from labrpc.grpc.transport import GrpcTransport
 from shardctrler.client import ControllerClient
-from shardkv import sync
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.operations import TIMEOUT_SECONDS
 from shardkv.cluster.admin.cluster_init import ClusterOptions, group_specs, prepare_cluster
 from shardkv.cluster.admin.configuration import endpoints_of, join_initial_groups, wait_for_groups
 from shardkv.cluster.admin.operator import Operator
+from shardkv.common.routing import SlotRouting
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import Closed, InvalidArgument, Unavailable
 from shardkv.protocol.admin import leader_of
-from shardkv.routing import SlotRouting
 from shardkv.settings.env import PREFIX, environment, variable
+from shardkv.store import blocking_store as sync
 
 __all__ = ["LocalCluster"]
 

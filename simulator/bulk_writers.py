@@ -10,8 +10,8 @@ import asyncio
 from random import Random
 from typing import Final
 
+from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, ShardKVError
-from shardkv.types import Put
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind
 from simulator.workload import DEFINITE_FAILURES, Workload, WorkloadConfig

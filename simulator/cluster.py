@@ -26,12 +26,12 @@ from raft.types import GroupId, GroupUuid, Member, NodeId, ReplicaId
 from shardctrler.client import ControllerClient
 from shardctrler.commands import JoiningGroup
 from shardctrler.types import CONTROLLER, GroupMember, ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.group.server.cluster_level import record_first_level
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine.phases import SETTLED_PHASES, Phase
 from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.store.async_store import AsyncStore
 from simulator.checkers import RaftInvariants
 from simulator.node import CLUSTER, DATA, LOG, PROMISES, SimNode
 from simulator.observer import Observer
@@ -187,12 +187,12 @@ class SimCluster:
         for gid, names in self.placement.items():
             await self._bootstrap_group(gid, names)
 
-    async def bootstrap(self) -> tuple[Clerk, ControllerClient]:
+    async def bootstrap(self) -> tuple[AsyncStore, ControllerClient]:
         """Start the cluster, join every group, and return a first client."""
         await self.start()
         return await self.join_all()
 
-    async def join_all(self) -> tuple[Clerk, ControllerClient]:
+    async def join_all(self) -> tuple[AsyncStore, ControllerClient]:
         """Finish the bootstrap as production does: record the feature level, then join."""
         clerk, controller = self.client()
         transport = self.nodes[self.controllers[0]].transport
@@ -263,7 +263,7 @@ class SimCluster:
 
     # Clients
 
-    def client(self) -> tuple[Clerk, ControllerClient]:
+    def client(self) -> tuple[AsyncStore, ControllerClient]:
         """Create a client process and return its clerk and its controller client."""
         self._clients += 1
         name = f"client{self._clients}"
@@ -273,7 +273,7 @@ class SimCluster:
         controller = ControllerClient(
             transport, self.controllers, Random(rng.random()), first_seq=first_seq
         )
-        clerk = Clerk(
+        clerk = AsyncStore(
             transport,
             controller,
             rng=Random(rng.random()),

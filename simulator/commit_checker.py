@@ -13,11 +13,11 @@ the state machine.
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from shardkv.common.types import Answer, Code
 from shardkv.group.statemachine import execution
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.files import is_head
 from shardkv.protocol.redis_segments import MARK, starts_like_an_effect
-from shardkv.types import Answer, Code
 
 State = tuple[bytes | None, int]
 """A key's value and version, or (None, 0) if the key is absent."""

@@ -23,8 +23,8 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardConfig, ShardId
+from shardkv.common.limits import SESSIONS_MAX
 from shardkv.group.statemachine.phases import Phase
-from shardkv.limits import SESSIONS_MAX
 from simulator.bounds import find_orphan_keys
 from simulator.canonical import state_hash
 from simulator.cluster import SimCluster, SimNode

@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 from labrpc.sim.chance import RngStreams
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.errors import VersionMismatch
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from simulator.convergence import check_clean_shutdown
 from simulator.history import History
@@ -108,7 +108,7 @@ class DowntimeRun:
         return outcome
 
     @asynccontextmanager
-    async def _connected(self) -> AsyncIterator[tuple[Clerk, ControllerClient]]:
+    async def _connected(self) -> AsyncIterator[tuple[AsyncStore, ControllerClient]]:
         clerk, controller = self._cluster.client()
         try:
             yield clerk, controller

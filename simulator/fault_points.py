@@ -31,13 +31,13 @@ from raft.host.sender import FrameSender
 from raft.types import Entry, EntryId, Index
 from shardctrler.client import ControllerClient
 from shardctrler.types import View
+from shardkv.common.types import Code
 from shardkv.group.migration.driver import MigrationDriver
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.protocol.kv import Frame, Reply, Status
 from shardkv.protocol.migration import PullReply, PullRequest, TakeoverReply, TakeoverRequest
-from shardkv.types import Code
 from simulator.cluster import SimCluster, SimNode
 
 ACTIVE: Final = 0.25

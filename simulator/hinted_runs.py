@@ -21,13 +21,13 @@ from typing import Final
 
 from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import internals_of
+from shardkv.common.routing import SlotRouting
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS
 from shardkv.node.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.convergence import answer_seconds, check_clean_shutdown
 from simulator.hinted_checker import UNKNOWN_NODE, ClientWrite, HintedWriteChecker
@@ -207,7 +207,7 @@ class HintedRun:
 
     # Workload
 
-    async def _run_client(self, number: int, clerk: Clerk) -> None:
+    async def _run_client(self, number: int, clerk: AsyncStore) -> None:
         rng = self._chance.rng(f"client {number}")
         private = [b"%s%d/%d" % (PREFIX.encode(), number, at) for at in range(PRIVATE_KEYS)]
         while not self._stopping:
@@ -236,7 +236,7 @@ class HintedRun:
         return b"value %d" % self._written
 
     async def _write(
-        self, client: int, clerk: Clerk, key: bytes, value: bytes | None, consistency: str
+        self, client: int, clerk: AsyncStore, key: bytes, value: bytes | None, consistency: str
     ) -> None:
         loop = asyncio.get_running_loop()
         kind = Kind.DELETE if value is None else Kind.PUT
@@ -270,7 +270,7 @@ class HintedRun:
             operation.happened = True
         operation.ended = loop.time()
 
-    async def _merge(self, client: int, clerk: Clerk, key: bytes) -> None:
+    async def _merge(self, client: int, clerk: AsyncStore, key: bytes) -> None:
         """Merge a key with its siblings, as an application would."""
         loop, value = asyncio.get_running_loop(), self._next_value()
         try:
@@ -293,7 +293,7 @@ class HintedRun:
             self.observer.probe("copies merged")
         operation.ended = loop.time()
 
-    async def _read(self, clerk: Clerk, key: bytes) -> None:
+    async def _read(self, clerk: AsyncStore, key: bytes) -> None:
         try:
             await clerk.get_row(key, consistency="one", timeout=TIMEOUT_SECONDS)
         except ShardKVError:
@@ -323,7 +323,7 @@ class HintedRun:
                 )
             await asyncio.sleep(0.1)
 
-    async def _check_siblings(self, clerk: Clerk, seconds: float) -> None:
+    async def _check_siblings(self, clerk: AsyncStore, seconds: float) -> None:
         """Check that `copies` returns exactly the siblings that the groups store (W4)."""
         histories = self._cluster.oracle.histories
         for key in self._keys:

@@ -17,10 +17,10 @@ from hashlib import blake2b
 from typing import Final
 
 from raft.ports import Reader
+from shardkv.common.routing import hash_tag
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES, after_prefix, decode_row
 from shardkv.protocol.index_losses import LOSS_REPORT
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
-from shardkv.routing import hash_tag
 from simulator.commit_checker import State
 from simulator.index_model import UNBUILT_STATES, IndexCopy, IndexModel, indexes_in
 from simulator.observer import Observer

@@ -29,14 +29,14 @@ from typing import Any, Final
 
 from labrpc.sim.chance import RngStreams
 from shardkv import errors
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.codec_errors import DecodeError
-from shardkv.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.common.transactions import Version
+from shardkv.common.types import Delete, Put
 from shardkv.protocol.index_fields import Kind, term_for
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
-from shardkv.transactions import Version
-from shardkv.types import Delete, Put
+from shardkv.store.async_store import AsyncStore
 from simulator import index_history
 from simulator.cluster import SimCluster
 from simulator.index_history import Defaults, Query, Question, Records, document_in
@@ -163,7 +163,7 @@ class _Call:
         reverse = rng.random() < 0.3
         return Question(self.table, equal, range(low, high + 1), reverse, limit, defaults)
 
-    def view(self, clerk: Clerk, rest: bytes = b"") -> Any:
+    def view(self, clerk: AsyncStore, rest: bytes = b"") -> Any:
         return _narrowed(clerk.view(self.table, self.codec), rest)
 
     async def ask(self, view: Any, question: Question, timeout: float | None = None) -> None:
@@ -196,12 +196,12 @@ class IndexWorkload:
 
     def __init__(
         self,
-        clerks: Sequence[Clerk],
+        clerks: Sequence[AsyncStore],
         oracle: StoreInvariants,
         rng: Random,
         *,
         pause_max: float = 0.1,
-        respawn: Callable[[int], Clerk] | None = None,
+        respawn: Callable[[int], AsyncStore] | None = None,
     ) -> None:
         self._clerks, self._oracle = list(clerks), oracle
         self._rngs = [Random(f"{rng.random()}/{client}") for client in range(len(clerks))]
@@ -270,7 +270,7 @@ class IndexWorkload:
         """Return the number of the tables' current state."""
         return len(self._states) - 1
 
-    async def _run_call(self, clerk: Clerk, call: _Call) -> None:
+    async def _run_call(self, clerk: AsyncStore, call: _Call) -> None:
         try:
             await self._send(clerk, call)
         except _UNCERTAIN:
@@ -355,7 +355,7 @@ class IndexWorkload:
         if all(wrong):
             raise InvariantBroken("X13", f"{what}: {wrong[0]}")
 
-    async def _send(self, clerk: Clerk, call: _Call) -> None:
+    async def _send(self, clerk: AsyncStore, call: _Call) -> None:
         rng, seconds, (key,) = call.rng, TIMEOUT_SECONDS, call.keys(1)
         match call.kind:
             case "put":
@@ -404,7 +404,7 @@ class IndexWorkload:
                 rest, fields, is_unique = rng.choice(DEFINITIONS)
                 await call.view(clerk, rest).drop_index(*fields, unique=is_unique, timeout=seconds)
 
-    async def _query(self, clerk: Clerk, t: Transaction, call: _Call) -> None:
+    async def _query(self, clerk: AsyncStore, t: Transaction, call: _Call) -> None:
         """Run a transaction function once."""
         call.written.clear()
         call.asked.clear()
@@ -424,7 +424,7 @@ class IndexWorkload:
 
     async def _create(
         self,
-        clerk: Clerk,
+        clerk: AsyncStore,
         call: _Call,
         definition: tuple[bytes, tuple[str, ...], bool],
         seconds: float,
@@ -445,7 +445,7 @@ class IndexWorkload:
                 self._check_misfit(call, error)
                 await clerk.delete(error.key, timeout=seconds)
 
-    async def check(self, clerk: Clerk, timeout: float = 30.0) -> None:
+    async def check(self, clerk: AsyncStore, timeout: float = 30.0) -> None:
         """Finish all builds, query them, and drop them, after the clients have stopped."""
         for table in TABLES:
             call = _Call("at the end", "query", table, Random(0), self._now(), Member)

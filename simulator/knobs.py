@@ -18,15 +18,15 @@ import shardkv.group.server.transfer_throttle
 import shardkv.group.statemachine.execution
 from raft.core.config import KIB, MIB, RaftConfig
 from raft.host.host import CompactionConfig
-from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS
-from shardkv.group.statemachine.idempotency import AGE_STEP_SECONDS
-from shardkv.limits import (
+from shardkv.common.limits import (
     CHANGE_ROWS_MAX,
     CHUNK_BYTES_MAX,
     FREEZE_BYTES,
     TRANSFERS_MAX,
     VALUE_BYTES_MAX,
 )
+from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS
+from shardkv.group.statemachine.idempotency import AGE_STEP_SECONDS
 
 RAFT_TIMINGS: Final = (
     (0.1, 0.5, 1.0), (0.05, 0.2, 0.5), (0.1, 0.4, 2.0), (0.5, 1.6, 2.0), (0.01, 0.04, 0.1)

@@ -19,10 +19,10 @@ from typing import Final
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop, run
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import internals_of
-from shardkv.client.recipes.locks import HeldLock
 from shardkv.errors import LockLost, LockTimeout, OutcomeUnknown, Unavailable
+from shardkv.recipes.locks import HeldLock
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.nemesis import Nemesis
 from simulator.observer import InvariantBroken
@@ -56,7 +56,7 @@ class LockWorkload:
         """The number of writes that were rejected because the holder had lost the lock."""
         self._cluster = cluster
         self._rng = rng
-        self._pairs: list[tuple[Clerk, ControllerClient]] = []
+        self._pairs: list[tuple[AsyncStore, ControllerClient]] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._held: dict[int, HeldLock] = {}
         self._last_token = 0  # the highest fencing token so far
@@ -117,7 +117,7 @@ class LockWorkload:
         finally:
             internals_of(clerk).clock = clock
 
-    async def _pause_holder(self, clerk: Clerk, held: HeldLock) -> None:
+    async def _pause_holder(self, clerk: AsyncStore, held: HeldLock) -> None:
         """Simulate a pause right after the client read its clock, so that it sees no time pass."""
         assert held._claim._renewing is not None
         held._claim._renewing.cancel()

@@ -9,6 +9,7 @@ from raft.ports import Reader
 from raft.types import GroupId
 from shardkv.cluster.backup.create import ConsistentCut, settle_cut
 from shardkv.cluster.backup.rows import check_cut
+from shardkv.common.types import Row
 from shardkv.group.statemachine.rows import (
     DATA,
     DATA_KEY_BYTES,
@@ -20,7 +21,6 @@ from shardkv.group.statemachine.rows import (
     record_shard,
 )
 from shardkv.protocol.indexes import ENTRY
-from shardkv.types import Row
 from simulator.cluster import SimCluster
 
 

@@ -1,9 +1,9 @@
 """Builds indexes as a client of 0.9.0 did: without definitions, and without reading the records."""
 
-from shardkv.client.clerk import Clerk
-from shardkv.client.indexes.builds import PrefixIndexes
 from shardkv.client.internals import internals_of
 from shardkv.protocol.indexes import IndexState
+from shardkv.records.indexes.builds import PrefixIndexes
+from shardkv.store.async_store import AsyncStore
 
 
 class _OldIndexes(PrefixIndexes):
@@ -30,7 +30,11 @@ class _OldIndexes(PrefixIndexes):
 
 
 async def create_old_index(
-    clerk: Clerk, prefix: bytes, *fields: str, unique: bool = False, timeout: float | None = None
+    clerk: AsyncStore,
+    prefix: bytes,
+    *fields: str,
+    unique: bool = False,
+    timeout: float | None = None,
 ) -> None:
     """Create an index of catalog format 1, unless these fields have one with definitions."""
     await _OldIndexes(internals_of(clerk), prefix, timeout).create_old(fields, unique)

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from itertools import islice
 from typing import NamedTuple
 
-from shardkv.limits import RANGE_BYTES_MAX, RANGE_KEYS_MAX
+from shardkv.common.limits import RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.protocol.commands import Check, RangeState
 from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.internal_keys import SIBLING_ROW, form_of

@@ -18,12 +18,12 @@ from random import Random
 from typing import Final
 
 from labrpc.sim.chance import RngStreams
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Transaction
+from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.common.transactions import Range, Version
+from shardkv.common.types import Put
 from shardkv.errors import CheckFailed, OutcomeUnknown, Unavailable
-from shardkv.limits import TRANSACTION_OPERATIONS_MAX
-from shardkv.transactions import Range, Version
-from shardkv.types import Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
 from simulator.range_history import Change, Listing, RangeStep, Removal, find_range_anomaly
@@ -95,11 +95,11 @@ class RangeWorkload:
 
     def __init__(
         self,
-        clerks: Sequence[Clerk],
+        clerks: Sequence[AsyncStore],
         rng: Random,
         *,
         pause_max: float = 0.1,
-        respawn: Callable[[int], Clerk] | None = None,
+        respawn: Callable[[int], AsyncStore] | None = None,
     ) -> None:
         self._clerks = list(clerks)
         self._rngs = [Random(f"{rng.random()}/{client}") for client in range(len(clerks))]
@@ -131,7 +131,7 @@ class RangeWorkload:
             await request
             await asyncio.sleep(rng.uniform(0, self._pause_max))
 
-    async def _run_call(self, clerk: Clerk, call: _Call) -> None:
+    async def _run_call(self, clerk: AsyncStore, call: _Call) -> None:
         self._calls.append(call)
         try:
             await self._send(clerk, call)
@@ -143,7 +143,7 @@ class RangeWorkload:
             call.happened, call.ended = True, self._now()
             self.succeeded[call.kind] += 1
 
-    async def _send(self, clerk: Clerk, call: _Call) -> None:
+    async def _send(self, clerk: AsyncStore, call: _Call) -> None:
         seconds, key = TIMEOUT_SECONDS, call.rng.choice(self._seen[call.shelf])
         match call.kind:
             case "snapshot":
@@ -167,13 +167,13 @@ class RangeWorkload:
             case _:
                 await clerk.transact(lambda t: self._attempt(t, call), timeout=seconds)
 
-    async def _snapshot(self, clerk: Clerk, call: _Call, seconds: float) -> None:
+    async def _snapshot(self, clerk: AsyncStore, call: _Call, seconds: float) -> None:
         rows = await clerk.snapshot(prefix=call.shelf, timeout=seconds)
         found = tuple([(key, row.value) for key, row in rows.items()])
         call.actions.append(Listing(KeyRange(call.shelf, b"", None), found))
         self._seen[call.shelf] = [*rows] or self._seen[call.shelf]
 
-    async def _check_and_insert(self, clerk: Clerk, call: _Call) -> None:
+    async def _check_and_insert(self, clerk: AsyncStore, call: _Call) -> None:
         """List outside a transaction, and insert a key if a `Range` check confirms the listing."""
         prefix = call.position() if call.kind == "large" else call.shelf
         rows = [row async for row in clerk.list(prefix, values=True, timeout=TIMEOUT_SECONDS)]
@@ -224,7 +224,7 @@ class RangeWorkload:
         if rng.random() < 0.2:
             await listed()  # It includes the transaction's own writes.
 
-    async def check(self, clerk: Clerk, timeout: float = 10.0) -> None:
+    async def check(self, clerk: AsyncStore, timeout: float = 10.0) -> None:
         """Check the history (X10), after the clients have stopped."""
         for shelf in SHELVES:
             call = _Call("final read", "snapshot", shelf, Random(0), self._now(), happened=True)

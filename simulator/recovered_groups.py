@@ -14,10 +14,10 @@ from typing import NamedTuple
 from raft.ports import Reader
 from raft.types import GroupId, Index, Term
 from shardctrler.types import ShardId
+from shardkv.common.types import Answer
 from shardkv.group.statemachine.rows import DATA, decode_row, generation_prefix
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.types import Answer
 from simulator.history import Operation
 from simulator.observer import Observer
 

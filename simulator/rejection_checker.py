@@ -11,10 +11,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from shardctrler.types import ShardId
+from shardkv.common.types import Answer, Code
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.kv import Frame, Operation, Proposal, Reply
-from shardkv.types import Answer, Code
 from simulator.observer import Observer
 
 _REDIRECTS = (Code.WRONG_GROUP, Code.NOT_READY)

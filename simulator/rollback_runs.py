@@ -17,9 +17,9 @@ from typing import Final
 
 from labrpc.sim.chance import RngStreams
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
+from shardkv.common.transactions import Add
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
-from shardkv.transactions import Add
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.convergence import check_clean_shutdown
 from simulator.history import History
@@ -61,7 +61,7 @@ class RollbackRun:
         self._rng = self._chance.rng("rollback")
         self._cluster = SimCluster(self._chance, nodes=3, groups=2, observer=observer)
         self._cluster.draws_first_seqs = True
-        self._clients: list[tuple[Clerk, ControllerClient]] = []
+        self._clients: list[tuple[AsyncStore, ControllerClient]] = []
         self._sums: dict[bytes, list[int]] = {key: [] for key in KEYS}
         """The results of the successful additions since the rollback."""
         self._unknown = 0
@@ -136,7 +136,7 @@ class RollbackRun:
     def _start_clients(self) -> None:
         self._clients += [self._cluster.client() for _ in range(CLIENTS)]
 
-    async def _add_until(self, clerk: Clerk, rng: Random, until: float) -> None:
+    async def _add_until(self, clerk: AsyncStore, rng: Random, until: float) -> None:
         while asyncio.get_running_loop().time() < until:
             await asyncio.sleep(rng.uniform(0, 0.3))
             try:
@@ -162,7 +162,7 @@ class RollbackRun:
                         "C13", f"a client cannot write after the rollback: {error!r}"
                     ) from None
 
-    async def _read_counters(self, clerk: Clerk) -> dict[bytes, int]:
+    async def _read_counters(self, clerk: AsyncStore) -> dict[bytes, int]:
         return {key: int(await clerk.get(key, timeout=REST_SECONDS) or 0) for key in KEYS}
 
     def _check_counters(self, before: dict[bytes, int], after: dict[bytes, int]) -> None:
@@ -182,7 +182,9 @@ def _draw_keys(rng: Random) -> tuple[bytes, ...]:
     return KEYS if rng.random() < 0.3 else (rng.choice(KEYS),)
 
 
-async def _add(clerk: Clerk, keys: tuple[bytes, ...], timeout: float | None) -> dict[bytes, int]:
+async def _add(
+    clerk: AsyncStore, keys: tuple[bytes, ...], timeout: float | None
+) -> dict[bytes, int]:
     """Add 1 to each key atomically, and return the sums."""
     result = await clerk.txn([], [Add(key, 1) for key in keys], timeout=timeout)
     return {key: total or 0 for key, total in zip(keys, result.numbers, strict=True)}

@@ -48,6 +48,8 @@ from labrpc.sim.loop import true_clock
 from raft.ports import Reader, Rows
 from raft.types import GroupId, Index, Term
 from shardctrler.types import ShardConfig, ShardId
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import LOCKED, NO_GENERATION, Answer, Code, Generation, KeyVersion
 from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.group.statemachine.rows import (
     CHANGES,
@@ -93,8 +95,6 @@ from shardkv.protocol.commands import (
     WithShardTimes,
 )
 from shardkv.protocol.indexes import ENTRY, GUARD, INDEX_ROWS, REVERSE
-from shardkv.routing import SlotRouting
-from shardkv.types import LOCKED, NO_GENERATION, Answer, Code, Generation, KeyVersion
 from simulator.history import Kind, Operation
 from simulator.index_checker import IndexChecker
 from simulator.observer import Observer

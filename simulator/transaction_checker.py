@@ -20,6 +20,7 @@ from typing import Final, Protocol
 
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
+from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.protocol.commands import (
     BatchWrite,
     Check,
@@ -36,7 +37,6 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.indexes import GUARD
-from shardkv.types import LOCKED, Answer, Code
 from simulator import commit_checker
 from simulator.commit_checker import State, Write
 from simulator.observer import Observer

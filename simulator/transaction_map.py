@@ -25,8 +25,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from shardkv.common.types import Answer, Code
 from shardkv.protocol.commands import Addition, Check, Mutation, Op, TransactionId
-from shardkv.types import Answer, Code
 from simulator.commit_checker import REJECTIONS, State, Write, check_holds, expected_result
 from simulator.range_model import RangeClaim, RangeModel, split_checks
 

@@ -15,10 +15,10 @@ from contextlib import AbstractContextManager, nullcontext
 from random import Random
 from typing import Final
 
-from shardkv.client.clerk import Clerk
+from shardkv.common.transactions import Add, AtLeast, Version
+from shardkv.common.types import Append
 from shardkv.errors import CheckFailed, NotOneShard, OutcomeUnknown, Unavailable, ValueTooLong
-from shardkv.transactions import Add, AtLeast, Version
-from shardkv.types import Append
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.elle import RecordedTransaction
 from simulator.observer import InvariantBroken
@@ -53,12 +53,12 @@ class BankWorkload:
 
     def __init__(
         self,
-        clerks: Sequence[Clerk],
+        clerks: Sequence[AsyncStore],
         rng: Random,
         accounts: int = 8,
         *,
         pause_max: float = 0.1,
-        respawn: Callable[[int], Clerk] | None = None,
+        respawn: Callable[[int], AsyncStore] | None = None,
         in_time: DeadlineCheck = lambda deadline, asked: nullcontext(),
     ) -> None:
         self._clerks = list(clerks)
@@ -154,7 +154,7 @@ class BankWorkload:
             )
 
     async def _transfer(
-        self, clerk: Clerk, source: bytes, target: bytes, amount: int, element: bytes
+        self, clerk: AsyncStore, source: bytes, target: bytes, amount: int, element: bytes
     ) -> None:
         payer, payee = account_of(source), account_of(target)
         done = await clerk.txn(
@@ -169,7 +169,7 @@ class BankWorkload:
         )
         assert done.numbers[1] is not None and done.numbers[1] >= 0, done
 
-    async def _validated_read(self, clerk: Clerk, lists: Sequence[bytes]) -> Read:
+    async def _validated_read(self, clerk: AsyncStore, lists: Sequence[bytes]) -> Read:
         """Read the lists one by one, then validate all their versions in one transaction."""
         rows = [await clerk.get_row(key, timeout=TIMEOUT_SECONDS) for key in lists]
         await clerk.txn(
@@ -178,7 +178,7 @@ class BankWorkload:
         )
         return {key: row.value or b"" for key, row in zip(lists, rows, strict=True)}
 
-    async def check(self, clerk: Clerk, timeout: float = 10.0) -> None:
+    async def check(self, clerk: AsyncStore, timeout: float = 10.0) -> None:
         """Check the balances and strict serializability, after all writes have stopped (X8)."""
         balances = [
             int(await clerk.get(account, timeout=timeout) or b"0") for account in self.accounts
@@ -208,7 +208,7 @@ class BankClients:
         self._addresses = cluster.client_addresses[-clients:] if clients else []
         self.clerks = [clerk for clerk, _ in self._made]
 
-    def respawn(self, client: int) -> Clerk:
+    def respawn(self, client: int) -> AsyncStore:
         """Crash a client's process, start a replacement, and return its clerk."""
         self._cluster.network.crash(self._addresses[client])
         self._cluster.observer.probe("client died in a transfer")

@@ -23,8 +23,8 @@ from labrpc.sim.loop import true_clock
 from raft.ports import Reader, Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import internals_of
+from shardkv.common.types import DONE, LOCKED, Answer, Code, KeyVersion, Put
 from shardkv.errors import (
     InvalidArgument,
     NotOneShard,
@@ -52,7 +52,7 @@ from shardkv.protocol.commands import (
     TransactionId,
     WithShardTimes,
 )
-from shardkv.types import DONE, LOCKED, Answer, Code, KeyVersion, Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from simulator.observer import InvariantBroken, Observer
 from simulator.store_invariants import WatchedMachine
@@ -414,7 +414,7 @@ class TtlWorkload:
 
     def __init__(
         self,
-        clerks: Sequence[Clerk],
+        clerks: Sequence[AsyncStore],
         rng: Random,
         keys: int = 30,
         *,
@@ -452,7 +452,7 @@ class TtlWorkload:
         self._written += 1
         return b"%s %d" % (kind, self._written)
 
-    async def _run_operation(self, clerk: Clerk, key: bytes, what: float, rng: Random) -> None:
+    async def _run_operation(self, clerk: AsyncStore, key: bytes, what: float, rng: Random) -> None:
         seconds = TIMEOUT_SECONDS
         if what < 0.15:
             others = [one for one in rng.sample(self._keys, 2) if one != key]

@@ -16,13 +16,13 @@ from typing import NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.types import Code
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.epochs import is_renewed
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.protocol.migration import PullReply, PullRequest, TakeoverReply, TakeoverRequest
-from shardkv.types import Code
 from simulator.observer import Observer
 
 _OUTGOING = (Phase.MOVING, Phase.LEAVING)

@@ -11,10 +11,10 @@ from typing import Final
 
 from labrpc.sim.loop import run
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
+from shardkv.common.types import KeyVersion
 from shardkv.errors import Closed
-from shardkv.types import KeyVersion
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.convergence import ConvergenceChecker
 from simulator.observer import InvariantBroken, Observer
@@ -39,7 +39,7 @@ class Watcher:
     """
 
     def __init__(
-        self, clerk: Clerk, key: bytes | None, pause: float, *, prefix: bytes = b""
+        self, clerk: AsyncStore, key: bytes | None, pause: float, *, prefix: bytes = b""
     ) -> None:
         self.key = key
         self.prefix = prefix if key is None else b""
@@ -82,7 +82,7 @@ class WatchWorkload:
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
-        self._pairs: list[tuple[Clerk, ControllerClient]] = []
+        self._pairs: list[tuple[AsyncStore, ControllerClient]] = []
         self._tasks: list[asyncio.Task[None]] = []
         self.watchers: list[Watcher] = []
 

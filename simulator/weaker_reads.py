@@ -25,13 +25,13 @@ from typing import Final
 from labrpc.sim.loop import true_clock
 from raft.errors import NotLeader
 from raft.host.replica import Replica
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.internals import internals_of
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import Row
 from shardkv.errors import OutcomeUnknown, TooStale, Unavailable
 from shardkv.protocol.lists import ListEntry
-from shardkv.routing import SlotRouting
-from shardkv.types import Row
+from shardkv.store.async_store import AsyncStore
 from simulator.checkers import RaftInvariants
 from simulator.history import History, Kind
 from simulator.recovered_groups import State
@@ -97,7 +97,7 @@ class WeakerReads(Workload):
 
     def __init__(
         self,
-        clerks: list[Clerk],
+        clerks: list[AsyncStore],
         rng: Random,
         config: WorkloadConfig,
         history: History,

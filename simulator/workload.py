@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, NamedTuple, TypeVar
 
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.common.types import Append, BatchOperation, Delete, KeyVersion, Put
 from shardkv.errors import (
     NotOneShard,
     OutcomeUnknown,
@@ -29,7 +29,7 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey
-from shardkv.types import Append, BatchOperation, Delete, KeyVersion, Put
+from shardkv.store.async_store import AsyncStore
 from simulator.history import History, Kind, Operation
 from simulator.observer import InvariantBroken
 from simulator.store_invariants import StoreInvariants
@@ -95,7 +95,7 @@ class Workload:
 
     def __init__(
         self,
-        clerks: list[Clerk],
+        clerks: list[AsyncStore],
         rng: Random,
         config: WorkloadConfig,
         history: History,
@@ -201,7 +201,7 @@ class Workload:
         client: int,
         idempotency_key: IdempotencyKey | None,
         keys: Sequence[bytes],
-        send: Callable[[Clerk], Awaitable[Result]],
+        send: Callable[[AsyncStore], Awaitable[Result]],
     ) -> Result:
         """Send a request and return its result, resending it if it has an idempotency key.
 

@@ -36,7 +36,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "shardkv/client/engine/tracing.py",
         "shardkv/process/span_export.py",
         "shardkv/aio.py",
-        "shardkv/sync.py",
+        "shardkv/store/blocking_store.py",
     ),
     "httptools": ("shardkv/http/connection.py",),
     "lupa": ("shardkv/redis/commands/lua.py",),
@@ -94,7 +94,7 @@ NOT_SIMULATED: Final = (
     "labrpc/system/*",
     "labrpc/grpc/*",
     "shardkv/aio.py",
-    "shardkv/sync.py",
+    "shardkv/store/blocking_store.py",
     "shardkv/testing.py",
     "shardkv/settings/*",
     "shardkv/datadir/*",
@@ -109,11 +109,11 @@ NOT_SIMULATED: Final = (
     "shardkv/cluster/backup/history/targets.py",
     "shardkv/cluster/backup/replication.py",
     "shardkv/cluster/backup/restore.py",
-    "shardkv/client/calling_thread.py",
+    "shardkv/store/calling_thread.py",
     "shardkv/client/discovery.py",
     "shardkv/client/dropped_stores.py",
-    "shardkv/client/import_export.py",
-    "shardkv/client/lazy.py",
+    "shardkv/transfer/import_export.py",
+    "shardkv/store/lazy.py",
     "shardkv/client/loop_thread.py",
     "shardkv/client/scope_inheritance.py",
     "shardkv/client/engine/tracing.py",
@@ -125,9 +125,9 @@ NOT_SIMULATED: Final = (
     "shardkv/redis/listener.py",
     "shardkv/redis/script_lookahead.py",
     "shardkv/redis/script_process.py",
-    "shardkv/node/embedded.py",
+    "shardkv/embedded/single_node.py",
     "shardkv/node/open_files.py",
-    "shardkv/node/shared/*",
+    "shardkv/embedded/shared/*",
     "simulator/cli.py",
     "simulator/applications/*",
     "labs/__main__.py",
@@ -153,6 +153,7 @@ FORBIDDEN_BUILTINS: Final = frozenset({"eval", "exec", "id", "hash", "print", "i
 
 SERVER_ONLY: Final = (
     "shardkv/node/",
+    "shardkv/embedded/",
     "labrpc/grpc/server/server.py",
     "shardkv/settings/yaml_file.py",
     "shardkv/datadir/cluster_file.py",
@@ -162,7 +163,7 @@ FUNCTION_LINES_MAX: Final = 70
 """The docstring does not count. Classes have no limit, because a class that is split into base
 classes only to meet one is harder to read."""
 PACKAGE_OF_MODULE: Final = {"__main__": "cli", "testing": "process"} | dict.fromkeys(
-    ("__init__", "aio", "client_environment", "filesystem", "public_api", "sync", "tls"), "api"
+    ("__init__", "aio", "filesystem", "public_api", "tls"), "api"
 )
 
 
@@ -390,7 +391,7 @@ def test_the_client_needs_nothing_of_the_server() -> None:
 
 def gateway_violations(source: str, path: str) -> list[str]:
     """Return a gateway module's imports that cross its boundary, including type-only imports."""
-    allowed = {"access", "client/interchange", "protocol", "redis", "settings", ""}  # "": layer 0
+    allowed = {"access", "transfer/formats", "protocol", "redis", "settings", ""}  # "": layer 0
     if path == "shardkv/redis/store_client.py":
         allowed.add("client")
     found = []
@@ -425,9 +426,9 @@ def test_the_gateway_uses_the_client_through_one_module_and_has_no_import_cycle(
 @pytest.mark.parametrize(
     ("module", "source"),
     [
-        ("executor", "from shardkv.client.clerk import Clerk"),
+        ("executor", "from shardkv.store.async_store import AsyncStore"),
         ("executor", "if TYPE_CHECKING:\n from ..client import clerk"),
-        ("executor", "from shardkv import Clerk"),
+        ("executor", "from shardkv import AsyncStore"),
         ("store_client", "def f():\n import shardkv.node.auth.logins"),
     ],
 )
@@ -546,7 +547,7 @@ def test_only_the_client_package_reads_the_internals_attribute() -> None:
     assert [
         path
         for path in sources("shardkv", "simulator")
-        if not path.startswith(("shardkv/client/", "shardkv/node/auth/authorized_store.py"))
+        if not path.startswith(("shardkv/client/", "shardkv/frontend/authorized_store.py"))
         and re.search(r"(?<!\bself)\._internals\b", (ROOT / path).read_text())
     ] == []
 
@@ -569,7 +570,7 @@ def test_every_package_is_typed_and_tests_have_no_init_files() -> None:
         pytest.param("raft/core/raft.py", "import labrpc.errors", id="raft imports labrpc"),
         pytest.param("labrpc/sim/loop.py", "from raft import types", id="labrpc imports raft"),
         pytest.param(
-            "shardkv/client/clerk.py", "def f():\n import labs.raft", id="a lazy import counts"
+            "shardkv/store/async_store.py", "def f():\n import labs.raft", id="a lazy import counts"
         ),
         pytest.param("raft/core/log.py", "import plyvel", id="plyvel outside its module"),
         pytest.param(
@@ -588,13 +589,13 @@ def test_forbidden_package_import_is_detected(path: str, source: str) -> None:
 @pytest.mark.parametrize(
     ("path", "source"),
     [
-        ("shardkv/client/clerk.py", "import shardkv.group.statemachine.store_machine"),
-        ("shardkv/client/clerk.py", "from shardkv.group.server.service import Service"),
+        ("shardkv/store/async_store.py", "import shardkv.group.statemachine.store_machine"),
+        ("shardkv/store/async_store.py", "from shardkv.group.server.service import Service"),
         (
             "shardkv/cluster/healing/healer.py",
             "def f():\n from shardkv.cluster.recovery import recover_group",
         ),
-        ("shardkv/limits.py", "from shardkv.settings import table"),
+        ("shardkv/common/limits.py", "from shardkv.settings import table"),
     ],
 )
 def test_import_from_a_higher_layer_is_detected(path: str, source: str) -> None:

@@ -50,7 +50,7 @@ EXCEPTIONS: Final = {
         "shardkv/datadir/disk_space.py": ["os.walk"],
     },
     "The last source of endpoints: it must skip `lost+found`, and finding nothing is an error": {
-        "shardkv/client_environment.py": ["Path().glob"],
+        "shardkv/store/environment.py": ["Path().glob"],
     },
     "The path has just been examined, and renaming onto a mount point fails anyway": {
         "shardkv/cluster/backup/files.py": ["directory.is_mount"],

@@ -14,16 +14,16 @@ import pytest
 
 from bench import report
 from shardctrler.machine import GROUPS_MAX
-from shardkv import limits
 from shardkv.cli import demo
 from shardkv.client import watch_state
 from shardkv.client.engine import shared_state
+from shardkv.common import limits
+from shardkv.common.version import __version__
 from shardkv.group.server import change_feed, session_expiry
 from shardkv.group.statemachine import idempotency
+from shardkv.grpc_api import service as grpc_kv
 from shardkv.http import limits as http
-from shardkv.node import grpc_kv
 from shardkv.protocol import commands
-from shardkv.version import __version__
 from tests.support.makefiles import makefile_text
 from tools import create_venv
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 from tests.support.versions import RELEASES, version_of
 
 ROOT = Path(__file__).parents[1]

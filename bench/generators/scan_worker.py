@@ -39,7 +39,7 @@ class Shardkv:
     def load(self, keys: Sequence[bytes]) -> None:
         """Write the keys in single-shard batches, which every version does quickly."""
         from shardkv import Put
-        from shardkv.limits import BATCH_OPERATIONS_MAX
+        from shardkv.common.limits import BATCH_OPERATIONS_MAX
 
         by_shard: dict[int, list[Put]] = {}
         for key, shard in zip(keys, self._kv.shards_of(keys), strict=True):

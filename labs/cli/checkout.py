@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 
 PACKAGES_DIRECTORY: Final = Path(__file__).resolve().parents[2]
 _NO_TESTS: Final = f"""\

@@ -7,10 +7,10 @@ from labs.harness.edition import LabFailure
 from raft.ports import Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
+from shardkv.common.types import Answer
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Command
-from shardkv.types import Answer
 
 
 class ShardInvariantChecker:

@@ -36,7 +36,7 @@ from shardkv.cluster.backup.history.catalog import EVERY_SECONDS_MAX
 from shardkv.cluster.backup.history.times import EXAMPLES
 from shardkv.cluster.backup.manifest import Manifest
 from shardkv.cluster.backup.snapshot_file import settle_files
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.settings.backup_settings import validate_settings
 from shardkv.util.backoff import RateLimit
 

@@ -45,7 +45,7 @@ from shardkv.cluster.backup.manifest import NAME as MANIFEST
 from shardkv.cluster.backup.manifest import Manifest
 from shardkv.cluster.backup.retention import check_single_backup, is_url
 from shardkv.cluster.backup.rows import BackupDamaged
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.util.backoff import RateLimit
 from shardkv.util.text import quoted, shown_path, text_fields
 

@@ -31,8 +31,8 @@ from shardkv.cli.request import (
     print_json,
     run_on_store,
 )
+from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.errors import ShardKVError, Unavailable
-from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.settings import sources
 from shardkv.util.text import quoted
 

@@ -233,7 +233,7 @@ async def connect_cluster(
 
 @asynccontextmanager
 async def _connect_local(directory: Path, name: str) -> AsyncIterator[ClusterConnection]:
-    from shardkv.node.shared.client import SharedStore
+    from shardkv.embedded.shared.client import SharedStore
 
     store = SharedStore(directory)
     cluster, new_transport = await store.attach(name)

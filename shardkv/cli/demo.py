@@ -42,21 +42,21 @@ from raft.host.background import cancel_and_wait
 from shardkv import aio
 from shardkv.cli.failures import Exit
 from shardkv.cli.request import BoundedInt, PathType
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.admin.operator import Operator
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.routing import SlotRouting
+from shardkv.common.transactions import Add, AtLeast
+from shardkv.common.types import Put, Row
 from shardkv.datadir import cluster_file
 from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError
-from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.process.event_loop import loop_factory
 from shardkv.process.up import START_SECONDS
 from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of
-from shardkv.routing import SlotRouting
 from shardkv.settings import sources, tls, values
 from shardkv.settings.shared import check_shareable
 from shardkv.settings.values import ConfigError
-from shardkv.transactions import Add, AtLeast
-from shardkv.types import Put, Row
+from shardkv.store.async_store import AsyncStore
 
 ACCOUNTS: Final = 100
 OPENING: Final = 100
@@ -100,7 +100,7 @@ class Accounts:
         stopping: Returns True when the clients should stop.
     """
 
-    def __init__(self, clerks: Sequence[Clerk], stopping: Callable[[], bool]) -> None:
+    def __init__(self, clerks: Sequence[AsyncStore], stopping: Callable[[], bool]) -> None:
         self._clerks = clerks
         self._stopping = stopping
         self._names = [f"account/{number}" for number in range(ACCOUNTS)]
@@ -121,7 +121,7 @@ class Accounts:
         ]
         return [*clients, self._audit_loop()]
 
-    async def _transfer(self, clerk: Clerk, rng: Random) -> None:
+    async def _transfer(self, clerk: AsyncStore, rng: Random) -> None:
         while not self._stopping():
             source, target = rng.sample(self._names, 2)
             amount = rng.randint(1, AMOUNT_MAX)
@@ -376,7 +376,7 @@ def node_environment() -> dict[str, str]:
 class Workload:
     """The client activity that runs for the whole demo. The last clerk only reads."""
 
-    def __init__(self, clerks: list[Clerk], files: Files) -> None:
+    def __init__(self, clerks: list[AsyncStore], files: Files) -> None:
         self._clerks = clerks
         self.files = files
         self.accounts = Accounts(clerks, lambda: self._stopping)
@@ -590,7 +590,7 @@ class Demo:
         self._log(f"{node} has restarted and caught up")
         return outage
 
-    async def _verify(self, clerk: Clerk, load: Workload) -> int:
+    async def _verify(self, clerk: AsyncStore, load: Workload) -> int:
         """Verify all files and the counter log, and return the number of appends."""
         waiting = iter(load.files.contents.items())
         await asyncio.gather(*(check_files(clerk, load.files, waiting) for _ in range(WRITERS)))

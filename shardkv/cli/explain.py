@@ -21,6 +21,7 @@ from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.failures import refused
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.cluster.admin.replication_factor import spare_node_advice
+from shardkv.common.routing import SlotRouting
 from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
 from shardkv.diagnosis.controller_reports import fetch_report
 from shardkv.diagnosis.shard_availability import describe_unserved
@@ -36,7 +37,6 @@ from shardkv.protocol.admin import (
     Statuses,
     leader_of,
 )
-from shardkv.routing import SlotRouting
 from shardkv.util.text import group_name, quoted, with_verb
 
 LAG_ENTRIES: Final = 100

@@ -1,6 +1,6 @@
 """`shardkv export`: write keys to a checksummed export, or to CSV, JSON Lines or JSON.
 
-`shardkv/client/interchange/native.py` describes the checksummed format. An export to a directory
+`shardkv/transfer/formats/native.py` describes the checksummed format. An export to a directory
 appears atomically. It is written under a temporary name, fsynced, and then given its final name
 unless that name exists. All of these steps use the directory descriptor that was opened at the
 start, so later changes to the path have no effect. Paths that contain `..` are rejected.
@@ -27,18 +27,18 @@ from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.options import ReadOptions, read_options, single_option
 from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import PathType, Request, cluster_options, print_json, run
-from shardkv.client.interchange import native
-from shardkv.client.interchange.native import (
+from shardkv.transfer.formats import native
+from shardkv.transfer.formats.native import (
     starts_with_header,
 )
-from shardkv.client.interchange.rows import ExportResult
-from shardkv.client.interchange.writers import FORMAT_OF_SUFFIX, WRITERS
+from shardkv.transfer.formats.rows import ExportResult
+from shardkv.transfer.formats.writers import FORMAT_OF_SUFFIX, WRITERS
 from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is_stream
 from shardkv.util.text import shown
 from shardkv.util.wall_clock import wall_ms
 
 if TYPE_CHECKING:
-    from shardkv.client.row_export import FileSource
+    from shardkv.transfer.row_export import FileSource
 
 
 NAME: Final = "keys.jsonl"
@@ -251,7 +251,7 @@ async def _open_backup(directory: Path) -> AsyncIterator[tuple["FileSource", dic
 async def _export(
     source: _Source, prefix: bytes, to: str | Path, kind: str | None, selection: dict[str, Any]
 ) -> tuple[ExportResult, float]:
-    from shardkv.client.import_export import export_rows, open_export
+    from shardkv.transfer.import_export import export_rows, open_export
 
     def advance(rows: int, size: int) -> None:
         show(f"{rows} keys, {size >> 20} MiB")

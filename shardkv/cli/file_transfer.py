@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raft import file_checks
 from raft.host.background import cancel_and_wait
+from shardkv.common.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
 from shardkv.errors import ValueTooLong
-from shardkv.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
 from shardkv.util.output_files import POLL_SECONDS, open_output
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
-    from shardkv.client.recipes.files import FileReader, Files
+    from shardkv.recipes.files import FileReader, Files
 
 PIECE_BYTES: Final = 512 * KIB
 NAME_SHOWN_CHARACTERS_MAX: Final = 512

@@ -35,13 +35,13 @@ from shardkv.cli.request import (
     run,
     run_on_store,
 )
+from shardkv.common.limits import KIB, MIB
 from shardkv.errors import KeyTooLong
-from shardkv.limits import KIB, MIB
 from shardkv.util.output_files import STANDARD_OUTPUT, descriptor_of, is_stream
 from shardkv.util.text import shown, shown_path, text_fields
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.store.async_store import AsyncStore
 
 CONCURRENCY: Final = 6
 """Number of concurrent transfers. Each large file has a few MiB in flight."""
@@ -152,7 +152,7 @@ def _upload_jobs(directory: Path, start: bytes, skipped: list[Skipped]) -> list[
     return jobs
 
 
-async def _put_one(kv: "Clerk", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
+async def _put_one(kv: "AsyncStore", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
     return await upload_file(kv.files, job.path, job.key, seconds, moved)
 
 
@@ -234,7 +234,7 @@ async def _download_prefix(
     return await _transfer_all(request, jobs, _get_one, skipped)
 
 
-async def _get_one(kv: "Clerk", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
+async def _get_one(kv: "AsyncStore", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
     async with kv.files.open(job.key, timeout=seconds) as source:
         job.path.parent.mkdir(parents=True, exist_ok=True)
         await download_file(source, job.path, moved)
@@ -244,7 +244,7 @@ async def _get_one(kv: "Clerk", job: Job, seconds: float, moved: Callable[[int],
 async def _transfer_all(
     request: Request,
     jobs: list[Job],
-    copy: Callable[["Clerk", Job, float, Callable[[int], None]], Any],
+    copy: Callable[["AsyncStore", Job, float, Callable[[int], None]], Any],
     skipped: list[Skipped],
 ) -> tuple[int, int]:
     """Transfer files concurrently, and return their number and total size.
@@ -254,7 +254,7 @@ async def _transfer_all(
     done = size = 0
     waiting: Iterator[Job] = iter(jobs)
 
-    async def worker(kv: "Clerk", moved: Callable[[int], None]) -> None:
+    async def worker(kv: "AsyncStore", moved: Callable[[int], None]) -> None:
         nonlocal done, size
         for job in waiting:  # The iterator is shared, so each file goes to one worker.
             try:
@@ -296,7 +296,7 @@ Examples:
 def ls(request: Request, prefix: str, long: bool) -> None:
     """List the files whose keys start with PREFIX, in key order."""
 
-    async def show(kv: "Clerk") -> None:
+    async def show(kv: "AsyncStore") -> None:
         async for info in kv.files.list(os.fsencode(prefix), timeout=request.timeout):
             if request.as_json:
                 fields = {"size": info.size, "modified": info.modified, "etag": info.etag}

@@ -28,11 +28,7 @@ from shardkv.cli.file_transfer import (
 )
 from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, cluster_options, print_json, run
-from shardkv.client.interchange.native import ExportRows, read_export
-from shardkv.client.interchange.omissions import Omission, warnings_for
-from shardkv.client.interchange.rows import ImportOptions, MalformedFile, UnknownFormat
-from shardkv.client.interchange.source import CheckedExport, Source, open_rereadable, validate
-from shardkv.client.interchange.writers import WRITERS
+from shardkv.common.limits import MIB, VALUE_BYTES_MAX
 from shardkv.errors import (
     InvalidArgument,
     KeyTooLong,
@@ -42,13 +38,17 @@ from shardkv.errors import (
     UniqueViolation,
     ValueTooLong,
 )
-from shardkv.limits import MIB, VALUE_BYTES_MAX
+from shardkv.transfer.formats.native import ExportRows, read_export
+from shardkv.transfer.formats.omissions import Omission, warnings_for
+from shardkv.transfer.formats.rows import ImportOptions, MalformedFile, UnknownFormat
+from shardkv.transfer.formats.source import CheckedExport, Source, open_rereadable, validate
+from shardkv.transfer.formats.writers import WRITERS
 from shardkv.util.text import shown, shown_path
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
-    from shardkv.client.recipes.files import Files
-    from shardkv.client.row_import import RowImporter
+    from shardkv.recipes.files import Files
+    from shardkv.store.async_store import AsyncStore
+    from shardkv.transfer.row_import import RowImporter
 
 FILES_IN_FLIGHT_MAX: Final = 128
 BYTES_IN_FLIGHT_MAX: Final = 16 * MIB
@@ -216,7 +216,7 @@ async def _import_file(
     prefix: bytes,
     options: ImportOptions,
 ) -> ImportProgress:
-    from shardkv.client.import_export import prepare_import
+    from shardkv.transfer.import_export import prepare_import
 
     async with request.store(writes=True) as store:
         with _report_malformed(source):
@@ -241,13 +241,13 @@ def _report_malformed(source: Path) -> Iterator[None]:
 
 
 async def put_rows(
-    store: "Clerk",
+    store: "AsyncStore",
     rows: Source | ExportRows,
     writer: "RowImporter",
     advance: Callable[[int], None] = lambda _: None,
 ) -> ImportProgress:
     """Write the rows of a validated file with the `writer` that `prepare_import` returned."""
-    from shardkv.client.import_export import Importer
+    from shardkv.transfer.import_export import Importer
 
     importer, started = Importer(store, writer, advance), time.monotonic()
     try:
@@ -282,7 +282,7 @@ def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
 
 
 async def put_files(
-    store: "Clerk",
+    store: "AsyncStore",
     directory: Path,
     paths: list[Path],
     prefix: bytes = b"",
@@ -294,7 +294,7 @@ async def put_files(
     Args:
         files: The destination for files that are too large for a value, or None to skip them.
     """
-    from shardkv.client.deferred_puts import DeferredPuts
+    from shardkv.transfer.deferred_puts import DeferredPuts
 
     tally, deferred = ImportProgress(), DeferredPuts(store)
     waiting = iter(paths)

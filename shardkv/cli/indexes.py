@@ -11,18 +11,18 @@ from shardkv.cli.failures import Exit, Failure, report_for, usage_error
 from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import Request, cluster_options, print_result, run_on_store
-from shardkv.client.indexes.builds import PrefixIndexes
-from shardkv.client.indexes.reports import DROPPING, IndexReport, find_indexes, measure_indexes
 from shardkv.client.internals import internals_of
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, Unauthenticated
-from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.index_advice import create_call, describe_index
 from shardkv.protocol.indexes import IndexState, check_fields, check_prefix
+from shardkv.records.indexes.builds import PrefixIndexes
+from shardkv.records.indexes.reports import DROPPING, IndexReport, find_indexes, measure_indexes
 from shardkv.settings import env
 from shardkv.util.text import byte_size, plural, quoted, shown, text_fields
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.store.async_store import AsyncStore
 
 T = TypeVar("T")
 
@@ -90,7 +90,7 @@ def indexes(
 
 
 def _list(request: Request, start: bytes) -> None:
-    async def measure(kv: "Clerk") -> list[IndexReport]:
+    async def measure(kv: "AsyncStore") -> list[IndexReport]:
         def progress(rows: int) -> None:
             show(f"scanned {rows:,} rows")
 

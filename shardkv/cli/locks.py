@@ -33,14 +33,14 @@ from shardkv.client.fenced_by_env import (
     lock_variable_value,
 )
 from shardkv.client.internals import internals_of
+from shardkv.common.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.errors import LockLost, LockTimeout, ShardKVError
-from shardkv.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.settings import env
 from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
-    from shardkv.client.recipes.leases import Lease
+    from shardkv.recipes.leases import Lease
+    from shardkv.store.async_store import AsyncStore
 
 
 WAIT_SECONDS_MAX: Final = 365 * 24 * 3600.0
@@ -48,7 +48,7 @@ DAY_SECONDS: Final = 24 * 3600.0
 KILL_GRACE_FRACTION: Final = 0.15
 """Time from SIGTERM to SIGKILL, as a fraction of the TTL.
 
-No other client can acquire the lock within this time; see `shardkv/client/recipes/lock_queue.py`.
+No other client can acquire the lock within this time; see `shardkv/recipes/lock_queue.py`.
 """
 
 
@@ -169,8 +169,8 @@ async def _list_locks(request: Request) -> None:
 
 async def _show_queue(request: Request, name: bytes) -> int:
     """Print a lock's queue, holder first, and return its length."""
-    from shardkv.client.recipes.lock_queue import claim_prefix
-    from shardkv.client.recipes.locks import list_claims
+    from shardkv.recipes.lock_queue import claim_prefix
+    from shardkv.recipes.locks import list_claims
 
     async with request.store() as store:
         claims = await list_claims(store, claim_prefix(name), None)
@@ -297,7 +297,7 @@ async def _run_with_lease(
         return code
 
 
-async def _restore_on_expiry(store: "Clerk", lease: "Lease", key: bytes, value: bytes) -> None:
+async def _restore_on_expiry(store: "AsyncStore", lease: "Lease", key: bytes, value: bytes) -> None:
     """Rewrite the key whenever it expires, until another client takes it over."""
     may_be_ours = False  # A write with an unknown outcome may have been applied.
     while True:

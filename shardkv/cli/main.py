@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 import click
 
 from shardkv.cli import hints, output, spellings
+from shardkv.common.version import __version__
 from shardkv.process.startup import reduce_garbage_collection, restore_sigterm, silence_grpc
 from shardkv.settings.env import carriage_return_hint_for, environment
 from shardkv.settings.values import boolean
-from shardkv.version import __version__
 
 if TYPE_CHECKING:
     from shardkv.cli.failures import ErrorReport

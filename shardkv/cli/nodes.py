@@ -25,11 +25,6 @@ from shardkv.cli.request import (
     display_path,
     run,
 )
-from shardkv.client_environment import (
-    ENDPOINTS_VARIABLE,
-    find_cluster_file,
-    parse_endpoints,
-)
 from shardkv.cluster.admin.cluster_init import (
     BASE_PORT_DEFAULT,
     GROUPS_MAX,
@@ -54,6 +49,11 @@ from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings import sources, table, values
 from shardkv.settings.shared import check_shareable
 from shardkv.settings.table import HINTED_HANDOFF_KEY, ConfigError, NodeConfig
+from shardkv.store.environment import (
+    ENDPOINTS_VARIABLE,
+    find_cluster_file,
+    parse_endpoints,
+)
 from shardkv.util.text import plural
 
 INIT_ONLY = ("node", "shards")

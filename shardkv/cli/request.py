@@ -27,7 +27,11 @@ import click
 from raft import file_checks
 from shardkv.cli import output
 from shardkv.cli.failures import Exit, Failure
-from shardkv.client_environment import (
+from shardkv.common.consistency import ALL
+from shardkv.errors import InvalidArgument, Unavailable, unavailable
+from shardkv.settings import env, secret_files, values
+from shardkv.settings.values import ConfigError
+from shardkv.store.environment import (
     ENDPOINTS_VARIABLE,
     TLS_KEYS,
     find_cluster_file,
@@ -37,20 +41,16 @@ from shardkv.client_environment import (
     parse_endpoints,
     read_cluster_file,
 )
-from shardkv.consistency import ALL
-from shardkv.errors import InvalidArgument, Unavailable, unavailable
-from shardkv.settings import env, secret_files, values
-from shardkv.settings.values import ConfigError
 from shardkv.util.directory_endpoint import check_no_credentials, named_directory
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
     from shardkv.client.credentials import Login
+    from shardkv.common.transactions import Range
     from shardkv.datadir.cluster_file import ClusterFile
     from shardkv.protocol.data_directories import NodeLocation
     from shardkv.settings.tls import TlsFiles
-    from shardkv.transactions import Range
+    from shardkv.store.async_store import AsyncStore
 
 
 UP_LOCK: Final = "up.lock"
@@ -198,7 +198,7 @@ class Request:
         return variables
 
     @asynccontextmanager
-    async def store(self, *, writes: bool = False) -> AsyncIterator["Clerk"]:
+    async def store(self, *, writes: bool = False) -> AsyncIterator["AsyncStore"]:
         """Connect to the store for the duration of the block.
 
         Args:
@@ -430,7 +430,7 @@ def _log_unless_late_grpc_event(loop: asyncio.AbstractEventLoop, context: dict[s
 
 
 def run_on_store(
-    request: Request, act: Callable[["Clerk"], Awaitable[R]], *, write: bool = False
+    request: Request, act: Callable[["AsyncStore"], Awaitable[R]], *, write: bool = False
 ) -> R:
     """Connect to the store, `run` one action, and disconnect."""
 
@@ -445,7 +445,7 @@ def run_write(
     request: Request,
     consistency: str | None,
     keys: Sequence["bytes | str | Range"],
-    write: Callable[["Clerk"], Awaitable[R]],
+    write: Callable[["AsyncStore"], Awaitable[R]],
 ) -> R:
     """Like `run_on_store`, for a write to `keys` that has the `--consistency` option."""
     if consistency != ALL:

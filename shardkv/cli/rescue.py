@@ -11,7 +11,7 @@ import click
 from raft.types import GroupId
 from shardkv.cli.failures import Exit
 from shardkv.cli.request import BoundedInt, PathType
-from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX
+from shardkv.common.limits import INTEGER_MAX, KEY_BYTES_MAX
 from shardkv.rescue.report import LOST_KEYS_FILE, LostKey, LostRange, Report, read_lost_keys
 from shardkv.util.text import plural, quoted, shown, text_fields
 

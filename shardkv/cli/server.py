@@ -23,13 +23,13 @@ from shardkv.cli.nodes import (
 )
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import BoundedInt, PathType, display_path
-from shardkv.client_environment import parse_endpoints
 from shardkv.cluster.admin.cluster_init import REPLICAS_MAX
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.process.standard_streams import make_streams_nonblocking
 from shardkv.settings import sources, values
 from shardkv.settings.sources import RawValue
 from shardkv.settings.table import HINTED_HANDOFF_KEY, ConfigError
+from shardkv.store.environment import parse_endpoints
 
 ADDRESS_DEFAULT: Final = "localhost:8080"
 DATA_DEFAULT: Final = Path("data")

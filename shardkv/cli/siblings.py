@@ -17,8 +17,8 @@ from shardkv.util.error_codes import error_code
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
     from shardkv.client.stores import ExportSource
+    from shardkv.store.async_store import AsyncStore
 
 
 async def with_siblings(
@@ -58,7 +58,7 @@ async def with_siblings(
             ) from refusal
 
 
-async def warn_of_unlisted(store: "Clerk", prefix: bytes, options: ReadOptions) -> None:
+async def warn_of_unlisted(store: "AsyncStore", prefix: bytes, options: ReadOptions) -> None:
     """Warn if a plain listing of the prefix omitted siblings."""
     from shardkv.client.export_listing import unlisted_siblings
 

@@ -42,6 +42,7 @@ from shardkv.cli.node_health import (
 )
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.cluster.admin.replication_factor import spare_node_advice
+from shardkv.common.limits import MOVE_BUDGET_PERCENT
 from shardkv.diagnosis.balance import (
     activity_json,
     balance_json,
@@ -69,7 +70,6 @@ from shardkv.diagnosis.shard_availability import (
 from shardkv.diagnosis.shares import migration_json, node_shares, share_json
 from shardkv.diagnosis.write_quorum import write_quorum_mismatches
 from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
-from shardkv.limits import MOVE_BUDGET_PERCENT
 from shardkv.protocol.admin import (
     LOAD,
     STORAGE,

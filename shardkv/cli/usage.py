@@ -12,13 +12,13 @@ from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run_on_store
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.errors import PermissionDenied, Unauthenticated
-from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
 from shardkv.util.text import byte_size, shown, text_fields
 
 if TYPE_CHECKING:
-    from shardkv.client.clerk import Clerk
+    from shardkv.store.async_store import AsyncStore
 
 _prefix_argument: Final = click.argument("prefix", default="", type=click.UNPROCESSED)
 _limit_option: Final = click.option(
@@ -67,7 +67,7 @@ def du(
     """
     start = key_bytes(prefix, escaped=escaped)
 
-    async def measure(kv: "Clerk") -> tuple[UsageReport, int]:
+    async def measure(kv: "AsyncStore") -> tuple[UsageReport, int]:
         report = await kv.usage(
             start,
             delimiter=os.fsencode(delimiter),
@@ -90,10 +90,10 @@ def du(
         )
 
 
-async def _index_size(kv: "Clerk", start: bytes, show: Callable[[str], None]) -> int:
+async def _index_size(kv: "AsyncStore", start: bytes, show: Callable[[str], None]) -> int:
     """Return the size of the indexes whose prefixes begin with `start`."""
-    from shardkv.client.indexes.reports import measure_indexes
     from shardkv.client.internals import internals_of
+    from shardkv.records.indexes.reports import measure_indexes
 
     try:
         found = await measure_indexes(

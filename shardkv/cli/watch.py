@@ -18,11 +18,11 @@ from shardkv.cli.run_command import (
     with_signals,
 )
 from shardkv.client.fenced_by_env import for_environment
-from shardkv.limits import INTEGER_MAX, KEY_BYTES_MAX
+from shardkv.common.limits import INTEGER_MAX, KEY_BYTES_MAX
 from shardkv.util.text import shown
 
 if TYPE_CHECKING:
-    from shardkv.coordination import Change
+    from shardkv.common.coordination import Change
 
 
 CHANGE_BATCH_SIZE: Final = 100

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from shardkv.client import watches
 from shardkv.client.blocking import Cleanup, LoopCaller
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
 from shardkv.errors import Closed
 
 

@@ -20,7 +20,8 @@ from typing import Final, TypeAlias
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
 from shardkv.client.engine.leaders import Leaders
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
+from shardkv.common.types import KeyVersion
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     CHANGE_FEED,
@@ -35,7 +36,6 @@ from shardkv.protocol.change_feed import (
 from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import KeyVersion
 
 _KeyVersion: TypeAlias = tuple[ShardId, bytes, KeyVersion]
 

@@ -11,8 +11,8 @@ from labrpc.calls import BULK
 from shardkv.client.listing import ListOptions, Lists, scan_visible
 from shardkv.client.stores import ExportSource
 from shardkv.client.user_keys import ExportFetcher
+from shardkv.common.limits import INDEX_PREFIX_BYTES_MAX, KEY_BYTES_MAX
 from shardkv.errors import PermissionDenied, Unauthenticated
-from shardkv.limits import INDEX_PREFIX_BYTES_MAX, KEY_BYTES_MAX
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.indexes import (
     CATALOG,
@@ -41,7 +41,7 @@ async def unlisted_siblings(
     """Yield the siblings of keys with this prefix that a list of the prefix does not include.
 
     Args:
-        read_options: The read options of `Clerk.list`.
+        read_options: The read options of `AsyncStore.list`.
 
     Raises:
         PermissionDenied: The user may not list them.

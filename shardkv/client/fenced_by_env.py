@@ -16,8 +16,8 @@ from contextlib import contextmanager
 from typing import Final
 
 from shardkv.client.scope import Fence, LockScope, process_scopes
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.errors import InvalidArgument
-from shardkv.limits import KEY_BYTES_MAX
 from shardkv.settings import env
 from shardkv.util.text import quoted, shown, unescaped
 

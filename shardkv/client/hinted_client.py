@@ -1,8 +1,8 @@
 """A client's reads and writes with `consistency="one"` (hinted handoff).
 
-Calls go one way: `Clerk` calls `HintedClient`, which sends each request to a single node through
-`HintNodes` or else to the key's group. Both record the outcome in `OwnWrites`, which only holds
-state.
+Calls go one way: `AsyncStore` calls `HintedClient`, which sends each request to a single node
+through `HintNodes` or else to the key's group. Both record the outcome in `OwnWrites`, which only
+holds state.
 """
 
 from collections import deque
@@ -16,6 +16,7 @@ from shardkv.client.engine.operations import Operations
 from shardkv.client.txn.transaction import (
     Write,
 )
+from shardkv.common.types import KeyVersion, Row
 from shardkv.protocol.commands import (
     BaseVersion,
     Op,
@@ -26,7 +27,6 @@ from shardkv.protocol.hinted_handoff import (
     HintedStatus,
     HintedWriteResult,
 )
-from shardkv.types import KeyVersion, Row
 
 if TYPE_CHECKING:
     from shardkv.client.hint_nodes import HintNodes

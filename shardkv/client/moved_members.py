@@ -1,4 +1,4 @@
-"""Keeps the undocumented members of earlier releases working on `Clerk`, but out of sight.
+"""Keeps the undocumented members of earlier releases working on `AsyncStore`, but out of sight.
 
 They are added at run time, so type checkers and the API reference do not see them, and `dir` leaves
 them out. They are descriptors because, on Python 3.11, a `__getattr__` method would slow down every
@@ -38,7 +38,7 @@ MOVED: Final = {
     "watches_reads": "hints.tracks_reads",
     "write_or_keep": "write_with_handoff",
 }
-"""The undocumented members that `Clerk` had in 0.5.0, and their paths in `ClientInternals`."""
+"""The undocumented members that `AsyncStore` had in 0.5.0, and their paths in `ClientInternals`."""
 
 
 class _MovedMember:
@@ -56,7 +56,7 @@ class _MovedMember:
 
 
 class WithMovedMembers(type):
-    """The metaclass of `Clerk`, which adds the moved members and hides them from `dir(Clerk)`."""
+    """The metaclass of `AsyncStore`, which adds the moved members and hides them from `dir`."""
 
     def __init__(cls, name: str, bases: tuple[type, ...], members: dict[str, Any]) -> None:
         super().__init__(name, bases, members)

@@ -17,10 +17,10 @@ from collections import deque
 from random import Random
 from typing import Final, NamedTuple
 
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
+from shardkv.common.types import KeyVersion, Row
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import HintedReply, HintedStatus
-from shardkv.types import KeyVersion, Row
 
 BYTES_MAX: Final = 8 * MIB
 KEY_OVERHEAD_BYTES: Final = 400

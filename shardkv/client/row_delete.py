@@ -23,20 +23,20 @@ from contextlib import suppress
 from typing import Final
 
 from shardkv.client.engine.group_calls import gather_all
-from shardkv.client.interchange.redis_segments import parse_head
 from shardkv.client.key_range import KeyRange
 from shardkv.client.listing import ListOptions, ReadArguments
 from shardkv.client.selection import select
 from shardkv.client.stores import KeyStore
 from shardkv.client.user_keys import UserLists
-from shardkv.consistency import Consistency
+from shardkv.common.consistency import Consistency
+from shardkv.common.limits import KEY_BYTES_MAX
+from shardkv.common.transactions import Version
+from shardkv.common.types import Delete
 from shardkv.errors import CheckFailed, PermissionDenied, VersionMismatch
-from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.internal_keys import HOME, RowKind, form_of, verdict_on
 from shardkv.protocol.lists import ListEntry
+from shardkv.protocol.redis_collections import parse_head
 from shardkv.protocol.redis_segments import MARK, key_of_home
-from shardkv.transactions import Version
-from shardkv.types import Delete
 
 DELETES_AT_ONCE: Final = 128
 """Even with the longest keys, this many deletes fit in a fenced transaction."""

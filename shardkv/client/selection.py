@@ -4,8 +4,8 @@ from itertools import takewhile
 from typing import NamedTuple
 
 from shardkv.client.engine.arguments import to_bytes
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.errors import InvalidArgument
-from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.ranges import BOUND_BYTES_MAX, WHOLE_PREFIX, Bounds, prefix_end
 

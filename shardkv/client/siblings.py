@@ -12,11 +12,11 @@ from typing import NamedTuple, Protocol
 from shardkv.client.engine.arguments import collection_items
 from shardkv.client.engine.inner_forms import reject_file_head
 from shardkv.client.stores import KeyStore
+from shardkv.common.transactions import TxnCheck, TxnResult, TxnWrite, Version
+from shardkv.common.types import KEEP, Delete, KeyVersion, Put, Row
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable, VersionMismatch
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import TxnCheck, TxnResult, TxnWrite, Version
-from shardkv.types import KEEP, Delete, KeyVersion, Put, Row
 from shardkv.util.text import quoted
 
 
@@ -120,7 +120,7 @@ async def merge(
     if_version: int | None,
     timeout: float | None,
 ) -> KeyVersion:
-    """Implement `Clerk.merge`.
+    """Implement `AsyncStore.merge`.
 
     Raises:
         InvalidArgument: An item of `copies` is not a sibling of this key. Because of this check,

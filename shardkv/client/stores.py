@@ -1,8 +1,8 @@
 """The protocols through which recipes, views and import/export use a client.
 
-`Clerk` creates these objects, so they cannot import it: the client allows no import cycle, even for
-type checking. `Clerk` and `ClientInternals` document each method. Modules that the package exports
-import this one only for type checking, which keeps `import shardkv` fast.
+`AsyncStore` creates these objects, so they cannot import it: the client allows no import cycle,
+even for type checking. `AsyncStore` and `ClientInternals` document each method. Modules that the
+package exports import this one only for type checking, which keeps `import shardkv` fast.
 """
 
 from collections.abc import (
@@ -24,8 +24,8 @@ from shardkv.client.indexes.catalogs import IndexClient
 from shardkv.client.listing import ListPage
 from shardkv.client.open_caches import OpenCache
 from shardkv.client.txn.optimistic import Transaction, TransactionInternals, TransactionStore
+from shardkv.common.types import Keep, KeyVersion, Row, RowWithTtl
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Keep, KeyVersion, Row, RowWithTtl
 
 if TYPE_CHECKING:
     from shardkv.client import blocking_watches
@@ -149,7 +149,7 @@ class ViewInternals(KeyInternals, IndexClient, Protocol):
 
 
 class ViewStore(KeyStore, Protocol):
-    """The members of `Clerk` that a view needs."""
+    """The members of `AsyncStore` that a view needs."""
 
     @property
     def _internals(self) -> ViewInternals: ...

@@ -27,7 +27,8 @@ from typing import Final
 
 from shardctrler.types import ShardId
 from shardkv.client.change_feed import FeedResponse
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
+from shardkv.common.types import KeyVersion
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
@@ -39,7 +40,6 @@ from shardkv.protocol.change_feed import (
     WatchPosition,
 )
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import KeyVersion
 
 KEYS_MAX: Final = 1_000_000
 """Maximum number of keys that a watch tracks. Each takes about 100 bytes plus the key itself."""

@@ -36,15 +36,17 @@ from shardkv.client.txn.transaction import (
     to_wire_check,
     to_wire_write,
 )
-from shardkv.consistency import ALL, allows_hinted_write, check_write_consistency
-from shardkv.errors import ONE_SHARD_RULE, InvalidArgument, NotOneShard
-from shardkv.limits import (
+from shardkv.common.consistency import ALL, allows_hinted_write, check_write_consistency
+from shardkv.common.limits import (
     IDEMPOTENT_BYTES_MAX,
     TRANSACTION_BYTES_MAX,
     TRANSACTION_OPERATIONS_MAX,
     VALUE_BYTES_MAX,
     VERIFIED_INDEXES_MAX,
 )
+from shardkv.common.routing import Routing
+from shardkv.common.types import Append, Delete, Put
+from shardkv.errors import ONE_SHARD_RULE, InvalidArgument, NotOneShard
 from shardkv.protocol.commands import (
     Addition,
     BatchWrite,
@@ -57,8 +59,6 @@ from shardkv.protocol.commands import (
     check_value,
 )
 from shardkv.protocol.files import HIDDEN, INDEX_ROWS
-from shardkv.routing import Routing
-from shardkv.types import Append, Delete, Put
 
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 

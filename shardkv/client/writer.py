@@ -34,9 +34,9 @@ from shardkv.client.write_plan import (
     plan_write,
     to_pending,
 )
+from shardkv.common.transactions import Range
 from shardkv.errors import CheckFailed, LockLost, ShardKVError, UniqueCheckNeeded
 from shardkv.protocol.commands import Op
-from shardkv.transactions import Range
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:

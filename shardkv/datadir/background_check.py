@@ -24,10 +24,10 @@ from raft.errors import StorageFailed
 from raft.host.background import cancel_and_wait, start_background_task
 from raft.types import GroupId
 from shardctrler.types import ShardId
+from shardkv.common.types import Generation
 from shardkv.datadir.row_check import LAST_KEY, is_live
 from shardkv.datadir.storage_monitor import ALARM_CPU_SHARE, POLL_SECONDS, StorageMonitor
 from shardkv.group.statemachine.rows import generation_prefix
-from shardkv.types import Generation
 
 log = logging.getLogger("shardkv.nodedir")
 

@@ -14,9 +14,9 @@ from typing import Final
 from ruamel.yaml import YAML
 
 from raft.core.membership import VOTERS_MAX
+from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.datadir import CLUSTER_FILE
 from shardkv.datadir.atomic_file import replace_file
-from shardkv.limits import SAFE_REPLICAS
 from shardkv.settings import table, values, yaml_file
 from shardkv.settings.yaml_file import YamlValue
 

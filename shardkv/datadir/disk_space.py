@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from labrpc.system.files import allocate, inode_usage
 from raft import file_checks
 from raft.host.background import cancel_and_wait, start_supervised_task
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 
 if TYPE_CHECKING:
     from raft.disk.leveldb import LevelDB

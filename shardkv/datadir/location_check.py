@@ -14,9 +14,9 @@ from labrpc.errors import CannotListen
 from labrpc.system.files import inode_usage
 from raft import file_checks
 from raft.errors import DataUnusable
+from shardkv.common.limits import MIB
 from shardkv.datadir import LOG_DATABASE
 from shardkv.datadir.disk_space import NODE_BYTES_MIN, OPENING_INODES
-from shardkv.limits import MIB
 
 
 def check(path: Path, *, new: bool, nodes: int = 1) -> None:

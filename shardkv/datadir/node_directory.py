@@ -64,6 +64,7 @@ from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable, UnreadableValue
 from raft.types import GroupId, NodeId
+from shardkv.common.limits import SHARDS_DEFAULT
 from shardkv.datadir import (
     CLUSTER_FILE,
     access_file,
@@ -79,7 +80,6 @@ from shardkv.datadir.row_check import needs_check_at_open, verify_all_rows
 from shardkv.datadir.storage_inspector import StorageInspector
 from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.stored_level import check_levels
-from shardkv.limits import SHARDS_DEFAULT
 from shardkv.settings import sources, table, values
 from shardkv.settings.sources import SETTINGS_FILE as SETTINGS_FILE
 from shardkv.settings.table import ConfigError

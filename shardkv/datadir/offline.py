@@ -17,9 +17,9 @@ from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.log_store import LogStore
 from raft.disk.records import APPLICATION
 from raft.types import EntryKind, GroupId, Membership
+from shardkv.common.limits import MIB
 from shardkv.datadir import node_directory
 from shardkv.errors import ShardKVError
-from shardkv.limits import MIB
 from shardkv.protocol.recovery import SurvivingReplica, voters_of
 from shardkv.util.text import quoted
 

@@ -8,9 +8,9 @@ from typing import Final
 
 from labrpc.system.durability import sync_directory
 from raft import file_checks
+from shardkv.common.limits import SHARDS_MAX
 from shardkv.datadir import LOG_DATABASE
 from shardkv.errors import DataUnusable, InvalidArgument
-from shardkv.limits import SHARDS_MAX
 from shardkv.settings import SETTINGS_FILE
 
 log = logging.getLogger("shardkv.embedded")

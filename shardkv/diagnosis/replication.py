@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from shardctrler.growth import auto_grow_enabled
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import CONTROLLER, Directory, View
-from shardkv.limits import SAFE_REPLICAS
+from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus
 from shardkv.util.text import group_name, plural
 

@@ -16,6 +16,8 @@ from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardConfig
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import Answer, Row
 from shardkv.diagnosis.quorum_loss import join_names
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of, leaders_of
 from shardkv.protocol.kv import (
@@ -28,8 +30,6 @@ from shardkv.protocol.kv import (
     decode_reply,
     encode_frame,
 )
-from shardkv.routing import SlotRouting
-from shardkv.types import Answer, Row
 from shardkv.util.text import plural
 
 SERVED: Final = ("serving", "moving")

@@ -17,6 +17,8 @@ from labrpc.admission.control import Workload, estimated_keys
 from labrpc.admission.pending_connections import CLASSES
 from labrpc.admission.queue import Ticket
 from labrpc.calls import BULK, NORMAL, Caller
+from shardkv.common.limits import BYTES_PER_COST
+from shardkv.frontend.principal import Principal
 from shardkv.group.server.request_metrics import RequestMetrics
 from shardkv.http.disconnects import DOUBTFUL_SECONDS, CancelOnDisconnect
 from shardkv.http.limits import TIMEOUT_SECONDS_DEFAULT, TIMEOUT_SECONDS_MIN
@@ -24,8 +26,6 @@ from shardkv.http.message import ClientGone, Request
 from shardkv.http.problems import shed
 from shardkv.http.requests import stated_timeout
 from shardkv.http.route import Route
-from shardkv.limits import BYTES_PER_COST
-from shardkv.node.auth.principal import Principal
 
 
 class HttpAdmission:

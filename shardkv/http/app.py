@@ -17,6 +17,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.access.rules import AccessRule
 from shardkv.client.engine.priority import PRIORITY
 from shardkv.errors import ShardKVError
+from shardkv.frontend.principal import Principal
 from shardkv.http.admission import HttpAdmission, Turn
 from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.browser_origin import (
@@ -57,7 +58,6 @@ from shardkv.http.replies import (
 )
 from shardkv.http.requests import Body, BodyBudget, RequestContext, while_connected
 from shardkv.node.auth.audit import OK
-from shardkv.node.auth.principal import Principal
 
 if TYPE_CHECKING:
     from shardkv.http.route import Route

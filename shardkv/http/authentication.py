@@ -6,12 +6,12 @@ from typing import Final
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import ANYBODY, User
 from shardkv.errors import Unauthenticated, Unavailable
+from shardkv.frontend.principal import Principal
 from shardkv.http.browser_origin import is_forwarded
 from shardkv.http.login import UiSessions
 from shardkv.http.message import Request
 from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.logins import CredentialVerifier
-from shardkv.node.auth.principal import Principal
 
 AUTHORIZATION: Final = b"authorization"
 

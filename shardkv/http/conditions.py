@@ -24,10 +24,10 @@ from email.utils import parsedate_to_datetime
 from enum import Enum
 from typing import Final, NamedTuple
 
+from shardkv.common.limits import INTEGER_MAX
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, Problem, UnknownOption
 from shardkv.http.requests import header, list_header
-from shardkv.limits import INTEGER_MAX
 from shardkv.util.text import quoted
 
 _TAG: Final = re.compile(rb'(W/)?"([!#-~\x80-\xff]*)"')

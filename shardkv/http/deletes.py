@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator
 
 from shardkv.client.range_delete import selected_range
 from shardkv.errors import ShardKVError
+from shardkv.frontend.principal import ClerkOf
+from shardkv.frontend.range_deletes import RunningDelete
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX
 from shardkv.http.listing import bytes_field, query_flag
 from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_line, json_reply
@@ -21,8 +23,6 @@ from shardkv.http.requests import (
     read_json_request,
 )
 from shardkv.http.transactions import json_keys
-from shardkv.node.auth.principal import ClerkOf
-from shardkv.node.range_deletes import RunningDelete
 
 
 class DeleteHandlers:

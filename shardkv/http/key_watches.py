@@ -16,19 +16,19 @@ from typing import Final
 
 from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.watches import Watch, split_changes
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
+from shardkv.common.limits import KIB
+from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import Closed, ShardKVError
+from shardkv.frontend.authorized_store import Store, store_internals
+from shardkv.frontend.principal import ClerkOf
 from shardkv.http.conditions import Condition
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import query_flag, row_document
 from shardkv.http.problems import BadRequest, not_ready, overloaded, problem_of
 from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json
 from shardkv.http.requests import RequestContext, header, parse_query, parse_timeout
-from shardkv.limits import KIB
-from shardkv.node.auth.authorized_store import Store, store_internals
-from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import KeyVersion, Row
 
 KEEPALIVE_SECONDS: Final = 10.0
 """A keepalive is sent after this long without a change."""

@@ -1,11 +1,11 @@
 """Limits of the HTTP API. Exceeding one rejects the request or closes the connection.
 
-Sizes are in bytes and times in seconds. The store's own limits are in `shardkv/limits.py`.
+Sizes are in bytes and times in seconds. The store's own limits are in `shardkv/common/limits.py`.
 """
 
 from typing import Final
 
-from shardkv.limits import BATCH_BYTES_MAX, KEY_BYTES_MAX, KIB, MIB, VALUE_BYTES_MAX
+from shardkv.common.limits import BATCH_BYTES_MAX, KEY_BYTES_MAX, KIB, MIB, VALUE_BYTES_MAX
 
 URL_BYTES_MAX: Final = 3 * KEY_BYTES_MAX + 4 * KIB
 """Enough for the longest key with every byte percent-encoded, plus a query string."""

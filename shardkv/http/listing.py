@@ -13,7 +13,9 @@ from typing import Any, Final
 from labrpc.admission.time_slice import TimeSlice
 from labrpc.calls import Caller
 from shardctrler.errors import ShardCtrlerError
+from shardkv.common.limits import INTEGER_MAX, PAGE_ROWS_MAX
 from shardkv.errors import ShardKVError
+from shardkv.frontend.principal import ClerkOf
 from shardkv.http.keys import SESSION
 from shardkv.http.limits import LISTINGS_MAX
 from shardkv.http.problems import (
@@ -34,8 +36,6 @@ from shardkv.http.requests import (
     parse_read_options,
     query_integer,
 )
-from shardkv.limits import INTEGER_MAX, PAGE_ROWS_MAX
-from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import ListEntry
 
 _PIECE_BYTES: Final = 16 * 1024

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from labrpc.transport import Transport
 from raft.host.host import Host
 from shardctrler.types import CONTROLLER, View
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.healing.healer import Healer
 from shardkv.cluster.verify.scrubber import Scrubber
 from shardkv.datadir.node_directory import NodeDatabases
@@ -27,6 +26,7 @@ from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.self_check import SelfCheck
+from shardkv.store.async_store import AsyncStore
 
 if TYPE_CHECKING:
     from shardkv.node.tracing import Tracing
@@ -75,7 +75,7 @@ class RunningNode(NamedTuple):
     """The components of a node that has finished starting."""
 
     start: StartingNode
-    clerk: Clerk
+    clerk: AsyncStore
     host: Host
     assembly: GroupServices
     databases: NodeDatabases | None = None

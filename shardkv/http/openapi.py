@@ -14,7 +14,16 @@ from html import escape
 from typing import Any, Final
 
 from shardkv.access.rules import AccessRule
-from shardkv.consistency import REPLICAS, STALE_SECONDS_MAX, Consistency
+from shardkv.common.consistency import REPLICAS, STALE_SECONDS_MAX, Consistency
+from shardkv.common.limits import (
+    INTEGER_MAX,
+    KEY_BYTES_MAX,
+    PAGE_ROWS_MAX,
+    TTL_SECONDS_MAX,
+    TTL_SECONDS_MIN,
+    VALUE_BYTES_MAX,
+)
+from shardkv.common.version import __version__
 from shardkv.http.limits import TIMEOUT_SECONDS_MAX, TIMEOUT_SECONDS_MIN
 from shardkv.http.problems import MEDIA_TYPE, TITLES
 from shardkv.http.replies import Headers, Reply
@@ -30,15 +39,6 @@ from shardkv.http.schemas import (
     schema,
     text_fields,
 )
-from shardkv.limits import (
-    INTEGER_MAX,
-    KEY_BYTES_MAX,
-    PAGE_ROWS_MAX,
-    TTL_SECONDS_MAX,
-    TTL_SECONDS_MIN,
-    VALUE_BYTES_MAX,
-)
-from shardkv.version import __version__
 
 TEXT: Final = "text/plain"
 

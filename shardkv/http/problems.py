@@ -11,8 +11,8 @@ from typing import Final
 from shardctrler.errors import ShardCtrlerError
 from shardkv import errors
 from shardkv.errors import ShardKVError
+from shardkv.frontend.error_types import error_row
 from shardkv.http.limits import RETRY_SECONDS
-from shardkv.node.error_types import error_row
 
 MEDIA_TYPE: Final = "application/problem+json"
 IDEMPOTENCY_RETRY_SECONDS: Final = 60.0

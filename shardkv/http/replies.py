@@ -5,10 +5,10 @@ from collections.abc import AsyncIterator, Callable
 from json.encoder import encode_basestring as _quoted
 from typing import Final, NamedTuple
 
+from shardkv.common.types import Row, RowWithTtl
 from shardkv.http.problems import MEDIA_TYPE, Problem, key_not_found
 from shardkv.http.requests import JSON, OCTETS
 from shardkv.protocol.hinted_handoff import HintedWriteResult
-from shardkv.types import Row, RowWithTtl
 
 Headers = tuple[tuple[bytes, bytes], ...]
 

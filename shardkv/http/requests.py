@@ -17,8 +17,11 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, NoReturn
 
 from shardkv.client.engine.arguments import new_ttl_ms
-from shardkv.consistency import ONE, Consistency, reading
+from shardkv.common.consistency import ONE, Consistency, reading
+from shardkv.common.limits import INTEGER_MAX
+from shardkv.common.types import KEEP, Keep
 from shardkv.errors import InvalidArgument
+from shardkv.frontend.principal import Principal
 from shardkv.http.limits import (
     BODIES_BYTES_MAX,
     BODY_RATE_MIN,
@@ -39,10 +42,7 @@ from shardkv.http.problems import (
     problem_of,
     retry_after,
 )
-from shardkv.limits import INTEGER_MAX
-from shardkv.node.auth.principal import Principal
 from shardkv.protocol.commands import check_key
-from shardkv.types import KEEP, Keep
 from shardkv.util.text import quoted
 
 JSON: Final = "application/json"

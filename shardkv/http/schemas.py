@@ -3,8 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from shardkv.diagnosis.events import KINDS
-from shardkv.limits import (
+from shardkv.common.limits import (
     BATCH_OPERATIONS_MAX,
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -13,6 +12,7 @@ from shardkv.limits import (
     TTL_SECONDS_MAX,
     TTL_SECONDS_MIN,
 )
+from shardkv.diagnosis.events import KINDS
 
 Spec = dict[str, Any]
 

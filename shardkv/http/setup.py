@@ -12,6 +12,8 @@ from labrpc.admission.time_slice import TimeSlice
 from labrpc.errors import CannotListen
 from labrpc.grpc.addresses import check_bindable, listen_when_free
 from labrpc.transport import Address
+from shardkv.frontend.authorized_store import Store
+from shardkv.frontend.principal import Principal
 from shardkv.http.actions import ActionHandlers
 from shardkv.http.admission import HttpAdmission
 from shardkv.http.app import App
@@ -36,9 +38,7 @@ from shardkv.http.status import StatusHandlers, Warnings, no_warnings
 from shardkv.http.transactions import TransactionHandlers
 from shardkv.http.ttl_keys import TtlHandlers
 from shardkv.http.usage import UsageHandlers
-from shardkv.node.auth.authorized_store import Store
 from shardkv.node.auth.logins import CredentialVerifier
-from shardkv.node.auth.principal import Principal
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.values import host_of, is_loopback
 

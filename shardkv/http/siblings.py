@@ -6,6 +6,8 @@ See `shardkv/client/siblings.py`.
 from typing import Final
 
 from shardkv.client.siblings import merge_seen, read_siblings
+from shardkv.common.limits import PAGE_ROWS_MAX
+from shardkv.frontend.principal import ClerkOf
 from shardkv.http.keys import read_value
 from shardkv.http.listing import bytes_field, row_document
 from shardkv.http.problems import BadRequest
@@ -20,8 +22,6 @@ from shardkv.http.requests import (
     parse_query,
     parse_timeout,
 )
-from shardkv.limits import PAGE_ROWS_MAX
-from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.lists import ListEntry
 
 _SEEN_MISSING: Final = "the query parameter seen is missing; get its value from GET /copies/KEY"

@@ -12,7 +12,10 @@ each write returned.
 
 from typing import Final
 
+from shardkv.common.types import KeyVersion
 from shardkv.errors import InvalidArgument
+from shardkv.frontend.authorized_store import store_internals
+from shardkv.frontend.principal import ClerkOf
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX, JSON_BODY_BYTES_MAX
 from shardkv.http.problems import BadRequest, key_not_found, problem_of
 from shardkv.http.replies import Reply, json_reply
@@ -27,10 +30,7 @@ from shardkv.http.requests import (
     read_json_request,
 )
 from shardkv.http.transactions import KEY_FIELDS, bytes_from_field
-from shardkv.node.auth.authorized_store import store_internals
-from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.commands import check_key
-from shardkv.types import KeyVersion
 from shardkv.util.text import quoted
 
 RENEWED_MAX: Final = 1024

@@ -3,13 +3,13 @@
 from typing import Final
 
 from shardkv.client.usage_reports import hot_document, usage_document
+from shardkv.frontend.principal import ClerkOf
 from shardkv.http.listing import bytes_field
 from shardkv.http.openapi import TIMEOUT, in_query, json_response, problems
 from shardkv.http.problems import Problem, retry_after
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import RequestContext, parse_query, parse_timeout, query_integer
 from shardkv.http.schemas import INTEGER, STRING, Spec, array_of
-from shardkv.node.auth.principal import ClerkOf
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
 
 SCANS_MAX: Final = 2

@@ -28,11 +28,11 @@ from shardctrler.client import ControllerClient
 from shardctrler.machine import ControllerMachine
 from shardctrler.server import ControllerServer
 from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.cluster.backup.service import BackupService
 from shardkv.cluster.recovery.replay import concerns_shards, replay_log
 from shardkv.cluster.recovery.service import RecoveryService
+from shardkv.common.routing import SlotRouting
 from shardkv.group.migration.driver import MigrationDriver
 from shardkv.group.server.abandoned_transactions import TransactionResolver
 from shardkv.group.server.authorization import AuthorizingService
@@ -71,7 +71,7 @@ from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.monitoring import Moves
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 
 if TYPE_CHECKING:
     from shardkv.node.hinted_handoff.queue import HintedWriteQueue
@@ -167,7 +167,7 @@ class GroupServices:
         self._marker_task: asyncio.Task[None] | None = None  # writes the format marker
         self._marked_level = LEVEL_WITHOUT_MARKER
         self._control_operations: ControlOperations | None = None
-        self._gc_clerk: Clerk | None = None
+        self._gc_clerk: AsyncStore | None = None
         self.hint_queue: HintedWriteQueue | None = None
         host.set_disk_space_check(services.has_disk_space)
         host.pacer = self.service.throttle
@@ -317,7 +317,7 @@ class GroupServices:
                 routing=self._routing,
                 nodes=lambda: self.client.endpoints,
             ),
-            clerk=Clerk(
+            clerk=AsyncStore(
                 self.transport,
                 self.client,
                 rng=self._rng,
@@ -345,10 +345,10 @@ class GroupServices:
             )
         return self._control_operations
 
-    def _get_gc_clerk(self) -> Clerk:
+    def _get_gc_clerk(self) -> AsyncStore:
         """Return the client for file records and background work, created on first use."""
         if self._gc_clerk is None:
-            self._gc_clerk = Clerk(
+            self._gc_clerk = AsyncStore(
                 self.transport, self.client, rng=self._rng, routing=self._routing
             )
         return self._gc_clerk

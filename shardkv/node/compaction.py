@@ -387,7 +387,7 @@ class Compactor:
 
 
 async def compact_embedded(compactor: Compactor | None, timeout: float | None) -> int:
-    """Implement `Clerk.compact` for an embedded store. An in-memory store has no compactor."""
+    """Implement `AsyncStore.compact` for an embedded store. An in-memory store has no compactor."""
     seconds = positive_seconds(COMPACT_SECONDS if timeout is None else timeout)
     if compactor is None:
         return 0

@@ -5,7 +5,7 @@ from math import inf
 from typing import Final
 
 from raft.disk.dead_space import SizedRange
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 
 CHECK_SECONDS: Final = 10.0
 QUIET_BYTES: Final = 64 * 1024

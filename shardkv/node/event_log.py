@@ -32,6 +32,7 @@ from raft.host.replica import Replica
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.healing.cluster_view import NodeView
 from shardkv.cluster.healing.decision_events import DecisionEvents
+from shardkv.common.version import __version__
 from shardkv.diagnosis.events import (
     Event,
     EventLog,
@@ -65,7 +66,6 @@ from shardkv.protocol.events import (
     SentBytesRequest,
     SharedEvents,
 )
-from shardkv.version import __version__
 
 log = logging.getLogger("shardkv.noticing")
 

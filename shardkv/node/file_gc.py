@@ -1,6 +1,6 @@
 """Garbage collection of the chunks of deleted, replaced and abandoned files.
 
-`shardkv/client/recipes/files.py` defines the steps of writers (w1 to w4) and collectors (c1 to c5),
+`shardkv/recipes/files.py` defines the steps of writers (w1 to w4) and collectors (c1 to c5),
 and explains why a crash after any step is safe. A group's leader runs c1 to c5 for the file records
 in its shards. If there are none, it only scans its own rows periodically and sends no RPCs.
 
@@ -29,15 +29,15 @@ from typing import Final, NamedTuple
 
 from raft.disk.range_heads import first_rows
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import internals_of
+from shardkv.common.limits import MIB, TTL_SECONDS_MAX
+from shardkv.common.types import Answer, KeyVersion
 from shardkv.errors import ShardKVError, VersionMismatch
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.leader_task import LeaderTask
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, decode_row
-from shardkv.limits import MIB, TTL_SECONDS_MAX
 from shardkv.protocol.files import RECORDS, Record, chunk_key, decode_record, record_key
-from shardkv.types import Answer, KeyVersion
+from shardkv.store.async_store import AsyncStore
 
 log = logging.getLogger("shardkv.files")
 
@@ -110,7 +110,7 @@ class FileGarbageCollector:
         clerk: Returns the client that the collector uses.
     """
 
-    def __init__(self, server: GroupServer, clerk: Callable[[], Clerk]) -> None:
+    def __init__(self, server: GroupServer, clerk: Callable[[], AsyncStore]) -> None:
         self._server = server
         self._clerk = clerk
         self._unfinished: dict[str, _DeleteProgress] = {}

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import internals_of
 from shardkv.errors import ShardKVError
 from shardkv.group.server.group import GroupServer
@@ -18,6 +17,7 @@ from shardkv.protocol.commands import BatchWrite, Op
 from shardkv.protocol.index_advice import suspension_notice
 from shardkv.protocol.index_losses import encode_report, report_key
 from shardkv.protocol.indexes import CATALOG, prefix_of
+from shardkv.store.async_store import AsyncStore
 
 log = logging.getLogger("shardkv.indexes")
 
@@ -32,7 +32,7 @@ class IndexSuspender:
         clerk: Returns the client that it uses.
     """
 
-    def __init__(self, server: GroupServer, clerk: Callable[[], Clerk]) -> None:
+    def __init__(self, server: GroupServer, clerk: Callable[[], AsyncStore]) -> None:
         self._server = server
         self._clerk = clerk
         self._gate = server.proposal_filter.losses
@@ -68,8 +68,8 @@ class IndexSuspender:
     async def _suspend(self, epochs: Mapping[ShardId, int]) -> None:
         """Suspend the indexes, and then report the losses that started these epochs."""
         # Imported here, because most nodes never need them.
-        from shardkv.client.indexes.builds import PrefixIndexes
         from shardkv.client.indexes.catalogs import list_rows, transact_with_indexes
+        from shardkv.records.indexes.builds import PrefixIndexes
 
         client, nshards = internals_of(self._clerk()), self._server.machine.nshards
         rows = list_rows(client, CATALOG, REQUEST_SECONDS, values=False)

@@ -21,17 +21,17 @@ from typing import Any, Final
 from raft.errors import UnreadableValue
 from raft.types import GroupId
 from shardctrler.types import View
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.consistency import Consistency
+from shardkv.common.consistency import Consistency
+from shardkv.common.routing import Routing
+from shardkv.common.types import Row
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import StoreService
 from shardkv.protocol.kv import Frame, Get, Result
-from shardkv.routing import Routing
-from shardkv.types import Row
+from shardkv.store.async_store import AsyncStore
 
 FRAME_SECONDS: Final = 0.4
 """How long a frame may wait for its barrier before its reads are left to the ordinary client."""
@@ -148,8 +148,8 @@ def _can_read(server: GroupServer | None) -> bool:
     )
 
 
-class NodeClerk(Clerk):
-    """A node's own client, which tries `LocalReads` first. The other arguments are `Clerk`'s."""
+class NodeClerk(AsyncStore):
+    """A node's own client, which tries `LocalReads` first. It takes a store's arguments too."""
 
     def __init__(self, *args: Any, local: LocalReads, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)

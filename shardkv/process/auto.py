@@ -43,14 +43,15 @@ from shardkv.cluster.admin.bootstrap import Wait
 from shardkv.cluster.admin.configuration import endpoints_of, join_initial_groups
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replication_factor import record_initial_replication
+from shardkv.common.version import __version__
 from shardkv.datadir import location_check, node_directory, node_secret, permissions
 from shardkv.datadir.shard_count import agreed_count
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import ShardKVError
+from shardkv.grpc_api.service import TypedAuthenticator
 from shardkv.node import promotion
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
-from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.process import logs
 from shardkv.process.cluster_formation import (
     Answers,
@@ -74,7 +75,6 @@ from shardkv.settings.shared import addresses
 from shardkv.settings.sources import PORT_OFFSETS, Settings, variable
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.settings.values import host_of
-from shardkv.version import __version__
 
 if TYPE_CHECKING:
     from shardkv.http.message import Request

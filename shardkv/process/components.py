@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Literal
 
 from raft.host.host import Host
 from shardctrler.types import View
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.verify.scrubber import Scrubber
 from shardkv.datadir import node_directory, shard_count
 from shardkv.node.admin_service import AdminService
@@ -20,6 +19,7 @@ from shardkv.node.duplicate_nodes import DuplicateNodeDetector
 from shardkv.node.event_log import EventRecorder
 from shardkv.node.maintenance import Maintenance
 from shardkv.node.rediscovery import Rediscovery
+from shardkv.store.async_store import AsyncStore
 
 if TYPE_CHECKING:
     from shardkv.http.setup import NodeHttp
@@ -58,7 +58,7 @@ class Components:
     replicas: ReplicaLayer | None = None
     background: BackgroundServices | None = None
     compactor: Compactor | None = None
-    clerk: Clerk | None = None
+    clerk: AsyncStore | None = None
     event_recorder: EventRecorder | None = None
 
     @property

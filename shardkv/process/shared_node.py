@@ -1,4 +1,4 @@
-"""The background process of a shared embedded store. `node/shared/launcher.py` starts it."""
+"""The background process of a shared embedded store. `embedded/shared/launcher.py` starts it."""
 
 import asyncio
 import codecs
@@ -15,14 +15,14 @@ from typing import Final, NoReturn
 
 from labrpc.system.clocks import monotonic_with_suspend
 from raft.disk.leveldb_binding import binding
-from shardkv import version
+from shardkv.common import version
+from shardkv.common.limits import MIB
 from shardkv.datadir import shared_files
 from shardkv.datadir.shared_files import LEASE_SECONDS, DirectoryLock, PublishedFiles
-from shardkv.limits import MIB
-from shardkv.node.embedded import GROUP, EmbeddedNode, open_node
-from shardkv.node.shared.launcher import LOCK_DESCRIPTOR, report_for
-from shardkv.node.shared.row_server import RowServer
-from shardkv.node.shared.server import serving
+from shardkv.embedded.shared.launcher import LOCK_DESCRIPTOR, report_for
+from shardkv.embedded.shared.row_server import RowServer
+from shardkv.embedded.shared.server import serving
+from shardkv.embedded.single_node import GROUP, EmbeddedNode, open_node
 from shardkv.process import logs
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
 from shardkv.settings import yaml_file  # noqa: F401 - the store's owner may be unable to import it

@@ -30,7 +30,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, KIB, SLOTS
+from shardkv.common.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, KIB, SLOTS
+from shardkv.common.types import Answer
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.fields import (
     array,
@@ -46,7 +47,6 @@ from shardkv.protocol.fields import (
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
 from shardkv.protocol.lists import ListEntry, decode_listed
 from shardkv.protocol.reads import ReadRejection, decode_refusal
-from shardkv.types import Answer
 
 CHANGE_FEED: Final = "news"
 """The RPC method name."""

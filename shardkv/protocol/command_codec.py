@@ -23,11 +23,7 @@ import msgpack
 
 from raft.errors import StopReplica
 from shardctrler.types import ShardId
-from shardkv.errors import (
-    BadCommand,
-    BatchCount,
-)
-from shardkv.limits import (
+from shardkv.common.limits import (
     BATCH_OPERATIONS_MAX,
     CHUNK_BYTES_MAX,
     DETAILS_MAX,
@@ -39,6 +35,11 @@ from shardkv.limits import (
     SLOTS,
     TRANSACTION_KEY_BYTES_MAX,
     VALUE_BYTES_MAX,
+)
+from shardkv.common.types import Answer, Code, KeyVersion, SessionId
+from shardkv.errors import (
+    BadCommand,
+    BatchCount,
 )
 from shardkv.protocol import (
     hinted_codec,
@@ -94,7 +95,6 @@ from shardkv.protocol.fields import (
     transfer_id,
     uint,
 )
-from shardkv.types import Answer, Code, KeyVersion, SessionId
 
 FORMAT: Final = 1
 NEWEST_FORMAT: Final = transaction_codec.IDEMPOTENT_FORMAT

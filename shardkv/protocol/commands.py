@@ -11,6 +11,19 @@ from struct import Struct
 from typing import Final, NamedTuple, TypeAlias
 
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.limits import (
+    BATCH_BYTES_MAX,
+    BATCH_OPERATIONS_MAX,
+    INTEGER_MAX,
+    KEY_BYTES_MAX,
+    KEY_BYTES_MIN,
+    TRANSACTION_BYTES_MAX,
+    TRANSACTION_OPERATIONS_MAX,
+    TTL_SECONDS_MAX,
+    TTL_SECONDS_MIN,
+    VALUE_BYTES_MAX,
+)
+from shardkv.common.types import KeyVersion, SessionId, TransferId
 from shardkv.errors import (
     BatchCount,
     BatchTooLong,
@@ -23,19 +36,6 @@ from shardkv.errors import (
     ValueTooLong,
     VersionOutOfRange,
 )
-from shardkv.limits import (
-    BATCH_BYTES_MAX,
-    BATCH_OPERATIONS_MAX,
-    INTEGER_MAX,
-    KEY_BYTES_MAX,
-    KEY_BYTES_MIN,
-    TRANSACTION_BYTES_MAX,
-    TRANSACTION_OPERATIONS_MAX,
-    TTL_SECONDS_MAX,
-    TTL_SECONDS_MIN,
-    VALUE_BYTES_MAX,
-)
-from shardkv.types import KeyVersion, SessionId, TransferId
 
 # A cursor is the position of a shard transfer. It is a row key or, after all rows are copied, the
 # number of a change row.

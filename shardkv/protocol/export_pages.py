@@ -13,7 +13,7 @@ without checking the version of every key, because a key that has just expired h
 from collections.abc import Sequence
 from typing import Any, Final
 
-from shardkv.limits import PAGE_ROWS_MAX
+from shardkv.common.limits import PAGE_ROWS_MAX
 from shardkv.protocol.fields import list_of, uint
 from shardkv.protocol.kv import message, pack
 from shardkv.protocol.lists import (

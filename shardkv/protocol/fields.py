@@ -11,8 +11,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.limits import INTEGER_MAX, SLOTS
+from shardkv.common.types import SessionId, TransferId
 from shardkv.errors import BadCommand
-from shardkv.limits import INTEGER_MAX, SLOTS
 from shardkv.protocol.commands import (
     TOKEN_BYTES,
     DeleteRange,
@@ -20,7 +21,6 @@ from shardkv.protocol.commands import (
     IdempotencyKey,
     check_key,
 )
-from shardkv.types import SessionId, TransferId
 
 T = TypeVar("T")
 GID_MAX: Final = 2**31 - 1

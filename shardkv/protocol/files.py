@@ -6,7 +6,7 @@
     HIDDEN n/NAME          an *idempotency record*: identifies the content written under that key
 
 `ID` is 128 random bits in hexadecimal, generated each time a file is written. Chunks are therefore
-immutable, and their keys spread them over all shards. `shardkv/client/recipes/files.py` describes
+immutable, and their keys spread them over all shards. `shardkv/recipes/files.py` describes
 the order in which these keys are created and deleted.
 """
 
@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from shardkv.common.limits import KIB
 from shardkv.file_errors import FileDamaged
-from shardkv.limits import KIB
 
 HIDDEN: Final = b"\xff\xffshardkv\xff"
 """The prefix of internal keys, which are excluded from lists and watches."""

@@ -10,7 +10,7 @@ A Chunk uses format 5 if its source group is at feature level 5.
 
 from typing import Final
 
-from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.commands import BaseVersion, HintedWrite, TrackKeys, WriteStamp
 from shardkv.protocol.fields import (
     Codec,

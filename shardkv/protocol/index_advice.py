@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.indexes import prefix_of
 from shardkv.util.text import plural, quoted, shown

@@ -30,19 +30,19 @@ from typing import Any, Final
 
 import msgpack
 
-from shardkv.errors import InvalidArgument
-from shardkv.limits import (
+from shardkv.common.limits import (
     INDEX_FIELD_BYTES_MAX,
     INDEX_FIELDS_MAX,
     INDEX_PREFIX_BYTES_MAX,
     INDEXES_MAX,
 )
+from shardkv.common.routing import SlotRouting, hash_tag
+from shardkv.errors import InvalidArgument
 from shardkv.protocol.files import GUARD as GUARD
 from shardkv.protocol.files import INDEX_ROWS as INDEX_ROWS
 from shardkv.protocol.index_fields import MISFIT, Field, decode_field, starts_like_an_object
 from shardkv.protocol.index_terms import DEPTH_MAX, END, NULL, Document, encode_text, term_at
 from shardkv.protocol.internal_keys import RESERVED
-from shardkv.routing import SlotRouting, hash_tag
 
 CATALOG: Final = INDEX_ROWS + b"c"
 ENTRY: Final = INDEX_ROWS + b"e"

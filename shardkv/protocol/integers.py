@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from shardkv.limits import INTEGER_MAX
+from shardkv.common.limits import INTEGER_MAX
 
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
 

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol import redis_segments
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.hinted_handoff import ID_BYTES, SIBLING, original_of

@@ -1,7 +1,7 @@
 """Messages for listing distributed locks and for waiting in a lock's queue.
 
 A lock is a queue of keys under `{name}/lock/`, one *claim* for each client that wants it. The claim
-with the lowest version holds the lock (`shardkv/client/recipes/lock_queue.py`). An operator lists
+with the lowest version holds the lock (`shardkv/recipes/lock_queue.py`). An operator lists
 locks with `admin.locks`, which takes an empty request and returns `Locks`. A client waits for its
 turn with `queue`:
 
@@ -21,7 +21,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from raft.types import GroupId
-from shardkv.limits import KEY_BYTES_MAX, KIB
+from shardkv.common.limits import KEY_BYTES_MAX, KIB
 from shardkv.protocol.change_feed import WAIT_MS_MAX
 from shardkv.protocol.fields import blob, group_id, integer, uint
 from shardkv.protocol.internal_keys import CLAIM as CLAIM

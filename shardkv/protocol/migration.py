@@ -27,7 +27,8 @@ from typing import Any, Final, NamedTuple
 from raft.errors import StopReplica
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.limits import CHUNK_BYTES_MAX, MIB
+from shardkv.common.limits import CHUNK_BYTES_MAX, MIB
+from shardkv.common.types import NO_TRANSFER, Code, TransferId
 from shardkv.protocol.command_codec import decode, decode_cursor, encode
 from shardkv.protocol.commands import Chunk
 from shardkv.protocol.fields import (
@@ -43,7 +44,6 @@ from shardkv.protocol.fields import (
     uint,
 )
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
-from shardkv.types import NO_TRANSFER, Code, TransferId
 
 PULL: Final = "shard.pull"
 TAKEOVER: Final = "shard.settled"

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final, TypeAlias
 
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol.commands import Check, RangeState
 from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.internal_keys import SIBLING_ROW, form_of

@@ -27,8 +27,7 @@ and may differ between its retries. It can also be sent as a *plain command*, wh
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from shardkv.errors import BadCommand, TransactionCount
-from shardkv.limits import (
+from shardkv.common.limits import (
     IDEMPOTENT_BYTES_MAX,
     INDEX_PREFIX_BYTES_MAX,
     INDEX_STEP_KEYS_MAX,
@@ -41,6 +40,7 @@ from shardkv.limits import (
     TRANSACTION_OPERATIONS_MAX,
     VERIFIED_INDEXES_MAX,
 )
+from shardkv.errors import BadCommand, TransactionCount
 from shardkv.protocol.commands import (
     Batch,
     BatchWrite,

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from shardkv.limits import DELETE_KEYS_MAX, DETAILS_MAX, KEY_BYTES_MAX
+from shardkv.common.limits import DELETE_KEYS_MAX, DETAILS_MAX, KEY_BYTES_MAX
 from shardkv.protocol.commands import Command, DeleteRange
 from shardkv.protocol.fields import (
     array,

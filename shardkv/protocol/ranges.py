@@ -34,7 +34,7 @@ replica can prove to be internal. A returned row has a value only if the replica
 
 from typing import Any, Final, NamedTuple
 
-from shardkv.limits import KEY_BYTES_MAX, KIB
+from shardkv.common.limits import KEY_BYTES_MAX, KIB
 from shardkv.protocol.fields import blob, flag, list_of, optional, uint
 from shardkv.protocol.kv import BadFrame, message, pack
 from shardkv.protocol.lists import (

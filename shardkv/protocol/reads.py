@@ -17,8 +17,9 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft.types import GroupId
-from shardkv.consistency import STALE_SECONDS_MAX
-from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, VALUE_BYTES_MAX
+from shardkv.common.consistency import STALE_SECONDS_MAX
+from shardkv.common.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import Answer, Code, KeyVersion, Row
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.fields import (
     array,
@@ -42,7 +43,6 @@ from shardkv.protocol.kv import (
     message,
     pack,
 )
-from shardkv.types import Answer, Code, KeyVersion, Row
 
 READ: Final = "read"
 """The RPC method name."""

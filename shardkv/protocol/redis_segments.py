@@ -25,7 +25,7 @@ from zlib import crc32
 
 import msgpack
 
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX
 
 MARK: Final = b"\xc1redis1"
 """Prefix of non-string values. Neither UTF-8 text nor MessagePack data starts with 0xc1."""

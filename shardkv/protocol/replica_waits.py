@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.limits import KIB, SLOTS
+from shardkv.common.limits import KIB, SLOTS
+from shardkv.common.types import Answer
 from shardkv.protocol.fields import array, flag, group_id, list_of, optional, shard_id, string, uint
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
 from shardkv.protocol.reads import decode_refusal, encode_refusal
-from shardkv.types import Answer
 
 WAIT_FOR_REPLICAS: Final = "replicas.wait"
 """The RPC method name."""

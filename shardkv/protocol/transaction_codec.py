@@ -17,8 +17,7 @@ from typing import Any, Final
 
 from raft.errors import StopReplica
 from shardctrler.types import ShardId
-from shardkv.errors import BadCommand, TransactionCount
-from shardkv.limits import (
+from shardkv.common.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
     KEY_BYTES_MIN,
@@ -28,6 +27,8 @@ from shardkv.limits import (
     TTL_SECONDS_MAX,
     VALUE_BYTES_MAX,
 )
+from shardkv.common.types import KeyVersion
+from shardkv.errors import BadCommand, TransactionCount
 from shardkv.protocol.commands import (
     WHOLE_SECOND_MS,
     Addition,
@@ -50,7 +51,6 @@ from shardkv.protocol.fields import (
     session_id,
     shard_id,
 )
-from shardkv.types import KeyVersion
 
 FORMAT: Final = 2
 TWO_PHASE_FORMAT: Final = 3

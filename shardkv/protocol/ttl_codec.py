@@ -20,13 +20,14 @@ from typing import Any, Final
 import msgpack
 
 from shardctrler.types import ShardId
-from shardkv.errors import BadCommand
-from shardkv.limits import (
+from shardkv.common.limits import (
     EXPIRE_KEYS_MAX,
     FRAME_BYTES_MAX,
     RENEW_KEYS_MAX,
     SLOTS,
 )
+from shardkv.common.types import KeyVersion
+from shardkv.errors import BadCommand
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     WHOLE_SECOND_MS,
@@ -61,7 +62,6 @@ from shardkv.protocol.fields import (
 )
 from shardkv.protocol.transaction_codec import FINE_TTL_FORMAT, commit_format
 from shardkv.protocol.two_phase_codec import prepare_format
-from shardkv.types import KeyVersion
 
 FORMAT: Final = 3
 DOWNTIME_FORMAT: Final = 9

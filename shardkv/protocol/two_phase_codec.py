@@ -28,14 +28,14 @@ write is the key's TTL in milliseconds, or nil.
 from collections.abc import Callable
 from typing import Any, Final
 
-from shardkv.errors import BadCommand
-from shardkv.limits import (
+from shardkv.common.limits import (
     OUTCOMES_MAX,
     SHARDS_MAX,
     SLOTS,
     TRANSACTION_BYTES_MAX,
     TRANSACTION_KEY_BYTES_MAX,
 )
+from shardkv.errors import BadCommand
 from shardkv.protocol.commands import (
     Command,
     Commit,

@@ -14,8 +14,8 @@ A node that predates these RPCs rejects them with `UNIMPLEMENTED`.
 
 from typing import Final, NamedTuple
 
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.errors import InvalidArgument
-from shardkv.limits import KEY_BYTES_MAX
 
 SCAN: Final = "usage.scan"
 HOT: Final = "usage.hot"
@@ -33,7 +33,7 @@ RATE_SCALE: Final = 1000
 
 
 class ScanOptions(NamedTuple):
-    """Which keys a scan covers and how it groups them. See `Clerk.usage`."""
+    """Which keys a scan covers and how it groups them. See `AsyncStore.usage`."""
 
     prefix: bytes
     delimiter: bytes

@@ -28,8 +28,8 @@ from labrpc.admission.limit import HARMFUL_SECONDS
 from labrpc.admission.pending_connections import CLASSES
 from labrpc.admission.queue import PRESSURE_SECONDS, UNCONDITIONAL, AdmissionQueue, Ticket
 from labrpc.calls import UNKNOWN_CALLER, Caller
+from shardkv.common.limits import BYTES_PER_COST
 from shardkv.errors import Overloaded
-from shardkv.limits import BYTES_PER_COST
 from shardkv.redis.commands.blocking import can_block
 from shardkv.redis.commands.table import COMMANDS
 from shardkv.redis.keyspace_commands import FLUSH_COMMANDS, KEYSPACE_COMMANDS, ONE_PAGE_COMMANDS

@@ -26,8 +26,8 @@ from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
+from shardkv.common.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.errors import DiskFull
-from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.commands.blocking import stream_keys
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply

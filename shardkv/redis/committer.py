@@ -7,6 +7,8 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
+from shardkv.common.transactions import TxnWrite, Version
+from shardkv.common.types import Delete, Put
 from shardkv.errors import (
     CheckFailed,
     DiskFull,
@@ -29,8 +31,6 @@ from shardkv.redis.segment_staging import StagedWrites, stage_segments, staged_h
 from shardkv.redis.store_client import RetryPolicy, StoreClient, allow_collection, internals_of
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
-from shardkv.transactions import TxnWrite, Version
-from shardkv.types import Delete, Put
 
 log = logging.getLogger("shardkv.redis")
 NOT_DELETED: Final = "failed to delete unused segments; the next garbage collection will retry: %s"

@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar, cast
 
 from labrpc.calls import Caller
 from labrpc.grpc.direct.tls_port import has_certificate
+from shardkv.common.limits import BYTES_PER_COST, KIB, MIB
 from shardkv.errors import (
     DiskFull,
     InvalidCredentials,
@@ -34,7 +35,6 @@ from shardkv.errors import (
     VersionMismatch,
 )
 from shardkv.file_errors import IsAFile
-from shardkv.limits import BYTES_PER_COST, KIB, MIB
 from shardkv.redis import fast_path
 from shardkv.redis.accounts import Account
 from shardkv.redis.admission import Turns

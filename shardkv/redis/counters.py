@@ -19,12 +19,12 @@ from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
 
+from shardkv.common.transactions import Add, TxnCheck, Value, Version
+from shardkv.common.types import KEEP
 from shardkv.errors import CheckFailed, NotANumber
 from shardkv.redis.commands.strings import parse_integer
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.store_client import StoreClient, internals_of, reject_file_head
-from shardkv.transactions import Add, TxnCheck, Value, Version
-from shardkv.types import KEEP
 
 KNOWN_MAX: Final = 16_384
 """Maximum number of counters that are remembered. The least recently used one is dropped."""

@@ -29,7 +29,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, TRANSACTION_OPERATIONS_MAX
+from shardkv.common.limits import LARGE_TRANSACTION_OPERATIONS_MAX, TRANSACTION_OPERATIONS_MAX
+from shardkv.common.transactions import TxnWrite, Version
+from shardkv.common.types import Put
 from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis.commands.strings import checked_value
 from shardkv.redis.commands.table import Call
@@ -61,8 +63,6 @@ from shardkv.redis.store_client import (
 )
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
-from shardkv.transactions import TxnWrite, Version
-from shardkv.types import Put
 
 TTL_READS: Final = frozenset({"expiretime", "pexpiretime", "pttl", "ttl"})
 """Read commands that return a key's TTL, which the cache does not hold."""

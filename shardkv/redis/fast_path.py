@@ -12,8 +12,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
+from shardkv.common.limits import TTL_SECONDS_MIN
+from shardkv.common.transactions import TxnWrite, Version
+from shardkv.common.types import Append, Delete
 from shardkv.errors import CheckFailed, ValueTooLong
-from shardkv.limits import TTL_SECONDS_MIN
 from shardkv.protocol.kv import TtlResult, TtlRow
 from shardkv.redis.commands.strings import checked_value, parse_expiry, parse_integer
 from shardkv.redis.commands.table import Call
@@ -25,8 +27,6 @@ from shardkv.redis.evaluation import execute_calls, is_blind_write
 from shardkv.redis.outages import STORE_CALL_SECONDS, Deadline
 from shardkv.redis.store_client import StoreClient, internals_of
 from shardkv.redis.value_cache import ValueCache
-from shardkv.transactions import TxnWrite, Version
-from shardkv.types import Append, Delete
 
 TTL_COMMANDS: Final = frozenset({"exists", "touch", "ttl", "pttl", "expiretime", "pexpiretime"})
 """Commands that do not need the key's value."""
@@ -171,7 +171,7 @@ def _start_write(
 
 
 async def _expire(kv: StoreClient, name: bytes, ttl: float) -> bool:
-    """Set a TTL with an empty append, which unlike `Clerk.expire` changes the version.
+    """Set a TTL with an empty append, which unlike `AsyncStore.expire` changes the version.
 
     A transaction that has read the old TTL, such as a `RENAME` on another gateway, then conflicts.
     """

@@ -15,7 +15,7 @@ from labrpc.admission.time_slice import TimeSlice
 from raft.histogram import Histogram
 from shardkv.access.table import ANYBODY
 from shardkv.access.tokens import Credential
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.protocol.access import Identity
 from shardkv.redis.accounts import Accounts, Peer, Store, StoreSession
 from shardkv.redis.admission import GatewayAdmission

@@ -14,8 +14,8 @@ from typing import Final
 import msgpack
 
 from shardkv.access.rules import denial_error
+from shardkv.common.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
-from shardkv.limits import KEY_BYTES_MAX, MIB, PAGE_ROWS_MAX
 from shardkv.protocol.access import Identity
 from shardkv.protocol.files import is_head
 from shardkv.protocol.indexes import CATALOG

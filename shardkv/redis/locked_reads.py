@@ -9,11 +9,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+from shardkv.common.transactions import Version
 from shardkv.errors import CheckFailed, OutcomeUnknown
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow
 from shardkv.redis.store_client import RetryPolicy, StoreClient, internals_of, to_bytes
-from shardkv.transactions import Version
 
 LOCKED_SECONDS_MAX: Final = 30.0
 """Limits how long writers are locked out, even by a run that is waiting out an outage."""

@@ -6,7 +6,7 @@ input is fragmented. This module performs no I/O.
 
 from typing import Final
 
-from shardkv.limits import KIB, MIB
+from shardkv.common.limits import KIB, MIB
 
 WORDS_MAX: Final = 131_072
 LINE_BYTES_MAX: Final = 64 * KIB

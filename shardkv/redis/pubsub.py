@@ -27,8 +27,8 @@ from os.path import commonprefix
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait
+from shardkv.common.limits import MIB
 from shardkv.errors import Closed, Overloaded, PermissionDenied, ShardKVError, Unavailable
-from shardkv.limits import MIB
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.pubsub_messages import (
     MESSAGE_SECONDS,

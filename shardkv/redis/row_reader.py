@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Final
 
+from shardkv.common.limits import MIB
 from shardkv.errors import TooStale
-from shardkv.limits import MIB
 from shardkv.protocol.kv import TtlRow
 from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis.data.pubsub_messages import MESSAGES, channel_of

@@ -10,11 +10,11 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from shardkv.common.transactions import Version
+from shardkv.common.types import KEEP, Append, Delete, Keep, Put
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import Encoded, ErrorReply, encode
 from shardkv.redis.data.rows import ReadRow, RunResult
-from shardkv.transactions import Version
-from shardkv.types import KEEP, Append, Delete, Keep, Put
 
 HEAD: Final = struct.Struct(">I")
 """The length prefix of each message."""

@@ -17,7 +17,7 @@ from typing import Final
 
 from labrpc.system.resources import limit_address_space
 from labrpc.system.sandbox import confine
-from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB
+from shardkv.common.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.commands import lua  # Import eagerly, so that startup fails if Lua is missing.
 from shardkv.redis.commands.lua_libraries import DEPTH_MAX

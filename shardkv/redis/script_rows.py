@@ -10,14 +10,14 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias
 
+from shardkv.common.limits import MIB
+from shardkv.common.transactions import Version
 from shardkv.errors import ShardKVError
-from shardkv.limits import MIB
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import LISTINGS, ReadRow, is_loaded
 from shardkv.redis.row_reader import ROWS_BYTES_MAX
 from shardkv.redis.script_frames import RowRequest
-from shardkv.transactions import Version
 
 GUESSED_BYTES_MAX: Final = 16 * MIB
 """Guessed keys are no longer read once they have added this much to a run."""

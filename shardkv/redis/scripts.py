@@ -22,7 +22,7 @@ from contextlib import suppress
 from importlib.util import find_spec
 from typing import Final, TypeAlias
 
-from shardkv.limits import KIB, MIB
+from shardkv.common.limits import KIB, MIB
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import ReadRow, RunResult

@@ -13,6 +13,8 @@ old home, and its version checks fail if the collection has changed since the ru
 import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 
+from shardkv.common.transactions import TxnWrite, Version
+from shardkv.common.types import Delete, Put
 from shardkv.protocol.redis_segments import (
     is_misplaced_head,
     new_home,
@@ -34,8 +36,6 @@ from shardkv.redis.store_client import (
     internals_of,
     to_bytes,
 )
-from shardkv.transactions import TxnWrite, Version
-from shardkv.types import Delete, Put
 
 
 class Move:

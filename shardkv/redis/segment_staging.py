@@ -9,11 +9,11 @@ version before it deletes anything (`segment_gc.py`), which makes the commit fai
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from shardkv.limits import KIB, MIB
+from shardkv.common.limits import KIB, MIB
+from shardkv.common.transactions import TxnWrite, Version
+from shardkv.common.types import Put
 from shardkv.protocol.redis_segments import parse_segment_key
 from shardkv.redis.store_client import RetryPolicy, StoreClient, allow_collection, internals_of
-from shardkv.transactions import TxnWrite, Version
-from shardkv.types import Put
 
 UNSTAGED_MAX: Final = 32
 UNSTAGED_BYTES_MAX: Final = 256 * KIB

@@ -6,8 +6,10 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from shardkv.access.table import ANYBODY
+from shardkv.common.limits import INTEGER_MAX, VALUE_BYTES_MAX
+from shardkv.common.transactions import Range
+from shardkv.common.version import __version__
 from shardkv.errors import NotEnoughReplicas
-from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.redis.accounts import Account, Peer
 from shardkv.redis.commands.key_positions import all_keys
 from shardkv.redis.commands.keys import parse_database
@@ -22,8 +24,6 @@ from shardkv.redis.outages import OUTAGE_SECONDS
 from shardkv.redis.process_usage import cpu_fields, memory_fields
 from shardkv.redis.pubsub import SUBSCRIPTIONS
 from shardkv.redis.store_client import internals_of
-from shardkv.transactions import Range
-from shardkv.version import __version__
 
 REDIS_VERSION: Final = b"7.0.15"
 """The Redis version that the gateway reports. Clients avoid commands that are newer."""

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from random import Random
 from typing import Protocol
 
-from shardkv.client.clerk import for_each_key as for_each_key
 from shardkv.client.engine.arguments import to_bytes as to_bytes
 from shardkv.client.engine.inner_forms import allow_collection as allow_collection
 from shardkv.client.engine.inner_forms import reject_file_head as reject_file_head
@@ -18,10 +17,11 @@ from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy as RetryPolicy
 from shardkv.client.txn.optimistic import wait_for_turn as wait_for_turn
 from shardkv.client.watches import Watch as Watch
+from shardkv.common.transactions import Range, TxnCheck, TxnResult, TxnWrite
+from shardkv.common.types import KeyVersion, Row, RowWithTtl
 from shardkv.protocol.kv import TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import Range, TxnCheck, TxnResult, TxnWrite
-from shardkv.types import KeyVersion, Row, RowWithTtl
+from shardkv.store.async_store import for_each_key as for_each_key
 
 
 class StoreInternals(Protocol):
@@ -48,7 +48,7 @@ class StoreInternals(Protocol):
 
 
 class StoreClient(Protocol):
-    """The members of `Clerk` that the gateway uses. `Clerk` documents them."""
+    """The members of `AsyncStore` that the gateway uses. `AsyncStore` documents them."""
 
     @property
     def _internals(self) -> StoreInternals: ...

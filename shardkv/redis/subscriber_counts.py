@@ -21,6 +21,7 @@ from typing import Final
 
 from raft.host.background import cancel_and_wait, start_background_task, wait_shielded
 from shardkv.access.permissions import ALL, KeyPermissions
+from shardkv.common.types import KeyVersion
 from shardkv.errors import PermissionDenied, ShardKVError
 from shardkv.protocol.access import Identity
 from shardkv.redis.data import pubsub_registrations as stored
@@ -30,7 +31,6 @@ from shardkv.redis.data.pubsub_registrations import Topic
 from shardkv.redis.data.replies import REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.keyspace_commands import literal_prefix
 from shardkv.redis.store_client import StoreClient, for_each_key
-from shardkv.types import KeyVersion
 
 log = logging.getLogger("shardkv.redis")
 REGISTRATION_SECONDS: Final = 30.0

@@ -7,7 +7,7 @@ no I/O: `Dispatcher` decides when each command runs and sends the replies.
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol, TypeAlias
 
-from shardkv.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
+from shardkv.common.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
 
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.redis.data.rows import ReadRow
 from shardkv.redis.data.structures import MemberCollection, Value
 from shardkv.redis.data.tree import Leaf, Node

@@ -11,13 +11,14 @@ from typing import Final, TextIO
 
 from raft.ports import Rows
 from shardctrler.types import ShardId
-from shardkv.client.interchange.redis_segments import CollectionSurvey, parse_head
 from shardkv.cluster.backup.settling import GENERATION
+from shardkv.common.routing import SlotRouting
 from shardkv.file_errors import FileDamaged
 from shardkv.group.statemachine import rows as layout
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 from shardkv.protocol import files
 from shardkv.protocol.indexes import Index, prefix_of
+from shardkv.protocol.redis_collections import CollectionSurvey, parse_head
 from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, segment_key
 from shardkv.rescue import rows as salvaged
 from shardkv.rescue.indexes import find_indexes, unbuilt_rows
@@ -25,7 +26,6 @@ from shardkv.rescue.metadata import report_lost_idempotency_records
 from shardkv.rescue.report import LostKey, Reason, Report
 from shardkv.rescue.rows import kind_of, placeholder_in
 from shardkv.rescue.shards import RescuedShard
-from shardkv.routing import SlotRouting
 
 _HEADS: Final = (files.HEAD, TREE_HEAD, LEGACY_HEAD)
 _OMITTED_KINDS: Final = (

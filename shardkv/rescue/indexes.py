@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from shardctrler.types import ShardId
-from shardkv.client.indexes.builds import PrefixIndexes
 from shardkv.client.internals import internals_of
 from shardkv.client.txn.ranges import shards_of
+from shardkv.common.routing import SlotRouting
+from shardkv.embedded.single_node import open_node
 from shardkv.errors import DiskFull, UniqueViolation
 from shardkv.group.statemachine.indexes import PARSED_ROW_BYTES_MAX
 from shardkv.group.statemachine.rows import (
@@ -23,7 +24,6 @@ from shardkv.group.statemachine.rows import (
     after_prefix,
 )
 from shardkv.group.statemachine.shard import HeldShard
-from shardkv.node.embedded import open_node
 from shardkv.protocol.index_advice import create_call, describe_index
 from shardkv.protocol.index_fields import starts_like_an_object
 from shardkv.protocol.index_terms import parse
@@ -40,10 +40,10 @@ from shardkv.protocol.indexes import (
     shard_tags,
     with_kind,
 )
+from shardkv.records.indexes.builds import PrefixIndexes
 from shardkv.rescue.accesses import Access
 from shardkv.rescue.report import Report
 from shardkv.rescue.rows import SalvagedRows, placeholder_in
-from shardkv.routing import SlotRouting
 from shardkv.util.text import quoted
 
 BUILD_STEP_SECONDS: Final = 600.0

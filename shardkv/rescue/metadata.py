@@ -6,6 +6,7 @@ from typing import Final
 from raft.types import GroupId, GroupUuid
 from shardctrler.codec import encode_config
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig, ShardId
+from shardkv.common.types import Generation
 from shardkv.group.statemachine import rows as layout
 from shardkv.group.statemachine.epochs import config_of_version
 from shardkv.group.statemachine.phases import Phase
@@ -16,7 +17,6 @@ from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.indexes import ENTRY, INDEX_ROWS
 from shardkv.rescue.report import LostRange, Report
 from shardkv.rescue.rows import IDEMPOTENCY_RECORDS, TTLS, SalvagedRows
-from shardkv.types import Generation
 
 _PREFIX_BYTES: Final = layout.DATA_KEY_BYTES - len(layout.DATA)
 

@@ -21,10 +21,10 @@ from shardkv.cluster.backup.restore import (
     rewrite_group,
 )
 from shardkv.cluster.backup.settling import GENERATION
+from shardkv.common.limits import MIB
 from shardkv.datadir import node_directory
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord, encode_record, record_key
-from shardkv.limits import MIB
 from shardkv.node.promotion import GROUP, NODE
 from shardkv.rescue.contents import Contents
 

@@ -24,6 +24,7 @@ from raft.host.rsm import decode_entry
 from raft.host.sessions import SequenceCheck
 from raft.types import Entry, EntryKind, GroupId, Index, Term
 from shardctrler.types import ShardId
+from shardkv.common.types import LOCKED, Code
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import end_of_rows
@@ -39,7 +40,6 @@ from shardkv.rescue.indexes import IndexDoubts
 from shardkv.rescue.report import LostRange, Reason, Report
 from shardkv.rescue.rows import SalvagedRows, placeholder_in
 from shardkv.rescue.stopped_log import LostEntry
-from shardkv.types import LOCKED, Code
 
 _SessionCommand = (
     commands.Mutation | commands.HintedWrite | commands.Batch | commands.DeleteRange

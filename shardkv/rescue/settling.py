@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from raft.types import Index
 from shardctrler.types import ShardId
+from shardkv.common.types import DONE, LOCKED
 from shardkv.group.statemachine import rows as layout
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.shard import HeldShard
@@ -18,7 +19,6 @@ from shardkv.rescue.replay import Replay
 from shardkv.rescue.report import Reason
 from shardkv.rescue.rows import SalvagedRows, placeholder_in
 from shardkv.rescue.shards import RescuedShard
-from shardkv.types import DONE, LOCKED
 
 
 async def settle(

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from shardkv.limits import SHARDS_DEFAULT, SHARDS_MAX
+from shardkv.common.limits import SHARDS_DEFAULT, SHARDS_MAX
 from shardkv.settings.values import (
     ADDRESS,
     ADDRESS_OR_OFF,

@@ -8,7 +8,7 @@ import asyncio
 from random import Random
 from typing import Final
 
-from shardkv.limits import TRANSFER_BYTES_PER_SECOND
+from shardkv.common.limits import TRANSFER_BYTES_PER_SECOND
 
 BACKOFF_SECONDS_MIN: Final = 0.02
 BACKOFF_SECONDS_MAX: Final = 0.25

@@ -28,7 +28,7 @@ from labrpc.system.durability import PeriodicSync, sync_file
 from labrpc.system.files import allocate, copy_owner
 from labrpc.system.sockets import unix_family
 from raft import file_checks
-from shardkv.limits import KIB
+from shardkv.common.limits import KIB
 
 STANDARD_OUTPUT: Final = "-"
 PARTIAL: Final = ".partial-"

@@ -34,7 +34,7 @@ from labrpc.sim.loop import VirtualLoop
 from shardkv import Lock, aio
 from shardkv.client import simulation_hooks
 from shardkv.client.simulation_hooks import CHILD_VARIABLE
-from shardkv.node import embedded
+from shardkv.embedded import single_node as embedded
 from simulator.applications import (
     calls,
     clocks,

@@ -19,7 +19,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from shardkv import Store, aio
 from shardkv.client import simulation_hooks
-from shardkv.client.clerk import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX
+from shardkv.store.async_store import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX
 from simulator.applications.clients import Guard, SimulatedStore, connected
 from simulator.applications.faults import FAULTS_MAX, Faults, Plan
 from simulator.applications.processes import (

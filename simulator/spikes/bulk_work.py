@@ -8,8 +8,8 @@ from tempfile import TemporaryDirectory
 from typing import Any, Final
 from unittest.mock import patch
 
-from shardkv.client.clerk import Clerk
 from shardkv.errors import ShardKVError
+from shardkv.store.async_store import AsyncStore
 from simulator.store_invariants import StoreInvariants
 
 ROWS: Final = 400
@@ -21,7 +21,7 @@ START_SECONDS: Final = 1.0
 class BulkWork:
     """One client that runs four bulk operations at once, with their default timeouts."""
 
-    def __init__(self, clerk: Clerk, oracle: StoreInvariants) -> None:
+    def __init__(self, clerk: AsyncStore, oracle: StoreInvariants) -> None:
         self.failures: list[str] = []
         self._clerk = clerk
         self._oracle = oracle

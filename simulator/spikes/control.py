@@ -10,9 +10,9 @@ from typing import Final
 from labrpc.errors import RpcError
 from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
-from shardkv.client.clerk import Clerk
 from shardkv.client.scope import outside
 from shardkv.protocol.admin import STATUS, Empty, encode
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.operator import REQUEST_SECONDS
 
@@ -51,7 +51,7 @@ async def failed_control_calls(cluster: SimCluster, seconds: float) -> Counter[s
 class Holder:
     """A client that holds a lock and a lease (O5)."""
 
-    def __init__(self, cluster: SimCluster, clerk: Clerk, name: str) -> None:
+    def __init__(self, cluster: SimCluster, clerk: AsyncStore, name: str) -> None:
         self._cluster = cluster
         self._name = name
         self._key = f"alive/{name}".encode()

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from shardkv.limits import KIB
+from shardkv.common.limits import KIB
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -13,9 +13,9 @@ from random import Random
 from typing import Final
 
 from shardctrler.types import ShardConfig
-from shardkv.client.clerk import Clerk
+from shardkv.common.types import Append
 from shardkv.errors import OutcomeUnknown, Overloaded, Unavailable
-from shardkv.types import Append
+from shardkv.store.async_store import AsyncStore
 from simulator.history import History, Kind, Operation
 from simulator.linearizability import check_register
 from simulator.observer import InvariantBroken
@@ -46,7 +46,7 @@ class Requests:
         self._lists_by_group: list[list[bytes]] = []
         self._latest_lists = LISTS[:2]
 
-    async def prepare(self, clerk: Clerk, config: ShardConfig) -> None:
+    async def prepare(self, clerk: AsyncStore, config: ShardConfig) -> None:
         """Find the group of each list, and give the first registers a value."""
         owners = [config.shards[shard] for shard in await clerk.shards_of(LISTS)]
         self._lists_by_group = [
@@ -56,7 +56,7 @@ class Requests:
         keys = self._registers[:PREFILLED_REGISTERS]
         await asyncio.gather(*[self._put(clerk, key, FINAL_READ_SECONDS) for key in keys])
 
-    async def send_busy(self, clerk: Clerk, timeout: float) -> bool:
+    async def send_busy(self, clerk: AsyncStore, timeout: float) -> bool:
         """Send the load's kind of request."""
         load = self._load
         if load.request == "transaction":
@@ -66,14 +66,14 @@ class Requests:
             return await self._get(clerk, key, timeout)
         return await self._put(clerk, key, timeout, load.value_bytes, load.ttl)
 
-    async def send_light(self, clerk: Clerk, timeout: float) -> bool:
+    async def send_light(self, clerk: AsyncStore, timeout: float) -> bool:
         """Read or write one of the registers that the busy clients use."""
         key = self._rng.choice(self._registers)
         if self._rng.random() < 0.5:
             return await self._get(clerk, key, timeout)
         return await self._put(clerk, key, timeout)
 
-    async def send_snapshot(self, clerk: Clerk, timeout: float) -> bool:
+    async def send_snapshot(self, clerk: AsyncStore, timeout: float) -> bool:
         """Read both lists of the latest transaction, which is probably still in flight."""
 
         async def send() -> None:
@@ -85,7 +85,7 @@ class Requests:
         return bool(await self._outcome(send()))
 
     async def _put(
-        self, clerk: Clerk, key: bytes, timeout: float, size: int = 0, ttl: float | None = None
+        self, clerk: AsyncStore, key: bytes, timeout: float, size: int = 0, ttl: float | None = None
     ) -> bool:
         name = b"%d" % next(self._numbers)
         operation = self._history.begin(0, Kind.PUT, key, name, self._now())
@@ -98,7 +98,7 @@ class Requests:
             self._rejected.add(name)
         return bool(operation.happened)
 
-    async def _get(self, clerk: Clerk, key: bytes, timeout: float) -> bool:
+    async def _get(self, clerk: AsyncStore, key: bytes, timeout: float) -> bool:
         operation = self._history.begin(0, Kind.GET, key, None, self._now())
 
         async def send() -> None:
@@ -108,7 +108,7 @@ class Requests:
         await self._record(operation, send())
         return bool(operation.happened)
 
-    async def _transact(self, clerk: Clerk, timeout: float) -> bool:
+    async def _transact(self, clerk: AsyncStore, timeout: float) -> bool:
         name, began = b"%d" % next(self._numbers), self._now()
         if len(self._lists_by_group) == 1:
             keys = tuple(self._rng.sample(LISTS, 2))
@@ -137,7 +137,7 @@ class Requests:
             return None if isinstance(error, OutcomeUnknown) else False
         return True
 
-    async def check(self, clerk: Clerk, oracle: StoreInvariants) -> None:
+    async def check(self, clerk: AsyncStore, oracle: StoreInvariants) -> None:
         """Read every key and check the history, after all requests have ended.
 
         Raises:

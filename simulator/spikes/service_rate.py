@@ -19,12 +19,12 @@ from unittest.mock import patch
 from labrpc.sim import network
 from labrpc.sim.loop import VirtualLoop
 from labrpc.sim.network import SimChannel, _Call
+from shardkv.common.types import Row
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Command
 from shardkv.protocol.kv import Frame, decode_frame
-from shardkv.types import Row
 
 
 class Cost(NamedTuple):

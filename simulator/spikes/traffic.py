@@ -6,7 +6,7 @@ from random import Random
 from statistics import fmean
 from typing import Final, NamedTuple
 
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 from simulator.spikes.loads import Load
 
 CLOSED_LOOP_TIMEOUT: Final = 10.0
@@ -30,8 +30,8 @@ class Traffic:
 
     def __init__(
         self,
-        clerks: Sequence[Clerk],
-        send: Callable[[Clerk, float], Awaitable[bool]],
+        clerks: Sequence[AsyncStore],
+        send: Callable[[AsyncStore, float], Awaitable[bool]],
         load: Load,
         rng: Random,
     ) -> None:

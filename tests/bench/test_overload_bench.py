@@ -18,7 +18,7 @@ from bench.overload.monitors import probe
 from bench.overload.requests import pooled
 from bench.overload.workload import Workload
 from bench.stores import Etcd, Shardkv
-from shardkv.client.recipes.lock_queue import claim_prefix
+from shardkv.recipes.lock_queue import claim_prefix
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 

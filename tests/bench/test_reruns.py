@@ -4,7 +4,7 @@ import pytest
 
 from bench import report, reruns
 from bench.__main__ import parse
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 
 OPTIONS = {"runs": 3, "rounds": 2, "seconds": 2, "kills": 20}
 

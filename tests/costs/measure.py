@@ -20,8 +20,8 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from raft.host.host import CompactionConfig
 from shardkv import aio
-from shardkv.client.clerk import Clerk
 from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
 from tests.costs.ledger import Figures
@@ -66,7 +66,7 @@ def _title(name: str) -> str:
     return name if times == 1 else f"{name}, {times} times"
 
 
-async def _start(seed: str) -> tuple[SimCluster, Clerk, list[str]]:
+async def _start(seed: str) -> tuple[SimCluster, AsyncStore, list[str]]:
     """Return a cluster, a client, and the keys `Setting.key`, `near` and `far`."""
     cluster = SimCluster(
         RngStreams(seed),
@@ -91,7 +91,7 @@ async def _start(seed: str) -> tuple[SimCluster, Clerk, list[str]]:
 async def _on_cluster(workload: Workload, directory: Path) -> Figures:
     cluster, kv, keys = await _start("costs")
 
-    def connect() -> Clerk:
+    def connect() -> AsyncStore:
         return cluster.client()[0]
 
     def counters() -> Figures:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from shardkv import Put
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 
 VALUE = bytes(100)
 KEYS = [f"many/{number:04}" for number in range(1_000)]
@@ -21,12 +21,12 @@ CLIENTS = 32
 class Setting(NamedTuple):
     """What a workload runs on."""
 
-    kv: Clerk
+    kv: AsyncStore
     key: str
     near: str  # in another shard of the same group
     far: str  # in the other group
-    clients: list[Clerk]  # connected clients in other processes
-    connect: Callable[[], Clerk]
+    clients: list[AsyncStore]  # connected clients in other processes
+    connect: Callable[[], AsyncStore]
     directory: Path
 
 
@@ -59,14 +59,14 @@ async def put_once(on: Setting) -> None:
     )
 
 
-async def swap(kv: Clerk, one: str, other: str) -> None:
+async def swap(kv: AsyncStore, one: str, other: str) -> None:
     async def body(t):
         t[one], t[other] = await t[other], await t[one]
 
     await kv.transact(body)
 
 
-async def lock(kv: Clerk) -> None:
+async def lock(kv: AsyncStore) -> None:
     async with kv.lock("job"):
         pass
 
@@ -93,7 +93,7 @@ async def watched_puts(on: Setting) -> None:
             await anext(changes)
 
 
-async def listing(kv: Clerk, prefix: str, expected: int) -> None:
+async def listing(kv: AsyncStore, prefix: str, expected: int) -> None:
     assert len([entry async for entry in kv.list(prefix, values=True)]) == expected
 
 
@@ -123,10 +123,10 @@ async def pipelined(call: Callable[[str], Awaitable[object]]) -> None:
     await asyncio.gather(*[_each(call, keys) for _ in range(100)])
 
 
-async def independent(on: Setting, call: Callable[[Clerk, str], Awaitable[object]]) -> None:
+async def independent(on: Setting, call: Callable[[AsyncStore, str], Awaitable[object]]) -> None:
     """Let each client have one call in flight, as the worker processes of a web server do."""
 
-    async def work(kv: Clerk, key: str) -> None:
+    async def work(kv: AsyncStore, key: str) -> None:
         await _each(lambda key: call(kv, key), [key] * 20)
 
     await asyncio.gather(*map(work, on.clients, KEYS))
@@ -137,7 +137,7 @@ async def _each(call: Callable[[str], Awaitable[object]], keys: Iterable[str]) -
         await call(key)
 
 
-async def every_kind_of_write(kv: Clerk, key: str, far: str) -> None:
+async def every_kind_of_write(kv: AsyncStore, key: str, far: str) -> None:
     await kv.put(key, VALUE)
     await kv.put(key, VALUE, ttl=600)
     await kv.batch([Put(key, VALUE)])
@@ -191,7 +191,7 @@ CLUSTER: dict[str, Workload] = {
     "1,000 gets, 100 in flight": Workload(lambda on: pipelined(on.kv.get), prepare=fill),
     "1,000 puts, 100 in flight": Workload(lambda on: pipelined(lambda key: on.kv.put(key, VALUE))),
     f"20 gets by each of {CLIENTS} clients": Workload(
-        lambda on: independent(on, Clerk.get), clients=CLIENTS
+        lambda on: independent(on, AsyncStore.get), clients=CLIENTS
     ),
     f"20 puts by each of {CLIENTS} clients": Workload(
         lambda on: independent(on, lambda kv, key: kv.put(key, VALUE)), clients=CLIENTS

@@ -27,11 +27,11 @@ from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.transport import Address
 from raft.disk.memory import MemoryDisk
 from shardkv.cli import backup, backup_history, connection, recover, request
-from shardkv.client.clerk import Clerk
 from shardkv.client.credentials import Login
 from shardkv.cluster.backup import restore
 from shardkv.cluster.backup.history import remote, targets
 from shardkv.errors import Unavailable
+from shardkv.store.async_store import AsyncStore
 from tests.drills.cluster import ADDRESSES, Cluster
 from tests.drills.model import CRASH, Model, Moment, Violation
 from tests.drills.processes import CURRENT, Output, Process
@@ -187,7 +187,7 @@ class World:
 
 
 @asynccontextmanager
-async def _connect(cluster: Cluster) -> AsyncIterator[Clerk]:
+async def _connect(cluster: Cluster) -> AsyncIterator[AsyncStore]:
     clerk, controller = cluster.client()
     try:
         yield clerk

@@ -28,11 +28,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from shardkv.client.clerk import Clerk
+from shardkv.common.transactions import Add, Range, Version
+from shardkv.common.types import KEEP, Append, Delete, Put
+from shardkv.embedded.single_node import open_store
 from shardkv.errors import CheckFailed, NotIndexable
-from shardkv.node.embedded import open_store
-from shardkv.transactions import Add, Range, Version
-from shardkv.types import KEEP, Append, Delete, Put
+from shardkv.store.async_store import AsyncStore
 from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
@@ -54,7 +54,7 @@ class Book:
     language: str = "en"
 
 
-async def fill(clerk: Clerk, name: str) -> dict[str, tuple[str, int]]:
+async def fill(clerk: AsyncStore, name: str) -> dict[str, tuple[str, int]]:
     """Write keys of every kind, and return each one's value hash and version (0 if deleted)."""
     held: dict[str, tuple[str, int]] = {}
 
@@ -115,13 +115,13 @@ def interrupt(examined: int) -> None:
     raise Interrupted
 
 
-async def put_once(clerk: Clerk, name: str) -> int:
+async def put_once(clerk: AsyncStore, name: str) -> int:
     """Give a record a new unique value with an idempotency key, which takes format 9."""
     record = '{"email": "once@example.org"}'
     return await clerk.put(f"{name}/ready/once", record, idempotency_key=name)
 
 
-async def add_indexes(clerk: Clerk, name: str) -> None:
+async def add_indexes(clerk: AsyncStore, name: str) -> None:
     """Leave a ready unique index, an unfinished build and an unfinished cleanup."""
     ready, building, dropped = (clerk.view(f"{name}/{kind}/", "json") for kind in INDEXED)
     for view in (ready, building, dropped):
@@ -136,7 +136,7 @@ async def add_indexes(clerk: Clerk, name: str) -> None:
         await building.create_index("team", "email", progress=interrupt)
 
 
-async def add_misfits(clerk: Clerk, name: str) -> None:
+async def add_misfits(clerk: AsyncStore, name: str) -> None:
     """Leave an index with definitions, and a rejection of each command that can write a misfit."""
     prefix = f"{name}/books/"
     await clerk.view(prefix, Book).create_index("language", "year")
@@ -152,7 +152,7 @@ async def add_misfits(clerk: Clerk, name: str) -> None:
                 await write
 
 
-async def add_downtime(clerk: Clerk, name: str) -> None:
+async def add_downtime(clerk: AsyncStore, name: str) -> None:
     """Leave a lease in a shard that has counted downtime."""
     key = f"{name}/lease"
     await clerk.renew({key: await clerk.put(key, "", ttl=YEARS)})

@@ -15,8 +15,8 @@ from labrpc.sim.loop import run
 from raft.disk.memory import MemoryDisk
 from shardkv.cluster.backup.history.replay import Replay
 from shardkv.cluster.backup.history.times import format_time
-from shardkv.types import Put
-from shardkv.version import __version__
+from shardkv.common.types import Put
+from shardkv.common.version import __version__
 from simulator.memory_backups import keys_of
 from tests.formats.make import fill
 from tests.support.backup_runs import quiet_cluster, turmoil

@@ -66,6 +66,7 @@ from shardctrler.types import (
     View,
     first_config,
 )
+from shardkv.common.types import Answer, Code, KeyVersion, Row, SessionId, TransferId
 from shardkv.group.statemachine import rows, transaction_table
 from shardkv.group.statemachine.key_history import KeyHistory
 from shardkv.group.statemachine.phases import Phase
@@ -95,7 +96,6 @@ from shardkv.protocol.range_delete_codec import (
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
 from shardkv.redis.data.values import decode_value, pack_effects
-from shardkv.types import Answer, Code, KeyVersion, Row, SessionId, TransferId
 from tests.formats import redis_samples
 from tests.support.memory_rows import MemoryRows
 

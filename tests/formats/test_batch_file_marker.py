@@ -75,7 +75,9 @@ def write_batch_files(store: Path) -> set[Path]:
 def test_older_release_refuses_batch_files_and_loses_nothing(
     tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shardkv.node.embedded.CLOSED_LOG_BYTES_MAX", sys.maxsize)  # as in a crash
+    monkeypatch.setattr(
+        "shardkv.embedded.single_node.CLOSED_LOG_BYTES_MAX", sys.maxsize
+    )  # as in a crash
     source, store = tmp_path / "source", tmp_path / "store"
     version_of(RELEASES[release], source)
 

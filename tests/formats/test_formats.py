@@ -19,9 +19,9 @@ from raft.core.messages import AnyMessage
 from shardctrler import commands as controller
 from shardkv.client.indexes.catalogs import list_rows
 from shardkv.client.internals import internals_of
+from shardkv.embedded.single_node import GROUP, open_node, open_store
 from shardkv.errors import NotIndexable, UniqueViolation
 from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
-from shardkv.node.embedded import GROUP, open_node, open_store
 from shardkv.protocol import commands as store
 from shardkv.protocol.indexes import ENTRY, GUARD, PROGRESS, REVERSE, row_head
 from tests.formats.make import INDEXED, MISFITS, RECORDS, YEARS, Book, put_once

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from labs.cli import checkout
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 
 ROOT = Path(__file__).parents[2]
 

@@ -8,7 +8,7 @@ from labrpc.calls import NORMAL, annotate
 from labrpc.errors import RpcError
 from labrpc.transport import Address
 from shardkv import Append, Put, ShardKVError
-from shardkv.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
+from shardkv.common.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import IndexStep
 from shardkv.protocol.kv import KV_8, encode_frame

@@ -11,7 +11,7 @@ from labrpc.transport import Address
 from shardkv import KEEP, Put, Range, ShardKVError
 from shardkv.access.rpc_table import RPCS
 from shardkv.access.rules import AccessRule
-from shardkv.limits import PAGE_BYTES_MAX, RESERVED_RANGES_MAX
+from shardkv.common.limits import PAGE_BYTES_MAX, RESERVED_RANGES_MAX
 from shardkv.protocol import admin, ranges, usage
 from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 from shardkv.protocol.change_feed import (

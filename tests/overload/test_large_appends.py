@@ -9,10 +9,10 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.host.host import CompactionConfig
 from shardkv import Add, Append, Delete, InvalidArgument, NotANumber, Put
+from shardkv.common.limits import APPENDED_BYTES_MAX, INDEXED_APPEND_FACTOR, KIB
 from shardkv.group.server.admission import index_costs
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.range_fairness import RangeFairness
-from shardkv.limits import APPENDED_BYTES_MAX, INDEXED_APPEND_FACTOR, KIB
 from shardkv.protocol.commands import Commit
 from shardkv.protocol.kv import FailureReason
 from simulator.cluster import SimCluster

@@ -20,14 +20,14 @@ from shardkv import aio
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup.history import catalog
 from shardkv.cluster.backup.history.targets import LocalTarget
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import Answer, Code, SessionId
 from shardkv.group.statemachine.epochs import EPOCH_SIZE
 from shardkv.protocol import admin
 from shardkv.protocol.admin import Empty
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, Status, decode_reply, encode_frame
-from shardkv.routing import SlotRouting
-from shardkv.types import Answer, Code, SessionId
 from shardkv.util.text import quoted
 from tests.support.load import Load
 from tests.support.platforms import needs_linux

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 import shardkv
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from tests.support.processes import PROGRAM, environment, run_program, running, wait_for
 from tests.support.small_disk import small_disk
 

@@ -23,7 +23,18 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
 from shardkv import aio
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import (
+    Answer,
+    Append,
+    BatchOperation,
+    Code,
+    Delete,
+    KeyVersion,
+    Put,
+    Row,
+    SessionId,
+)
 from shardkv.datadir import node_directory
 from shardkv.errors import (
     InvalidArgument,
@@ -40,18 +51,7 @@ from shardkv.protocol.admin import ChangeMembers, Empty, NodeStatus
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, Get, Reply, Status, decode_reply, encode_frame
-from shardkv.routing import SlotRouting
-from shardkv.types import (
-    Answer,
-    Append,
-    BatchOperation,
-    Code,
-    Delete,
-    KeyVersion,
-    Put,
-    Row,
-    SessionId,
-)
+from shardkv.store.async_store import AsyncStore
 from tests.support.platforms import require_linux
 from tests.support.processes import (
     Cluster,
@@ -315,7 +315,7 @@ def test_batch_limits_are_enforced_on_client_and_server(cluster: Cluster) -> Non
 
 
 async def refuse_everywhere(
-    clerk: Clerk, hand: RawClient, key: bytes, value: bytes, error: type[InvalidArgument]
+    clerk: AsyncStore, hand: RawClient, key: bytes, value: bytes, error: type[InvalidArgument]
 ) -> None:
     rule = RULES[error]
     attempts = [clerk.put(key, value), clerk.append(key, value)]

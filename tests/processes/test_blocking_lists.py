@@ -14,12 +14,12 @@ import shardkv
 from labrpc.grpc.client import blocking_pool
 from labrpc.grpc.client.blocking import BlockingConnection
 from shardkv import Delete, Put
-from shardkv.client import blocking_lists
-from shardkv.client.clerk import Clerk
+from shardkv.common.types import LOCKED
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import ListReply, ShardPage, encode_list_reply
 from shardkv.protocol.reads import ReadFailureReason, ReadRejection
-from shardkv.types import LOCKED
+from shardkv.store import blocking_lists
+from shardkv.store.async_store import AsyncStore
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
 from tests.support.processes import running, wait_for
@@ -55,7 +55,9 @@ def test_the_calls_keep_the_signatures_of_the_clerk(name):
         return [(one.name, one.kind, one.default) for one in found]
 
     assert (
-        parameters(blocking_lists.BlockingLists) == parameters(Clerk) == parameters(shardkv.Store)
+        parameters(blocking_lists.BlockingLists)
+        == parameters(AsyncStore)
+        == parameters(shardkv.Store)
     )
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 from tests.support.console_blocks import Command, commands_of, matches
 from tests.support.operator_shell import OLD_RELEASE, OperatorShell, client_port
 from tests.support.processes import ROOT, wait_for

@@ -48,7 +48,7 @@ def test_a_put_and_a_get_load_only_what_they_need(cluster: Cluster, program: str
 
     modules = subprocess.check_output(command, env=environment(), text=True, timeout=60).split()
 
-    assert "shardkv.client.clerk" in modules
+    assert "shardkv.store.async_store" in modules
     assert [name for name in UNWANTED if name in modules] == []
 
 
@@ -68,7 +68,7 @@ def test_an_embedded_get_loads_only_what_it_needs(tmp_path: Path) -> None:
 
     modules = modules_of_a_get(tmp_path, shared=False)
 
-    assert "shardkv.node.embedded" in modules
+    assert "shardkv.embedded.single_node" in modules
     assert [name for name in unwanted if name in modules] == []
 
 
@@ -81,5 +81,5 @@ def test_a_shared_get_loads_only_what_it_needs(tmp_path: Path) -> None:
         modules = modules_of_a_get(tmp_path, shared=True)
     shardkv.wait_until_closed(tmp_path)
 
-    assert "shardkv.node.shared.client" in modules
+    assert "shardkv.embedded.shared.client" in modules
     assert [name for name in unwanted if name in modules] == []

@@ -8,8 +8,8 @@ from random import Random
 import pytest
 
 import shardkv
+from shardkv.common.limits import MIB
 from shardkv.errors import InvalidArgument
-from shardkv.limits import MIB
 from tests.support.processes import Cluster, longest_log, running, wait_for
 from tests.support.small_disk import small_disk
 

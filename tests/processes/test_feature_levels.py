@@ -12,6 +12,8 @@ import shardkv
 from labrpc.transport import Address
 from shardctrler.types import ShardId
 from shardkv import Add, aio
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import Answer, Code, SessionId
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -22,14 +24,12 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.kv import KV_3, Status, decode_reply, encode_frame
-from shardkv.routing import SlotRouting
-from shardkv.types import Answer, Code, SessionId
 from tests.support.cluster_operations import bootstrapped_by, restart_as
 from tests.support.processes import Cluster, run, running
 from tests.support.versions import FIRST, SECOND, version_of
 
 
-async def lock(kv: aio.Clerk, key: bytes) -> None:
+async def lock(kv: aio.AsyncStore, key: bytes) -> None:
     """Prepare a transaction that writes the key, as a client does, and never finish it."""
     engine = kv._operations
     config, view = kv._internals.config, engine._cluster_view.view
@@ -141,13 +141,13 @@ def test_each_transaction_type_waits_until_all_nodes_support_it(tmp_path: Path) 
             said = (cluster.directory / f"{data.name}.err").read_text()
             assert "Start the newer version that wrote it" in said
 
-    async def added(kv: aio.Clerk, keys: list[str]) -> shardkv.TxnResult | None:
+    async def added(kv: aio.AsyncStore, keys: list[str]) -> shardkv.TxnResult | None:
         try:
             return await kv.txn([], [Add(key) for key in keys], timeout=5.0)
         except shardkv.NotOneShard:
             return None
 
-    async def plain(kv: aio.Clerk) -> None:
+    async def plain(kv: aio.AsyncStore) -> None:
         for number in range(50):
             began = time.monotonic()
             await kv.put(f"plain {number}", str(number))

@@ -6,7 +6,7 @@ import pytest
 
 import shardkv
 from shardkv.client.fenced_by_env import lock_variable_value
-from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.common.limits import VALUE_BYTES_MAX
 from tests.support.fenced_commands import WRITES
 from tests.support.internal_rows import ID, collection
 from tests.support.processes import running

@@ -19,10 +19,10 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.client.clerk import Clerk
 from shardkv.datadir.disk_space import BALLAST_FILE
 from shardkv.errors import DiskFull
 from shardkv.settings.table import TABLE
+from shardkv.store.async_store import AsyncStore
 from tests.support.load import Load
 from tests.support.processes import Cluster, Seen, StatusPoller, leader_in, run, running, wait_for
 from tests.support.small_disk import SmallDisk, small_disk
@@ -157,7 +157,7 @@ def assert_reports_full_disk(cluster: Cluster, name: str) -> None:
     wait_for(lambda: said in cluster.cli("ctl", "explain", name).out, f"{name} explained")
 
 
-async def refused(clerk: Clerk, seconds: float = 30.0) -> None:
+async def refused(clerk: AsyncStore, seconds: float = 30.0) -> None:
     """Wait until a put is rejected for lack of space. Nodes check and report it once a second."""
     deadline = time.monotonic() + seconds
     while True:
@@ -169,7 +169,7 @@ async def refused(clerk: Clerk, seconds: float = 30.0) -> None:
             return
 
 
-async def wait_until_writable(clerk: Clerk, seconds: float = 30.0) -> None:
+async def wait_until_writable(clerk: AsyncStore, seconds: float = 30.0) -> None:
     """Wait until a put succeeds."""
     deadline = time.monotonic() + seconds
     while True:

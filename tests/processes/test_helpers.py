@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 from tests.support.processes import ForkServer, is_running, wait_for
 from tests.support.progress import Progress
 

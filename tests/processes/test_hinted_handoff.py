@@ -15,9 +15,9 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.cli.connection import ClusterConnection
 from shardkv.cli.hinted_writes import backup_warnings, wait_for_handoff
-from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
 from shardkv.protocol.hinted_handoff import original_of
+from shardkv.store.async_store import AsyncStore
 from tests.support import proxied_cluster
 from tests.support.hinted_nodes import HINTED_SETTINGS, hinted_key_counts
 from tests.support.processes import Cluster, Seen, run, running, wait_for
@@ -31,7 +31,7 @@ def is_alone(seen: Seen, name: str) -> bool:
     return status is not None and not any(replica.leader for replica in status.replicas)
 
 
-async def write_until_acknowledged(kv: Clerk, key: str, value: str | None) -> str:
+async def write_until_acknowledged(kv: AsyncStore, key: str, value: str | None) -> str:
     """Retry a write until it is acknowledged, even on a busy machine. Return the hinting node."""
     while True:
         with suppress(Unavailable, OutcomeUnknown):

@@ -20,8 +20,8 @@ from ruamel.yaml import YAML
 
 import shardkv.aio
 from labrpc.transport import Address
-from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable
+from shardkv.store.async_store import AsyncStore
 from tests.support import proxied_cluster
 from tests.support.hinted_ledger import HTTP, Ledger, Outcome, Write
 from tests.support.processes import Cluster, listens, run, running, wait_for
@@ -37,7 +37,7 @@ KEY_SECONDS = {"shared": 2, "shared-list": 2, "own": 8, "own-list": 8}
 
 
 class PythonClient:
-    def __init__(self, name: str, kv: Clerk) -> None:
+    def __init__(self, name: str, kv: AsyncStore) -> None:
         self.name, self._kv = name, kv
 
     async def read(self, key: str) -> bytes | None:
@@ -136,7 +136,7 @@ class Workload:
             write.outcome = Outcome.REFUSED
         write.ended = monotonic()
 
-    async def check(self, kv: Clerk, key: str) -> None:
+    async def check(self, kv: AsyncStore, key: str) -> None:
         value = await kv.get(key, timeout=60)
         siblings = [None if s.is_deletion else s.value for s in await kv.copies(key, timeout=60)]
         writes, problems = self.ledger.writes[key], self.ledger.check(key, value, siblings)

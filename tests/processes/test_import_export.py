@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.client.interchange.writers import JsonLinesWriter
+from shardkv.transfer.formats.writers import JsonLinesWriter
 from tests.support.internal_rows import raw_rows
 from tests.support.processes import Cluster
 from tests.support.redis_keys import Keys

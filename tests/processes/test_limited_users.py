@@ -12,8 +12,8 @@ import pytest
 import shardkv
 from shardkv import aio
 from shardkv.client import watches
+from shardkv.common.transactions import Add
 from shardkv.errors import PermissionDenied
-from shardkv.transactions import Add
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.processes import Cluster, running
 

@@ -10,8 +10,8 @@ from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from raft.types import GroupId
+from shardkv.common.types import Row
 from shardkv.protocol.kv import KV, Get, decode_reply, encode_frame
-from shardkv.types import Row
 from tests.support.history_checker import Operation
 from tests.support.load import Load
 from tests.support.processes import Cluster, run, running

@@ -12,7 +12,7 @@ import pytest
 
 import pytest_shardkv
 import shardkv
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.testing import LocalCluster
 from tests.support.processes import ROOT, environment, listens, wait_for
 from tests.support.small_disk import small_disk

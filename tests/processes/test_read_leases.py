@@ -16,11 +16,11 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv import aio
+from shardkv.common.types import Row
 from shardkv.errors import ShardKVError
 from shardkv.process.node import lease_options
 from shardkv.protocol.kv import KV, Get, decode_reply, encode_frame
 from shardkv.settings.table import NodeConfig
-from shardkv.types import Row
 from tests.support.processes import Cluster, StatusPoller, run, running
 from tests.support.proxied_cluster import through_proxies
 from tests.support.proxy import Links

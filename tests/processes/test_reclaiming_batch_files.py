@@ -13,8 +13,8 @@ from typing import NamedTuple
 import pytest
 
 import shardkv
+from shardkv.common.limits import MIB
 from shardkv.datadir.disk_space import directory_bytes
-from shardkv.limits import MIB
 from tests.support import killed_overwriter
 from tests.support.processes import ROOT, running, wait_for
 from tests.support.small_disk import small_disk

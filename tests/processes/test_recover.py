@@ -10,10 +10,10 @@ import pytest
 
 import shardkv
 from shardkv import aio
+from shardkv.common.routing import SlotRouting
 from shardkv.datadir import node_directory
 from shardkv.errors import VersionMismatch
 from shardkv.group.statemachine.epochs import CONFIG_SPAN
-from shardkv.routing import SlotRouting
 from tests.support.processes import (
     Cluster,
     ProgramResult,

@@ -7,7 +7,7 @@ import pytest
 from redis.exceptions import NoPermissionError
 
 import shardkv
-from shardkv.sync import Store
+from shardkv.store.blocking_store import Store
 from tests.support import tls_gateways
 from tests.support.processes import wait_for
 from tests.support.redis_large import ADD, KINDS, READ_ALL

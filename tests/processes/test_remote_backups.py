@@ -17,7 +17,7 @@ from shardkv.cluster.backup.history import catalog, errors, pruning, remote, seg
 from shardkv.cluster.backup.history.remote import RemoteTarget
 from shardkv.cluster.backup.history.segments import SegmentName
 from shardkv.cluster.backup.history.targets import put
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from tests.support.following import History
 from tests.support.object_store import BUCKET, ObjectStore, object_store
 from tests.support.processes import PROGRAM, Cluster, run_program, wait_for

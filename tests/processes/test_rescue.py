@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import shardkv
+from shardkv.common.limits import MIB
+from shardkv.common.routing import SlotRouting
 from shardkv.errors import DataUnusable
-from shardkv.limits import MIB
 from shardkv.rescue.report import Reason
-from shardkv.routing import SlotRouting
 from tests.support.processes import PROGRAM, environment, run_program, running, wait_for
 from tests.support.rescues import (
     OWN_FILE_BYTES,

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv import limits
+from shardkv.common import limits
 from tests.support.processes import running, wait_for
 from tests.support.redis_gateways import gateway
 from tests.support.redis_mirror import READ_ALL, Command, compare, connected, read_all

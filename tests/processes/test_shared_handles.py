@@ -20,7 +20,7 @@ import shardkv
 from shardkv.client import idle_clients
 from shardkv.client.loop_thread import unreleased_stores
 from shardkv.datadir.shared_files import DIRECTORY, NodeInfo
-from shardkv.node.shared import launcher
+from shardkv.embedded.shared import launcher
 from tests.support.processes import ROOT, run, wait_for
 from tests.support.shared_stores import kill_node, nodes_under, without_leftovers
 

@@ -22,10 +22,10 @@ import pytest
 
 import shardkv
 from shardkv import Put
-from shardkv.client.calling_thread import CallingThread
 from shardkv.client.internals import internals_of
+from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.datadir.shared_files import NodeInfo
-from shardkv.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.store.calling_thread import CallingThread
 from tests.support.platforms import needs_linux
 from tests.support.processes import is_running, wait_for
 from tests.support.shared_stores import kill_node, without_leftovers

@@ -333,7 +333,7 @@ from shardkv.datadir.shared_files import NodeInfo
 store = pathlib.Path("store")
 with shardkv.open(store, shared=True, timeout=60) as kv:
     old = NodeInfo.read(store)
-    pathlib.Path("shardkv/version.py").write_text('__version__ = "99.0.0"')
+    pathlib.Path("shardkv/common/version.py").write_text('__version__ = "99.0.0"')
     assert kv.add("n", 1) == 1
     if NodeInfo.read(store) == old:
         os.kill(old.pid, signal.SIGTERM)

@@ -23,7 +23,7 @@ def test_first_version_node_blocks_only_transactions_until_upgraded(
     """
     first_version(tmp_path / "first")
 
-    async def refused(kv: aio.Clerk, says: str) -> None:
+    async def refused(kv: aio.AsyncStore, says: str) -> None:
         with pytest.raises(shardkv.Unavailable, match=says):
             await kv.add("visits", timeout=2.0)
         for number in range(50):

@@ -23,7 +23,7 @@ UPLOADS = ("files", "collect_files", "stalls")
 MOVES = ("move_shard", "stalls", "prefix_deletes", "ttl")
 SWEEPS = (*LARGE, "sweep", "exports")
 RESTRICTED = ("users", "prefix_deletes")
-AUTHORIZED_STORE = "shardkv.node.auth.authorized_store"
+AUTHORIZED_STORE = "shardkv.frontend.authorized_store"
 STORE_MACHINE = "shardkv.group.statemachine.store_machine"
 
 
@@ -52,9 +52,9 @@ def remember_deadlines(patch: pytest.MonkeyPatch) -> None:
 
 
 def export_bare_heads(patch: pytest.MonkeyPatch) -> None:
-    Edit("shardkv.client.row_export", "elif head is None:", "elif True:")(patch)
-    Edit("shardkv.client.row_import", "(head := parse_head(value)) is not None", "False")(patch)
-    Edit("shardkv.client.row_import", "in self._survey.heads.items():", "in ():")(patch)
+    Edit("shardkv.transfer.row_export", "elif head is None:", "elif True:")(patch)
+    Edit("shardkv.transfer.row_import", "(head := parse_head(value)) is not None", "False")(patch)
+    Edit("shardkv.transfer.row_import", "in self._survey.heads.items():", "in ():")(patch)
 
 
 BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = {
@@ -134,7 +134,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     # Collectors and stalled writers
     "an upload commits after the collector has taken its chunks": (
         Edit(
-            "shardkv.client.recipes.files",
+            "shardkv.recipes.files",
             "checks = [Version(record_key(self._id), self._record[0])]\n"
             "            checks += [Version(key) for key in await self._one_chunk_per_group()]",
             "checks = []",
@@ -161,7 +161,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "an import commits segments that the sweep has deleted": (
         Edit(
-            "shardkv.client.row_import",
+            "shardkv.transfer.row_import",
             "allow_collection(key), self._home_version)",
             "allow_collection(key))",
         ),
@@ -174,19 +174,19 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     # Exports and overwrites
     "an export drops a collection whose segments are replaced": (
         Edit(
-            "shardkv.client.row_export",
+            "shardkv.transfer.row_export",
             "(current := await _read_again(store, key)) is None",
             "head or (current := await _read_again(store, key)) is None",
         ),
         (*LARGE, "exports"),
     ),
     "an export gives a replaced collection the TTL of the listed one": (
-        Edit("shardkv.client.row_export", "row, ttl = current", "row, _ = current"),
+        Edit("shardkv.transfer.row_export", "row, ttl = current", "row, _ = current"),
         (*LARGE, "exports", "ttl", "files"),
     ),
     "an export drops a key that stops or starts being a file": (
         Edit(
-            "shardkv.client.row_export",
+            "shardkv.transfer.row_export",
             "(current := await _read_again(store, key)) is None",
             "not head or (current := await _read_again(store, key)) is None",
         ),
@@ -238,11 +238,11 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ("points",),
     ),
     "a prefix restore overwrites a value": (
-        Edit("shardkv.client.row_import", "value, ttl=ttl, if_version=0)", "value, ttl=ttl)"),
+        Edit("shardkv.transfer.row_import", "value, ttl=ttl, if_version=0)", "value, ttl=ttl)"),
         ("points",),
     ),
     "a prefix restore overwrites a key that is created while it writes segments": (
-        Edit("shardkv.client.row_import", "KeyVersion(0) if if_absent else None", "None"),
+        Edit("shardkv.transfer.row_import", "KeyVersion(0) if if_absent else None", "None"),
         (*LARGE, "points"),
     ),
     # The generator was tuned on the bugs above, and not on these.
@@ -276,7 +276,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     "an export gives the listed value the TTL of a later one": (
         Edit(
-            "shardkv.client.row_export",
+            "shardkv.transfer.row_export",
             "ttl_result.version == row.version",
             "ttl_result.version",
         ),
@@ -284,7 +284,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     ),
     # Regressions: bugs that the product had, or that the other quick tests missed.
     "a prefix restore fails on a collection that a gateway creates meanwhile": (
-        Edit("shardkv.client.row_import", "(await read_row(key)).version", "False"),
+        Edit("shardkv.transfer.row_import", "(await read_row(key)).version", "False"),
         (*LARGE, "points"),
     ),
     "a transaction across groups drops a TTL that it should keep": (

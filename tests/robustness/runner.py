@@ -7,10 +7,10 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 import pytest
 
-from shardkv.client.clerk import Clerk
-from shardkv.client.interchange import native, writers
 from shardkv.errors import LockLost, OutcomeUnknown, ShardKVError
-from shardkv.node.error_types import error_type
+from shardkv.frontend.error_types import error_type
+from shardkv.store.async_store import AsyncStore
+from shardkv.transfer.formats import native, writers
 from simulator.watchdog import RunHung, task_stacks
 from tests.robustness import probes
 from tests.robustness.calls import COLLECTIONS
@@ -43,7 +43,7 @@ _COLLECTED: Final = frozenset({"write_file", "read_file", "export", *_IMPORTS})
 class Deployment(Protocol):
     """A running cluster with two gateways. It also has a coroutine method for each event."""
 
-    admin: Clerk
+    admin: AsyncStore
     clients: ClientState
     gates: Mapping[str, Gate]
     """The gate of each process and background job that can be stalled."""

@@ -23,24 +23,25 @@ from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.access.table import UserIndex, UserTable
 from shardkv.access.tokens import Credential
-from shardkv.client import import_export, range_delete, row_export
-from shardkv.client.clerk import Clerk
-from shardkv.client.recipes import files
+from shardkv.client import range_delete
 from shardkv.errors import Unauthenticated
 from shardkv.group.migration import driver as migration_driver
 from shardkv.group.migration.peers import Peers
 from shardkv.group.server.key_expiry import KeyExpirer
+from shardkv.grpc_api.service import TypedAuthenticator
 from shardkv.http import files as http_files
 from shardkv.node import file_gc
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.node.grpc_kv import TypedAuthenticator
 from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol.access import Identity
+from shardkv.recipes import files
 from shardkv.redis import committer, segment_gc, segment_staging
 from shardkv.redis.accounts import StoreSession
 from shardkv.redis.gateway import Gateway
+from shardkv.store.async_store import AsyncStore
+from shardkv.transfer import import_export, row_export
 from simulator.cluster import SimCluster, SimNode
 from simulator.restores import restore_backup, restore_cut
 from tests.robustness.frontends import backups, grpc_api, http_api, python_client, redis_api
@@ -109,7 +110,7 @@ class SimulatedDeployment:
         self._loop: Any = asyncio.get_running_loop()
         self.clients = python_client.ClientState(directory, self._export_native)
         self._gateways: dict[str, _Gateway] = {}
-        self._clerks: dict[tuple[str, str], Clerk] = {}
+        self._clerks: dict[tuple[str, str], AsyncStore] = {}
         self._clusters = self._processes = 0
         self._points: dict[int, backups.Extracted] = {}
         self.gates: dict[str, Gate] = defaultdict(Gate)
@@ -143,7 +144,7 @@ class SimulatedDeployment:
                     return False  # The product checks this without awaiting in between.
             return await propose_expire(expirer, shards, limit)
 
-        def get_gated_clerk(node: GroupServices) -> Clerk:
+        def get_gated_clerk(node: GroupServices) -> AsyncStore:
             transport = node.transport
             node.transport = GatedTransport(transport, self.gates["collect_files"])
             try:
@@ -196,12 +197,12 @@ class SimulatedDeployment:
         await self._front.close()
         await self._users.closing.aclose()
 
-    def _clerk(self, name: str, process: str) -> Clerk:
+    def _clerk(self, name: str, process: str) -> AsyncStore:
         if (name, process) not in self._clerks:
             self._clerks[name, process] = self.new_clerk(name, process)
         return self._clerks[name, process]
 
-    def new_clerk(self, name: str, process: str) -> Clerk:
+    def new_clerk(self, name: str, process: str) -> AsyncStore:
         """Return a new client for a user, whose RPCs pass through the gate of a process."""
         self._processes += 1
         address = Address(f"clerk{self._processes}")
@@ -213,7 +214,7 @@ class SimulatedDeployment:
         )
         controller = ControllerClient(transport, self.cluster.controllers, rng)
         gated = GatedTransport(transport, self.gates[process])
-        clerk = Clerk(gated, controller, rng=rng, nodes=lambda: controller.endpoints)
+        clerk = AsyncStore(gated, controller, rng=rng, nodes=lambda: controller.endpoints)
         self._users.closing.push_async_callback(controller.close)
         self._users.closing.push_async_callback(clerk.close)
         return clerk

@@ -15,17 +15,17 @@ _ROWS = (
     (
         "L01", "an import with `if_absent` overwrites a value",
         PREFIX + "a_deleted_prefix_returns_and_existing_keys_stay[0-import_as_command]",
-        Edit("shardkv.client.row_import", "ttl=ttl, if_version=0)", "ttl=ttl)"),
+        Edit("shardkv.transfer.row_import", "ttl=ttl, if_version=0)", "ttl=ttl)"),
     ),
     (
         "L02", "an import with `if_absent` overwrites a key with a file",
         PREFIX + "a_key_that_appears_during_its_import_is_kept[file-import_as_command]",
-        Edit("shardkv.client.row_import", '"xb" if self._if_absent else "wb"', '"wb"'),
+        Edit("shardkv.transfer.row_import", '"xb" if self._if_absent else "wb"', '"wb"'),
     ),
     (
         "L03", "an import with `if_absent` overwrites a key with a collection",
         PREFIX + "a_key_that_appears_during_its_import_is_kept[collection-import_as_command]",
-        Edit("shardkv.client.row_import", "KeyVersion(0) if if_absent else None", "None"),
+        Edit("shardkv.transfer.row_import", "KeyVersion(0) if if_absent else None", "None"),
     ),
     (
         "L04", "a point is accepted although a commit index changed",

@@ -18,7 +18,7 @@ _ROWS = (
         "CG2",
         "a simulated test's child may connect to a shared store",
         TESTS,
-        Edit("shardkv.node.shared.client", "check_not_simulated()", "pass"),
+        Edit("shardkv.embedded.shared.client", "check_not_simulated()", "pass"),
     ),
 )
 

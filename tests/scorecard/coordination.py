@@ -13,12 +13,11 @@ import pytest
 from raft.ports import Reader, Rows
 from shardctrler.types import ShardId
 from shardkv.client.internals import ClientInternals
-from shardkv.client.recipes import leases, lock_queue, locks, self_deadlock
-from shardkv.client.recipes.locks import Claim
 from shardkv.client.scope import fences_of, outside
 from shardkv.client.txn import ttl_client
 from shardkv.client.watch_state import Stage, WatchState
 from shardkv.client.write_plan import Shape, WriteRequest, Written
+from shardkv.common.types import Answer
 from shardkv.group.server import key_expiry
 from shardkv.group.server.change_feed import ChangeFeed
 from shardkv.group.server.shard_clocks import ShardClocks, SteadyClock
@@ -29,7 +28,8 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.transaction_table import PreparedWrite
 from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.protocol.commands import ExpireKeys
-from shardkv.types import Answer
+from shardkv.recipes import leases, lock_queue, locks, self_deadlock
+from shardkv.recipes.locks import Claim
 from simulator import lock_runs, watch_runs
 from tests.scorecard.trials import Row, Trial, _quietly, tests
 from tests.simulation import test_lock_runs as lock_tests
@@ -371,7 +371,7 @@ def rows() -> list[Row]:
                   "test_waiter_does_not_see_errors_of_internal_requests")),
         Row("U45", "entering a lock's block is mistaken for still being in it",
             assume_still_inside_block, ("test",),
-            tests("tests/shardkv/client/recipes/test_blocking_locks.py::"
+            tests("tests/shardkv/recipes/test_blocking_locks.py::"
                   "test_lock_released_by_another_thread_is_not_a_self_deadlock")),
         Row("U27", "a delayed participant's TTL starts before its write applies",
             ttl_starts_before_apply, TTL_CHECKS, scenario(scenarios.a_part_is_written_late)),

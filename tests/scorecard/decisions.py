@@ -13,14 +13,12 @@ WATCHES = "tests/simulation/test_watch_bounds.py::test_all_changes_arrive_despit
 VERDICTS = "tests/shardkv/cluster/verify/test_verdicts.py"
 SCRUBBER = "tests/shardkv/cluster/verify/test_scrubber.py"
 FILES = (
-    "tests/shardkv/client/recipes/test_files_model.py::"
+    "tests/shardkv/recipes/test_files_model.py::"
     "test_files_stay_complete_and_leak_no_chunks_under_faults[0]"
 )
-FILE_GC = (
-    "tests/shardkv/client/recipes/test_files_model.py::test_file_commit_racing_any_gc_step_is_safe"
-)
-SLOW_WRITER = "tests/shardkv/client/recipes/test_files_model.py::test_file_gc_spares_slow_writer"
-LEASES = "tests/shardkv/client/recipes/test_leases.py"
+FILE_GC = "tests/shardkv/recipes/test_files_model.py::test_file_commit_racing_any_gc_step_is_safe"
+SLOW_WRITER = "tests/shardkv/recipes/test_files_model.py::test_file_gc_spares_slow_writer"
+LEASES = "tests/shardkv/recipes/test_leases.py"
 SNAPSHOTS = "tests/shardkv/client/txn/test_snapshots.py"
 SHARD_MOVE = "tests/simulation/test_watches.py::test_watch_follows_shard_move_immediately"
 LOCKS = "tests/simulation/test_lock_runs.py::test_counter_under_lock_loses_no_update_in_short_run"
@@ -93,12 +91,12 @@ _ROWS = (
     ),
     (
         "W11", "a slow writer does not signal that it is alive", SLOW_WRITER,
-        Edit("shardkv.client.recipes.files", "if ms == 0:", "if ms is None:"),
+        Edit("shardkv.recipes.files", "if ms == 0:", "if ms is None:"),
     ),
     (
         "W12", "an abandoned upload is still committed", FILE_GC,
         Edit(
-            "shardkv.client.recipes.files",
+            "shardkv.recipes.files",
             "checks = [Version(record_key(self._id), self._record[0])]",
             "checks = [Version(record_key(self._id))]",
         ),
@@ -106,32 +104,32 @@ _ROWS = (
     (
         "W13", "a backup may contain a file's head without its chunks", FILES,
         Edit(
-            "shardkv.client.recipes.files",
+            "shardkv.recipes.files",
             "checks += [Version(key) for key in await self._one_chunk_per_group()]",
             "await self._one_chunk_per_group()",
         ),
     ),
     (
         "W14", "old file content expires while it is being read", FILES,
-        Edit("shardkv.client.recipes.files",
+        Edit("shardkv.recipes.files",
              "loop.time() - self._checked_at > REPLACED_CHECK_SECONDS", "False"),
     ),
     (
         "W15", "a lease mistakes its own write for another client's", LEASES,
-        Edit("shardkv.client.recipes.leases", " and key not in self._writing", ""),
+        Edit("shardkv.recipes.leases", " and key not in self._writing", ""),
     ),
     (
         "W16", "an unresponsive shard blocks renewal of a lease's other keys", LEASES,
         Edit(
-            "shardkv.client.recipes.leases",
+            "shardkv.recipes.leases",
             "if renewal is None or renewal.done():",
             "if all(one.done() for one in self._renewals.values()):",
         ),
     ),
     (
         "W17", "a holder counts its TTL from the renewal's response",
-        "tests/shardkv/client/recipes/test_lock_claims.py",
-        Edit("shardkv.client.recipes.lock_queue", "max(self.sent, sent)", "max(self.sent, now)"),
+        "tests/shardkv/recipes/test_lock_claims.py",
+        Edit("shardkv.recipes.lock_queue", "max(self.sent, sent)", "max(self.sent, now)"),
     ),
     (
         "W18", "a snapshot mixes rows from two replies", SNAPSHOTS,
@@ -163,15 +161,15 @@ _ROWS = (
     ),
     (
         "W22", "a cache keeps a value that its watch does not track", CACHE,
-        Edit("shardkv.client.recipes.cache", " and self._watch.knows(name, row.version)", ""),
+        Edit("shardkv.recipes.cache", " and self._watch.knows(name, row.version)", ""),
     ),
     (
         "W23", "a cache keeps a value that it read before its own write", CACHE,
-        Edit("shardkv.client.recipes.cache", "entry.until = -inf", "pass"),
+        Edit("shardkv.recipes.cache", "entry.until = -inf", "pass"),
     ),
     (
         "W24", "a cache read after a write joins a read from before it", CACHE,
-        Edit("shardkv.client.recipes.cache", "is_good = called <= entry.until", "is_good = True"),
+        Edit("shardkv.recipes.cache", "is_good = called <= entry.until", "is_good = True"),
     ),
 )  # fmt: skip
 

@@ -27,12 +27,12 @@ _ROWS = (
     (
         "N02", "the end of a lease deletes a key that another client overwrote",
         BYSTANDERS + "the_end_of_a_lease_spares_a_key_that_another_client_overwrote",
-        Edit("shardkv.client.recipes.leases", "if_version=version, timeout=s", "timeout=s"),
+        Edit("shardkv.recipes.leases", "if_version=version, timeout=s", "timeout=s"),
     ),
     (
         "N03", "releasing a lock deletes a claim key that another client overwrote",
         BYSTANDERS + "releasing_a_lock_spares_a_claim_key_that_another_client_overwrote",
-        Edit("shardkv.client.recipes.locks", "delete(key, if_version=token,", "delete(key,"),
+        Edit("shardkv.recipes.locks", "delete(key, if_version=token,", "delete(key,"),
     ),
     (
         "N04", "deleting a head deletes the segments of another collection that it refers to",

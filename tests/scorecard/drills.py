@@ -62,7 +62,7 @@ MUTATIONS: Final = (
                    "return self.current.last_point or 0")]),
     Mutation("DR8", "`import --if-absent` brings back a merged sibling",
              "merged-sibling", WRONG_DATA,
-             [Edit("shardkv.client.row_import", "[Version(original, 0)]", "[]")]),
+             [Edit("shardkv.transfer.row_import", "[Version(original, 0)]", "[]")]),
     Mutation("DR9", "two backups continue copies of one series, which are read as one chain",
              "merged-copies", DEAD_END,
              [_CONTINUE_COPIES,

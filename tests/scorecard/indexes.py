@@ -13,6 +13,7 @@ from tests.support.simulated_indexes import run_indexes
 
 SEEDS = 30
 MACHINE, CLIENT = "shardkv.group.statemachine.", "shardkv.client.indexes."
+RECORDS = "shardkv.records.indexes."
 INDEXES, BUILDS, UNIQUE = MACHINE + "indexes", MACHINE + "index_builds", CLIENT + "unique"
 HISTORIES = "tests/simulation/test_index_histories.py::test_"
 LOCKS = "tests/shardkv/group/statemachine/test_index_locks.py::test_"
@@ -48,7 +49,7 @@ _SIMULATED = (
     ),
     (
         "IX7", "a query in a transaction does not check the catalog", ("X9",),
-        Edit(CLIENT + "entry_listing", "attempt.rows[catalog.key] = catalog.row", "pass"),
+        Edit(RECORDS + "entry_listing", "attempt.rows[catalog.key] = catalog.row", "pass"),
     ),
     (
         "IX8", "a listing returns an entry with an earlier state of its record", ("X13", "X15"),
@@ -74,7 +75,7 @@ _SIMULATED = (
     ),
     (
         "UQ6", "a build does not fill the guards", ("X12",),
-        Edit(CLIENT + "duplicates", "await _fill_guards(client, wanted, timeout)", "pass"),
+        Edit(RECORDS + "duplicates", "await _fill_guards(client, wanted, timeout)", "pass"),
     ),
     (
         "UQ8", "a swap of two unique values is reported as a violation", ("X14",),
@@ -94,11 +95,11 @@ _SIMULATED = (
     ),
     (
         "MF3", "a build does not compare the older records with its model", ("S16",),
-        Edit(CLIENT + "builds", "await verify_records(", "verify_records and ("),
+        Edit(RECORDS + "builds", "await verify_records(", "verify_records and ("),
     ),
     (
         "MF4", "a query uses an index that has another default", ("X13",),
-        Edit(CLIENT + "plans", "if field.could_be_missed(definition, low, high):", "if False:"),
+        Edit(RECORDS + "plans", "if field.could_be_missed(definition, low, high):", "if False:"),
     ),
     (
         "IX11", "a cleanup leaves the guards", ("S15",),
@@ -138,7 +139,7 @@ _TESTED = (
     ),
     (
         "IX13", "a record of exactly the size that is still parsed keeps its old entry",
-        "tests/shardkv/client/indexes/test_thresholds.py::"
+        "tests/shardkv/records/indexes/test_thresholds.py::"
         "test_entries_follow_a_record_of_any_size[reverse rows]",
         Edit(INDEXES, "len(row) <= PARSED_ROW_BYTES_MAX", "len(row) < PARSED_ROW_BYTES_MAX"),
     ),
@@ -158,13 +159,13 @@ _TESTED = (
         "IX16", "an import deletes the holder of a value although it has no row for that key",
         "tests/shardkv/client/test_deferred_puts.py::"
         "test_a_real_duplicate_fails_the_import_and_deletes_no_record[100-0]",
-        Edit("shardkv.client.deferred_puts", "if each in self._puts and each not", "if each not"),
+        Edit("shardkv.transfer.deferred_puts", "if each in self._puts and each not", "if each not"),
     ),
     (
         "MF5", "a query compares text with a number",
-        "tests/shardkv/client/indexes/test_queries.py::"
+        "tests/shardkv/records/indexes/test_queries.py::"
         "test_a_comparison_of_text_with_a_number_raises_as_in_python",
-        Edit(CLIENT + "plans", "if kind not in _INCOMPARABLE:", "if True:"),
+        Edit(RECORDS + "plans", "if kind not in _INCOMPARABLE:", "if True:"),
     ),
     (
         "UQ4", "a shard answers lookups before it rejects unverified values",
@@ -185,7 +186,7 @@ _TESTED = (
     ),
     (
         "UQ8b", "a verified append does not check the version of its record",
-        "tests/shardkv/client/indexes/test_unique_values.py::"
+        "tests/shardkv/records/indexes/test_unique_values.py::"
         "test_an_append_that_a_change_turns_into_a_duplicate_is_rejected",
         Edit(UNIQUE, "for key, row in appended.items()]", "for key, row in ()]"),
     ),
@@ -217,7 +218,7 @@ _TESTED = (
     (
         "UL5", "a rebuild drops a suspended index that has a duplicate",
         LOSSES + "a_rebuild_that_finds_a_revived_holder_keeps_the_index",
-        Edit(CLIENT + "builds", "index.state is IndexState.RECHECKING or ", ""),
+        Edit(RECORDS + "builds", "index.state is IndexState.RECHECKING or ", ""),
     ),
 )  # fmt: skip
 

@@ -76,12 +76,12 @@ _ROWS = (
     (
         "I15", "an import writes internal rows",
         KEYS + "an_import_writes_no_internal_row_that_a_file_has_by_itself",
-        "client.interchange.omissions", "return form is not None and", "return False and",
+        "transfer.formats.omissions", "return form is not None and", "return False and",
     ),
     (
         "I16", "a cache keeps a row that its watch omits",
         KEYS + "a_cache_does_not_keep_a_key_that_its_watch_omits",
-        "client.recipes.cache", "if form_of(name) is not None:", "if False:",
+        "recipes.cache", "if form_of(name) is not None:", "if False:",
     ),
 )  # fmt: skip
 

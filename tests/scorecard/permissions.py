@@ -11,7 +11,7 @@ FILES = PREFIXES + "test_knowing_a_file_id_does_not_allow_modifying_the_file"
 TWO_USERS = PREFIXES + "test_user_cannot_resolve_another_users_transaction"
 AUTHORIZATION = "shardkv.group.server.authorization"
 OPERATIONS = "shardkv.access.operations"
-STORE = "shardkv.node.auth.authorized_store"
+STORE = "shardkv.frontend.authorized_store"
 MATRIX = (
     "tests/shardkv/node/auth/test_permission_matrix.py::"
     "test_no_request_reaches_beyond_the_users_prefixes"

@@ -12,8 +12,8 @@ import shardkv.group.statemachine.ownership
 from raft.disk.overlay import LazyOverlay
 from raft.host.sessions import SessionTable, _Session
 from shardctrler.machine import ControllerMachine
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.operation import Pending
+from shardkv.common.types import NO_TRANSFER, Answer, Append, Code, Put
 from shardkv.errors import VersionMismatch
 from shardkv.group.migration.peers import Peers
 from shardkv.group.statemachine import chunks, execution, transitions
@@ -22,7 +22,7 @@ from shardkv.group.statemachine.rows import SESSIONS
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Chunk, cursor_counter
 from shardkv.protocol.migration import TakeoverReply
-from shardkv.types import NO_TRANSFER, Answer, Append, Code, Put
+from shardkv.store.async_store import AsyncStore
 from tests.scorecard.trials import Row, cluster, first_of, model, tests
 from tests.shardkv.group.migration import test_migration_model as migration
 from tests.support import migration_model
@@ -234,7 +234,7 @@ def reuse_deleted_versions(patch: Patch) -> None:
 def split_batches(patch: Patch) -> None:
     """The clerk sends each operation of a batch separately. Each is correct in isolation."""
 
-    async def broken(self: Clerk, operations: Any, **options: Any) -> list[Any]:
+    async def broken(self: AsyncStore, operations: Any, **options: Any) -> list[Any]:
         results: list[Any] = []
         for index, operation in enumerate(operations):
             try:
@@ -244,10 +244,10 @@ def split_batches(patch: Patch) -> None:
                 raise
         return results
 
-    patch.setattr(Clerk, "batch", broken)
+    patch.setattr(AsyncStore, "batch", broken)
 
 
-async def _send_single(clerk: Clerk, operation: Any, timeout: float) -> Any:
+async def _send_single(clerk: AsyncStore, operation: Any, timeout: float) -> Any:
     match operation:
         case Put(key, value, if_version):
             return await clerk.put(key, value, if_version=if_version, timeout=timeout)

@@ -9,8 +9,8 @@ PROTOCOL = "tests/shardkv/node/test_row_table.py"
 GENERATED = f"{PROTOCOL}::test_gets_are_linearizable_wherever_the_"
 FOLLOWING = "tests/shardkv/node/test_row_mirror.py"
 SHARING = "tests/shardkv/node/test_row_sharing.py"
-TABLE = "shardkv.node.shared.row_table"
-MIRROR = "shardkv.node.shared.row_mirror"
+TABLE = "shardkv.embedded.shared.row_table"
+MIRROR = "shardkv.embedded.shared.row_mirror"
 NODE = "shardkv.process.shared_node"
 
 _ROWS = (

@@ -8,8 +8,8 @@ from tests.scorecard.trials import Row, tests
 SHARED = "tests/shardkv/node/test_shared_store_rules.py"
 PROMOTED = "tests/shardkv/node/test_promotion_rules.py"
 ROLLBACK = "tests/simulation/test_rollback.py"
-NODE = "shardkv.node.embedded"
-CLIENT = "shardkv.node.shared.client"
+NODE = "shardkv.embedded.single_node"
+CLIENT = "shardkv.embedded.shared.client"
 
 _ROWS = (
     (

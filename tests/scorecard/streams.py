@@ -34,7 +34,7 @@ _ROWS = (
     (
         "Z03", "a gRPC watch ends with the status OK at shutdown",
         _cut("grpc Watch-shutdown"),
-        Edit("shardkv.node.grpc_kv", "            self.fail(error)\n        finally:\n"
+        Edit("shardkv.grpc_api.service", "            self.fail(error)\n        finally:\n"
              "            self._limits.watches", "            pass\n        finally:\n"
              "            self._limits.watches"),
     ),
@@ -67,12 +67,12 @@ _ROWS = (
     (
         "Z09", "a failed read of a file moves the position",
         _cut("aio files.open, with a retry-revocation"),
-        Edit("shardkv.client.recipes.files", "self._position = begin  #", "pass  #"),
+        Edit("shardkv.recipes.files", "self._position = begin  #", "pass  #"),
     ),
     (
         "Z10", "a failed read of a blocking file drops the buffered bytes",
         _cut("sync files.open, with a retry-revocation"),
-        Edit("shardkv.client.recipes.blocking_files", "self.seek(begin)", "pass"),
+        Edit("shardkv.recipes.blocking_files", "self.seek(begin)", "pass"),
     ),
     (
         "Z11", "fsspec reports that a file does not exist if the lookup fails",
@@ -83,7 +83,7 @@ _ROWS = (
     (
         "Z12", "closing an asyncio store leaves its directory locked",
         CLOSING + "closing_an_awaited_store_releases_its_directory[close]",
-        Edit("shardkv.client.clerk", "await self._internals.close_callback()", "pass"),
+        Edit("shardkv.store.async_store", "await self._internals.close_callback()", "pass"),
     ),
 )  # fmt: skip
 

@@ -86,9 +86,9 @@ def test_no_mutation_uses_an_undefined_name():
     """A mutation that raises `NameError` would count as caught without testing its safeguard."""
     edits = [each for each in gc.get_objects() if type(each) is Edit]
 
-    assert undefined_names(Edit("shardkv.routing", "def slot_of(", "gone()\ndef slot_of(")) == {
-        "gone"
-    }
+    assert undefined_names(
+        Edit("shardkv.common.routing", "def slot_of(", "gone()\ndef slot_of(")
+    ) == {"gone"}
     assert [edit for edit in edits if undefined_names(edit)] == []
 
 

@@ -26,6 +26,9 @@ from shardkv.client.txn.snapshots import IncompleteReason
 from shardkv.client.txn.transaction import Replan, ShardPart, TransactionPending, WriteResults
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.client.txn.transactions import Transactions
+from shardkv.common.transactions import TxnResult
+from shardkv.common.types import Answer, Code
+from shardkv.common.types import Row as Row_
 from shardkv.group.server.abandoned_transactions import TransactionResolver
 from shardkv.group.statemachine import execution, transactions, two_phase_commit
 from shardkv.group.statemachine.change_log import ChangeTrackingRows
@@ -47,9 +50,6 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
-from shardkv.transactions import TxnResult
-from shardkv.types import Answer, Code
-from shardkv.types import Row as Row_
 from tests.scorecard.trials import Row, Trial, _quietly, tests
 from tests.support import cross_group_model
 from tests.support.simulated_transactions import transferred

@@ -12,8 +12,8 @@ from shardkv import ConfigError, TlsFiles, aio
 from shardkv.access.tokens import SECRET_BYTES, Credential
 from shardkv.cli.request import Request
 from shardkv.client.credentials import Login
-from shardkv.client_environment import connect_arguments
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
+from shardkv.store.environment import connect_arguments
 
 
 @pytest.fixture(autouse=True)

@@ -9,8 +9,8 @@ import shardkv
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv import errors
+from shardkv.common.types import Answer, Code
 from shardkv.errors import ShardKVError, error_of
-from shardkv.types import Answer, Code
 
 SHARD, GROUP = ShardId(5), GroupId(2)
 

@@ -27,12 +27,12 @@ from fsspec.tests.abstract import (
 )
 
 import shardkv
-from shardkv.client.clerk import TIMEOUT_SECONDS
 from shardkv.errors import Closed
 from shardkv.file_errors import FileDamaged
 from shardkv.filesystem import ShardKVFileSystem
 from shardkv.protocol.files import CHUNK_BYTES, chunk_key
 from shardkv.settings.table import ConfigError
+from shardkv.store.async_store import TIMEOUT_SECONDS
 from tests.support.ports import free_port
 
 

@@ -19,11 +19,11 @@ from raft.errors import DataUnusable
 from shardkv.cli.main import run
 from shardkv.cli.request import known_locations
 from shardkv.client import credentials
-from shardkv.client_environment import find_endpoints
 from shardkv.cluster.backup import files, retention
 from shardkv.datadir import cluster_file, node_directory
 from shardkv.process.restored import inherited_settings
 from shardkv.settings.values import ConfigError
+from shardkv.store.environment import find_endpoints
 
 LOOP: Final = os.strerror(errno.ELOOP)
 

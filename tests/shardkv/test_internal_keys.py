@@ -8,11 +8,10 @@ import pytest
 from shardctrler.types import ShardId
 from shardkv.client.engine.inner_forms import allow_collection
 from shardkv.client.engine.range_step import StepPending
-from shardkv.client.import_export import import_file
-from shardkv.client.interchange.rows import ImportOptions
-from shardkv.client.interchange.writers import WRITERS
 from shardkv.client.range_delete import RangeDeleteEngine
 from shardkv.client.scope import Fence, LockScope
+from shardkv.common.transactions import Range
+from shardkv.common.types import Delete, Put
 from shardkv.errors import CheckFailed, InvalidArgument, IsARedisCollection, LockLost, Unavailable
 from shardkv.protocol import indexes
 from shardkv.protocol import internal_keys as table
@@ -24,8 +23,9 @@ from shardkv.protocol.lists import LIST
 from shardkv.protocol.ranges import LIST_RANGE, OTHERS_MAX
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis import segment_gc
-from shardkv.transactions import Range
-from shardkv.types import Delete, Put
+from shardkv.transfer.formats.rows import ImportOptions
+from shardkv.transfer.formats.writers import WRITERS
+from shardkv.transfer.import_export import import_file
 from tests.support.bulk_operations import (
     DuringUpgrade,
     Fenced,

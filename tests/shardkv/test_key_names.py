@@ -9,10 +9,10 @@ import pytest
 
 from shardkv import outside
 from shardkv.client.export_listing import unlisted_siblings
-from shardkv.client.recipes.lock_queue import claim_prefix
 from shardkv.client.siblings import keys_with_siblings
 from shardkv.protocol.hinted_handoff import sibling_prefix
 from shardkv.protocol.redis_segments import new_home
+from shardkv.recipes.lock_queue import claim_prefix
 from shardkv.redis import segment_gc
 from tests.support import redis_large
 from tests.support.bulk_operations import (

@@ -7,11 +7,8 @@ from random import Random
 import pytest
 
 from shardkv.access.permissions import KeyPermissions
-from shardkv.client.interchange.csv_escapes import escape_row, unescape
-from shardkv.client.interchange.native import add_prefix
-from shardkv.client.interchange.redis_segments import parse_head
-from shardkv.client.recipes.lock_queue import claim_prefix
 from shardkv.client.selection import select
+from shardkv.common.routing import SlotRouting, hash_tag, pinned_shard, slot_of
 from shardkv.group.statemachine.range_delete import _may_be_deleted
 from shardkv.group.statemachine.rows import after_prefix
 from shardkv.protocol import internal_keys as table
@@ -21,13 +18,16 @@ from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
 from shardkv.protocol.internal_keys import KeyFormat, RowKind, form_of, verdict_on
 from shardkv.protocol.locks import lock_name
 from shardkv.protocol.ranges import Bounds, prefix_end
+from shardkv.protocol.redis_collections import parse_head
+from shardkv.recipes.lock_queue import claim_prefix
 from shardkv.redis.data import pubsub_messages as messages
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.pubsub_registrations import Topic, decode_key, registration_prefix
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.keyspace_commands import literal_prefix
-from shardkv.routing import SlotRouting, hash_tag, pinned_shard, slot_of
+from shardkv.transfer.formats.csv_escapes import escape_row, unescape
+from shardkv.transfer.formats.native import add_prefix
 from tests.support.internal_rows import ID, collection
 from tests.support.key_names import BYTES, NAMES
 

@@ -20,14 +20,14 @@ import pytest
 
 from shardkv import KEEP
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.recipes.lock_queue import claim_prefix
 from shardkv.client.siblings import read_siblings
-from shardkv.limits import BATCH_OPERATIONS_MAX
+from shardkv.common.limits import BATCH_OPERATIONS_MAX
 from shardkv.node.hinted_handoff.writes import sibling_key
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.protocol.reads import READ, decode_read
 from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS, decode_wait
 from shardkv.protocol.usage import HOT
+from shardkv.recipes.lock_queue import claim_prefix
 from tests.support.options import cli_endpoints, grpc_endpoints, http_endpoints, python_endpoints
 from tests.support.options.cluster import HINTED_PREFIX, Cluster, key_in_other_shard, shard_of
 from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Reply
@@ -39,7 +39,7 @@ ENDPOINTS = [endpoint for interface in INTERFACES for endpoint in interface.endp
 
 TESTED_ELSEWHERE = {
     "http/test_action_options.py": r"http (POST /cluster/|GET /events )",
-    "client/views/test_blocking_view.py": r"\w+ view\.(update (other|named)|within transaction)$",
+    "records/test_blocking_view.py": r"\w+ view\.(update (other|named)|within transaction)$",
     "client/indexes/test_builds.py": r"\w+ view\.(create_index|drop_index|indexes|where) ",
     "http/test_key_watches.py": r"http GET /watch Last-Event-ID$",
     "http/test_users.py": r"http POST /login (name|secret)$",

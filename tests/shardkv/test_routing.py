@@ -3,7 +3,7 @@
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.routing import SlotRouting, hash_tag, slot_of
+from shardkv.common.routing import SlotRouting, hash_tag, slot_of
 
 
 @pytest.mark.parametrize(

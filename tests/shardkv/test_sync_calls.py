@@ -9,22 +9,23 @@ from typing import Any, assert_type
 import pytest
 
 import shardkv
-from shardkv.client.clerk import Clerk
+from shardkv.common.types import KeyVersion
 from shardkv.protocol.lists import ListEntry
-from shardkv.sync import METHOD_HINTS, METHOD_NAMES, Store
-from shardkv.types import KeyVersion
+from shardkv.store.async_store import AsyncStore
+from shardkv.store.blocking_store import METHOD_HINTS, METHOD_NAMES, Store
 
 SHARED = [
     name
     for name, call in vars(Store).items()
-    if not name.startswith("_") and getattr(call, "__wrapped__", None) is getattr(Clerk, name, 0)
+    if not name.startswith("_")
+    and getattr(call, "__wrapped__", None) is getattr(AsyncStore, name, 0)
 ]
 
 
 def test_blocking_and_async_calls_share_signature_and_docstring() -> None:
     assert {"get", "put", "txn", "list"} <= set(SHARED)
     for name in SHARED:
-        both = getattr(Store, name), getattr(Clerk, name)
+        both = getattr(Store, name), getattr(AsyncStore, name)
         here, there = map(inspect.signature, both)
         assert here.parameters == there.parameters, name
         assert name == "list" or here.return_annotation == there.return_annotation, name
@@ -41,7 +42,7 @@ def test_help_and_dir_show_the_blocking_api() -> None:
 
 def test_dir_shows_only_the_public_asyncio_api() -> None:
     assert {"Opening", "Store", "Lock", "connect", "open"} <= set(dir(shardkv.aio))
-    assert not {"Clerk", "connected", "time"} & set(dir(shardkv.aio))
+    assert not {"AsyncStore", "connected", "time"} & set(dir(shardkv.aio))
     assert all(hasattr(shardkv.aio, name) for name in dir(shardkv.aio))
 
 

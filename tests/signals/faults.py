@@ -4,8 +4,8 @@ import asyncio
 from typing import Final
 
 from labrpc.sim.network import HEALTHY, Faults
+from shardkv.common.limits import MIB
 from shardkv.datadir.disk_space import DiskUsage
-from shardkv.limits import MIB
 from tests.signals.cluster import Cluster, Node
 from tests.signals.network import Block
 

@@ -12,8 +12,8 @@ from raft.host.replica import Replica
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.node_states import state_of
 from shardctrler.types import CONTROLLER, View
+from shardkv.common.routing import SlotRouting
 from shardkv.errors import ShardKVError
-from shardkv.routing import SlotRouting
 from tests.signals import faults
 from tests.signals.cluster import SHARDS, Cluster, Node
 

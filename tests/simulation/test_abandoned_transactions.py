@@ -8,11 +8,11 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, ShardId
+from shardkv.common.routing import SlotRouting
+from shardkv.common.transactions import Add
+from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.group.server import abandoned_transactions
-from shardkv.routing import SlotRouting
-from shardkv.transactions import Add
-from shardkv.types import Put
 from simulator.cluster import SimCluster
 
 ONE, TWO, THREE = GroupId(1), GroupId(2), GroupId(3)

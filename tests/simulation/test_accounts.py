@@ -10,10 +10,10 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Transaction
+from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, Unavailable
-from shardkv.types import Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.nemesis import FAULTS, Nemesis
 from tests.support.seeds import some
@@ -34,7 +34,7 @@ async def moved(seed: int, seconds: float = 8.0) -> tuple[int, int]:
     await clerks[0].batch([Put(key, b"%d" % OPENING) for key in KEYS])
     done = seen = 0
 
-    async def transfer(clerk: Clerk, name: int) -> None:
+    async def transfer(clerk: AsyncStore, name: int) -> None:
         nonlocal done
         rng = chance.rng(f"client {name}")
         while True:
@@ -54,7 +54,7 @@ async def moved(seed: int, seconds: float = 8.0) -> tuple[int, int]:
             except (OutcomeUnknown, Unavailable):
                 pass
 
-    async def look(clerk: Clerk) -> None:
+    async def look(clerk: AsyncStore) -> None:
         nonlocal seen
         while True:
             try:

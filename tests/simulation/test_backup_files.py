@@ -7,10 +7,10 @@ import pytest
 
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from shardkv.client.recipes.files import Files
 from shardkv.cluster.backup.create import BackupCreator, ConsistentCut
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, GENERATIONS
 from shardkv.protocol.files import chunk_key, decode_chunk, decode_head, is_head
+from shardkv.recipes.files import Files
 from shardkv.util.backoff import RateLimit
 from simulator.memory_backups import MemorySink
 from tests.support.seeds import some

@@ -12,12 +12,12 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv import Overloaded, Put
 from shardkv.client.engine import shared_state
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import DONE, SessionId
 from shardkv.group.statemachine import transaction_table
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, ForgetOutcomes, Op, Prepare, TransactionId
 from shardkv.protocol.kv import KV_3, FailureReason, decode_reply, encode_frame
-from shardkv.routing import SlotRouting
-from shardkv.types import DONE, SessionId
 from simulator import transaction_map
 from simulator.cluster import SimCluster
 

@@ -7,10 +7,10 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.engine import operation
+from shardkv.common.limits import SESSION_WINDOW
+from shardkv.common.transactions import Add
+from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, Unavailable
-from shardkv.limits import SESSION_WINDOW
-from shardkv.transactions import Add
-from shardkv.types import Put
 from simulator.cluster import SimCluster
 
 SESSIONS = 2

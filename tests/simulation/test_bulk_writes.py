@@ -19,10 +19,12 @@ from shardctrler.client import ControllerClient
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import ShardId
 from shardkv import Put
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.inner_forms import InnerForm
 from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.txn.transaction import ChunkPending
+from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import KEEP, LOCKED
 from shardkv.errors import (
     InvalidArgument,
     KeyEmpty,
@@ -36,14 +38,12 @@ from shardkv.errors import (
 from shardkv.file_errors import IsAFile
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.transfer_source import TransferSource
-from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import kv
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
 from shardkv.protocol.commands import Commit, ExpireSessions, Mutation
 from shardkv.protocol.files import HEAD
-from shardkv.routing import SlotRouting
-from shardkv.types import KEEP, LOCKED
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.scenario import ScenarioConfig, play
 from tests.support.clerks import on_the_loop
@@ -62,12 +62,12 @@ Send = Callable[[], Awaitable[bytes]]
 class World:
     """A cluster, a `writer` whose frames are recorded and intercepted, and another client."""
 
-    def __init__(self, cluster: SimCluster, other: Clerk, admin: ControllerClient) -> None:
+    def __init__(self, cluster: SimCluster, other: AsyncStore, admin: ControllerClient) -> None:
         self.cluster, self.other, self.admin = cluster, other, admin
         self.commands: list[object] = []
         self.on_chunk: Callable[[Send], Awaitable[bytes]] = lambda send: send()
         self._transport = cluster.network.transport(Address("writer"))
-        self.writer = Clerk(self, admin, rng=Random(1))  # type: ignore[arg-type]
+        self.writer = AsyncStore(self, admin, rng=Random(1))  # type: ignore[arg-type]
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         def send() -> Awaitable[bytes]:

@@ -13,18 +13,18 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
-from shardkv.client.recipes.cache import ENTRY_BYTES, Cache
+from shardkv.common.limits import MIB
+from shardkv.common.types import Row
 from shardkv.errors import Closed, InvalidArgument, Unavailable
-from shardkv.limits import MIB
-from shardkv.types import Row
+from shardkv.recipes.cache import ENTRY_BYTES, Cache
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 HOUR = 3600
 
 
 def run_scenario(
-    scenario: Callable[[SimCluster, Clerk, Clerk], Awaitable[None]], seed: int = 1
+    scenario: Callable[[SimCluster, AsyncStore, AsyncStore], Awaitable[None]], seed: int = 1
 ) -> None:
     """Run a scenario with the cluster and two clients."""
 
@@ -40,7 +40,7 @@ def run_scenario(
 
 
 def test_key_is_cached_until_it_changes() -> None:
-    async def scenario(cluster: SimCluster, kv: Clerk, other: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore, other: AsyncStore) -> None:
         await other.put("config/colour", "blue")
         async with kv.cache("config/", max_age=HOUR) as config:
             calls = cluster.network.counts.calls_by_method["kv"]
@@ -66,7 +66,7 @@ def test_key_is_cached_until_it_changes() -> None:
 
 @pytest.mark.slow
 def test_cache_serves_during_outage_until_max_age() -> None:
-    async def scenario(cluster: SimCluster, kv: Clerk, _: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore, _: AsyncStore) -> None:
         await kv.put("a", "1")
         cache = await kv.cache("", max_age=5)
         await cache.get("a")
@@ -83,7 +83,7 @@ def test_cache_serves_during_outage_until_max_age() -> None:
 
 
 def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
-    async def scenario(_: SimCluster, kv: Clerk, __: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: AsyncStore, __: AsyncStore) -> None:
         await kv.put_many({f"{number:02}": "x" * 1000 for number in range(30)})
         cache = await kv.cache("", mib=10 * (ENTRY_BYTES + 1002) / MIB, max_age=HOUR)
 
@@ -97,16 +97,18 @@ def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
     run_scenario(scenario)
 
 
-def with_isolated_watch(scenario: Callable[[Cache, Clerk, asyncio.Event], Awaitable[None]]) -> None:
+def with_isolated_watch(
+    scenario: Callable[[Cache, AsyncStore, asyncio.Event], Awaitable[None]],
+) -> None:
     """Run a scenario in which the cache's watch is cut off and read replies wait for an event.
 
     Afterwards, the cache must converge to the store's contents.
     """
 
-    async def whole(cluster: SimCluster, _: Clerk, other: Clerk) -> None:
+    async def whole(cluster: SimCluster, _: AsyncStore, other: AsyncStore) -> None:
         network, answers = cluster.network, asyncio.Event()
 
-        class Late(Clerk):
+        class Late(AsyncStore):
             async def get_row(self, *arguments: Any, **named: Any) -> Row:
                 row = await super().get_row(*arguments, **named)
                 await answers.wait()
@@ -133,7 +135,7 @@ def with_isolated_watch(scenario: Callable[[Cache, Clerk, asyncio.Event], Awaita
 
 @pytest.mark.patches
 def test_key_created_and_deleted_without_event_is_not_cached() -> None:
-    async def scenario(cache: Cache, other: Clerk, answers: asyncio.Event) -> None:
+    async def scenario(cache: Cache, other: AsyncStore, answers: asyncio.Event) -> None:
         answers.set()
         await other.put("a", "1")
         assert await cache.get("a") == b"1"
@@ -145,7 +147,7 @@ def test_key_created_and_deleted_without_event_is_not_cached() -> None:
 @pytest.mark.patches
 @pytest.mark.parametrize("waits", [True, False])
 def test_in_flight_read_does_not_hide_own_later_write(waits: bool) -> None:
-    async def scenario(cache: Cache, _: Clerk, answers: asyncio.Event) -> None:
+    async def scenario(cache: Cache, _: AsyncStore, answers: asyncio.Event) -> None:
         before = asyncio.create_task(cache.get("a"))
         await asyncio.sleep(1)
         await cache.put("a", "1")
@@ -166,7 +168,7 @@ def test_cache_is_monotonic_reads_own_writes_and_converges(seed: int) -> None:
     Keys that are created and then deleted are the hard case, because a watch may skip both events.
     """
 
-    async def scenario(cluster: SimCluster, kv: Clerk, other: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore, other: AsyncStore) -> None:
         rng, cache = Random(f"cache/{seed}"), await kv.cache("", max_age=HOUR)
         cluster.network.set_faults(Faults(long_delay=0.3, long_delay_seconds_max=0.03))
         least = 0

@@ -12,10 +12,10 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from labrpc.transport import Address
-from shardkv.client.clerk import Clerk
+from shardkv.common.types import KEEP, Put
 from shardkv.errors import OutcomeUnknown
 from shardkv.group.server.authorization import RestrictedCaller
-from shardkv.types import KEEP, Put
+from shardkv.store.async_store import AsyncStore
 from shardkv.util.backoff import BACKOFF_SECONDS_MAX
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
@@ -31,16 +31,16 @@ CALL_SECONDS = 0.05
 """How long a call may take once any other call of its client has found the new leader."""
 
 
-async def list_keys(kv: Clerk) -> None:
+async def list_keys(kv: AsyncStore) -> None:
     assert [row.key async for row in kv.list("fixed/")] == [b"fixed/a"]
 
 
-async def lock_and_release(kv: Clerk) -> None:
+async def lock_and_release(kv: AsyncStore) -> None:
     async with kv.lock("job"):
         pass
 
 
-CALLS: dict[str, Callable[[Clerk], Awaitable[object]]] = {
+CALLS: dict[str, Callable[[AsyncStore], Awaitable[object]]] = {
     "get": lambda kv: kv.get("key"),
     "append": lambda kv: kv.append("log", "x"),
     "large put": lambda kv: kv.put("large", bytes(100_000)),
@@ -56,7 +56,7 @@ CALLS: dict[str, Callable[[Clerk], Awaitable[object]]] = {
 }
 
 
-async def start(seed: str) -> tuple[SimCluster, Clerk]:
+async def start(seed: str) -> tuple[SimCluster, AsyncStore]:
     cluster = SimCluster(RngStreams(seed), nodes=3, groups=1, nshards=4)
     kv, _ = await cluster.bootstrap()
     await kv.put("fixed/a", "v")

@@ -6,9 +6,9 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
+from shardkv.common.transactions import Add
+from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
-from shardkv.transactions import Add
-from shardkv.types import Put
 from simulator.cluster import SimCluster
 
 

@@ -20,6 +20,7 @@ from labrpc.sim.loop import run
 from raft.ports import Rows
 from raft.types import GroupId
 from shardkv.client.engine.operation import Pending
+from shardkv.common.types import Answer
 from shardkv.group.migration.peers import Peers
 from shardkv.group.server.admission.proposal_filter import ProposalFilter
 from shardkv.group.server.group_machine import GroupStateMachine
@@ -30,7 +31,6 @@ from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import ROW_KEYS_END, Install, Mutation
 from shardkv.protocol.migration import TakeoverReply
-from shardkv.types import Answer
 from simulator.cluster import SimCluster
 from simulator.history import History, Kind
 from simulator.knobs import Knobs

@@ -14,10 +14,10 @@ from labrpc.errors import RpcError
 from labrpc.grpc import kv_pb2
 from shardctrler.errors import ShardCtrlerError
 from shardkv import public_api
-from shardkv.client.clerk import Clerk
-from shardkv.client.recipes.files import Files
 from shardkv.errors import ShardKVError
 from shardkv.http.routes import ROUTES
+from shardkv.recipes.files import Files
+from shardkv.store.async_store import AsyncStore
 from tests.support.stream_cuts import (
     Trial,
     expiry,
@@ -148,7 +148,7 @@ def test_every_grpc_method_that_streams_or_selects_a_prefix_has_a_row():
 
 def test_every_python_method_that_iterates_or_selects_a_prefix_has_a_row():
     methods = set()
-    for owner, path, public in ((Clerk, "", "Store"), (Files, "files.", "Files")):
+    for owner, path, public in ((AsyncStore, "", "Store"), (Files, "files.", "Files")):
         for name in public_api.MEMBERS[f"shardkv.aio.{public}"]:
             if callable(method := getattr(owner, name)):
                 signature = inspect.signature(method)

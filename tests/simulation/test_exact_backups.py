@@ -17,8 +17,9 @@ from shardkv.cluster.backup.cluster import TryAgain
 from shardkv.cluster.backup.create import BackupFailed
 from shardkv.cluster.backup.points import PointMaker
 from shardkv.cluster.backup.settling import InconsistentShard, find_holders
+from shardkv.common.limits import KIB
+from shardkv.common.types import Put
 from shardkv.group.statemachine.phases import Phase
-from shardkv.limits import KIB
 from shardkv.protocol import admin
 from shardkv.protocol.backup import (
     HOLD,
@@ -38,7 +39,6 @@ from shardkv.protocol.backup import (
 )
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.recovery import ShardState
-from shardkv.types import Put
 from simulator.memory_backups import MemorySink, check_point, instant_of
 from tests.support.backup_runs import Scene, intercept, key_in, quiet_cluster, turmoil
 from tests.support.one_node import in_virtual_time

@@ -7,10 +7,10 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardctrler.types import ShardId
+from shardkv.common.transactions import Add
+from shardkv.common.types import Code, SessionId
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions
-from shardkv.transactions import Add
-from shardkv.types import Code, SessionId
 from simulator.cluster import SimCluster
 
 

@@ -12,13 +12,13 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.recipes import files as client
-from shardkv.client.recipes.files import Files
 from shardkv.group.server import key_expiry, session_expiry
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine import idempotency
 from shardkv.node import file_gc
 from shardkv.protocol.files import RECORDS
+from shardkv.recipes import files as client
+from shardkv.recipes.files import Files
 from simulator.cluster import SimCluster
 
 GROUP = GroupId(1)

@@ -20,13 +20,13 @@ from raft.host.host import CompactionConfig
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import ABSENT, Answer, Row
 from shardkv.errors import ShardKVError
 from shardkv.group.statemachine.change_log import ChangeLog
 from shardkv.group.statemachine.rows import decode_row
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.routing import SlotRouting
-from shardkv.types import ABSENT, Answer, Row
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.observer import Observer
 from tests.scorecard.sharding import retry_with_new_seq
@@ -42,7 +42,7 @@ SHORT_LOGS = CompactionConfig(log_entries_max=10, keep_entries=2)
 class Scene:
     """Two three-replica groups that share four shards, with one clerk and an administrator."""
 
-    def __init__(self, cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    def __init__(self, cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         self.cluster, self.clerk, self.admin = cluster, clerk, admin
         self.moving = True
 

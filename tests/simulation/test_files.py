@@ -7,21 +7,21 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv.client.clerk import Clerk
-from shardkv.client.recipes import files as client
-from shardkv.client.recipes.files import Files
+from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import ShardKVError, TooStale
 from shardkv.file_errors import FileReplaced
 from shardkv.node import file_gc
 from shardkv.protocol.files import HEAD, HIDDEN
-from shardkv.types import KeyVersion, Row
+from shardkv.recipes import files as client
+from shardkv.recipes.files import Files
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.seeds import some
 
 DATA = Random(3).randbytes(6_000_000)
 
 
-async def begun(seed: int) -> tuple[SimCluster, Clerk, Files]:
+async def begun(seed: int) -> tuple[SimCluster, AsyncStore, Files]:
     cluster = SimCluster(RngStreams(f"files {seed}"), nodes=3, groups=2)
     kv, controller = await cluster.bootstrap()
     await controller.close()

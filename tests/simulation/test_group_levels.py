@@ -14,11 +14,13 @@ from raft.types import GroupId, NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.feature_level import cluster_level
 from shardctrler.types import CONTROLLER, NodeAddresses
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.configuration import join_initial_groups
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.common.routing import SlotRouting
+from shardkv.common.transactions import Add
+from shardkv.common.types import KEEP, Put
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import NotOneShard, Unavailable
 from shardkv.group.server.cluster_level import raise_cluster_level
@@ -26,9 +28,7 @@ from shardkv.protocol import admin as calls
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import pack
-from shardkv.routing import SlotRouting
-from shardkv.transactions import Add
-from shardkv.types import KEEP, Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.older_nodes import run_as_older
 
@@ -50,14 +50,14 @@ def with_spares(seed: str, nodes: int) -> SimCluster:
 
 async def mixed(
     cluster: SimCluster, older: Mapping[str, int]
-) -> tuple[Clerk, ControllerClient, dict[str, Callable[[], None]]]:
+) -> tuple[AsyncStore, ControllerClient, dict[str, Callable[[], None]]]:
     """Bootstrap a cluster in which some nodes read only older formats. Return their upgrades."""
     await cluster.start()
     upgrades = {name: run_as_older(cluster.nodes[name], found) for name, found in older.items()}
     return *await cluster.join_all(), upgrades
 
 
-async def use_every_feature(clerk: Clerk) -> None:
+async def use_every_feature(clerk: AsyncStore) -> None:
     await clerk.txn([], [Put(key, "1", ttl=600.0) for key in KEYS], timeout=10.0)
     for key in KEYS:
         assert await clerk.add(key, ttl=KEEP, timeout=10.0) == 2

@@ -14,9 +14,9 @@ from raft.errors import MembershipRefused, NotLeader
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
-from shardkv.client.clerk import Clerk
 from shardkv.datadir.disk_space import DiskUsage
 from shardkv.errors import DiskFull
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import (
     GRACE,
@@ -69,7 +69,7 @@ def leads(cluster: SimCluster) -> dict[str, int]:
 def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
     """n1 is the controller's bootstrap node and first leader, so its successor must replace it."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         clients = Clients(cluster, seed)
         await asyncio.sleep(1.0)
         cluster.nodes[victim].crash()
@@ -96,7 +96,7 @@ def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
 
 @pytest.mark.slow
 def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         cluster.nodes["n2"].crash()
 
         await until(
@@ -120,7 +120,7 @@ def test_cluster_heals_after_successive_node_losses() -> None:
     Losing all three of the six at once would cost a quorum.
     """
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         clients = Clients(cluster, "two")
         for gone in (["n2"], ["n2", "n3"], ["n2", "n3", "n4"]):
             cluster.nodes[gone[-1]].crash()
@@ -138,7 +138,7 @@ def test_cluster_heals_after_successive_node_losses() -> None:
 def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
     """n4 and n5 are two of the three voters of groups 1 and 3, and a change needs a quorum."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for name in ("n4", "n5"):
             cluster.nodes[name].crash()
         await asyncio.sleep(GRACE + 10.0)
@@ -159,7 +159,7 @@ def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
 def test_replacement_is_cancelled_if_node_returns_first() -> None:
     """The empty n7 is the replacement, but is paused and cannot catch up before n3 returns."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()
         await until(lambda: promoting(cluster, CONTROLLER) == ["n7"], GRACE + BOUND, "begun")
         cluster.nodes["n7"].pause()
@@ -184,7 +184,7 @@ def test_replacement_is_cancelled_if_node_returns_first() -> None:
 
 @pytest.mark.slow
 def test_dead_replacement_node_is_replaced_by_another() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()
         await until(lambda: promoting(cluster, CONTROLLER) == ["n7"], GRACE + BOUND, "begun")
         cluster.nodes["n7"].crash()
@@ -200,7 +200,7 @@ def test_dead_replacement_node_is_replaced_by_another() -> None:
 def test_node_returning_after_replacement_drops_its_replicas() -> None:
     """Its replicas were replaced, so it deletes them and becomes a spare."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         late = cluster.nodes["n2"]
         late.crash()
         await until(
@@ -224,7 +224,7 @@ def test_node_returning_after_replacement_drops_its_replicas() -> None:
 def test_a_flapping_node_is_left_alone() -> None:
     """The node is repeatedly down for most of the grace period, and up only briefly in between."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         clients = Clients(cluster, "flaps")
         ids = next_replica_ids(cluster)
         for _ in range(8):
@@ -244,7 +244,7 @@ def test_a_flapping_node_is_left_alone() -> None:
 def test_node_partitioned_only_from_controller_is_not_dead() -> None:
     """The controller's leader cannot reach n5, but the leader of n5's groups can."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         ids = next_replica_ids(cluster)
         cluster.network.isolate(
             cluster.nodes["n5"].address, [cluster.nodes[n].address for n in ("n1", "n2", "n3")]
@@ -271,7 +271,7 @@ def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
     partition heals.
     """
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         clients = Clients(cluster, "partition")
         at = controller(cluster)
         others = [node.address for node in cluster.nodes.values()]
@@ -292,7 +292,7 @@ def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
 def test_paused_controller_leader_restarts_failure_detection() -> None:
     """The leader sees twice the grace period pass in an instant, although no node was silent."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await asyncio.sleep(GRACE)
         ids = next_replica_ids(cluster)
         for node in cluster.nodes.values():
@@ -312,7 +312,7 @@ def test_paused_controller_leader_restarts_failure_detection() -> None:
 def test_orphaned_learner_is_removed() -> None:
     """An operator's command crashed after the leader's response, before it created the replica."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         node = cluster.leader(GroupId(1))
         assert node is not None and node.host is not None
         node.host.replicas[GroupId(1)].change_members(add=[(cluster.nodes["n1"].name, "n1")])
@@ -333,7 +333,7 @@ def test_orphaned_learner_is_removed() -> None:
 def test_healer_does_not_cancel_operator_replacement() -> None:
     """The operator replaces the live n4, which the healer must not treat as having returned."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         gid = GroupId(1)
         node = cluster.leader(gid)
         assert node is not None and node.host is not None
@@ -356,7 +356,7 @@ def test_healer_does_not_cancel_operator_replacement() -> None:
 
 @pytest.mark.release
 def test_leaders_are_colocated_after_full_restart() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for node in list(cluster.nodes.values()):
             node.kill()
         for node in list(cluster.nodes.values()):
@@ -378,7 +378,7 @@ def test_leaders_are_colocated_after_full_restart() -> None:
 def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
     """Leadership must not keep rotating among the nodes."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await asyncio.sleep(30.0)
         ids, counts = next_replica_ids(cluster), leads(cluster)
         calls = cluster.network.counts.calls
@@ -404,7 +404,7 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
     end, every group has three voters on live nodes and no membership change in progress.
     """
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         rng = Random(f"healing/{seed}")
         clients = Clients(cluster, seed)
         names = list(cluster.nodes)
@@ -456,7 +456,7 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
 
 @pytest.mark.release
 def test_node_with_full_disk_transfers_leadership() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
         clients = Clients(cluster, "full")
         full = cluster.leader(GroupId(1))
@@ -478,7 +478,7 @@ def test_node_with_full_disk_transfers_leadership() -> None:
 
 @pytest.mark.slow
 def test_writes_are_rejected_while_all_disks_are_full() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
         for node in cluster.nodes.values():
             node.space = DiskUsage(free=49, total=1000)
@@ -512,7 +512,7 @@ def test_node_with_slow_disk_transfers_leadership() -> None:
     Clients wait for one or two leadership transfers, and not for the slow disk.
     """
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         clients = Clients(cluster, "slow")
         await asyncio.sleep(2.0)
         slow = cluster.leader(GroupId(1))
@@ -540,7 +540,7 @@ def test_node_with_slow_disk_transfers_leadership() -> None:
 def test_node_is_replaced_despite_frequent_controller_failovers() -> None:
     """The controller's leader is killed at intervals shorter than the grace period."""
 
-    async def scenario(cluster: SimCluster, _: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, _: AsyncStore, admin: ControllerClient) -> None:
         dead = next(name for name in ("n4", "n5") if name in voters(cluster, GroupId(1)))
         cluster.nodes[dead].crash()
         for _ in range(10):

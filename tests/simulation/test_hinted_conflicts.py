@@ -8,13 +8,13 @@ import pytest
 import shardkv.node.hinted_handoff.queue
 from labrpc.admission.time_slice import TimeSlice
 from labrpc.errors import Refused
-from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import merge_seen, read_siblings
+from shardkv.common.types import Delete, Put
 from shardkv.errors import OutcomeUnknown
 from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.protocol import hinted_handoff
 from shardkv.protocol.hinted_handoff import HintedStatus
-from shardkv.types import Delete, Put
+from shardkv.store.async_store import AsyncStore
 from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, crash_after_delivery, run_scenario
 
 OLD, NEW = b"cart/7", b"cart/8"
@@ -127,7 +127,7 @@ def test_an_unconditional_attempt_is_never_reported_as_hinted(
 
 # A client's own writes
 
-OWN_WRITES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
+OWN_WRITES: dict[str, Callable[[AsyncStore, bytes], Awaitable[object]]] = {
     "put one": lambda kv, key: kv.put(key, "first", consistency="one"),
     "delete one": lambda kv, key: kv.delete(key, consistency="one"),
     "put": lambda kv, key: kv.put(key, "first"),
@@ -255,12 +255,12 @@ def test_concurrent_writes_of_one_client_each_get_their_own_version() -> None:
 # Deletes
 
 
-async def expire(kv: Clerk, key: bytes) -> None:
+async def expire(kv: AsyncStore, key: bytes) -> None:
     await kv.expire(key, 1)
     await asyncio.sleep(8)
 
 
-DELETES: dict[str, Callable[[Clerk, bytes], Awaitable[object]]] = {
+DELETES: dict[str, Callable[[AsyncStore, bytes], Awaitable[object]]] = {
     "delete": lambda kv, key: kv.delete(key),
     "delete one": lambda kv, key: kv.delete(key, consistency="one"),
     "batch": lambda kv, key: kv.batch([Delete(key)]),

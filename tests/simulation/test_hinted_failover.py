@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 from raft.host.host import CompactionConfig
+from shardkv.common.types import Delete, Put
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Op, OpenSession, Prepare, TransactionId
 from shardkv.protocol.hinted_handoff import HintedStatus
-from shardkv.types import Delete, Put
 from tests.support.hinted import KEPT, Sides, run_scenario
 
 OLD, NEW = b"cart/7", b"cart/8"

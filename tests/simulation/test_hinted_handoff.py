@@ -12,10 +12,10 @@ import shardkv.node.hinted_handoff.queue
 import shardkv.node.hinted_handoff.view
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
 from shardkv.client.siblings import SiblingsChanged, merge_seen, read_siblings
+from shardkv.common.routing import slot_of
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
 from shardkv.node.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_prefix
-from shardkv.routing import slot_of
 from simulator.node import HINTS as KEPT_DISK
 from simulator.scenario import ScenarioConfig, play
 from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, crash_after_delivery, run_scenario

@@ -13,10 +13,10 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
-from shardkv.client.clerk import Clerk
 from shardkv.errors import Unavailable
 from shardkv.node.hinted_handoff import view
 from shardkv.protocol.hinted_handoff import HintedStatus
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 Values = Mapping[bytes, bytes | None]
@@ -50,7 +50,9 @@ class Node:
         return {key: reply.value for key, reply in zip(keys, replies, strict=True)}
 
 
-def run_scenario(scenario: Callable[[Node, Clerk], Awaitable[None]], *, has_replica: bool) -> None:
+def run_scenario(
+    scenario: Callable[[Node, AsyncStore], Awaitable[None]], *, has_replica: bool
+) -> None:
     async def main() -> None:
         placement = {GroupId(0): ["n2"], GroupId(1): ["n2", "n3", "n1"] if has_replica else ["n2"]}
         cluster = SimCluster(
@@ -74,7 +76,7 @@ def test_reads_after_every_sequence_of_puts_and_deletes(has_replica: bool) -> No
         dict(zip(keys, values, strict=True)) for values in zip(*histories, strict=True)
     )
 
-    async def scenario(node: Node, other_client: Clerk) -> None:
+    async def scenario(node: Node, other_client: AsyncStore) -> None:
         await other_client.put_many(dict.fromkeys(keys, "0"))
         await node.write(applied)
         node.isolate()
@@ -103,7 +105,7 @@ def test_a_full_cache_evicts_the_least_recently_written_keys(
     monkeypatch.setattr(view, "RECENT_BYTES_MAX", 3 * view.size_of(b"k/a", 1))
     double = bytes(1 + view.size_of(b"k/d", 1))
 
-    async def scenario(node: Node, _: Clerk) -> None:
+    async def scenario(node: Node, _: AsyncStore) -> None:
         for key in (b"k/a", b"k/b", b"k/c", b"k/a"):
             await node.write({key: b"v"})
         await node.write({b"k/d": double})

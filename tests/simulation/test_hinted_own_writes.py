@@ -10,10 +10,10 @@ import pytest
 from labrpc.errors import Refused, Unknown
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unauthenticated, Unavailable
 from shardkv.protocol.hinted_handoff import HINT_2, HINT_STATUS
+from shardkv.store.async_store import AsyncStore
 from tests.support.hinted import KEPT, Sides, run_scenario
 
 OLD, NEW = b"cart/7", b"cart/8"
@@ -137,7 +137,7 @@ def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> Non
     async def scenario(sides: Sides) -> None:
         transport = sides.cluster.network.transport(Address("newcomer"))
         controller = ControllerClient(transport, [sides.n1.address], Random(1))
-        kv = Clerk(transport, controller, rng=Random(2), nodes=lambda: controller.endpoints)
+        kv = AsyncStore(transport, controller, rng=Random(2), nodes=lambda: controller.endpoints)
         await kv.put(OLD, "first", consistency="one")
         await asyncio.sleep(ASSUME_ALIVE_SECONDS + 1)
         sides.n1.crash()

@@ -7,9 +7,9 @@ import pytest
 
 from labrpc.sim.network import Faults
 from labrpc.transport import PING
-from shardkv.client.clerk import Clerk
 from shardkv.protocol.change_feed import CHANGE_FEED
 from shardkv.protocol.kv import KV
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.redis_cluster import World, run_with_gateways
 from tests.support.seeds import some
@@ -20,7 +20,7 @@ WATCH_LAG_SECONDS = 2.0
 """The same for a watch, which also waits up to `RELIST_JITTER_SECONDS` before it lists again."""
 
 
-def client(world: World) -> Clerk:
+def client(world: World) -> AsyncStore:
     clerk, controller = world.cluster.client()
     world.opened += [clerk, controller]
     return clerk
@@ -129,7 +129,7 @@ def test_a_large_write_does_not_mistake_a_hung_leader_for_a_slow_link(how: str) 
     run_with_gateways(scenario, gateways=0)
 
 
-def measured(during: Callable[[World, Clerk], Awaitable[None]]) -> int:
+def measured(during: Callable[[World, AsyncStore], Awaitable[None]]) -> int:
     """Return the number of polls, pings and probes of 20 idle watches while `during` runs."""
 
     async def scenario(world: World) -> int:
@@ -152,7 +152,7 @@ def test_idle_watches_cost_one_call_per_second_and_node() -> None:
 
 @pytest.mark.slow
 def test_a_slow_link_does_not_interrupt_polls() -> None:
-    async def slow(world: World, _: Clerk) -> None:
+    async def slow(world: World, _: AsyncStore) -> None:
         for node in world.cluster.nodes.values():
             delay = Faults(delay_seconds_min=0.7, delay_seconds_max=0.7)
             world.cluster.network.set_faults(

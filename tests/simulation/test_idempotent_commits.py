@@ -5,13 +5,13 @@ from itertools import count
 import pytest
 
 from shardkv.client.indexes.guards import guard_of
-from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.types import DONE, Answer, Code
 from shardkv.protocol import commands as c
 from shardkv.protocol import kv
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, Participant
 from shardkv.protocol.index_terms import parse
-from shardkv.types import DONE, Answer, Code
 from tests.support.limited_users import AuthorizedCluster, key_in, shard_of, with_users
 from tests.support.users import OPS
 

@@ -8,12 +8,12 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client.engine.leader_link import LeaderLink
-from shardkv.client.indexes import duplicates
-from shardkv.client.indexes.builds import PrefixIndexes
 from shardkv.client.indexes.unique import LOOKUPS_AT_ONCE
+from shardkv.common.types import LOCKED, Put
 from shardkv.errors import Unavailable, UniqueViolation
 from shardkv.group.statemachine import index_builds
-from shardkv.types import LOCKED, Put
+from shardkv.records.indexes import duplicates
+from shardkv.records.indexes.builds import PrefixIndexes
 from simulator import index_history
 from simulator.cluster import SimCluster
 from simulator.index_history import Query, Question

@@ -9,10 +9,10 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from shardkv import NoIndex, NotIndexable, Put, Unavailable, UniqueViolation
-from shardkv.client.indexes import builds
 from shardkv.client.indexes.catalogs import list_rows
 from shardkv.client.internals import internals_of
 from shardkv.protocol.indexes import CATALOG, DEFINITIONS_LEVEL, ENTRY, decode_catalog
+from shardkv.records.indexes import builds
 from simulator.cluster import SimCluster
 from simulator.old_indexes import create_old_index
 from tests.support.older_nodes import run_as_older

@@ -12,11 +12,11 @@ from labrpc.sim.loop import run
 from raft.disk.memory import MemoryDisk
 from raft.host.background import cancel_and_wait
 from shardkv import DiskFull, NoIndex, NotIndexable, UniqueViolation
-from shardkv.client.indexes import builds
-from shardkv.client.indexes.reports import measure_indexes
 from shardkv.cluster.backup.history import replay
 from shardkv.datadir.disk_space import DiskUsage
 from shardkv.protocol.indexes import INDEX_ROWS
+from shardkv.records.indexes import builds
+from shardkv.records.indexes.reports import measure_indexes
 from simulator.cluster import SimCluster
 from simulator.memory_backups import MemorySink
 from simulator.replica_comparison import run_verifier

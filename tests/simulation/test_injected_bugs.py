@@ -15,13 +15,13 @@ from raft.disk.state_snapshots import Capture
 from raft.host.sender import FrameSender
 from raft.types import GroupId
 from shardctrler import machine
-from shardkv.client.clerk import Clerk
+from shardkv.common.types import Answer, Append, Code, KeyVersion, Put
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.idempotency import IdempotencyTable
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.types import Answer, Append, Code, KeyVersion, Put
+from shardkv.store.async_store import AsyncStore
 from simulator import weaker_reads
 from simulator.cluster import SimCluster
 from simulator.convergence import check_clean_shutdown
@@ -178,7 +178,7 @@ def test_listing_of_partial_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) ->
     """
 
     async def broken(
-        clerk: Clerk,
+        clerk: AsyncStore,
         batch: Sequence[Any],
         *,
         idempotency_key: IdempotencyKey | None,
@@ -196,7 +196,7 @@ def test_listing_of_partial_batch_breaks_c10(monkeypatch: pytest.MonkeyPatch) ->
                     versions.append(0)
         return versions
 
-    monkeypatch.setattr(Clerk, "batch", broken)
+    monkeypatch.setattr(AsyncStore, "batch", broken)
     busy = replace(
         SMALL,
         faults=(),
@@ -243,7 +243,7 @@ def test_stale_read_of_second_key_of_batch_breaks_c2() -> None:
 def test_hung_operation_breaks_c7(monkeypatch: pytest.MonkeyPatch, kind: type[Workload]) -> None:
     """The check must fire during the run, which would otherwise wait for the operation forever."""
 
-    async def hang(clerk: Clerk, *_: object, **__: object) -> None:
+    async def hang(clerk: AsyncStore, *_: object, **__: object) -> None:
         await asyncio.get_running_loop().create_future()
 
     async def main() -> None:
@@ -257,7 +257,7 @@ def test_hung_operation_breaks_c7(monkeypatch: pytest.MonkeyPatch, kind: type[Wo
         cluster.oracle.observer.finish()
         pytest.fail("no check reported the bug")
 
-    monkeypatch.setattr(Clerk, "get_row", hang)
+    monkeypatch.setattr(AsyncStore, "get_row", hang)
     monkeypatch.setattr(weaker_reads, "KINDS", {"stale": 1})
     with pytest.raises(Unhandled, match="C7: still pending at"):
         run(main())

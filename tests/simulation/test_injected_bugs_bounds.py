@@ -20,6 +20,7 @@ from raft.host.host import CompactionConfig, Host
 from raft.host.snapshot_stream import SnapshotChunk, SnapshotReceiver
 from raft.types import GroupId, Index, ReplicaId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.types import Answer, Code
 from shardkv.group.server.service import StoreService
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.phases import Phase
@@ -29,7 +30,6 @@ from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import Command, Mutation
 from shardkv.protocol.kv import Frame, Reply
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.types import Answer, Code
 from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken, Observer
 from simulator.scenario import RunFailed, ScenarioConfig, play

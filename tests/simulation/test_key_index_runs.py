@@ -6,14 +6,14 @@ import pytest
 
 from raft.host.host import CompactionConfig
 from raft.ports import Reader
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
 from shardkv.group.server import locks
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.key_index import index as key_index
 from shardkv.group.server.key_index.pages import KeyPages
 from shardkv.group.server.key_index.scan import KeyScan
 from shardkv.protocol.locks import QueueStatus
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.knobs import Knobs
 from simulator.scenario import RunFailed, ScenarioConfig, play
@@ -81,7 +81,7 @@ def test_a_busy_queue_is_not_scanned_and_excludes_other_shards(
 ) -> None:
     monkeypatch.setattr("simulator.key_index_checker.RELEASE_PROBABILITY", 0.0)
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         clerk, routing = clerks[0], SlotRouting(cluster.nshards)
         status = clerk._internals.queue_status
         first, second = (b"q/{a}/lock/" + digit * 32 for digit in (b"2", b"1"))

@@ -9,6 +9,9 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from raft.ports import Rows
 from shardkv.client.txn import large, transaction
+from shardkv.common.limits import KIB, MIB
+from shardkv.common.transactions import Add, Version
+from shardkv.common.types import DONE, LOCKED, Answer, Append, Put
 from shardkv.errors import (
     CheckFailed,
     TransactionCount,
@@ -20,11 +23,8 @@ from shardkv.group.server.abandoned_transactions import PIECE_TIMEOUT_SECONDS
 from shardkv.group.statemachine import two_phase_commit
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import KIB, MIB
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.transaction_codec import LARGE_FORMAT
-from shardkv.transactions import Add, Version
-from shardkv.types import DONE, LOCKED, Answer, Append, Put
 from simulator.cluster import SimCluster
 from tests.support.disruptions import disrupt
 from tests.support.older_nodes import run_as_older

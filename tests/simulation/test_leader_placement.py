@@ -10,9 +10,9 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.admin import GroupUtilization, Utilization
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from tests.support.seeds import some
 
@@ -38,11 +38,11 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> f
     return loop.time() - began
 
 
-async def write(clerk: Clerk, count: int) -> None:
+async def write(clerk: AsyncStore, count: int) -> None:
     await asyncio.gather(*(clerk.put(f"k{at}", b"v") for at in range(count)))
 
 
-def run_scenario(seed: int, scenario: Callable[[SimCluster, Clerk], Any], **more: Any) -> None:
+def run_scenario(seed: int, scenario: Callable[[SimCluster, AsyncStore], Any], **more: Any) -> None:
     async def main() -> None:
         cluster = SimCluster(
             RngStreams(f"homes/{seed}"), nodes=3, groups=GROUPS, placement=SAME, nshards=24, **more
@@ -69,7 +69,7 @@ def is_led_elsewhere(cluster: SimCluster, home: SimNode) -> bool:
 def test_groups_fail_over_to_the_same_node(seed: int, fault: Callable[[SimNode], None]) -> None:
     """The followers detect a crash early, but wait for their election timeout after a pause."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
         home = cluster.nodes["n1"]
         assert leader_counts(cluster) == {"n1": len(cluster.placement)}
         fault(home)
@@ -89,7 +89,7 @@ def test_groups_fail_over_to_the_same_node(seed: int, fault: Callable[[SimNode],
 def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
     """The node stops under write load, so the most up-to-date follower differs between groups."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
         home = cluster.nodes["n1"]
         writing = asyncio.ensure_future(write(clerk, 400))
         await asyncio.sleep(0.004)
@@ -106,7 +106,7 @@ def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
 
 @pytest.mark.slow
 def test_leaders_colocate_when_idle_and_spread_under_load() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
         for gid in (2, 5, 7, 8):
             leader = cluster.leader(GroupId(gid))
             assert leader is not None and leader.host is not None

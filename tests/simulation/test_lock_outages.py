@@ -12,11 +12,11 @@ from typing import Final
 import pytest
 
 from labrpc.sim.network import HEALTHY
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine import shared_state
-from shardkv.client.recipes.lock_queue import _LOST, _SURE
-from shardkv.client.recipes.locks import ATTEMPTS_PER_RENEWAL, RENEWALS, HeldLock, Lock
 from shardkv.errors import LockLost, LockTimeout
+from shardkv.recipes.lock_queue import _LOST, _SURE
+from shardkv.recipes.locks import ATTEMPTS_PER_RENEWAL, RENEWALS, HeldLock, Lock
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.seeds import some
 from tests.support.simulated_locks import run_scenario
@@ -64,7 +64,7 @@ def heal(cluster: SimCluster) -> None:
 class Rival:
     """Another client that waits for the lock throughout."""
 
-    def __init__(self, clerk: Clerk) -> None:
+    def __init__(self, clerk: AsyncStore) -> None:
         self._lock: Lock = clerk.lock("a", ttl=TTL)
         self._waiting = asyncio.ensure_future(self._lock.acquire())
 
@@ -117,7 +117,7 @@ def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int)
     """
     rng = Random(f"outages/{seed}")
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         lengths = [TTL * (number + rng.random()) / 6 for number in range(6)]
         for length in rng.sample(lengths, len(lengths)):
@@ -144,7 +144,7 @@ def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
     """This holds wherever the outage starts between two renewals."""
     rng = Random("leases")
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         async with one.lease(ttl=TTL) as lease:
             versions = {f"key {n}": await lease.put(f"key {n}", "x") for n in range(20)}
@@ -164,11 +164,11 @@ def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
 def test_holder_sees_lock_loss_before_next_holder_acquires() -> None:
     """The holder permanently stops receiving responses."""
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         inside: list[str] = []
 
-        async def hold(clerk: Clerk, name: str, seconds: float) -> None:
+        async def hold(clerk: AsyncStore, name: str, seconds: float) -> None:
             async with clerk.lock("a", ttl=TTL):
                 assert not inside
                 inside.append(name)
@@ -198,7 +198,7 @@ def test_waiter_does_not_see_errors_of_internal_requests(wait: float | None) -> 
     The failure to write the claim during that time is internal, and must not reach the caller.
     """
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         async with one.lock("a"):  # opens a session, so that a claim can be in flight
             pass
@@ -222,7 +222,7 @@ def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch
     """This includes more keys than a client may have in flight, and other calls still succeed."""
     monkeypatch.setattr(shared_state, "OPERATIONS_MAX", 300)
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         async with one.lease(ttl=60) as lease:
             for first in range(0, 600, 100):

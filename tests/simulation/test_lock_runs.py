@@ -6,16 +6,16 @@ from typing import Any, Final
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
-from shardkv.client.recipes.locks import Claim, Lock
 from shardkv.client.scope import outside
 from shardkv.client.write_plan import WriteRequest, Written
+from shardkv.common.types import KeyVersion
 from shardkv.errors import LockTimeout
 from shardkv.group.server import locks
 from shardkv.group.server.group import GroupServer
 from shardkv.protocol.locks import QueueRequest, QueueStatus
-from shardkv.types import KeyVersion
+from shardkv.recipes.locks import Claim, Lock
+from shardkv.store.async_store import AsyncStore
 from simulator.lock_runs import play
 from simulator.observer import InvariantBroken
 from tests.support.seeds import some
@@ -67,14 +67,14 @@ def names_no_claim(patch: pytest.MonkeyPatch) -> None:
 
 def overtakes(patch: pytest.MonkeyPatch) -> None:
     """Create claims by conditional put, whose version may be lower than those of waiting claims."""
-    put = Clerk.put
+    put = AsyncStore.put
 
-    async def conditional(self: Clerk, key: Any, value: Any, **more: Any) -> KeyVersion:
+    async def conditional(self: AsyncStore, key: Any, value: Any, **more: Any) -> KeyVersion:
         if b"/lock/" in bytes(key if isinstance(key, bytes) else key.encode()):
             more["if_version"] = 0
         return await put(self, key, value, **more)
 
-    patch.setattr(Clerk, "put", conditional)
+    patch.setattr(AsyncStore, "put", conditional)
 
 
 def looks_at_the_queue_once(patch: pytest.MonkeyPatch) -> None:

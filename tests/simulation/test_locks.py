@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
-from shardkv.client.recipes.locks import RENEWALS, HeldLock
+from shardkv.common.transactions import Version
 from shardkv.errors import CheckFailed, InvalidArgument, LockLost, LockTimeout
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.locks import QueueService, locks_held
 from shardkv.protocol.locks import LockInfo, QueueStatus
-from shardkv.transactions import Version
+from shardkv.recipes.locks import RENEWALS, HeldLock
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.seeds import some
 from tests.support.simulated_locks import run_scenario
@@ -27,7 +27,7 @@ def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatc
     if is_old:
         monkeypatch.setattr(QueueService, "__init__", lambda *_: None)
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         inside: list[int] = []
         order: list[int] = []
         tokens: list[int] = []
@@ -59,7 +59,7 @@ def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
     waiting.
     """
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         loop = asyncio.get_running_loop()
 
         async def time_of(work: Awaitable[object]) -> float:
@@ -81,7 +81,7 @@ def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
         passed_on: list[float] = []
         released = 0.0
 
-        async def client(clerk: Clerk) -> None:
+        async def client(clerk: AsyncStore) -> None:
             nonlocal released
             for _ in range(5):
                 async with clerk.lock("b"):
@@ -99,7 +99,7 @@ def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
 def test_unresponsive_leader_delays_lock_only_briefly() -> None:
     """This applies both to a new request for a lock and to a client that is already waiting."""
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, third, *_rest = clerks
         loop = asyncio.get_running_loop()
         (shard,) = await one.shards_of(["{a}"])
@@ -135,7 +135,7 @@ def test_leader_reports_lock_queue_status() -> None:
     It stops waiting when it loses leadership.
     """
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         one = clerks[0]
         asked = b"{q}/lock/"
         first, second, third = [asked + digit * 32 for digit in (b"1", b"2", b"3")]
@@ -165,7 +165,7 @@ def _servers(cluster: SimCluster) -> list[GroupServer]:
 
 @pytest.mark.slow
 def test_lock_holder_can_be_queried() -> None:
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         async with one.lock("boss", value="n1") as held:
             found = await other.holder("boss")
@@ -183,7 +183,7 @@ def test_lock_holder_can_be_queried() -> None:
 
 
 def test_lock_of_dead_holder_expires_after_ttl() -> None:
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         await one.lock("a", ttl=5).acquire()
         loop = asyncio.get_running_loop()
@@ -199,7 +199,7 @@ def test_lock_of_dead_holder_expires_after_ttl() -> None:
 def test_writes_through_a_lost_lock_are_fenced() -> None:
     """The claim is deleted manually. Fencing applies in whichever group owns the written key."""
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         lock = one.lock("stock")
         held = await lock.acquire()
@@ -227,7 +227,7 @@ def test_writes_through_a_lost_lock_are_fenced() -> None:
 
 
 def test_lock_loss_interrupts_the_with_block() -> None:
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
 
         async def take_away() -> None:
@@ -245,7 +245,7 @@ def test_lock_loss_interrupts_the_with_block() -> None:
     run_scenario(scenario)
 
 
-async def _take_away(clerk: Clerk, name: str) -> None:
+async def _take_away(clerk: AsyncStore, name: str) -> None:
     async for row in clerk.list(f"{{{name}}}/lock/"):
         await clerk.delete(row.key)
 
@@ -255,7 +255,7 @@ async def _take_away(clerk: Clerk, name: str) -> None:
 def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None:
     """One task enters the block, and another works in it and exits it."""
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         lock = one.lock("a", ttl=8)
 
@@ -291,7 +291,7 @@ def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None
 
 @pytest.mark.slow
 def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         held = await one.lock("a", ttl=86_400).acquire()
         await asyncio.sleep(1)
@@ -316,7 +316,7 @@ def test_waiter_requeues_when_its_claim_is_deleted(
     if is_old:
         monkeypatch.setattr(QueueService, "__init__", lambda *_: None)
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, third, *_rest = clerks
         async with one.lock("a"):
             waiting = asyncio.ensure_future(other.lock("a").acquire())
@@ -337,7 +337,7 @@ def test_waiter_requeues_when_its_claim_is_deleted(
 
 @pytest.mark.slow
 def test_cancelled_waiter_leaves_the_queue() -> None:
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, third, *_rest = clerks
         async with one.lock("a"):
             waiting = asyncio.ensure_future(other.lock("a").acquire())
@@ -364,7 +364,7 @@ def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> No
     rng = Random(f"cancelled locks/{seed}")
     inside: list[str] = []
 
-    async def hold(clerk: Clerk, name: str) -> None:
+    async def hold(clerk: AsyncStore, name: str) -> None:
         wait = rng.choice([None, 0, 0.01, 0.05, 1.0])
         async with clerk.lock(name, ttl=86_400, wait=wait):
             assert name not in inside
@@ -374,7 +374,7 @@ def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> No
             finally:
                 inside.remove(name)
 
-    async def client(clerk: Clerk) -> None:
+    async def client(clerk: AsyncStore) -> None:
         for _ in range(50):
             holding = asyncio.ensure_future(hold(clerk, rng.choice("ab")))
             if rng.random() < 0.6:
@@ -383,7 +383,7 @@ def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> No
             (end,) = await asyncio.gather(holding, return_exceptions=True)
             assert end is None or isinstance(end, asyncio.CancelledError | LockTimeout)
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         async with asyncio.timeout(600):
             await asyncio.gather(*[client(clerk) for clerk in clerks * 2])
         await asyncio.sleep(3)
@@ -400,7 +400,7 @@ def test_cancel_during_enqueue_leaks_no_claim() -> None:
     If it leaked, it would block all others for a day, even unrenewed.
     """
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         async with one.lock("a"):
             pass
@@ -426,7 +426,7 @@ def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> 
     A leaked claim would eventually be first in the queue and block all other clients.
     """
 
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, third, *_rest = clerks
         async with one.lock("a"):
             waiting = asyncio.ensure_future(other.lock("a", wait=2, ttl=86_400).acquire())
@@ -446,7 +446,7 @@ def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> 
 def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
     """Exiting must not wait for the TTL, which may be a day."""
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         async with asyncio.timeout(60):
             async with clerks[0].lock("a", ttl=86_400), clerks[1].lease(ttl=86_400) as lease:
                 await lease.put("b", "x")
@@ -459,7 +459,7 @@ def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
 
 
 def test_lock_rejects_reentry_and_invalid_arguments() -> None:
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         lock = clerks[0].lock("a")
         async with lock:
             with pytest.raises(InvalidArgument):
@@ -480,7 +480,7 @@ def test_lock_rejects_reentry_and_invalid_arguments() -> None:
 
 @pytest.mark.slow
 def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one = clerks[0]
         async with one.lock("a") as held:
 
@@ -501,10 +501,10 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
     """
     if kv_sure is not None:
         for bound in ("_SURE", "_LOST"):
-            monkeypatch.setattr(f"shardkv.client.recipes.lock_queue.{bound}", kv_sure)
+            monkeypatch.setattr(f"shardkv.recipes.lock_queue.{bound}", kv_sure)
     found: list[float] = []
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         loop = asyncio.get_running_loop()
         held = await one.lock("a", ttl=10).acquire()
@@ -537,7 +537,7 @@ def test_partitioned_holder_is_unsure_before_lock_passes_on(
 def test_late_claim_reply_does_not_extend_lock_validity() -> None:
     """K5: the response to the claim is lost, and a repeated one arrives nine seconds later."""
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
         network, address = cluster.network, cluster.client_addresses[0]
         nodes = [node.address for node in cluster.nodes.values()]
@@ -561,7 +561,7 @@ def test_late_claim_reply_does_not_extend_lock_validity() -> None:
 
 @pytest.mark.slow
 def test_lock_object_is_reusable_after_timeout() -> None:
-    async def scenario(_: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         lock = clerks[1].lock("a", wait=1)
         async with clerks[0].lock("a"):
             with pytest.raises(LockTimeout):
@@ -579,7 +579,7 @@ def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> 
     All others are lost.
     """
 
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         renew_ttls, nodes = (
             ClientInternals.renew_ttls,
             [node.address for node in cluster.nodes.values()],
@@ -604,7 +604,7 @@ def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.slow
 def test_nodes_report_holder_regardless_of_renewal_order() -> None:
-    async def scenario(cluster: SimCluster, clerks: list[Clerk]) -> None:
+    async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         async with clerks[0].lock("a", ttl=5, value="holds") as held:
             waiting = asyncio.ensure_future(clerks[1].lock("a", ttl=60, value="waits").acquire())
             await asyncio.sleep(3)

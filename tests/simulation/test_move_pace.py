@@ -13,11 +13,11 @@ from labrpc.sim.disk import SimDisk
 from labrpc.transport import Address
 from shardctrler.types import ShardId
 from shardkv.cli.status import StatusView
+from shardkv.common.limits import MOVE_BUDGET_PERCENT
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.diagnosis.health_checks import observe
 from shardkv.diagnosis.survey import survey
 from shardkv.group.migration.progress import RATE_SECONDS, STALL_SECONDS
-from shardkv.limits import MOVE_BUDGET_PERCENT
 from shardkv.protocol.monitoring import SET_MOVE_BUDGET, NodeProgress, SetMoveBudget
 from tests.support.paced_moves import (
     NEW,

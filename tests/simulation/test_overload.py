@@ -15,11 +15,11 @@ from labrpc.admission.limit import ConcurrencyLimit
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.core.config import RaftConfig
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.operation import ShardSessions
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.group.server.group import GroupServer
 from shardkv.protocol.kv import KV
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.history import History
 from simulator.knobs import Knobs
@@ -126,7 +126,7 @@ async def count_abandoned_requests() -> int:
     return cluster.network.counts.calls_by_method[KV] - before
 
 
-async def impatient(clerk: Clerk) -> None:
+async def impatient(clerk: AsyncStore) -> None:
     for number in range(5):
         with suppress(Unavailable, OutcomeUnknown):
             await clerk.put(b"key %d" % number, b"value", timeout=0.4)

@@ -14,11 +14,11 @@ from raft.host.host import BUSY_GARBAGE_ROWS, GARBAGE_ROWS_MAX, CompactionConfig
 from raft.host.replica import Replica
 from raft.types import GroupId, NodeId, ReplicaId
 from shardctrler.types import ShardId
+from shardkv.common.limits import MIB, MOVE_BUDGET_PERCENT
 from shardkv.group.migration.reserve import FREE_BYTES_MIN
 from shardkv.group.server.move_budget import PAUSE_SECONDS_MAX
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.phases import Phase
-from shardkv.limits import MIB, MOVE_BUDGET_PERCENT
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Freeze, cursor_counter
 from tests.support.paced_moves import (

@@ -9,9 +9,9 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from shardkv.client import range_delete
+from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.protocol.range_delete_codec import FORMAT
-from shardkv.types import Put
 from simulator.cluster import SimCluster
 from tests.support.disruptions import disrupt
 from tests.support.older_nodes import run_as_older

@@ -9,11 +9,11 @@ import pytest
 import shardkv
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn.optimistic import Transaction
+from shardkv.common.transactions import Range
+from shardkv.common.types import Put
 from shardkv.errors import Unavailable
-from shardkv.transactions import Range
-from shardkv.types import Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.range_history import Change, Listing, RangeStep, Removal, find_range_anomaly
 from simulator.range_model import KeyRange
@@ -118,7 +118,7 @@ async def list_and_write(t: Transaction) -> None:
     t["written"] = str(len(await t.list("k/")))
 
 
-CALLS: dict[str, Callable[[Clerk], Awaitable[object]]] = {
+CALLS: dict[str, Callable[[AsyncStore], Awaitable[object]]] = {
     "transact": lambda kv: kv.transact(list_and_write, timeout=3),
     "snapshot": lambda kv: kv.snapshot(prefix="k/", timeout=3),
     "txn": lambda kv: kv.txn([Range("k/")], [Put("written", "")], timeout=3),

@@ -11,12 +11,12 @@ from labrpc.errors import Refused
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client import listing
-from shardkv.client.clerk import Clerk
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.group.server import ranges, read_service
 from shardkv.group.server.group import GroupServer
-from shardkv.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
+from shardkv.store.async_store import AsyncStore
 from tests.support.seeds import some
 from tests.support.weaker_reads import World, run_scenario
 
@@ -48,7 +48,7 @@ def model(
     return sorted(entries, reverse=reverse)
 
 
-async def fill(clerk: Clerk, rng: Random, count: int) -> set[bytes]:
+async def fill(clerk: AsyncStore, rng: Random, count: int) -> set[bytes]:
     """Write awkward keys, and a file whose chunks are hidden. Return the visible keys."""
     keys = {word(rng, 1, 5) for _ in range(count)} | set(AWKWARD)
     await clerk.put_many({key: key[:9] for key in keys})
@@ -57,7 +57,7 @@ async def fill(clerk: Clerk, rng: Random, count: int) -> set[bytes]:
     return keys | {b"file", b"warm"}  # `run_scenario` writes the second.
 
 
-async def check_one(clerk: Clerk, rng: Random, keys: set[bytes]) -> None:
+async def check_one(clerk: AsyncStore, rng: Random, keys: set[bytes]) -> None:
     def bound() -> bytes | None:
         extreme = rng.choice([HIDDEN, HIDDEN + b"d", HIDDEN_END, b"\xff" * (KEY_BYTES_MAX + 1)])
         near = prefix + word(rng, 0, 2)

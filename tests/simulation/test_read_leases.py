@@ -11,9 +11,9 @@ import shardkv
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.core.leases import LeaseOptions, VoteHold
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn import snapshots
 from shardkv.redis import segment_gc
+from shardkv.store.async_store import AsyncStore
 from simulator import read_leases
 from simulator.cluster import SimCluster
 from simulator.read_leases import READ_LEASES
@@ -25,16 +25,16 @@ SHORT = ScenarioConfig(
 )
 
 
-async def lock_once(kv: Clerk) -> None:
+async def lock_once(kv: AsyncStore) -> None:
     async with kv.lock("lock"):
         pass
 
 
-async def list_all(kv: Clerk) -> None:
+async def list_all(kv: AsyncStore) -> None:
     assert [row async for row in kv.list("")]
 
 
-READS: dict[str, tuple[Callable[[Clerk], Awaitable[object]], int]] = {
+READS: dict[str, tuple[Callable[[AsyncStore], Awaitable[object]], int]] = {
     "get": (lambda kv: kv.get("a"), 1),
     "snapshot": (lambda kv: kv.snapshot(["a", "b"]), 0),
     "snapshot_of_one": (lambda kv: kv.snapshot(["a"]), 0),
@@ -85,14 +85,14 @@ MAY_USE_LEASE = re.compile(
 )
 REVIEWED_READS = {
     # A user's get, in each interface.
-    "client/clerk.py": 5, "client/calling_thread.py": 5, "sync.py": 4, "cli/keys.py": 1,
-    "http/keys.py": 3, "node/grpc_kv.py": 1, "node/local_reads.py": 2,
-    "node/auth/authorized_store.py": 1, "cli/bench.py": 2, "cli/demo.py": 2,
-    "client/views/async_view.py": 5, "client/views/blocking_view.py": 2,
-    "client/recipes/cache.py": 2, "client/bulk.py": 1, "node/shared/calls.py": 1,
+    "store/async_store.py": 5, "store/calling_thread.py": 5, "sync.py": 4, "cli/keys.py": 1,
+    "http/keys.py": 3, "grpc_api/service.py": 1, "node/local_reads.py": 2,
+    "frontend/authorized_store.py": 1, "cli/bench.py": 2, "cli/demo.py": 2,
+    "records/async_view.py": 5, "records/blocking_view.py": 2,
+    "recipes/cache.py": 2, "client/bulk.py": 1, "embedded/shared/calls.py": 1,
     "client/engine/many_rows.py": 3,
     # An embedded store has one voter, so no get depends on a lease.
-    "node/embedded_client.py": 2,
+    "embedded/client.py": 2,
     # A user's get, whose version is checked by any write that depends on it.
     "client/txn/optimistic.py": 1, "client/blocking.py": 3, "client/siblings.py": 1,
     "client/indexes/guards.py": 1,

@@ -12,9 +12,9 @@ from labrpc.sim.loop import run
 from raft.types import GroupId, NodeId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.diagnosis.migration_events import STALLED_SECONDS
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.events import Recorders
 from tests.support.healing_cluster import all_known, controller, until, voters
@@ -33,7 +33,7 @@ SHARDS, KEYS, VALUE = 12, 120, b"x" * 1000
 class World(NamedTuple):
     cluster: SimCluster
     logs: Recorders
-    clerk: Clerk
+    clerk: AsyncStore
     admin: ControllerClient
 
 

@@ -19,11 +19,11 @@ from shardctrler.machine import VERSIONS_SKIPPED
 from shardctrler.types import RETIRED, ConfigNumber, ShardId
 from shardkv.cluster.recovery.assessment import RecoveryRefused, describe_assessment
 from shardkv.cluster.recovery.controller_history import MissedChanges
+from shardkv.common.routing import SlotRouting
 from shardkv.errors import Unavailable
 from shardkv.protocol import admin
 from shardkv.protocol.access import TABLE
 from shardkv.protocol.recovery import RECREATE_GROUP, SUPERSEDED, RecreateGroup
-from shardkv.routing import SlotRouting
 from simulator.history import Kind
 from simulator.linearizability import check_list
 from tests.support.recovery_cluster import (

@@ -10,7 +10,7 @@ import asyncio
 import pytest
 
 from raft.types import GroupId
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 from simulator.transfers import BankWorkload, list_of
 from tests.support.recovery_cluster import (
     G1,
@@ -36,7 +36,7 @@ def unfinished(world: World) -> list[object]:
     return found
 
 
-async def balances(clerk: Clerk, transfers: BankWorkload) -> list[int]:
+async def balances(clerk: AsyncStore, transfers: BankWorkload) -> list[int]:
     """Return the balances of all accounts at one instant."""
     rows = await clerk.snapshot(transfers.accounts, timeout=10.0)
     return [int(row.value or b"0") for row in rows.values()]

@@ -7,8 +7,8 @@ import pytest
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.admin.replica_moves import MemberChange
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import (
     Clients,
@@ -41,7 +41,7 @@ async def set_factor(admin: ControllerClient, every: int, **own: int) -> None:
 def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
     """The cluster grows under load, and then survives the loss of any node with no data loss."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await set_factor(admin, 3)
         clients = Clients(cluster, seed)
         await cluster.add_node()
@@ -65,7 +65,7 @@ def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
 
 @pytest.mark.slow
 def test_no_replicas_are_added_without_a_replication_factor() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for _ in range(3):
             await cluster.add_node()
         await assert_holds_for(15.0, lambda: counts(cluster) == [1, 1], "nobody wished for more")
@@ -74,7 +74,7 @@ def test_no_replicas_are_added_without_a_replication_factor() -> None:
 
 
 def test_per_group_replication_factor_overrides_default() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await set_factor(admin, 3, g2=1)
         for _ in range(4):
             await cluster.add_node()
@@ -87,7 +87,7 @@ def test_per_group_replication_factor_overrides_default() -> None:
 
 @pytest.mark.slow
 def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for at in range(200):
             await clerk.put(f"k{at}", "x" * 2000)
         await set_factor(admin, 3)
@@ -107,7 +107,7 @@ def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
 
 @pytest.mark.slow
 def test_manual_member_change_updates_replication_factor() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await set_factor(admin, 3)
         operators = Operators(cluster)
 
@@ -131,7 +131,7 @@ def test_manual_member_change_updates_replication_factor() -> None:
 def test_healer_respects_removal_requested_during_election() -> None:
     """The operator's command arrives while there is no leader, and must still be honored."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await set_factor(admin, 3)
         leader = cluster.leader(G1)
         assert leader is not None

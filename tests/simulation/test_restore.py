@@ -14,12 +14,12 @@ from raft.host.host import CompactionConfig
 from raft.ports import Rows
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.client.clerk import Clerk
-from shardkv.client.recipes.files import Files
 from shardkv.cluster.backup.restore import rewrite_group
+from shardkv.common.types import Put
 from shardkv.group.server.version_raiser import VersionRaiser
 from shardkv.group.statemachine.rows import VERSIONS, generation_prefix
-from shardkv.types import Put
+from shardkv.recipes.files import Files
+from shardkv.store.async_store import AsyncStore
 from simulator import restores
 from simulator.cluster import SimCluster
 from simulator.restores import restore_backup
@@ -55,7 +55,7 @@ async def restored(old: SimCluster) -> SimCluster:
 
 
 @asynccontextmanager
-async def connected(cluster: SimCluster) -> AsyncIterator[tuple[Clerk, ControllerClient]]:
+async def connected(cluster: SimCluster) -> AsyncIterator[tuple[AsyncStore, ControllerClient]]:
     clerk, controller = cluster.client()
     try:
         yield clerk, controller
@@ -64,12 +64,12 @@ async def connected(cluster: SimCluster) -> AsyncIterator[tuple[Clerk, Controlle
         await controller.close()
 
 
-async def write_all(clerk: Clerk, value: bytes) -> None:
+async def write_all(clerk: AsyncStore, value: bytes) -> None:
     """Write every key in one transaction, which spans both groups."""
     await clerk.txn([], [Put(key, value) for key in KEYS])
 
 
-async def read_all(clerk: Clerk) -> list[tuple[bytes | None, int]]:
+async def read_all(clerk: AsyncStore) -> list[tuple[bytes | None, int]]:
     rows = [await clerk.get_row(key) for key in KEYS]
     return [(row.value, row.version) for row in rows]
 

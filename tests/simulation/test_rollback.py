@@ -10,7 +10,7 @@ from raft.disk.memory import MemoryDisk
 from raft.disk.overlay import Overlay
 from raft.host.sessions import SequenceCheck, SessionTable, digest
 from shardkv.client.engine.deliveries import Delivery
-from shardkv.limits import SESSION_WINDOW
+from shardkv.common.limits import SESSION_WINDOW
 from simulator.cluster import SimCluster
 from simulator.scenario import RunFailed, ScenarioConfig, play
 from tests.support.seeds import some

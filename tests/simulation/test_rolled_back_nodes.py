@@ -12,10 +12,10 @@ from raft.errors import LOST_DATA
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.admin.replica_moves import MemberChange, next_step
 from shardkv.cluster.recovery.recover_group import RecoveryProcedure
 from shardkv.protocol.admin import SUPERSEDED
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from tests.support import healing_cluster
 from tests.support.healing_cluster import (
@@ -48,7 +48,7 @@ def is_fenced(node: SimNode) -> bool:
     return stop_reasons(node) == [LOST_DATA, LOST_DATA]
 
 
-async def roll_back(clerk: Clerk, admin: ControllerClient, *nodes: SimNode) -> None:
+async def roll_back(clerk: AsyncStore, admin: ControllerClient, *nodes: SimNode) -> None:
     """Make the nodes forget a write to each group, and wait until they notice."""
     restores: list[Callable[[], None]] = [node.snapshot_disk() for node in nodes]
     await clerk.put("acknowledged", "yes")
@@ -71,7 +71,7 @@ def is_repaired(cluster: SimCluster) -> bool:
 
 @pytest.mark.parametrize(("nodes", "victims"), [(3, 1), (5, 2)])
 def test_rolled_back_minority_is_re_created_in_place(nodes: int, victims: int) -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         clients = Clients(cluster, nodes)
         await roll_back(clerk, admin, *followers(cluster)[:victims])
         await until(lambda: is_repaired(cluster), 40, "the replicas are re-created")
@@ -85,7 +85,7 @@ def test_rolled_back_minority_is_re_created_in_place(nodes: int, victims: int) -
 @pytest.mark.parametrize("seconds", [0, 0.1, 1, 2, 3, 5, 7, 8, 9, 10])
 @pytest.mark.parametrize("crashing", ["victim", "leader"])
 def test_repair_survives_a_crash(crashing: str, seconds: float) -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         victim = followers(cluster)[0]
         node = victim if crashing == "victim" else healing_cluster.controller(cluster)
         await roll_back(clerk, admin, victim)
@@ -100,7 +100,7 @@ def test_repair_survives_a_crash(crashing: str, seconds: float) -> None:
 
 @pytest.mark.smoke
 def test_fenced_replica_neither_votes_nor_is_deleted_without_a_quorum_of_others() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         victim, leader = followers(cluster)[0], healing_cluster.controller(cluster)
         await roll_back(clerk, admin, victim)
         leader.crash()
@@ -118,7 +118,7 @@ def test_fenced_replica_neither_votes_nor_is_deleted_without_a_quorum_of_others(
 
 
 def test_operator_replaces_the_replica_if_healing_is_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         victim = followers(cluster)[0]
         await roll_back(clerk, admin, victim)
         for gid in GROUPS:
@@ -133,7 +133,7 @@ def test_operator_replaces_the_replica_if_healing_is_off(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("leader_survives", [True, False])
 def test_rolled_back_majority_is_kept_for_a_recovery(leader_survives: bool) -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         victims, leader = followers(cluster), healing_cluster.controller(cluster)
         await roll_back(clerk, admin, *victims)
         await assert_holds_for(15, lambda: all(map(is_fenced, victims)), "nothing is deleted")

@@ -10,7 +10,7 @@ from labrpc.errors import Refused
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.spikes.service_rate import SLOW_NODE, finite_service_rate
 
@@ -25,7 +25,7 @@ class Seconds(NamedTuple):
     follower: float
 
 
-def measure(work: Callable[[SimCluster, Clerk], Awaitable[object]]) -> Seconds:
+def measure(work: Callable[[SimCluster, AsyncStore], Awaitable[object]]) -> Seconds:
     """Return the duration of some work, and the CPU time that two nodes spend meanwhile."""
 
     async def main() -> Seconds:
@@ -69,7 +69,7 @@ def test_a_large_value_costs_several_small_ones() -> None:
 
 
 def test_twenty_rejections_before_decoding_cost_less_than_one_write() -> None:
-    async def get_rejected(cluster: SimCluster, clerk: Clerk) -> None:
+    async def get_rejected(cluster: SimCluster, clerk: AsyncStore) -> None:
         transport = cluster.network.transport(Address("caller"))
         for _ in range(20):
             with pytest.raises(Refused):

@@ -11,12 +11,12 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.operation import SESSIONS_PER_SHARD_MAX, Pending, ShardSessions
+from shardkv.common.limits import SESSION_WINDOW
+from shardkv.common.types import KEEP, Put, SessionId
 from shardkv.errors import PermissionDenied, Unavailable
-from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.kv import KV_3, LEVEL_TOO_LOW
-from shardkv.types import KEEP, Put, SessionId
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.limited_users import AuthorizedCluster, with_users
 from tests.support.older_nodes import run_as_older
@@ -24,7 +24,7 @@ from tests.support.seeds import some
 from tests.support.users import WATCHER
 
 KEYS = [f"key {number}" for number in range(12)]
-WRITES: list[Callable[[Clerk], Awaitable[object]]] = [
+WRITES: list[Callable[[AsyncStore], Awaitable[object]]] = [
     lambda kv: kv.put_many(dict.fromkeys(KEYS, "v")),
     lambda kv: asyncio.gather(*[kv.append(f"{{{key}}} log", "x") for key in KEYS]),
     lambda kv: asyncio.gather(*[kv.add(f"{{{key}}} counter") for key in KEYS]),

@@ -8,11 +8,11 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardId
+from shardkv.common.limits import SESSIONS_MAX
+from shardkv.common.types import Code
 from shardkv.group.server.session_expiry import SESSIONS_KEPT, SURPLUS_IDLE_SECONDS, idle_sessions
-from shardkv.limits import SESSIONS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Mutation, Op, OpenSession
-from shardkv.types import Code
 from simulator.cluster import SimCluster
 
 GROUP, SHARD = GroupId(1), ShardId(0)

@@ -10,11 +10,11 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY
 from shardctrler.types import ShardId
 from shardkv import Put
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn.keepalive import keepalive_part
+from shardkv.common.routing import SlotRouting
 from shardkv.group.server.abandoned_transactions import PART_TIMEOUT_SECONDS, PIECE_TIMEOUT_SECONDS
 from shardkv.protocol.commands import BatchWrite, Op, Participant
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.simulated_transactions import unlocked
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 PATIENT = 120.0
 VALUE = bytes(900_000)
-Scenario = Callable[[SimCluster, Clerk, Clerk], Awaitable[None]]
+Scenario = Callable[[SimCluster, AsyncStore, AsyncStore], Awaitable[None]]
 
 
 def simulate(scenario: Scenario, bytes_per_second: int) -> None:
@@ -62,7 +62,7 @@ def lopsided(large_shard: int, count: int) -> list[Put]:
 def test_participant_stays_prepared_during_slow_send_to_another(
     count: int, large_shard: int
 ) -> None:
-    async def scenario(_: SimCluster, slow: Clerk, fast: Clerk) -> None:
+    async def scenario(_: SimCluster, slow: AsyncStore, fast: AsyncStore) -> None:
         writes = lopsided(large_shard, count)
 
         done = await slow.txn([], writes, timeout=PATIENT)
@@ -75,7 +75,7 @@ def test_participant_stays_prepared_during_slow_send_to_another(
 
 @pytest.mark.parametrize("end", ["crash", "cancel", "timeout"])
 def test_locks_are_released_soon_after_a_slow_client_stops(end: str) -> None:
-    async def scenario(cluster: SimCluster, slow: Clerk, fast: Clerk) -> None:
+    async def scenario(cluster: SimCluster, slow: AsyncStore, fast: AsyncStore) -> None:
         writes, clock = lopsided(0, 60), asyncio.get_running_loop().time
         sending = 2.5 * PIECE_TIMEOUT_SECONDS
         timeout = sending + 0.1 if end == "timeout" else PATIENT
@@ -102,7 +102,7 @@ def test_locks_are_released_soon_after_a_slow_client_stops(end: str) -> None:
 
 @pytest.mark.smoke
 def test_client_stuck_on_one_group_releases_locks_in_the_other() -> None:
-    async def scenario(cluster: SimCluster, slow: Clerk, fast: Clerk) -> None:
+    async def scenario(cluster: SimCluster, slow: AsyncStore, fast: AsyncStore) -> None:
         writes, loop = lopsided(1, 1), asyncio.get_running_loop()
         await slow.txn([], writes)
         await unlocked(cluster)
@@ -131,30 +131,30 @@ def test_a_keepalive_requires_a_key_to_be_both_absent_and_present() -> None:
     assert {(check.key, check.operand) for check in checks} == {(b"key", 0), (b"key", None)}
 
 
-async def listed(kv: Clerk) -> bytes | None:
+async def listed(kv: AsyncStore) -> bytes | None:
     return (await kv.list_page("big", values=True, timeout=PATIENT)).rows[0].value
 
 
-async def watched(kv: Clerk) -> bytes | None:
+async def watched(kv: AsyncStore) -> bytes | None:
     async with kv.watch("big", existing=True, timeout=PATIENT) as watch:
         change = await watch.next(PATIENT)
     return change and change.value
 
 
-async def in_snapshot(kv: Clerk) -> bytes | None:
+async def in_snapshot(kv: AsyncStore) -> bytes | None:
     return (await kv.snapshot(["big", "{big}other"], timeout=PATIENT))["big"].value
 
 
-async def with_ttl(kv: Clerk) -> bytes | None:
+async def with_ttl(kv: AsyncStore) -> bytes | None:
     return (await kv.get_with_ttl("big", timeout=PATIENT)).value
 
 
-async def from_file(kv: Clerk) -> bytes:
+async def from_file(kv: AsyncStore) -> bytes:
     async with kv.files.open("file", "rb") as file:
         return await file.read()
 
 
-READS: dict[str, Callable[[Clerk], Awaitable[bytes | None]]] = {
+READS: dict[str, Callable[[AsyncStore], Awaitable[bytes | None]]] = {
     "get": lambda kv: kv.get("big", timeout=PATIENT),
     "stale": lambda kv: kv.get("big", consistency="stale", timeout=PATIENT),
     "ttl": with_ttl,
@@ -167,7 +167,7 @@ READS: dict[str, Callable[[Clerk], Awaitable[bytes | None]]] = {
 
 @pytest.mark.parametrize("read", READS)
 def test_a_large_value_can_be_read(read: str) -> None:
-    async def scenario(_: SimCluster, slow: Clerk, fast: Clerk) -> None:
+    async def scenario(_: SimCluster, slow: AsyncStore, fast: AsyncStore) -> None:
         await fast.put("big", VALUE)
         async with fast.files.open("file", "wb") as file:
             await file.write(VALUE)
@@ -178,7 +178,7 @@ def test_a_large_value_can_be_read(read: str) -> None:
 
 
 def test_a_large_write_is_sent_once_after_the_client_has_measured_the_link() -> None:
-    async def scenario(_: SimCluster, slow: Clerk, __: Clerk) -> None:
+    async def scenario(_: SimCluster, slow: AsyncStore, __: AsyncStore) -> None:
         await slow.put("big", VALUE, timeout=PATIENT)
         await slow.put("big", "a quick reply does not reset the measurement")
 

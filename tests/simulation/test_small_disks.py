@@ -13,13 +13,13 @@ from raft.host import catch_up_guard
 from raft.host.host import CompactionConfig
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.admin.operator import ChangeAborted
 from shardkv.cluster.admin.relocation import Relocation
 from shardkv.cluster.admin.replica_moves import MemberChange
 from shardkv.cluster.healing.cluster_view import HealPolicy
+from shardkv.common.limits import MIB
 from shardkv.datadir.disk_space import DiskUsage
-from shardkv.limits import MIB
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
 
@@ -37,7 +37,7 @@ either_way = pytest.mark.parametrize(
 @dataclass
 class Scene:
     cluster: SimCluster
-    clerk: Clerk
+    clerk: AsyncStore
     admin: ControllerClient
 
     async def write(self, mib: int) -> None:

@@ -9,13 +9,13 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn import snapshots
 from shardkv.client.txn.snapshots import IncompleteReason
 from shardkv.client.txn.transactions import Transactions
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import KeyVersion, Put
 from shardkv.errors import OutcomeUnknown
-from shardkv.routing import SlotRouting
-from shardkv.types import KeyVersion, Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 
@@ -60,7 +60,7 @@ def test_snapshot_retries_if_key_changes_before_validation(
 @pytest.mark.parametrize(
     ("lost_max", "kind", "call"),
     [
-        pytest.param(2, Clerk, "txn", id="the keys are checked"),
+        pytest.param(2, AsyncStore, "txn", id="the keys are checked"),
         pytest.param(0, Transactions, "snapshot", id="the keys are locked"),
     ],
 )

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from labrpc.sim.loop import process_context
-from shardkv.client.clerk import Clerk
 from shardkv.errors import Overloaded
+from shardkv.store.async_store import AsyncStore
 from simulator.observer import InvariantBroken
 from simulator.spikes import run
 from simulator.spikes.loads import LOADS
@@ -100,15 +100,15 @@ def test_nodes_that_stay_busy_miss_the_targets(monkeypatch: pytest.MonkeyPatch) 
 def test_an_applied_write_that_is_reported_as_rejected_is_found(
     monkeypatch: pytest.MonkeyPatch, name: str, method: str
 ) -> None:
-    original = getattr(Clerk, method)
+    original = getattr(AsyncStore, method)
 
-    async def misreport(clerk: Clerk, *arguments: Any, **options: Any) -> object:
+    async def misreport(clerk: AsyncStore, *arguments: Any, **options: Any) -> object:
         result = await original(clerk, *arguments, **options)
         if options.get("timeout") == LOADS[name].timeout:
             raise Overloaded("not applied")
         return result
 
-    monkeypatch.setattr(Clerk, method, misreport)
+    monkeypatch.setattr(AsyncStore, method, misreport)
 
     with pytest.raises(InvariantBroken, match=r"C4: .* reported as failed"):
         play(1, replace(LOADS[name], tries=1), 0.1, factor=0.5)

@@ -9,11 +9,11 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardConfig, ShardId
-from shardkv.client.clerk import Clerk
+from shardkv.common.limits import RESTARTS_MAX
+from shardkv.common.routing import SlotRouting
 from shardkv.group.migration.reserve import FREE_BYTES_MIN
 from shardkv.group.statemachine.phases import Phase
-from shardkv.limits import RESTARTS_MAX
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from tests.support.paced_moves import report_free_bytes
@@ -169,7 +169,7 @@ def test_transfers_from_lost_group_do_not_block_others() -> None:
     run(main(), seed="lost")
 
 
-async def slowly_joined(cluster: SimCluster) -> tuple[Clerk, Any, ShardConfig]:
+async def slowly_joined(cluster: SimCluster) -> tuple[AsyncStore, Any, ShardConfig]:
     """Join group 2 to take half of group 1's shards, of a few hundred kB each, over minutes."""
     await cluster.start()
     clerk, admin = cluster.client()

@@ -8,10 +8,10 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc.handshake import Identity
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine import shared_state
+from shardkv.common.limits import MIB
 from shardkv.errors import IncompatibleCluster, PermissionDenied, Unavailable
-from shardkv.limits import MIB
+from shardkv.store.async_store import AsyncStore
 from simulator.node import SimNode
 from tests.support.limited_users import AuthorizedCluster, with_users
 from tests.support.redis_cluster import World, run_with_gateways
@@ -35,7 +35,7 @@ def replace(world: World, nodes: Iterable[SimNode]) -> None:
             stranger.serve(method, reject)
 
 
-def client(world: World) -> Clerk:
+def client(world: World) -> AsyncStore:
     clerk, controller = world.cluster.client()
     world.opened += [clerk, controller]
     return clerk

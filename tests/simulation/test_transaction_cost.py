@@ -10,10 +10,10 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import SimNetwork
 from raft.types import GroupId
-from shardkv.client.clerk import Clerk
-from shardkv.routing import SlotRouting
-from shardkv.transactions import Add, AtLeast
-from shardkv.types import Put
+from shardkv.common.routing import SlotRouting
+from shardkv.common.transactions import Add, AtLeast
+from shardkv.common.types import Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.seeds import release_except, some
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 Act = Callable[[Random], Awaitable[object]]
 
 
-async def clerk_of_two_groups() -> tuple[Clerk, list[str], list[str], SimNetwork]:
+async def clerk_of_two_groups() -> tuple[AsyncStore, list[str], list[str], SimNetwork]:
     """Return a clerk of a cluster with two groups, and keys of each group."""
     cluster = SimCluster(RngStreams("costs"), nodes=3, groups=2, nshards=64)
     clerk, _ = await cluster.bootstrap()

@@ -18,16 +18,16 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.cluster_view import ClusterView
 from shardkv.client.txn.transaction_runner import TransactionRunner
+from shardkv.common.routing import SlotRouting
+from shardkv.common.transactions import Add, AtLeast
+from shardkv.common.types import SessionId
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.group.statemachine import transaction_table
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions
-from shardkv.routing import SlotRouting
-from shardkv.transactions import Add, AtLeast
-from shardkv.types import SessionId
+from shardkv.store.async_store import AsyncStore
 from simulator import transaction_map
 from simulator.cluster import SimCluster, SimNode
 
@@ -60,8 +60,8 @@ class Scene(NamedTuple):
     """Two groups, a client that transfers money, and a client that reads the balances."""
 
     cluster: SimCluster
-    clerk: Clerk
-    witness: Clerk
+    clerk: AsyncStore
+    witness: AsyncStore
     admin: ControllerClient
     source: ShardId
     home: ShardId

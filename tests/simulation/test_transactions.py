@@ -11,14 +11,14 @@ from labrpc.sim.loop import Unhandled, run
 from raft.host.host import Host
 from raft.ports import Rows
 from raft.types import GroupId
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
+from shardkv.common.transactions import Add, Version
+from shardkv.common.types import Answer, Code, Put
 from shardkv.errors import NotOneShard, Unavailable
 from shardkv.group.statemachine import transactions, two_phase_commit
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Commit, Participant
-from shardkv.routing import SlotRouting
-from shardkv.transactions import Add, Version
-from shardkv.types import Answer, Code, Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.convergence import check_clean_shutdown
 from simulator.observer import InvariantBroken
@@ -142,7 +142,7 @@ def test_checker_detects_non_serializable_history(
 
 
 def run_scenario(
-    scenario: Callable[[SimCluster, Clerk], Awaitable[T]],
+    scenario: Callable[[SimCluster, AsyncStore], Awaitable[T]],
     *,
     groups: int = 1,
     before_join: Callable[[SimCluster], None] = lambda _: None,
@@ -171,7 +171,7 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
         old = leader if leads else next(n for n in cluster.nodes.values() if n is not leader)
         upgrades[old.name] = run_as_older(old, 1)
 
-    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
         ((old, upgrade),) = upgrades.items()
         loop = asyncio.get_running_loop()
 
@@ -197,7 +197,7 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
 def test_a_session_sees_its_transactions_on_any_replica() -> None:
     """This includes shards other than the home shard, because the reply has each shard's epoch."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
         seen = clerk.session()
         keys = [b"key %d" % number for number in range(20)]
         for number in range(10):
@@ -217,7 +217,7 @@ def test_level_2_node_blocks_only_cross_group_transactions() -> None:
         old = next(node for node in cluster.nodes.values() if node is not cluster.leader(ONE))
         upgrades[old.name] = run_as_older(old, 2)
 
-    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
         ((old, upgrade),) = upgrades.items()
         keys = [b"key %d" % number for number in range(40)]
         routing = SlotRouting(cluster.nshards)
@@ -249,7 +249,7 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
     The source group has already confirmed that every node supports it.
     """
 
-    async def scenario(cluster: SimCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
         keys, three = [b"key %d" % number for number in range(40)], GroupId(3)
         _, admin = cluster.client()
         await admin.leave([three])

@@ -15,13 +15,13 @@ from raft.host.rsm import ENTRY_BYTES_MAX
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
 from shardkv.group.migration.driver import MigrationDriver
 from shardkv.group.server.transfer_throttle import IDLE_BATCH_CHUNKS
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol import command_codec, migration
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.store_invariants import WatchedMachine
 from tests.support.calls import Calls
@@ -37,7 +37,7 @@ class Transfer:
     """A three-node cluster with a filled shard that is about to move from SOURCE to TARGET."""
 
     cluster: SimCluster
-    clerk: Clerk
+    clerk: AsyncStore
     admin: ControllerClient
     rows: dict[bytes, bytes] = field(default_factory=dict)
 
@@ -220,7 +220,7 @@ def test_a_batch_ends_at_the_row_limit(batches: list[int], monkeypatch: pytest.M
 def test_writes_through_another_node_keep_batches_at_one_chunk(batches: list[int]) -> None:
     """The target's leader answers no client here, but the writes pass through its node's log."""
 
-    async def write(clerk: Clerk) -> None:
+    async def write(clerk: AsyncStore) -> None:
         key = next(k for k in (b"a", b"b", b"c", b"d") if SlotRouting(2)(k) != SHARD)
         while True:
             await clerk.put(key, b"value")

@@ -12,15 +12,15 @@ from labrpc.sim.loop import Unhandled, run
 from labrpc.sim.network import HEALTHY
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
-from shardkv.client.recipes.leases import Lease
+from shardkv.common.types import Put
 from shardkv.group.server import key_expiry
 from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.shard_clocks import ShardClocks
 from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.protocol.commands import RenewTtls, WithShardTimes
 from shardkv.protocol.kv import Proposal
-from shardkv.types import Put
+from shardkv.recipes.leases import Lease
+from shardkv.store.async_store import AsyncStore
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
 from simulator.ttl_checker import TtlCluster, TtlWorkload
@@ -134,7 +134,7 @@ def test_checker_detects_injected_ttl_bugs(
         run_ttl_workload(0, faults=(), seconds=15.0, moves=False)
 
 
-async def renews_late(_: TtlCluster, clerk: Clerk) -> None:
+async def renews_late(_: TtlCluster, clerk: AsyncStore) -> None:
     version = await clerk.put(b"k", b"v", ttl=6.0)
     await asyncio.sleep(5.0)
     assert not await clerk.renew({b"k": version})
@@ -159,7 +159,7 @@ def test_renewal_without_timestamp_breaks_k1(monkeypatch: pytest.MonkeyPatch) ->
         run_scenario(renews_late)
 
 
-async def followers_run_ahead(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
+async def followers_run_ahead(cluster: TtlCluster, clerk: AsyncStore) -> tuple[GroupId, SimNode]:
     """Jump all followers' clocks far ahead. Return the group of the key `k` and its leader."""
     await clerk.put(b"k", b"v", ttl=60.0)
     (shard,) = await clerk.shards_of([b"k"])
@@ -174,7 +174,7 @@ async def followers_run_ahead(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupI
     return gid, leader
 
 
-async def loses_its_leader(cluster: TtlCluster, clerk: Clerk) -> None:
+async def loses_its_leader(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """Jump the followers' clocks repeatedly, and then make one of them the leader."""
     _, leader = await followers_run_ahead(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=20.0)
@@ -344,7 +344,7 @@ def test_slow_disk_does_not_delay_mass_expiry() -> None:
     run(main(), seed=1)
 
 
-async def leads_before_it_knows(cluster: TtlCluster, clerk: Clerk) -> None:
+async def leads_before_it_knows(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """Elect a follower whose clock is far ahead, before it applies the old leader's last entry.
 
     Slow links ensure that the entry is in its log but not yet applied.

@@ -16,20 +16,20 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
-from shardkv.client.clerk import Clerk
-from shardkv.transactions import Version
-from shardkv.types import Append, Put
+from shardkv.common.transactions import Version
+from shardkv.common.types import Append, Put
+from shardkv.store.async_store import AsyncStore
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken
 from simulator.ttl_checker import TtlCluster
 from tests.support.seeds import some
 from tests.support.simulated_ttl import ONE, TWO, run_scenario
 
-Scenario = Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]
+Scenario = Callable[[TtlCluster, AsyncStore], Coroutine[Any, Any, None]]
 GRACE_SECONDS = 6.0
 
 
-async def scene(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
+async def scene(cluster: TtlCluster, clerk: AsyncStore) -> tuple[GroupId, SimNode]:
     """Return the group that owns `k` and its leader, long after the election."""
     await clerk.put(b"{k}", b"warm", ttl=60.0)
     await asyncio.sleep(GRACE_SECONDS)
@@ -40,20 +40,20 @@ async def scene(cluster: TtlCluster, clerk: Clerk) -> tuple[GroupId, SimNode]:
     return gid, leader
 
 
-async def is_gone(clerk: Clerk, seconds: float) -> None:
+async def is_gone(clerk: AsyncStore, seconds: float) -> None:
     """Wait, and raise `InvariantBroken` (K2) unless the key `k` has expired."""
     await asyncio.sleep(seconds)
     if await clerk.get(b"k", timeout=30.0) is not None:
         raise InvariantBroken("K2", f"the key is still there after {seconds:g} s")
 
 
-async def a_machine_sleeps_for_an_hour(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_machine_sleeps_for_an_hour(cluster: TtlCluster, clerk: AsyncStore) -> None:
     _, leader = await scene(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=20.0)
     leader.jump_clock(3600.0)
 
 
-async def a_shard_goes_and_comes_back(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_shard_goes_and_comes_back(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """Move a shard away and back while the clocks of its former group jump ahead."""
     here, _ = await scene(cluster, clerk)
     there = TWO if here == ONE else ONE
@@ -71,7 +71,7 @@ async def a_shard_goes_and_comes_back(cluster: TtlCluster, clerk: Clerk) -> None
     await admin.move(shard, here)
 
 
-async def a_shard_hears_the_time_all_the_time(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_shard_hears_the_time_all_the_time(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """Update a shard's clock continuously, with a delay before each update is applied."""
     await scene(cluster, clerk)
     cluster.network.set_faults(HEALTHY.with_(delay_seconds_min=0.02, delay_seconds_max=0.03))
@@ -82,14 +82,14 @@ async def a_shard_hears_the_time_all_the_time(cluster: TtlCluster, clerk: Clerk)
     await is_gone(clerk, 0.0)
 
 
-async def a_key_gets_a_shorter_ttl(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_key_gets_a_shorter_ttl(cluster: TtlCluster, clerk: AsyncStore) -> None:
     await scene(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=60.0)
     await clerk.put(b"k", b"w", ttl=2.0)
     await is_gone(clerk, 5.0)
 
 
-async def a_cross_group_transaction_sets_a_ttl(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_cross_group_transaction_sets_a_ttl(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """Set TTLs in a cross-group transaction, one in the home shard. All must expire together."""
     await scene(cluster, clerk)
     names = [b"k", *[b"key %d" % number for number in range(12)]]
@@ -98,7 +98,7 @@ async def a_cross_group_transaction_sets_a_ttl(cluster: TtlCluster, clerk: Clerk
     assert [row async for row in clerk.list(b"key ")] == [], "K2: some keys did not expire"
 
 
-async def a_part_is_written_late(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_part_is_written_late(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """The client crashes, and the TTLs start when a leader finishes the transaction 2 s later."""
     await scene(cluster, clerk)
     dying, _ = cluster.client()
@@ -117,7 +117,7 @@ async def a_part_is_written_late(cluster: TtlCluster, clerk: Clerk) -> None:
         raise InvariantBroken("K2", f"they have a ttl of two seconds: {left}")
 
 
-async def a_key_is_due_while_it_is_locked(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_key_is_due_while_it_is_locked(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """The client that locked the key crashes."""
     await scene(cluster, clerk)
     names = [b"key %d" % number for number in range(12)]
@@ -133,14 +133,14 @@ async def a_key_is_due_while_it_is_locked(cluster: TtlCluster, clerk: Clerk) -> 
     await asyncio.gather(asking, return_exceptions=True)
 
 
-async def a_key_expires_and_is_recreated(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_key_expires_and_is_recreated(cluster: TtlCluster, clerk: AsyncStore) -> None:
     await scene(cluster, clerk)
     first = await clerk.put(b"k", b"v", ttl=1.0)
     await is_gone(clerk, 4.0)
     assert await clerk.put(b"k", b"w", if_version=0) > first, "C11: a version was reused"
 
 
-async def a_counter_is_counted_on(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_counter_is_counted_on(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """Additions preserve the expiry time, and the first one after expiry starts a new counter."""
     await scene(cluster, clerk)
     await clerk.put(b"k", b"0", ttl=2.0)
@@ -153,7 +153,7 @@ async def a_counter_is_counted_on(cluster: TtlCluster, clerk: Clerk) -> None:
     assert await clerk.remaining(b"k") is None, "an absent key has no TTL to keep"
 
 
-async def a_log_is_appended_to(cluster: TtlCluster, clerk: Clerk) -> None:
+async def a_log_is_appended_to(cluster: TtlCluster, clerk: AsyncStore) -> None:
     """Appends keep the expiry time, and one that comes after it does not expire with the key."""
     await scene(cluster, clerk)
     for write in (partial(clerk.append, b"k", b"+"), lambda: clerk.batch([Append(b"k", b"+")])):
@@ -166,7 +166,7 @@ async def a_log_is_appended_to(cluster: TtlCluster, clerk: Clerk) -> None:
         assert await clerk.get(b"k") == b"+"
 
 
-async def all_nodes_restart(cluster: TtlCluster, clerk: Clerk) -> None:
+async def all_nodes_restart(cluster: TtlCluster, clerk: AsyncStore) -> None:
     await scene(cluster, clerk)
     await clerk.put(b"k", b"v", ttl=4.0)
     await asyncio.gather(*[node.flush() for node in cluster.nodes.values()])
@@ -242,7 +242,7 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
 def test_a_lease_that_is_due_after_a_move_can_still_be_renewed() -> None:
     """The owner's renewals may not have been received while the shard was migrating."""
 
-    async def scenario(cluster: TtlCluster, clerk: Clerk) -> None:
+    async def scenario(cluster: TtlCluster, clerk: AsyncStore) -> None:
         for number in range(12):  # so that the other group's grace period ends too
             await clerk.put(b"key %d" % number, b"v", ttl=30.0)
         here, _ = await scene(cluster, clerk)

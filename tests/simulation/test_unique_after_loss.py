@@ -14,14 +14,14 @@ import pytest
 
 from raft.host.background import cancel_and_wait
 from shardkv import NoIndex, OutcomeUnknown, Put, Unavailable, UniqueViolation
-from shardkv.client.indexes import duplicates
 from shardkv.client.indexes.catalogs import read_catalog
 from shardkv.client.indexes.guards import guard_of
-from shardkv.client.indexes.reports import measure_indexes
 from shardkv.client.txn import coordinator
+from shardkv.common.routing import SlotRouting
 from shardkv.errors import SessionError
 from shardkv.node.index_suspension import IndexSuspender
-from shardkv.routing import SlotRouting
+from shardkv.records.indexes import duplicates
+from shardkv.records.indexes.reports import measure_indexes
 from tests.support.one_node import in_virtual_time
 from tests.support.recovery_cluster import G1, G2, G3, NSHARDS, World, disable_raft_invariants
 

@@ -13,7 +13,6 @@ from raft.host.replica import Replica
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.verify.comparison import UNSUPPORTED, DivergentReplica
 from shardkv.cluster.verify.scrubber import RECHECK_SECONDS
@@ -21,6 +20,7 @@ from shardkv.cluster.verify.service import DIVERGED_REASON, DROP_SECONDS
 from shardkv.errors import Unavailable
 from shardkv.group.statemachine.rows import DATA, encode_row, generation_prefix
 from shardkv.protocol.verify import METHODS
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
 from simulator.replica_comparison import compare_replicas, run_verifier
@@ -30,7 +30,7 @@ from tests.support.seeds import some
 BY_HAND = HealPolicy(heal=False)
 G1, G2 = GroupId(1), GroupId(2)
 
-Scenario = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
+Scenario = Callable[[SimCluster, AsyncStore, ControllerClient], Coroutine[Any, Any, None]]
 
 
 def run_scenario(
@@ -73,7 +73,7 @@ def corrupt_replica(
 
 
 @asynccontextmanager
-async def writing(clerk: Clerk, pause: float = 0.0) -> AsyncIterator[list[int]]:
+async def writing(clerk: AsyncStore, pause: float = 0.0) -> AsyncIterator[list[int]]:
     """Run clients that write continuously, and yield their running count of writes."""
     done = [0]
 
@@ -107,7 +107,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> N
 def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
     """With only three nodes, the new replica is on the same node and is filled by the others."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         inspectors = start_scrubbers(cluster)
         node, replica = held(cluster, G1, leads=leads)
 
@@ -138,7 +138,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
     The divergent replica's log is then the only second copy, and is needed to restore the group.
     """
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await asyncio.sleep(5)  # The flush of the feature level must not persist the corruption.
         inspectors = start_scrubbers(cluster)
         node, replica = held(cluster, G1)
@@ -171,7 +171,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
     ("replicas", "heal"), [(2, True), (3, False)], ids=["one of two", "healing is off"]
 )
 def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, heal: bool) -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         inspectors = start_scrubbers(cluster, heal=heal)
         _, replica = held(cluster, G1)
 
@@ -190,7 +190,7 @@ def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, h
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(3)))
 def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for number in range(150):
             await clerk.put(f"large/{number}", b"x" * 60_000)
         async with writing(clerk) as done:
@@ -212,7 +212,7 @@ def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
 
 @pytest.mark.slow
 def test_divergent_replica_and_shard_are_reported() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         node, replica = held(cluster, G1)
         async with writing(clerk):
             await asyncio.sleep(1)
@@ -228,7 +228,7 @@ def test_divergent_replica_and_shard_are_reported() -> None:
 
 @pytest.mark.slow
 def test_simulator_detects_divergent_replica() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         assert await compare_replicas(cluster, G1)
         corrupt_replica(replica, b"k", 3)
@@ -243,7 +243,7 @@ def test_simulator_detects_divergent_replica() -> None:
 def test_warning_clears_soon_after_divergence_is_repaired() -> None:
     """The warning must not persist until the shard's next scheduled check, a day later."""
 
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         corrupt_replica(replica, b"k", 3)
         inspectors = start_scrubbers(cluster, heal=False, round_seconds=24 * 3600.0)
@@ -260,7 +260,7 @@ def test_warning_clears_soon_after_divergence_is_repaired() -> None:
 
 
 def test_divergence_between_two_replicas_is_undecided() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
         corrupt_replica(replica, b"k", 3)
 
@@ -273,7 +273,7 @@ def test_divergence_between_two_replicas_is_undecided() -> None:
 
 @pytest.mark.slow
 def test_unresponsive_replica_is_skipped() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
         cluster.nodes[node].crash()
 
@@ -287,7 +287,7 @@ def test_unresponsive_replica_is_skipped() -> None:
 
 @pytest.mark.slow
 def test_node_without_verify_support_is_skipped_and_reported() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
         transport = cluster.nodes[node].transport
         assert transport is not None
@@ -304,7 +304,7 @@ def test_node_without_verify_support_is_skipped_and_reported() -> None:
 
 @pytest.mark.slow
 def test_concurrent_verifications_report_no_false_divergence() -> None:
-    async def scenario(cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         async with writing(clerk):
             for _ in range(5):
                 both = await asyncio.gather(

@@ -6,10 +6,10 @@ import pytest
 
 from raft.types import GroupId
 from shardkv.cli.verify import exit_status, format_comparison
-from shardkv.client.indexes import builds
 from shardkv.group.statemachine import digests
 from shardkv.group.statemachine.rows import after_prefix, encode_row, row_version
 from shardkv.protocol.indexes import ENTRY, REVERSE, with_kind
+from shardkv.records.indexes import builds
 from simulator.cluster import SimCluster
 from simulator.replica_comparison import run_verifier
 from tests.support.backup_runs import quiet_cluster

@@ -14,9 +14,9 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.client import change_feed as client_news
 from shardkv.client import watch_state, watches
-from shardkv.client.clerk import Clerk
+from shardkv.common.types import KeyVersion
 from shardkv.group.server import change_feed
-from shardkv.types import KeyVersion
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.watch_runs import Watcher
 from tests.support.seeds import some
@@ -52,14 +52,16 @@ def draw(rng: Random, patch: pytest.MonkeyPatch) -> None:
 class Store:
     """The values written so far, and the watchers that must observe them."""
 
-    def __init__(self, kv: Clerk, rng: Random) -> None:
+    def __init__(self, kv: AsyncStore, rng: Random) -> None:
         self.kv = kv
         self.rng = rng
         self.there: dict[bytes, KeyVersion] = {}
         self.followers: list[Watcher] = []
         self.tasks: list[asyncio.Task[None]] = []
 
-    def follow(self, clerk: Clerk, prefix: bytes, *, whole: bool = False, rest: float = 0) -> None:
+    def follow(
+        self, clerk: AsyncStore, prefix: bytes, *, whole: bool = False, rest: float = 0
+    ) -> None:
         follower = Watcher(clerk, prefix if whole else None, rest, prefix=prefix)
         self.followers.append(follower)
         self.tasks.append(asyncio.ensure_future(follower.run()))

@@ -80,7 +80,7 @@ def test_a_run_that_ends_keeps_its_result_or_error() -> None:
 CAMPAIGN = """
 import asyncio, sys
 from {module}.__main__ import main
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 from simulator import scenario, watchdog
 from tests.robustness import runner
 
@@ -94,14 +94,14 @@ async def spins(*args, **options):
             pass
     finally:
         asyncio.get_running_loop().call_soon(setattr, watchdog, "CALLBACK_SECONDS_MAX", 120)
-        Clerk.put = waits_forever
+        AsyncStore.put = waits_forever
 
-def hang_again(*args, create=Clerk.__init__, **options):
-    Clerk.put = {hang}
+def hang_again(*args, create=AsyncStore.__init__, **options):
+    AsyncStore.put = {hang}
     create(*args, **options)
 
 # The workers import this file too.
-Clerk.__init__ = hang_again
+AsyncStore.__init__ = hang_again
 scenario.HANG_SECONDS = runner.STEP_SECONDS_MAX = 15
 if __name__ == "__main__":
     sys.exit(main())

@@ -14,10 +14,10 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client import watches
 from shardkv.client.change_feed import ChangeFeedPoller
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.leaders import Leaders
 from shardkv.client.watches import Feed, Watch
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
+from shardkv.common.types import Row
 from shardkv.errors import Closed, InvalidArgument, Unavailable
 from shardkv.group.server import change_feed
 from shardkv.protocol.causal_tokens import ShardPosition
@@ -28,13 +28,13 @@ from shardkv.protocol.change_feed import (
     encode_feed_reply,
 )
 from shardkv.protocol.kv import Status
-from shardkv.types import Row
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from tests.support.seeds import some
 
 
 def on_a_cluster(
-    scenario: Callable[[SimCluster, Clerk], Awaitable[None]], *, groups: int = 2, seed: int = 1
+    scenario: Callable[[SimCluster, AsyncStore], Awaitable[None]], *, groups: int = 2, seed: int = 1
 ) -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams(f"watches/{seed}"), nodes=3, groups=groups)
@@ -62,7 +62,7 @@ def tasks_of_watches() -> int:
 
 @pytest.mark.slow
 def test_watch_reports_changes_under_its_prefix() -> None:
-    async def scenario(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         await kv.put("config/old", "1")
         watch = await kv.watch("config/")
         await kv.put("other", "1")
@@ -78,7 +78,7 @@ def test_watch_reports_changes_under_its_prefix() -> None:
 
 @pytest.mark.slow
 def test_watch_with_existing_starts_with_current_keys() -> None:
-    async def scenario(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         for number in range(30):
             await kv.put(f"a{number}", "x")
         watch = await kv.watch("a", existing=True)
@@ -92,7 +92,7 @@ def test_watch_with_existing_starts_with_current_keys() -> None:
 
 @pytest.mark.slow
 def test_single_key_watch_ignores_other_keys() -> None:
-    async def scenario(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         watch = await kv.watch("", key="boss")
         await kv.put("boss 2", "x")
         await kv.put("boss", "n1")
@@ -106,7 +106,7 @@ def test_single_key_watch_ignores_other_keys() -> None:
 def test_change_is_delivered_immediately() -> None:
     """Delivery must not wait for the long poll to time out."""
 
-    async def scenario(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         watch = await kv.watch("a")
         await asyncio.sleep(40)  # some polls have returned without a change
         loop = asyncio.get_running_loop()
@@ -121,7 +121,7 @@ def test_change_is_delivered_immediately() -> None:
 
 @pytest.mark.slow
 def test_watch_continues_across_failovers() -> None:
-    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore) -> None:
         watch = await kv.watch("a")
         expected: dict[bytes, bytes | None] = {}
         found: dict[bytes, bytes | None] = {}
@@ -185,7 +185,7 @@ def test_changes_being_read_are_delivered_when_shards_arrive(
 def test_identical_watches_share_one_poll() -> None:
     """Each watch receives every key, and closing one does not deprive the others of a response."""
 
-    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore) -> None:
         watches = [await kv.watch("a") for _ in range(50)]
         await kv.put("a", "0")
         for watch in watches:
@@ -207,7 +207,7 @@ def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatc
     """This must hold without writes too, although it is normally a write that clears the cache."""
     monkeypatch.setattr(change_feed, "CACHED_REPLIES_MAX", 10)
 
-    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore) -> None:
         last = await kv.watch(key="last")
         for number in range(50):
             async with kv.watch(key=f"a{number}"):
@@ -242,7 +242,7 @@ def test_shared_watches_converge_despite_slow_or_closed_peers(
             if rest:
                 await asyncio.sleep(rng.uniform(0, rest))
 
-    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore) -> None:
         loop = asyncio.get_running_loop()
         found: list[dict[bytes, Change]] = []
         listening = []
@@ -303,7 +303,7 @@ def test_only_long_polls_are_coalesced() -> None:
 
 @pytest.mark.slow
 def test_closing_the_store_ends_its_watches() -> None:
-    async def scenario(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         watch = await kv.watch("a")
         waiting = asyncio.get_running_loop().create_task(next_changes(watch, 1))
         await asyncio.sleep(1)
@@ -323,7 +323,7 @@ def test_closing_the_store_ends_its_watches() -> None:
 def test_abandoned_watch_stops_polling() -> None:
     """Polling stops on `aclose`, `async with` exit, cancellation and garbage collection."""
 
-    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore) -> None:
         async with kv.watch("a") as watch:
             await kv.put("a", "1")
             await next_changes(watch, 1)
@@ -349,7 +349,7 @@ def test_abandoned_watch_stops_polling() -> None:
 
 
 def test_invalid_or_unavailable_watch_is_rejected() -> None:
-    async def scenario(cluster: SimCluster, kv: Clerk) -> None:
+    async def scenario(cluster: SimCluster, kv: AsyncStore) -> None:
         with pytest.raises(InvalidArgument):
             kv.watch("a", key="b")
         with pytest.raises(InvalidArgument):
@@ -476,7 +476,7 @@ def test_migrating_shard_is_watched_at_its_source() -> None:
 def test_coalesced_changes_use_no_buffer_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "BUFFER_BYTES_MAX", 100)
 
-    async def scenario(_: SimCluster, kv: Clerk) -> None:
+    async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         watch = await kv.watch("a")
         for number in range(20):
             await kv.put("a", b"%030d" % number)

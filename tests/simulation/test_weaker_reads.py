@@ -13,10 +13,10 @@ from raft.host.envelope import Envelope
 from raft.host.staleness import REFRESH_SECONDS
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import ABSENT, KeyVersion, Row
 from shardkv.errors import InvalidArgument, TooStale, Unavailable, VersionMismatch
-from shardkv.routing import SlotRouting
-from shardkv.types import ABSENT, KeyVersion, Row
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from simulator.scenario import ScenarioConfig, play
 from simulator.workload import WorkloadConfig
@@ -302,7 +302,7 @@ def test_a_token_survives_the_shards_moves() -> None:
 # Lists
 
 
-async def fill(clerk: Clerk, count: int) -> list[bytes]:
+async def fill(clerk: AsyncStore, count: int) -> list[bytes]:
     keys = [b"key %05d" % number for number in range(count)]
     await asyncio.gather(*[clerk.put(key, b"value of " + key) for key in keys])
     return keys
@@ -550,7 +550,7 @@ def test_session_listing_works_during_and_after_shard_move(
         session = world.clerk.session()
         await world.clerk.put(KEY, b"3", session=session)
 
-        async def listed(clerk: Clerk) -> list[bytes]:
+        async def listed(clerk: AsyncStore) -> list[bytes]:
             seen = clerk.session(str(session))
             return [row.key async for row in clerk.list(KEY, session=seen, timeout=2.0)]
 

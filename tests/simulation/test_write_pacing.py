@@ -9,9 +9,9 @@ from labrpc.errors import Refused
 from labrpc.sim.compaction import STOP_BYTES
 from shardkv import OutcomeUnknown
 from shardkv.cluster.healing.slow_disks import STUCK_DEBT_MS
+from shardkv.common.limits import KIB, MIB
 from shardkv.group.server.admission.write_pacing import PATIENCE_MS, WritePacer
 from shardkv.group.server.service import StoreService
-from shardkv.limits import KIB, MIB
 from shardkv.node.admin_service import node_progress
 from shardkv.protocol.kv import Status
 from shardkv.protocol.monitoring import REPORT_DEBT, DebtReport

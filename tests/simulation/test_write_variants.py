@@ -13,9 +13,9 @@ import pytest
 
 import shardkv
 from shardkv import KEEP, Add, Append, Delete, Put
-from shardkv.client.clerk import Clerk
 from shardkv.client.txn import large, transaction
 from shardkv.errors import NotANumber, VersionMismatch
+from shardkv.store.async_store import AsyncStore
 from tests.support.one_node import OneNode, in_virtual_time, one_node
 
 OLD_TTL, NEW_TTL, AGE = 12, 6, 3
@@ -156,7 +156,7 @@ def call_method(target: Any, write: Any, **options: Any) -> Any:
     return getattr(target, type(write).__name__.lower())(**fields, **options)
 
 
-async def write_history(kv: Clerk, key: bytes, case: Case) -> int:
+async def write_history(kv: AsyncStore, key: bytes, case: Case) -> int:
     """Return the last version that the key had, or 0."""
     version = 0
     for write in HISTORIES[case.history][0]:
@@ -165,7 +165,7 @@ async def write_history(kv: Clerk, key: bytes, case: Case) -> int:
 
 
 async def check_case(
-    kv: Clerk, send: Callable[[list[Any]], Awaitable[None]], key: bytes, case: Case
+    kv: AsyncStore, send: Callable[[list[Any]], Awaitable[None]], key: bytes, case: Case
 ) -> None:
     now = asyncio.get_running_loop().time
     version = await write_history(kv, key, case)

@@ -13,16 +13,16 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
+from shardkv.common.limits import CHUNK_BYTES_MAX, FREEZE_BYTES
+from shardkv.common.routing import SlotRouting
+from shardkv.common.transactions import Add
+from shardkv.common.types import Append, Delete, Put
 from shardkv.group.server.key_expiry import GRACE_SECONDS
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import CHUNK_BYTES_MAX, FREEZE_BYTES
 from shardkv.protocol import commands
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.hinted_handoff import original_of
-from shardkv.routing import SlotRouting
-from shardkv.transactions import Add
-from shardkv.types import Append, Delete, Put
 from simulator.cluster import SimCluster
 from tests.support.seeds import some
 

@@ -12,11 +12,11 @@ from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.backup.cluster import ClusterAccess
 from shardkv.cluster.backup.create import BackupCreator
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.backup import HOLD, OPEN, PIN, POINT, RELEASE
+from shardkv.store.async_store import AsyncStore
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.history import History
@@ -54,7 +54,7 @@ class Stalling:
 
 class Scene(NamedTuple):
     cluster: SimCluster
-    kv: Clerk
+    kv: AsyncStore
     controller: ControllerClient
     transport: Stalling
 

@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 
 import shardkv
 from shardkv.client import loop_thread
-from shardkv.client.calling_thread import THREADS_MAX
 from shardkv.settings.tls import TlsFiles
+from shardkv.store.calling_thread import THREADS_MAX
 
 PREFIX = "app/"
 REGISTERS = 24

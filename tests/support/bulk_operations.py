@@ -13,12 +13,12 @@ import pytest
 from labrpc.grpc import kv_pb2 as pb
 from labrpc.sim.chance import RngStreams
 from shardkv.cli.export_command import NAME
-from shardkv.client.import_export import export_file
 from shardkv.client.range_delete import selected_range
 from shardkv.client.scope import Fence, LockScope
-from shardkv.node.grpc_kv import TypedAuthenticator
+from shardkv.grpc_api.service import TypedAuthenticator
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.ranges import COUNT_USER_KEYS, LIST_LEVEL
+from shardkv.transfer.import_export import export_file
 from simulator.cluster import SimCluster
 from tests.support.exports import export_directory
 from tests.support.http import SimFront

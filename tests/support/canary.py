@@ -27,12 +27,12 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.access.rules import from_rpc_refusal
-from shardkv.client.clerk import Clerk
 from shardkv.client.credentials import read_token_file
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import PermissionDenied
 from shardkv.protocol.placement import PING, Pong
 from shardkv.settings.tls import TlsFiles
+from shardkv.store.async_store import AsyncStore
 from tests.support.certs import variables
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, SOON, environment, run, wait_for
@@ -81,7 +81,7 @@ async def _over_native_protocol(who: Principal, node: str) -> set[str]:
     shown = read_token_file(who.token).wire_form if who.token else b""
     transport = GrpcTransport(cluster, who.sender, tls=tls, credential=lambda _: shown)
     controller = ControllerClient(transport, [Address(node)], Random(0))
-    clerk = Clerk(transport, controller, rng=Random(), cluster=cluster)
+    clerk = AsyncStore(transport, controller, rng=Random(), cluster=cluster)
     peer = "{}:{}".format(*_port_after(node, 1))
     attempts = {
         "client read": clerk.get(KEY, timeout=SOON),

@@ -4,6 +4,7 @@ import asyncio
 
 from labrpc.errors import Unknown, Unreachable
 from labrpc.transport import Address
+from shardkv.common.types import Answer
 from shardkv.protocol.kv import Status
 from shardkv.protocol.reads import (
     READ,
@@ -13,7 +14,6 @@ from shardkv.protocol.reads import (
     decode_read,
     encode_read_reply,
 )
-from shardkv.types import Answer
 from tests.support.fake_store import HOP_SECONDS, FakeStore
 
 KEY = b"key"

@@ -5,14 +5,14 @@ from random import Random
 from typing import Any, TypeVar
 
 from labrpc.sim.loop import run
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 from tests.support.fake_store import FakeStore
 
 T = TypeVar("T")
 
 
 def with_clerk(
-    scenario: Callable[[FakeStore, Clerk], Awaitable[T]],
+    scenario: Callable[[FakeStore, AsyncStore], Awaitable[T]],
     store: FakeStore | None = None,
     **options: Any,
 ) -> T:
@@ -21,7 +21,7 @@ def with_clerk(
     async def main() -> T:
         world = store or FakeStore()
         numbering = {"first_seq": lambda: 1, **options}
-        clerk = Clerk(world, world, rng=Random("clerk"), **numbering)  # type: ignore[arg-type]
+        clerk = AsyncStore(world, world, rng=Random("clerk"), **numbering)  # type: ignore[arg-type]
         try:
             result = await scenario(world, clerk)
             engine = clerk._operations

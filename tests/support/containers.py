@@ -20,7 +20,7 @@ from typing import Any
 
 import pytest
 
-from shardkv.version import __version__
+from shardkv.common.version import __version__
 from tests.support.processes import ROOT
 
 TOOLS = ("ip", "unshare", "nsenter", "setpriv", "mount", "openssl", "tar", "getent")

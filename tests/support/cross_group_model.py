@@ -24,10 +24,12 @@ from shardkv.client.txn.coordinator import (
     ScheduleForget,
 )
 from shardkv.client.txn.transaction import split_by_shard
+from shardkv.common.limits import SESSION_WINDOW
+from shardkv.common.transactions import TxnResult
+from shardkv.common.types import LOCKED, Answer, Code, SessionId
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.group.statemachine.phases import SERVING_PHASES
 from shardkv.group.statemachine.rows import DATA, decode_row, generation_prefix
-from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -47,8 +49,6 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
-from shardkv.transactions import TxnResult
-from shardkv.types import LOCKED, Answer, Code, SessionId
 from simulator.commit_checker import State, Write
 from simulator.range_model import RangeModel
 from simulator.serializability import Step, find_anomaly

@@ -13,7 +13,7 @@ from shardkv import aio
 from shardkv.cluster.backup.create import ConsistentCut, GroupCut
 from shardkv.cluster.backup.files import BackupWriter
 from shardkv.cluster.backup.rows import GroupSummary, RowReader
-from shardkv.node import embedded
+from shardkv.embedded import single_node as embedded
 
 EMPTY_CUT = ConsistentCut(
     0,

@@ -3,13 +3,13 @@
 from pathlib import Path
 
 from shardkv.cli.export_command import NAME, _NewFile
-from shardkv.client.import_export import export_rows
-from shardkv.client.interchange.native import FilePart
-from shardkv.client.interchange.option_syntax import as_flag
-from shardkv.client.interchange.rows import ExportResult
-from shardkv.client.interchange.writers import NativeWriter
-from shardkv.client.row_export import RowExporter
 from shardkv.protocol.lists import ListEntry
+from shardkv.transfer.formats.native import FilePart
+from shardkv.transfer.formats.option_syntax import as_flag
+from shardkv.transfer.formats.rows import ExportResult
+from shardkv.transfer.formats.writers import NativeWriter
+from shardkv.transfer.import_export import export_rows
+from shardkv.transfer.row_export import RowExporter
 
 
 async def export_directory(store, prefix: bytes, directory: Path, **options) -> ExportResult:

@@ -26,9 +26,11 @@ from shardctrler.types import (
     View,
     next_config,
 )
+from shardkv.common.limits import SHARDS_MAX
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import Answer
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import SHARDS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Configure, Drop, Freeze, Install, OpenSession
 from shardkv.protocol.kv import (
@@ -46,8 +48,6 @@ from shardkv.protocol.kv import (
     encode_reply,
 )
 from shardkv.protocol.migration import PullRequest
-from shardkv.routing import SlotRouting
-from shardkv.types import Answer
 
 HOP_SECONDS = 0.001
 

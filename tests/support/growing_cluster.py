@@ -10,9 +10,9 @@ from random import Random
 from labrpc.sim.chance import RngStreams
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.errors import ShardKVError
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import (
     all_known,
@@ -41,7 +41,7 @@ class Writer:
     """Increments counters, so that a lost or repeated write shows in their totals."""
 
     def __init__(
-        self, clerk: Clerk, keys: Sequence[str] = tuple(f"k{at}" for at in range(40))
+        self, clerk: AsyncStore, keys: Sequence[str] = tuple(f"k{at}" for at in range(40))
     ) -> None:
         self._clerk, self._keys = clerk, keys
         self._acknowledged, self._unknown = Counter[str](), Counter[str]()
@@ -93,7 +93,7 @@ def shard_peak(cluster: SimCluster) -> float:
 
 async def begun(
     seed: object, nodes: int = 6, groups: int = 2, shards: int = 12
-) -> tuple[SimCluster, Clerk, Writer]:
+) -> tuple[SimCluster, AsyncStore, Writer]:
     """Start one group on three nodes, leave the other nodes empty, and start a writing client."""
     placement = {CONTROLLER: list(OLD), FIRST: list(OLD)}
     cluster = SimCluster(

@@ -10,12 +10,12 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
 from shardkv.cluster.verify.scrubber import Scrubber
 from shardkv.node.assembly import GroupServices
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from simulator.history import History, Kind
 from simulator.linearizability import check_list, check_register
@@ -27,7 +27,7 @@ POLICY = HealPolicy(
     manual_transfer_seconds=5.0,
 )  # fmt: skip
 
-Scenario = Callable[[SimCluster, Clerk, ControllerClient], Coroutine[Any, Any, None]]
+Scenario = Callable[[SimCluster, AsyncStore, ControllerClient], Coroutine[Any, Any, None]]
 
 
 def run_scenario(scenario: Scenario, seed: object, **shape: Any) -> None:

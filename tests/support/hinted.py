@@ -7,11 +7,11 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
 from shardkv.client.siblings import read_siblings
+from shardkv.common.types import KeyVersion
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.protocol.hinted_handoff import HintedWriteResult
-from shardkv.types import KeyVersion
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.knobs import Knobs, applied_knobs
 from tests.support.older_nodes import run_as_older
@@ -25,7 +25,7 @@ class Sides:
     """Three nodes. The client `here` is on n1's side of a partition, and `there` on the other."""
 
     def __init__(
-        self, cluster: SimCluster, there: Clerk, here: Clerk, controller: ControllerClient
+        self, cluster: SimCluster, there: AsyncStore, here: AsyncStore, controller: ControllerClient
     ) -> None:
         self.controller = controller
         self.cluster, self.here, self.there = cluster, here, there

@@ -13,7 +13,6 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardctrler.types import View
 from shardkv.access.table import OPEN, UserIndex, UserTable
-from shardkv.client.clerk import Clerk
 from shardkv.diagnosis.events import EventLog
 from shardkv.group.server.request_metrics import node_load
 from shardkv.http.authentication import RequestAuthenticator
@@ -29,6 +28,7 @@ from shardkv.node.event_log import EventRecorder
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol import admin
 from shardkv.protocol.admin import LOAD, STORAGE, NodeStatus, NodeStorage
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import CLUSTER, SimCluster, SimNode
 from tests.support.events import start_recorder
 
@@ -289,12 +289,12 @@ class SimFront:
         self.http = HttpClient(self.front.app)
 
     @property
-    def clerk(self) -> Clerk | None:
+    def clerk(self) -> AsyncStore | None:
         """None while the node is starting."""
         return self.front.node.clerk if self.front.node is not None else None
 
     @clerk.setter
-    def clerk(self, clerk: Clerk | None) -> None:
+    def clerk(self, clerk: AsyncStore | None) -> None:
         self.front.node = None if clerk is None else self._runs._replace(clerk=clerk)
 
     async def storage(self) -> NodeStorage:

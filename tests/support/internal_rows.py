@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 import msgpack
 
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.inner_forms import allow_collection
 from shardkv.client.selection import select
 from shardkv.protocol import internal_keys as table
@@ -16,6 +15,7 @@ from shardkv.protocol.internal_keys import KeyFormat
 from shardkv.protocol.redis_segments import MARK, new_home, segment_key
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Leaf
+from shardkv.store.async_store import AsyncStore
 
 HOUR = 3600.0
 ID = b"0123456789abcdef"
@@ -162,14 +162,14 @@ def raw_rows(rows: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
     return {key: allow_collection(value) for key, value in rows.items()}
 
 
-async def stored(kv: Clerk) -> set[bytes]:
+async def stored(kv: AsyncStore) -> set[bytes]:
     """Return the keys of all stored rows."""
     return {
         row.key for prefix in (b"", table.HIDDEN) async for row in kv._internals.list_stored(prefix)
     }
 
 
-async def restore(kv: Clerk, present: Iterable[bytes] = ()) -> None:
+async def restore(kv: AsyncStore, present: Iterable[bytes] = ()) -> None:
     """Write the examples that are not present."""
     missing = ALL_KEYS - set(present)
     await kv.put_many(

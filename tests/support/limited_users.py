@@ -19,13 +19,13 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address, Transport
 from shardctrler.client import ControllerClient
 from shardkv.access.table import ANYBODY, User, UserIndex, UserTable
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.protocol import kv
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ClientRequest
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import CLUSTER, SimCluster
 from tests.support.http import silent
 from tests.support.users import TABLE, secret
@@ -96,11 +96,11 @@ class AuthorizedCluster:
         self._programs += 1
         return Connections(self, f"program{self._programs}", user, version)
 
-    def clerk(self, user: User, version: int = 2) -> Clerk:
+    def clerk(self, user: User, version: int = 2) -> AsyncStore:
         transport = cast(Transport, self.connections(user, version))
         rng = Random(1000 * self._seed + self._programs)
         controller = ControllerClient(transport, self.cluster.controllers, rng)
-        clerk = Clerk(transport, controller, rng=rng)
+        clerk = AsyncStore(transport, controller, rng=rng)
         self.closing.push_async_callback(controller.close)
         self.closing.push_async_callback(clerk.close)
         return clerk

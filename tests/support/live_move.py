@@ -8,10 +8,11 @@ Every client command is also applied to a reference group, whose shards never mo
 from collections.abc import Iterator
 
 from shardctrler.types import ConfigNumber
+from shardkv.common.limits import CHUNK_BYTES_MAX
+from shardkv.common.types import DONE, Code
 from shardkv.group.migration.plan import due_install, due_steps, matches_pull
 from shardkv.group.statemachine.chunks import PullResult
 from shardkv.group.statemachine.phases import Phase
-from shardkv.limits import CHUNK_BYTES_MAX
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import (
@@ -21,7 +22,6 @@ from shardkv.protocol.commands import (
     WithShardTimes,
     cursor_counter,
 )
-from shardkv.types import DONE, Code
 from tests.support.memory_rows import MemoryRows
 from tests.support.stores import A, B, Group, configures
 

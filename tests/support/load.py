@@ -6,8 +6,8 @@ from random import Random
 from typing import Self
 
 from shardkv import aio
-from shardkv.client.clerk import Clerk
 from shardkv.errors import OutcomeUnknown, Unavailable, VersionMismatch
+from shardkv.store.async_store import AsyncStore
 from tests.support.history_checker import Operation, check_history
 
 DENSE_OPERATIONS = 20_000
@@ -108,7 +108,7 @@ class Load:
         answers = [since, *sorted(ret for ret in answered if since < ret <= until)]
         return max(b - a for a, b in zip(answers, [*answers[1:], until], strict=True))
 
-    async def _client(self, number: int, clerk: Clerk) -> None:
+    async def _client(self, number: int, clerk: AsyncStore) -> None:
         rng = Random(f"{self._seed}/{number}")
         versions: dict[bytes, int] = {}
         impatient = number == 0
@@ -143,7 +143,7 @@ class Load:
         self.history.append(operation)
         return operation
 
-    async def _do(self, operation: Operation, clerk: Clerk, timeout: float) -> None:
+    async def _do(self, operation: Operation, clerk: AsyncStore, timeout: float) -> None:
         key, value = operation.key, operation.value or b""
         operation.call = asyncio.get_running_loop().time()
         try:

@@ -10,6 +10,8 @@ from raft.disk.overlay import Overlay
 from raft.ports import Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.limits import SESSION_WINDOW
+from shardkv.common.types import ABSENT, DONE, Answer, Code, KeyVersion, Row, SessionId
 from shardkv.group.migration.plan import (
     AdvanceConfig,
     ConfirmTakeover,
@@ -24,7 +26,6 @@ from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
 from shardkv.group.statemachine.rows import CHANGES, ShardRecord, generation_prefix
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Batch,
@@ -43,7 +44,6 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
-from shardkv.types import ABSENT, DONE, Answer, Code, KeyVersion, Row, SessionId
 from tests.support.stores import A, B, C, Group, History, configure
 
 NSHARDS = 4

@@ -15,9 +15,9 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
 from shardkv.group.server.group import GroupServer
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 P = ParamSpec("P")
@@ -36,7 +36,7 @@ def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P,
 class OneNode:
     """A running cluster and a client of it."""
 
-    def __init__(self, cluster: SimCluster, kv: Clerk, controller: ControllerClient) -> None:
+    def __init__(self, cluster: SimCluster, kv: AsyncStore, controller: ControllerClient) -> None:
         self.cluster = cluster
         self.kv = kv
         self.controller = controller

@@ -12,10 +12,10 @@ from random import Random
 import pytest
 
 import shardkv
-from shardkv.client.clerk import Clerk
-from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.protocol.redis_segments import is_segment_key
+from shardkv.store.async_store import AsyncStore
 from tests.support.internal_rows import raw_rows
 from tests.support.redis_keys import Keys
 
@@ -46,7 +46,7 @@ class Account:
 
 
 @asynccontextmanager
-async def filled(kv: Clerk, kinds: Collection[str] = KINDS) -> AsyncIterator[None]:
+async def filled(kv: AsyncStore, kinds: Collection[str] = KINDS) -> AsyncIterator[None]:
     """Write the data. The lease and the lock are held until the block ends."""
     for kind in {*kinds} & VALUES.keys() - {"lease"}:
         await kv.put_many(VALUES[kind], ttl=DAY if kind == "ttl" else None)
@@ -77,7 +77,7 @@ async def filled(kv: Clerk, kinds: Collection[str] = KINDS) -> AsyncIterator[Non
         yield
 
 
-async def assert_is_copy(kv: Clerk, kinds: Collection[str] = KINDS, *, has_lock: bool) -> None:
+async def assert_is_copy(kv: AsyncStore, kinds: Collection[str] = KINDS, *, has_lock: bool) -> None:
     """Check that a store behaves like one that was filled with these kinds.
 
     Args:

@@ -14,14 +14,14 @@ from raft.host.replica import Replica
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
+from shardkv.common.routing import SlotRouting
 from shardkv.group.server.move_budget import PAUSE_SECONDS_MAX
 from shardkv.group.server.service import StoreService
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.admin import Empty, FullHeartbeat, NodeHeartbeat, Utilization, rpc_handler
 from shardkv.protocol.placement import BEAT_3, StorageHeartbeat, Volume
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 CONTROLLER, ONE, TWO, THREE, FOUR = (GroupId(gid) for gid in range(5))
@@ -34,7 +34,7 @@ class World:
     """A cluster in which group 1 starts with all shards."""
 
     cluster: SimCluster
-    clerk: Clerk
+    clerk: AsyncStore
     admin: ControllerClient
 
     async def start(

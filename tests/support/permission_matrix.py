@@ -10,8 +10,8 @@ from typing import NamedTuple
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.access.table import ANYBODY, User, UserTable
+from shardkv.common.types import Put
 from shardkv.protocol.files import HIDDEN
-from shardkv.types import Put
 from simulator.cluster import SimCluster
 from simulator.node import HINTS
 from tests.support.http import SimFront

@@ -6,16 +6,16 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from shardkv.client.recipes import files as client
 from shardkv.client.txn.optimistic import RetryPolicy
+from shardkv.common.transactions import TxnResult, Version
+from shardkv.common.types import ABSENT, KeyVersion, Row
 from shardkv.errors import CheckFailed, OutcomeUnknown, Unavailable, VersionMismatch
 from shardkv.group.server.key_expiry import TtlElapsed
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, encode_row
 from shardkv.protocol.files import HIDDEN, RECORDS, decode_head
 from shardkv.protocol.kv import TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
-from shardkv.transactions import TxnResult, Version
-from shardkv.types import ABSENT, KeyVersion, Row
+from shardkv.recipes import files as client
 
 PREFIX = b"p" * DATA_KEY_BYTES
 

@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv.client.clerk import Clerk
+from shardkv.common.types import Put
 from shardkv.redis.accounts import Account
 from shardkv.redis.connection import Connection
 from shardkv.redis.gateway import Gateway, NoAuthStore
-from shardkv.types import Put
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 T = TypeVar("T")
@@ -142,7 +142,7 @@ class RealClient(Client):
 class World:
     """Three nodes, two groups, and gateways that each have a clerk of their own."""
 
-    def __init__(self, cluster: SimCluster, kv: Clerk) -> None:
+    def __init__(self, cluster: SimCluster, kv: AsyncStore) -> None:
         self.cluster, self.kv = cluster, kv
         self.gateways: list[Gateway] = []
         self.opened: list[Any] = []

@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from shardkv.common.types import Append, Delete, Put
 from shardkv.protocol.redis_segments import is_segment_key, parse_segment_key, segment_key
 from shardkv.redis.commands.table import Call, parse_call
 from shardkv.redis.data import tree, tree_flush, values
@@ -15,7 +16,6 @@ from shardkv.redis.data.segments import decode_segment
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.values import CorruptValue, decode_value
 from shardkv.redis.evaluation import execute_calls, keys_to_read
-from shardkv.types import Append, Delete, Put
 
 
 def use_tiny_segments(monkeypatch: pytest.MonkeyPatch, inline_bytes: int = 30) -> None:

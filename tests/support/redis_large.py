@@ -5,9 +5,9 @@ from typing import Any, Final
 
 import pytest
 
-from shardkv.client.clerk import Clerk
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis import committer, segment_staging
+from shardkv.store.async_store import AsyncStore
 from tests.support.redis_cluster import Client
 from tests.support.redis_keys import needed, use_tiny_segments
 
@@ -64,11 +64,11 @@ async def members(client: Client, kind: str, key: str) -> Any:
     return sorted(reply[::2] if kind in ("hash", "zset") else reply)
 
 
-async def stored(kv: Clerk) -> dict[bytes, bytes]:
+async def stored(kv: AsyncStore) -> dict[bytes, bytes]:
     return {row.key: row.value or b"" async for row in kv._internals.list_stored(values=True)}
 
 
-async def leaked(kv: Clerk) -> set[bytes]:
+async def leaked(kv: AsyncStore) -> set[bytes]:
     """Return the unused segments once background deletes are done. Fail if one is missing."""
     await asyncio.sleep(0.3)
     rows = await stored(kv)

@@ -12,7 +12,7 @@ from raft.disk.data_store import ReplicaData
 from raft.host.rsm import encode_entry
 from raft.types import Entry, EntryKind, SnapshotMeta
 from shardkv.datadir import node_directory
-from shardkv.node.embedded import open_node
+from shardkv.embedded.single_node import open_node
 from shardkv.node.promotion import GROUP
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Command

@@ -1,8 +1,8 @@
 """Groups whose shard 0 is in each state of ownership, and has a row of every kind."""
 
+from shardkv.common.types import Code
 from shardkv.protocol import commands as c
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
-from shardkv.types import Code
 from tests.support.recovered_machines import NEW
 from tests.support.stores import S0, S3, A, B, Group, History, configure, put
 

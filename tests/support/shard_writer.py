@@ -8,7 +8,7 @@ import sys
 import time
 
 import shardkv
-from shardkv.routing import SlotRouting
+from shardkv.common.routing import SlotRouting
 
 SHARDS = 8
 

@@ -7,9 +7,10 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv.client.indexes import builds, unique
+from shardkv.client.indexes import unique
 from shardkv.group.server.key_expiry import GRACE_SECONDS
 from shardkv.group.server.range_fairness import RangeFairness
+from shardkv.records.indexes import builds
 from simulator.cluster import SimCluster
 from simulator.index_workload import CLIENTS, IndexWorkload
 from simulator.transfers import BankClients

@@ -5,12 +5,12 @@ from collections.abc import Awaitable, Callable
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 
 def run_scenario(
-    scenario: Callable[[SimCluster, list[Clerk]], Awaitable[None]], *, seed: int = 1
+    scenario: Callable[[SimCluster, list[AsyncStore]], Awaitable[None]], *, seed: int = 1
 ) -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams(f"locks/{seed}"), nodes=3, groups=2)

@@ -8,7 +8,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 from simulator.ttl_checker import TtlCluster
 
 ONE, TWO = GroupId(1), GroupId(2)
@@ -25,7 +25,7 @@ async def start_cluster(
     return cluster, admin
 
 
-def run_scenario(scenario: Callable[[TtlCluster, Clerk], Coroutine[Any, Any, None]]) -> None:
+def run_scenario(scenario: Callable[[TtlCluster, AsyncStore], Coroutine[Any, Any, None]]) -> None:
     """Run a scenario with one client. No background load updates the groups' clocks."""
 
     async def main() -> None:

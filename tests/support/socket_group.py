@@ -13,7 +13,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import CLIENT, PortLimits
 from shardctrler.types import Directory, View
 from shardkv import Store
-from shardkv.client.clerk import Clerk
+from shardkv.common.types import Answer, Code
 from shardkv.protocol.commands import Mutation, OpenSession
 from shardkv.protocol.kv import (
     KV,
@@ -25,7 +25,7 @@ from shardkv.protocol.kv import (
     decode_frame,
     encode_reply,
 )
-from shardkv.types import Answer, Code
+from shardkv.store.async_store import AsyncStore
 from tests.support.fake_store import FakeStore, Fate
 from tests.support.grpc_services import Shelf
 from tests.support.processes import wait_for
@@ -57,7 +57,7 @@ class World:
         self.kv = Store(partial(self._opening, limits, options), is_client=True)
 
     @asynccontextmanager
-    async def _opening(self, limits: PortLimits | None, options: Any) -> AsyncIterator[Clerk]:
+    async def _opening(self, limits: PortLimits | None, options: Any) -> AsyncIterator[AsyncStore]:
         async with AsyncExitStack() as stack:
             for name in "ab":
                 node = GrpcTransport(
@@ -79,7 +79,7 @@ class World:
                 group.leader = group.members[0]
             self.transport = GrpcTransport(CLUSTER, CLIENT)
             stack.push_async_callback(self.transport.close)
-            clerk = Clerk(self.transport, self, rng=Random(1), **options)
+            clerk = AsyncStore(self.transport, self, rng=Random(1), **options)
             stack.push_async_callback(clerk.close)
             yield clerk
 

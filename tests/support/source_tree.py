@@ -20,12 +20,13 @@ MAY_IMPORT: Final[Mapping[str, frozenset[str]]] = {
 """
 
 LAYERS: Final = (
-    ("errors", "types", "limits", "routing", "util"),  # and the other top-level modules
+    ("errors", "common", "util"),
     ("protocol", "settings"),
-    ("access", "diagnosis", "client/interchange"),
+    ("access", "diagnosis"),
     ("client", "group/statemachine"),
-    ("datadir", "group/server"),
-    ("cluster/admin", "group/migration"),
+    ("records", "recipes", "transfer/formats", "datadir", "group/server"),
+    ("transfer", "cluster/admin", "group/migration"),
+    ("store",),
     (
         "cluster/backup",
         "cluster/healing",
@@ -34,7 +35,8 @@ LAYERS: Final = (
         "cluster/verify",
     ),
     ("node",),
-    ("http", "redis", "rescue", "api"),  # "api" is `shardkv`, `shardkv.aio` and the like
+    ("embedded", "frontend"),
+    ("http", "grpc_api", "redis", "rescue", "api"),  # "api" is `shardkv`, `shardkv.aio` and so on
     ("process",),
     ("cli",),
 )

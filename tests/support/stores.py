@@ -13,6 +13,7 @@ from shardctrler.types import (
     first_config,
     next_config,
 )
+from shardkv.common.types import DONE, Answer, Code, Generation, KeyVersion, Row, SessionId
 from shardkv.group.statemachine.chunks import PullResult
 from shardkv.group.statemachine.ownership import OwnershipStatus
 from shardkv.group.statemachine.phases import SERVING_PHASES
@@ -22,7 +23,6 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Chunk, Command, Configure, Mutation, Op, OpenSession
 from shardkv.protocol.migration import PullRequest
-from shardkv.types import DONE, Answer, Code, Generation, KeyVersion, Row, SessionId
 from tests.support.memory_rows import MemoryRows
 
 A, B, C = GroupId(1), GroupId(2), GroupId(3)

@@ -23,15 +23,16 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardkv import aio, sync
+from shardkv import aio
 from shardkv.access.table import User, UserIndex, UserTable
 from shardkv.cli import siblings
-from shardkv.client.clerk import Clerk
 from shardkv.errors import Closed
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.protocol.compact_lists import LIST_COMPACT
 from shardkv.protocol.lists import LIST
 from shardkv.redis.gateway import Gateway, NoAuthStore
+from shardkv.store import blocking_store as sync
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from tests.support.http import SimFront, silent
 from tests.support.limited_users import AuthorizedCluster
@@ -104,7 +105,7 @@ def running_world(directory: Path, patch: pytest.MonkeyPatch) -> Iterator[World]
         return function(*arguments)
 
     @asynccontextmanager
-    async def connected(*_: Any, **__: Any) -> AsyncIterator[Clerk]:
+    async def connected(*_: Any, **__: Any) -> AsyncIterator[AsyncStore]:
         yield world.trial.kv
 
     async def accepts_hinted_writes(*_: Any) -> bool:
@@ -157,11 +158,11 @@ class Trial:
         self.set_users(TABLE, now=0)
         self.kv = self._connect(USER)
 
-    def _connect(self, caller: User) -> Clerk:
+    def _connect(self, caller: User) -> AsyncStore:
         self.transport: Any = _SteppedTransport(self, self.world.users.connections(caller))
         rng = Random(self.number)
         self.controller = ControllerClient(self.transport, self.world.cluster.controllers, rng)
-        clerk = Clerk(self.transport, self.controller, rng=rng)
+        clerk = AsyncStore(self.transport, self.controller, rng=rng)
         self._closing.push_async_callback(self.controller.close)
         self._closing.push_async_callback(clerk.close)
         return clerk
@@ -203,7 +204,7 @@ class Trial:
 
 
 @asynccontextmanager
-async def running_gateway(kv: Clerk) -> AsyncIterator[Gateway]:
+async def running_gateway(kv: AsyncStore) -> AsyncIterator[Gateway]:
     time = asyncio.get_running_loop().time
     gateway = Gateway(NoAuthStore(kv), lambda: 1_700_000_000 + time(), Random(time()))
     gateway.timer = time

@@ -18,22 +18,26 @@ from typing import Any, NamedTuple
 import pytest
 
 from labrpc.grpc import kv_pb2 as pb
-from shardkv import filesystem, sync
+from shardkv import filesystem
 from shardkv.cli import files as cli_files
 from shardkv.cli.main import _invoke
-from shardkv.client import blocking, blocking_lists, listing, range_delete, watches
-from shardkv.client.recipes import files
+from shardkv.client import blocking, listing, range_delete, watches
 from shardkv.cluster.backup import service as backup_service
 from shardkv.cluster.backup.create import BackupCreator
 from shardkv.errors import PermissionDenied
+from shardkv.frontend import range_deletes
 from shardkv.group.server import ranges, size_scan
+from shardkv.grpc_api import files as grpc_files
+from shardkv.grpc_api import service as grpc_kv
 from shardkv.http import files as http_files
 from shardkv.http import key_watches
 from shardkv.http import listing as http_listing
 from shardkv.http.message import Headers, Peer, Request
-from shardkv.node import grpc_files, grpc_kv, range_deletes
 from shardkv.node.hinted_handoff.writes import sibling_key
 from shardkv.protocol.hinted_handoff import ID_BYTES
+from shardkv.recipes import files
+from shardkv.store import blocking_lists
+from shardkv.store import blocking_store as sync
 from shardkv.util.backoff import RateLimit
 from tests.support import redis_cluster
 from tests.support.http import RecordingConnection

@@ -5,8 +5,9 @@ from copy import deepcopy
 from raft.disk.overlay import Overlay
 from raft.types import Index
 from shardctrler.types import ShardId
+from shardkv.common.limits import INTEGER_MAX
+from shardkv.common.types import ABSENT, Answer, Code, KeyVersion, Row, SessionId
 from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
-from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Addition,
@@ -19,7 +20,6 @@ from shardkv.protocol.commands import (
     Participant,
     RaiseFeatureLevel,
 )
-from shardkv.types import ABSENT, Answer, Code, KeyVersion, Row, SessionId
 from tests.support.migration_model import (
     ELSEWHERE,
     GIDS,

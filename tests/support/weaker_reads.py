@@ -8,7 +8,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import Clerk
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 
 T = TypeVar("T")
@@ -19,7 +19,7 @@ Scenario = Callable[["World"], Awaitable[T]]
 class World:
     """A cluster with a clerk and an administrator; every group owns its share of the shards."""
 
-    def __init__(self, cluster: SimCluster, clerk: Clerk, admin: ControllerClient) -> None:
+    def __init__(self, cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         self.cluster, self.clerk, self.admin = cluster, clerk, admin
 
     def node(self, gid: GroupId, *, leads: bool) -> SimNode:

@@ -87,7 +87,7 @@ describe('a draft value', () => {
 })
 
 describe('the shard of a key', () => {
-  // The expected values come from shardkv.routing.SlotRouting(64) in Python.
+  // The expected values come from shardkv.common.routing.SlotRouting(64) in Python.
   it.each([
     ['greeting', 49],
     ['{t}/1', 62],

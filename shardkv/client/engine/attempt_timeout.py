@@ -7,7 +7,7 @@ time it expires. The caller's timeout still limits the request as a whole.
 
 from typing import Final
 
-from shardkv.limits import FRAME_BYTES_MAX, KIB
+from shardkv.common.limits import FRAME_BYTES_MAX, KIB
 
 SLOW_LINK_BYTES: Final = 64 * KIB
 """The throughput of the slowest link that timeouts allow for, in bytes per second."""

@@ -18,6 +18,7 @@ from shardctrler.errors import PermissionDenied as ControllerRefused
 from shardctrler.errors import Rejected, ShardCtrlerError
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.access.rules import parse_denial
+from shardkv.common.routing import Routing, SlotRouting
 from shardkv.diagnosis.ask_nodes import GRACE_SECONDS, fetch_newest_view
 from shardkv.diagnosis.missing_nodes import Diagnosis
 from shardkv.errors import (
@@ -28,7 +29,6 @@ from shardkv.errors import (
     not_applied,
     unavailable,
 )
-from shardkv.routing import Routing, SlotRouting
 from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.operations")

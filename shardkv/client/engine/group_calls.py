@@ -16,8 +16,8 @@ from shardctrler.types import NO_GROUP, ShardId, View
 from shardkv.access.rules import from_rpc_refusal
 from shardkv.client.engine.leaders import Leaders
 from shardkv.client.engine.redirects import Redirects, RetryAction
+from shardkv.common.types import Answer, Code
 from shardkv.errors import InvalidArgument
-from shardkv.types import Answer, Code
 
 T = TypeVar("T")
 

@@ -6,11 +6,11 @@ original, and be lost together with it.
 
 from typing import Final
 
+from shardkv.common.types import Row
 from shardkv.errors import InvalidArgument, IsARedisCollection
 from shardkv.file_errors import IsAFile
 from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.redis_segments import MARK
-from shardkv.types import Row
 
 INNER_FORMS: Final = (HEAD, MARK)
 """The prefixes of the values that only shardkv's own components may read and write."""

@@ -32,8 +32,9 @@ from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link,
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.shared_state import SharedState
 from shardkv.client.engine.throttle import Throttle
+from shardkv.common.limits import BYTES_PER_COST, FRAME_BYTES_MAX, KIB, RETRY_SECONDS
+from shardkv.common.types import Answer, Code, Row
 from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
-from shardkv.limits import BYTES_PER_COST, FRAME_BYTES_MAX, KIB, RETRY_SECONDS
 from shardkv.protocol.kv import (
     KV,
     BadFrame,
@@ -48,7 +49,6 @@ from shardkv.protocol.kv import (
     decode_reply,
     encode_frame,
 )
-from shardkv.types import Answer, Code, Row
 
 CALL_SECONDS: Final = 1.0
 """The initial timeout of a frame. Its operations are then resent with the same sequence numbers."""

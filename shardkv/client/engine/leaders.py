@@ -24,7 +24,7 @@ from labrpc.transport import PING, Address, Transport
 from raft.host.background import start_background_task
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.limits import SHARDS_MAX
+from shardkv.common.limits import SHARDS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import OpenSession
 from shardkv.protocol.kv import KV, BadFrame, Status, decode_reply, encode_frame

@@ -9,8 +9,8 @@ from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.operation import Pending, consume_exception
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.common.types import Row
 from shardkv.errors import ShardKVError
-from shardkv.types import Row
 
 
 async def get_rows(

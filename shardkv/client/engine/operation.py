@@ -21,13 +21,13 @@ from typing import Any, Final, Generic, TypeVar
 from labrpc.calls import CONTROL, NORMAL
 from shardctrler.types import ShardId
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.common.limits import SESSION_WINDOW
+from shardkv.common.routing import Routing
+from shardkv.common.types import Answer, KeyVersion, SessionId
 from shardkv.errors import ONE_SHARD_RULE, NotOneShard
-from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode, encode_mutation
 from shardkv.protocol.commands import Batch, BatchWrite, IdempotencyKey, Op, OpenSession
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, Get
-from shardkv.routing import Routing
-from shardkv.types import Answer, KeyVersion, SessionId
 
 NO_SHARD: Final = ShardId(-1)
 """The shard of an operation until the first configuration provides the number of shards."""

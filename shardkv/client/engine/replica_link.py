@@ -22,9 +22,10 @@ from shardkv.client.engine.attempt_timeout import AttemptTimeout, next_timeout
 from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, LinkCallbacks
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.consistency import ReadConsistency
+from shardkv.common.consistency import ReadConsistency
+from shardkv.common.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, RETRY_SECONDS
+from shardkv.common.types import Answer, Code
 from shardkv.errors import TooStale
-from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, RETRY_SECONDS
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.kv import BadFrame, Denied, Status
 from shardkv.protocol.reads import (
@@ -39,7 +40,6 @@ from shardkv.protocol.reads import (
     decode_read_reply,
     encode_read,
 )
-from shardkv.types import Answer, Code
 
 CALL_SECONDS: Final = 2.0
 """The initial timeout of a frame, which is longer than a replica waits for its leader."""

@@ -14,7 +14,7 @@ stay in the clients. Three rules keep it there, and none applies to a healthy gr
 from math import inf
 from typing import Final
 
-from shardkv.limits import REPORTED_DELAY_SECONDS
+from shardkv.common.limits import REPORTED_DELAY_SECONDS
 
 WINDOW_MIN: Final = 1
 WINDOW_MAX: Final = 8192

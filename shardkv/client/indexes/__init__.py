@@ -1,1 +1,1 @@
-"""The client's side of indexes: catalogs, builds, query plans and unique values."""
+"""What a write must know about indexes: the catalogs, and the guards of unique values."""

@@ -6,9 +6,9 @@ from typing import Final
 
 from shardkv.client.engine.many_rows import get_rows
 from shardkv.client.indexes.catalogs import IndexClient
+from shardkv.common.types import Row
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.indexes import GUARD, GUARD_BYTES_MAX, Index, with_kind
-from shardkv.types import Row
 
 FINGERPRINT_BYTES: Final = 2
 

@@ -43,6 +43,7 @@ from shardkv.client.indexes.catalogs import Catalog, IndexClient, list_rows, rea
 from shardkv.client.indexes.guards import guard_of, guard_updates, may_contain, read_guards
 from shardkv.client.txn.transaction import Write
 from shardkv.client.write_plan import Shape, WriteRequest, Written
+from shardkv.common.types import Row
 from shardkv.errors import (
     CheckFailed,
     NoIndex,
@@ -56,7 +57,6 @@ from shardkv.protocol.index_advice import suspension_notice
 from shardkv.protocol.index_terms import Document, parse
 from shardkv.protocol.indexes import Index, IndexState, has_null, split_record
 from shardkv.protocol.internal_keys import form_of
-from shardkv.types import Row
 
 T = TypeVar("T")
 _Violation: TypeAlias = UniqueViolation | NotIndexable

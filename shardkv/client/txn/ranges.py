@@ -11,15 +11,15 @@ from typing import Any, NamedTuple
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import check_version, encode_key
 from shardkv.client.selection import select
+from shardkv.common.limits import LARGE_TRANSACTION_OPERATIONS_MAX, RANGE_BYTES_MAX, RANGE_KEYS_MAX
+from shardkv.common.routing import Routing, pinned_shard
+from shardkv.common.types import KeyVersion
 from shardkv.errors import InvalidArgument, TransactionCount
-from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.protocol.commands import Check, CheckKind, RangeState, ReservedRange
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.range_checks import digest_of, is_covered, span_of
-from shardkv.routing import Routing, pinned_shard
-from shardkv.types import KeyVersion
 from shardkv.util.text import quoted
 
 ADVICE = "narrow the range, or work through it in several transactions with `limit`"

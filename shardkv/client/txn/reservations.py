@@ -11,10 +11,10 @@ from contextlib import suppress
 from typing import Any, Final, Protocol
 
 from shardctrler.types import NO_GROUP, ShardId
+from shardkv.common.limits import RESERVED_RANGES_MAX
+from shardkv.common.types import DEFERRED, Answer
 from shardkv.errors import Closed, OutcomeUnknown, ShardKVError, Unavailable, error_of
-from shardkv.limits import RESERVED_RANGES_MAX
 from shardkv.protocol.commands import Reserve, ReservedRange
-from shardkv.types import DEFERRED, Answer
 
 PAUSE_SECONDS_MIN: Final = 0.002
 PAUSE_SECONDS_MAX: Final = 0.05

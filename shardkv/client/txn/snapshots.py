@@ -49,6 +49,10 @@ from shardkv.client.txn.coordinator import (
 )
 from shardkv.client.txn.optimistic import RetryPolicy, TransactionStore, transact
 from shardkv.client.txn.transaction import ShardPart, Write, WriteResults, split_by_shard
+from shardkv.common.limits import SNAPSHOT_BYTES_MAX
+from shardkv.common.routing import Routing
+from shardkv.common.transactions import TxnResult, Version
+from shardkv.common.types import LOCKED, Answer, Code, Row
 from shardkv.errors import (
     CheckFailed,
     InvalidArgument,
@@ -57,7 +61,6 @@ from shardkv.errors import (
     ShardKVError,
     Unavailable,
 )
-from shardkv.limits import SNAPSHOT_BYTES_MAX
 from shardkv.protocol.commands import Check, CheckKind, Participant
 from shardkv.protocol.kv import (
     KV,
@@ -68,9 +71,6 @@ from shardkv.protocol.kv import (
     decode_reply,
     encode_frame,
 )
-from shardkv.routing import Routing
-from shardkv.transactions import TxnResult, Version
-from shardkv.types import LOCKED, Answer, Code, Row
 from shardkv.util.backoff import exponential_delay
 
 CALL_SECONDS: Final = 1.0
@@ -90,7 +90,7 @@ async def snapshot(
     keys: Sequence[bytes],
     timeout: object,
 ) -> Sequence[Row]:
-    """Implement `Clerk.snapshot`. `read_locked` is `Transactions.snapshot`."""
+    """Implement `AsyncStore.snapshot`. `read_locked` is `Transactions.snapshot`."""
     retry_policy, conflicts = clerk._internals.retry_policy(timeout), 0
     if len(keys) == 1:  # A frame with a single get could be served under a read lease.
         return await _read_all(clerk, keys, retry_policy)
@@ -121,7 +121,7 @@ async def snapshot(
 async def snapshot_range(
     clerk: TransactionStore, prefix: Any, start: Any, end: Any, timeout: Any
 ) -> dict[bytes, Row]:
-    """Implement `Clerk.snapshot` for a range, as a transaction that only lists it.
+    """Implement `AsyncStore.snapshot` for a range, as a transaction that only lists it.
 
     The arguments are not validated yet, and narrower types would make the compiled build raise
     `TypeError` instead of `InvalidArgument`.

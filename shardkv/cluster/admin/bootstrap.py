@@ -17,7 +17,7 @@ joins again under a new ID.
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeAlias
 
-from shardkv.limits import SAFE_REPLICAS
+from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.util.text import with_verb
 

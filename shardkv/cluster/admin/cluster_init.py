@@ -20,8 +20,8 @@ from labrpc.transport import Address
 from raft.core.membership import VOTERS_MAX
 from raft.errors import DataInUse, DataUnusable
 from shardctrler.types import CONTROLLER
-from shardkv import limits
 from shardkv.cluster.admin.bootstrap import GroupSpec, count_disjoint_groups, place_groups
+from shardkv.common import limits
 from shardkv.datadir import cluster_file, location_check, node_directory, node_secret
 from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.cluster_file import ClusterFile, NodeEntry

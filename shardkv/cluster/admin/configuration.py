@@ -30,9 +30,9 @@ from shardkv.cluster.admin.bootstrap import GroupSpec, too_few_voters_warning
 from shardkv.cluster.admin.cordons import check_targets
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.operator import UnknownNode as UnknownNode
+from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.group.server.cluster_level import record_first_level
-from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol import fields
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.settings.table import ConfigError

@@ -24,8 +24,8 @@ from shardctrler.types import CONTROLLER, View
 from shardkv.cluster.admin.cordons import out_of_service
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replica_moves import MemberChange
+from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.diagnosis.replication import under_replication_warnings
-from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
 from shardkv.util.text import with_verb
 

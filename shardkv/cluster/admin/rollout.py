@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 from shardctrler.replication_factor import replication_factors_in
 from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.cluster.admin.replica_moves import RejectChange, groups_of, groups_on, title
+from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.diagnosis import health
 from shardkv.diagnosis.health import PENDING, Finding, Kind
-from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import Statuses, leader_of
 
 _MAY_NEED_EVERY_POD: Final = (

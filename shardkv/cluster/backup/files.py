@@ -33,10 +33,10 @@ from shardkv.cluster.backup import manifest as manifests
 from shardkv.cluster.backup.create import BackupFailed, ConsistentCut, GroupCut
 from shardkv.cluster.backup.manifest import GroupFile, Manifest, file_name
 from shardkv.cluster.backup.rows import BackupDamaged, GroupSummary, RowReader, check_cut
+from shardkv.common.version import __version__
 from shardkv.settings.backup_settings import BackupSettings
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import quoted
-from shardkv.version import __version__
 
 PARTIAL: Final = ".partial"
 LOCK: Final = "LOCK"

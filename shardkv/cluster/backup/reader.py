@@ -9,11 +9,12 @@ from random import Random
 from typing import Final, NamedTuple, Self, cast
 
 from raft.ports import Reader
-from shardkv.client.recipes.files import Files
 from shardkv.client.stores import RecipeStore
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.cluster.backup.snapshot_file import SnapshotFile
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import ABSENT, Row, RowWithTtl
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import (
     DATA,
@@ -32,8 +33,7 @@ from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import is_head_of
-from shardkv.routing import SlotRouting
-from shardkv.types import ABSENT, Row, RowWithTtl
+from shardkv.recipes.files import Files
 
 SEGMENTS_PROBED: Final = 4
 """How many rows below a possible home are examined, as in `shardkv/client/user_keys.py`."""

@@ -30,6 +30,7 @@ from shardctrler.types import (
     ShardId,
 )
 from shardkv.cluster.backup import ancestry
+from shardkv.common.types import Generation
 from shardkv.errors import ShardKVError
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import (
@@ -49,7 +50,6 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.group.statemachine.transaction_table import PARTS
 from shardkv.protocol.indexes import INDEX_ROWS, prefix_of
-from shardkv.types import Generation
 
 _PREFIX_BYTES: Final = len(generation_prefix(ShardId(0), Generation(0)))
 _CONTROLLER_CONFIGS: Final = (b"c", b"d")

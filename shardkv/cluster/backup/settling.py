@@ -21,6 +21,7 @@ from raft.types import GroupId, Index
 from shardctrler.codec import encode_config
 from shardctrler.types import ShardConfig, ShardId
 from shardkv.cluster.backup.rows import BackupDamaged
+from shardkv.common.types import DONE, LOCKED, Generation
 from shardkv.group.statemachine.phases import SERVING_PHASES, Phase
 from shardkv.group.statemachine.rows import (
     CONFIG_KEY,
@@ -39,7 +40,6 @@ from shardkv.group.statemachine.rows import (
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.recovery import ShardState
-from shardkv.types import DONE, LOCKED, Generation
 
 GENERATION: Final = Generation(1)
 """The generation of every settled shard. Later ones are log indexes, which are higher."""

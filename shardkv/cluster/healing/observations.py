@@ -42,8 +42,8 @@ from shardkv.cluster.healing.step_types import (
     ReplaceReplica,
     gids_of,
 )
+from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.diagnosis.replication import desired_replication
-from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import LedGroup, MemberStatus
 
 CONTACT_SECONDS: Final = 2.0

@@ -45,7 +45,7 @@ from shardkv.cluster.healing.step_types import (
     MoveShards,
     ReplaceReplica,
 )
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.protocol.placement import Volume
 from shardkv.util.text import byte_size, group_name
 

@@ -4,8 +4,8 @@ from shardctrler.node_states import NodeState
 from shardkv.cluster.admin.bootstrap import too_few_voters_warning
 from shardkv.cluster.healing.cluster_view import GroupView, Health, NodeView, groups_in_contact
 from shardkv.cluster.healing.context import PlanningContext
+from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.diagnosis.replication import describe_shortfall
-from shardkv.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import Reason, ReasonKind
 from shardkv.util.text import group_name, plural
 

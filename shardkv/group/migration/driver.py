@@ -33,6 +33,8 @@ from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.codec import encode_config
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardId
+from shardkv.common.limits import CHANGE_ROWS_MAX, CHUNK_BYTES_MAX, TRANSFERS_MAX
+from shardkv.common.types import NO_TRANSFER, Answer, Code, TransferId
 from shardkv.group.migration.abandoned import has_abandoned_peer, plan_abandon
 from shardkv.group.migration.peers import Peers
 from shardkv.group.migration.plan import (
@@ -59,7 +61,6 @@ from shardkv.group.server.move_budget import PAUSE_SECONDS_MAX
 from shardkv.group.server.transfer_source import may_pause
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.rows import ShardRecord
-from shardkv.limits import CHANGE_ROWS_MAX, CHUNK_BYTES_MAX, TRANSFERS_MAX
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -73,7 +74,6 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.kv import BadFrame
-from shardkv.types import NO_TRANSFER, Answer, Code, TransferId
 from shardkv.util.backoff import Backoff
 from shardkv.util.singleflight import SingleFlight
 

@@ -50,10 +50,11 @@ from typing import NamedTuple, TypeAlias
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardConfig, ShardId
+from shardkv.common.limits import CHANGE_ROWS_MAX, RESTARTS_MAX
+from shardkv.common.types import NO_TRANSFER, TransferId
 from shardkv.group.statemachine.epochs import is_renewed
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
-from shardkv.limits import CHANGE_ROWS_MAX, RESTARTS_MAX
 from shardkv.protocol.commands import (
     Chunk,
     Freeze,
@@ -62,7 +63,6 @@ from shardkv.protocol.commands import (
     RestartTransfer,
     changes_cursor,
 )
-from shardkv.types import NO_TRANSFER, TransferId
 
 
 class Pull(NamedTuple):

@@ -3,10 +3,10 @@
 from collections import deque
 from typing import Final, NamedTuple
 
-from shardkv.limits import CHUNK_BYTES_MAX
+from shardkv.common.limits import CHUNK_BYTES_MAX
+from shardkv.common.types import NO_TRANSFER, TransferId
 from shardkv.protocol.commands import cursor_counter
 from shardkv.protocol.migration import PullReply
-from shardkv.types import NO_TRANSFER, TransferId
 
 RATE_SECONDS: Final = 10.0
 """The period over which a group's rate is averaged."""

@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from labrpc.transport import Transport
+from shardkv.common.limits import MIB
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.group.migration.peers import RPC_SECONDS
-from shardkv.limits import MIB
 from shardkv.protocol.placement import BEAT_3, StorageHeartbeat, Volume
 
 FREE_BYTES_MIN: Final = 1024 * MIB

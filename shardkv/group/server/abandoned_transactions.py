@@ -26,13 +26,13 @@ from raft.host.background import Work, cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
 from shardkv.client.txn.transaction import ControlPending, Unnumbered
 from shardkv.client.txn.transaction_runner import ControlOperations
+from shardkv.common.types import Answer, Code
 from shardkv.errors import ShardKVError
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.leader_task import LeaderTask
 from shardkv.protocol.commands import Finish, ForgetOutcomes, ResolveOutcome, TransactionId
 from shardkv.protocol.index_advice import describe_keys
 from shardkv.protocol.indexes import GUARD, SUSPENSION_LEVEL
-from shardkv.types import Answer, Code
 
 log = logging.getLogger("shardkv.settling")
 

@@ -43,6 +43,7 @@ from shardkv.access.operations import (
 )
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
 from shardkv.access.rules import denial_error, require_permission, to_rpc_refusal
+from shardkv.common.types import ABSENT, Answer, Code
 from shardkv.errors import PermissionDenied
 from shardkv.group.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.group.server.group import GroupServer, shards_with_epochs
@@ -100,7 +101,6 @@ from shardkv.protocol.reads import (
 )
 from shardkv.protocol.reads import Result as ReadResult
 from shardkv.protocol.usage import HOT, SCAN, HotRequest, ScanRequest
-from shardkv.types import ABSENT, Answer, Code
 
 T = TypeVar("T")
 

@@ -52,6 +52,8 @@ from raft.errors import RaftError
 from raft.ports import Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
+from shardkv.common.limits import KIB, MIB
+from shardkv.common.types import Answer, KeyVersion
 from shardkv.group.server.change_waiters import ChangeWaiters, Wakeup
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import INVALID_ARGUMENT, StoreService
@@ -63,7 +65,6 @@ from shardkv.group.statemachine.rows import (
     decode_row,
     parse_prefix,
 )
-from shardkv.limits import KIB, MIB
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     CHANGE_FEED,
@@ -82,7 +83,6 @@ from shardkv.protocol.change_feed import (
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import BadFrame, Status
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Answer, KeyVersion
 from shardkv.util.singleflight import SingleFlight
 
 KEYS_BYTES_MAX: Final = 2 * MIB

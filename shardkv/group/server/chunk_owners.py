@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import internals_of
 from shardkv.errors import ShardKVError
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.files import decode_record, record_key_of
+from shardkv.store.async_store import AsyncStore
 from shardkv.util.singleflight import SingleFlight
 
 LOOKUP_SECONDS: Final = 0.5
@@ -34,7 +34,7 @@ class ChunkOwners:
         clerk: Returns the client that reads the records.
     """
 
-    def __init__(self, clerk: Callable[[], Clerk]) -> None:
+    def __init__(self, clerk: Callable[[], AsyncStore]) -> None:
         self._clerk = clerk
         self._cache: dict[bytes, bytes] = {}  # record key -> file name
         self._lookups: SingleFlight[bytes, bytes | None] = SingleFlight()

@@ -24,6 +24,9 @@ from raft.host.replica import Replica
 from raft.ports import Reader
 from raft.types import GroupId, NodeId
 from shardctrler.types import ShardId
+from shardkv.common.limits import KIB, MIB, VALUE_BYTES_MAX
+from shardkv.common.routing import Routing
+from shardkv.common.types import NO_TRANSFER, Answer, Code
 from shardkv.group.server.admission.proposal_filter import ProposalFilter
 from shardkv.group.server.admission.weights import WeightLimit, may_have_weight
 from shardkv.group.server.config_feed import ConfigFeed
@@ -37,7 +40,6 @@ from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.server.version_raiser import VersionRaiser
 from shardkv.group.server.wall_clocks import WallClocks
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import KIB, MIB, VALUE_BYTES_MAX
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Commit, Finish, OpenSession, OpenSessionFor, unlocks_keys
@@ -57,8 +59,6 @@ from shardkv.protocol.kv import (
     TtlResult,
     TtlRow,
 )
-from shardkv.routing import Routing
-from shardkv.types import NO_TRANSFER, Answer, Code
 
 # Every frame needs these. A lookup in an enum class costs as much as a function call.
 _ANSWERED: Final = Status.ANSWERED

@@ -9,14 +9,14 @@ from raft.host.rsm import ReplicatedStateMachine
 from raft.host.tracing import EntryTracer
 from raft.ports import LazyWrite, Reader, Rows
 from raft.types import Entry, Index
+from shardkv.common.types import Row
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import ExpireKeys
-from shardkv.types import Row
 
 
 class RowObserver(Protocol):
-    """Keeps a copy of rows outside the replica (`node/shared/row_mirror.py`)."""
+    """Keeps a copy of rows outside the replica (`embedded/shared/row_mirror.py`)."""
 
     def on_read(self, key: bytes, row: Row) -> None:
         """Called with the row that a get has just found in the applied state."""

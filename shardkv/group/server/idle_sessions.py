@@ -22,10 +22,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias
 
 from shardctrler.types import ShardId
-from shardkv.limits import INTEGER_MAX, SESSION_WINDOW
+from shardkv.common.limits import INTEGER_MAX, SESSION_WINDOW
+from shardkv.common.types import KeyVersion, SessionId
 from shardkv.protocol.commands import Mutation, Op
 from shardkv.protocol.files import HIDDEN
-from shardkv.types import KeyVersion, SessionId
 
 SessionPosition: TypeAlias = tuple[int, int]
 """A session ID and the last sequence number that the session used."""

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterable
 
 from shardctrler.types import ShardId
-from shardkv.limits import HOLD_SECONDS
+from shardkv.common.limits import HOLD_SECONDS
 
 
 class IncomingShardWaiters:

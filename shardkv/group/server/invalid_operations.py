@@ -14,8 +14,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from labrpc.errors import Refused
 from shardctrler.types import ShardId
+from shardkv.common.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX
+from shardkv.common.types import Answer, Code
 from shardkv.group.server.group import shards_with_epochs
-from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX
 from shardkv.protocol.kv import (
     FORMAT,
     KV,
@@ -28,7 +29,6 @@ from shardkv.protocol.kv import (
     unpack,
 )
 from shardkv.protocol.reads import READ, decode_read, decode_read_reply, encode_read_reply
-from shardkv.types import Answer, Code
 
 T = TypeVar("T")
 

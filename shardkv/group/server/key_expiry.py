@@ -41,6 +41,8 @@ from raft.host.replica import Replica
 from raft.ports import Reader
 from raft.types import Term
 from shardctrler.types import ShardId
+from shardkv.common.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
+from shardkv.common.types import Answer, Code
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.range_fairness import RangeFairness
 from shardkv.group.server.shard_clocks import STEP_SECONDS_MAX, ShardClocks, SteadyClock
@@ -48,12 +50,10 @@ from shardkv.group.server.wall_clocks import Bounds, WallClocks
 from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.ttl import NEVER, TtlEntry
-from shardkv.limits import EXPIRE_KEYS_MAX, RENEW_KEYS_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Command, ExpireKeys, Finish, WithShardTimes
 from shardkv.protocol.kv import Proposal, TtlResult, TtlRow
 from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT, keys_keeping_ttl, shards_needing_clock
-from shardkv.types import Answer, Code
 
 TICK_SECONDS: Final = 0.25
 """Interval at which the steady clock is read while any shard has a clock."""

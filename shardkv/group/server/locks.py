@@ -1,6 +1,6 @@
 """Lock queues: the leader notifies a waiting client when its key reaches the front.
 
-A lock is a queue of keys ordered by version (`shardkv/client/recipes/lock_queue.py`). A client
+A lock is a queue of keys ordered by version (`shardkv/recipes/lock_queue.py`). A client
 could list the keys and watch its predecessor. This RPC replaces both steps. The client sends it
 concurrently with the put of its own key, and the leader responds as soon as it applies the entry
 that makes that key the first.
@@ -30,12 +30,13 @@ from raft.disk.range_heads import first_rows, heads
 from raft.disk.worker import resolve_future
 from raft.ports import Reader
 from shardctrler.types import ShardId
+from shardkv.common.limits import MIB
+from shardkv.common.types import Answer, Row
 from shardkv.group.server.change_feed import ChangeFeed, ChangeFeedService
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import decode_or_refuse
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, after_prefix, row_version
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import MIB
 from shardkv.protocol.internal_keys import LOCK_CLAIM, form_of
 from shardkv.protocol.kv import Status
 from shardkv.protocol.locks import (
@@ -47,7 +48,6 @@ from shardkv.protocol.locks import (
     encode_queue_status,
     lock_name,
 )
-from shardkv.types import Answer, Row
 
 APPEAR_SECONDS: Final = 1.0
 """How long the leader waits for an absent key to be written."""

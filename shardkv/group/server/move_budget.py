@@ -23,7 +23,7 @@ The caller passes in the time, in seconds.
 from math import inf
 from typing import Final
 
-from shardkv.limits import BUSY_CHUNK_BYTES, CHUNK_BYTES_MAX, MIB, MOVE_BUDGET_PERCENT
+from shardkv.common.limits import BUSY_CHUNK_BYTES, CHUNK_BYTES_MAX, MIB, MOVE_BUDGET_PERCENT
 
 BUSY_OPERATIONS: Final = 20.0
 """The rate of client operations per second from which the budget applies in full."""

@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 from raft.ports import Reader
 from shardctrler.types import ShardId
+from shardkv.common.types import DEFERRED, DONE, LOCKED, Answer, Code
 from shardkv.group.server.reservations import Request, Reservations, key_span
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import (
@@ -27,7 +28,6 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.indexes import CATALOG
 from shardkv.protocol.range_checks import Span, checked_spans, is_covered, span_of
-from shardkv.types import DEFERRED, DONE, LOCKED, Answer, Code
 
 Writer: TypeAlias = Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare
 """The commands that write keys or lock ranges."""

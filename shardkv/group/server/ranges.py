@@ -12,6 +12,7 @@ from raft.disk.range_heads import Range, heads
 from raft.disk.stored_rows import resolved
 from raft.ports import Reader
 from shardctrler.types import ShardId
+from shardkv.common.types import LOCKED, Answer, KeyVersion
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.reads import (
     SCAN_BYTES_MAX,
@@ -33,7 +34,6 @@ from shardkv.protocol.ranges import (
     Descending,
     RangeFrame,
 )
-from shardkv.types import LOCKED, Answer, KeyVersion
 
 COUNT_KEYS_MAX: Final = 4096
 """Maximum number of keys that one request counts."""

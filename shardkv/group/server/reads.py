@@ -34,10 +34,11 @@ from raft.disk.range_heads import Range, heads
 from raft.errors import RaftError
 from raft.ports import Reader
 from shardctrler.types import ShardId
+from shardkv.common.limits import MIB, PAGE_BYTES_MAX
+from shardkv.common.types import LOCKED, Answer
 from shardkv.group.server.group import REPLY_BYTES_MAX, GroupServer
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, decode_row, row_versions
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
-from shardkv.limits import MIB, PAGE_BYTES_MAX
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.indexes import CATALOG, ENTRY, head_of, join_record, prefix_of
 from shardkv.protocol.kv import BadFrame, Status
@@ -59,7 +60,6 @@ from shardkv.protocol.reads import (
     Result,
     ServedRow,
 )
-from shardkv.types import LOCKED, Answer
 
 BARRIER_SECONDS: Final = 1.5
 """How long a replica waits for a barrier. The clerk tries another replica soon afterward."""

@@ -29,6 +29,7 @@ from labrpc.transport import Transport
 from raft.errors import RaftError
 from raft.types import GroupUuid
 from shardctrler.types import ShardId
+from shardkv.common.types import Answer, Code
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import StoreService, decode_or_refuse
 from shardkv.protocol.kv import Status
@@ -40,7 +41,6 @@ from shardkv.protocol.replica_waits import (
     decode_wait,
     encode_report,
 )
-from shardkv.types import Answer, Code
 from shardkv.util.backoff import exponential_delay
 
 LAG_SECONDS_MAX: Final = 5.0

@@ -29,7 +29,7 @@ from collections.abc import Callable, Hashable, Sequence
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from shardkv.limits import RESERVATION_SECONDS_MAX, RESERVED_RANGES_MAX
+from shardkv.common.limits import RESERVATION_SECONDS_MAX, RESERVED_RANGES_MAX
 from shardkv.protocol.range_checks import Span
 
 LEASE_SECONDS_MIN: Final = 0.5

@@ -26,16 +26,17 @@ from typing import Final, TypeAlias
 
 from raft.errors import RaftError
 from shardctrler.types import ShardId
+from shardkv.common.limits import (
+    EXPIRE_SESSIONS_MAX,
+    SESSION_WINDOW,
+    SESSIONS_MAX,
+)
+from shardkv.common.types import Answer, Code, SessionId
 from shardkv.group.server import idle_sessions as idle_notes
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.idle_sessions import SessionPosition
 from shardkv.group.server.leader_task import LeaderTask
 from shardkv.group.statemachine.idempotency import AGE_STEP_SECONDS, IdempotencyStats
-from shardkv.limits import (
-    EXPIRE_SESSIONS_MAX,
-    SESSION_WINDOW,
-    SESSIONS_MAX,
-)
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     AGE_STEP_MS_MAX,
@@ -44,7 +45,6 @@ from shardkv.protocol.commands import (
     ExpireSessions,
     OpenSession,
 )
-from shardkv.types import Answer, Code, SessionId
 
 log = logging.getLogger("shardkv.sessions")
 

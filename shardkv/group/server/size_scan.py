@@ -17,15 +17,15 @@ from typing import Final
 from raft.disk.stored_rows import has_marker, referenced_length, resolved, stored_rows
 from raft.ports import Reader
 from shardctrler.types import ShardId
+from shardkv.common.limits import KIB, MIB
+from shardkv.common.types import Answer
 from shardkv.file_errors import FileDamaged
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, ROW_OVERHEAD_BYTES
-from shardkv.limits import KIB, MIB
 from shardkv.protocol.files import HEAD, INLINE_BYTES_MAX, decode_head
 from shardkv.protocol.indexes import INDEX_ROWS
 from shardkv.protocol.usage import ScanOptions, ScanReply, ShardScanResult
-from shardkv.types import Answer
 
 STEP_ROWS_MAX: Final = 1000
 STEP_BYTES_MAX: Final = 4 * MIB

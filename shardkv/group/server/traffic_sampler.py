@@ -19,12 +19,12 @@ from math import ceil, exp, log
 from random import Random
 from typing import Final
 
+from shardkv.common.routing import Routing
+from shardkv.common.types import Answer, Code
 from shardkv.protocol.commands import Batch, Commit, HintedWrite, Mutation, Prepare, RenewTtls
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import FailureReason, Operation, Proposal
 from shardkv.protocol.reads import KeyRead, ReadRejection
-from shardkv.routing import Routing
-from shardkv.types import Answer, Code
 from shardkv.util.heavy_hitters import HeavyHitters
 
 DECAY_SECONDS: Final = 10.0

@@ -22,10 +22,7 @@ from raft.host.replica import Replica
 from raft.host.rsm import ReplicatedStateMachine
 from raft.ports import SizeEstimator
 from shardctrler.types import ShardId
-from shardkv.group.server.config_feed import ConfigFeed
-from shardkv.group.statemachine.phases import Phase
-from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import (
+from shardkv.common.limits import (
     CHANGE_ROWS_MAX,
     CHUNK_BYTES_MAX,
     FREEZE_BYTES,
@@ -36,10 +33,13 @@ from shardkv.limits import (
     STALLED_ROUNDS_MAX,
     WRITE_OVERHEAD_BYTES,
 )
+from shardkv.common.types import Answer, Code, TransferId
+from shardkv.group.server.config_feed import ConfigFeed
+from shardkv.group.statemachine.phases import Phase
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Freeze, cursor_counter
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.types import Answer, Code, TransferId
 
 log = logging.getLogger("shardkv.giving")
 

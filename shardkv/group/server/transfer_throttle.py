@@ -7,9 +7,9 @@ from typing import Final
 from labrpc.calls import BULK, Caller
 from raft.core.raft import Raft
 from raft.types import GroupId
+from shardkv.common.limits import TRANSFERS_MAX
 from shardkv.group.server.admission.write_pacing import WritePacer
 from shardkv.group.server.move_budget import MoveBudget
-from shardkv.limits import TRANSFERS_MAX
 from shardkv.util.backoff import RateLimit
 
 IDLE_BATCH_CHUNKS: Final = 4

@@ -24,6 +24,7 @@ from typing import Final
 from raft.errors import RaftError
 from raft.host.background import start_background_task, wait_shielded
 from raft.host.replica import Replica
+from shardkv.common.types import Answer
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.wall_clocks import WallClocks
 from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
@@ -33,7 +34,6 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import RaiseVersions
 from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT
-from shardkv.types import Answer
 
 log = logging.getLogger("shardkv.versions")
 

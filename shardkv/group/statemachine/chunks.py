@@ -25,11 +25,11 @@ from typing import NamedTuple
 
 from raft.ports import Reader
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.limits import CHUNK_CHANGES_MAX, CHUNK_ROW_OVERHEAD_BYTES
+from shardkv.common.types import TransferId
 from shardkv.group.statemachine.change_log import ChangeLog
 from shardkv.group.statemachine.rows import change_counter, change_key
-from shardkv.limits import CHUNK_CHANGES_MAX, CHUNK_ROW_OVERHEAD_BYTES
 from shardkv.protocol.commands import ROW_KEYS_END, ROWS_DONE, Chunk, changes_cursor, cursor_counter
-from shardkv.types import TransferId
 
 
 class PullResult(NamedTuple):

@@ -17,7 +17,7 @@ from typing import Final
 
 from raft.types import Index
 from shardctrler.types import ConfigNumber
-from shardkv.types import TransferId
+from shardkv.common.types import TransferId
 
 CONFIG_SPAN: Final = 2**40
 """The size of each configuration's span.

@@ -11,6 +11,8 @@ from raft.disk.overlay import Overlay
 from raft.host.sessions import Command as SessionCommand
 from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Rows
+from shardkv.common.limits import INTEGER_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import DONE, Answer, Code, KeyVersion
 from shardkv.group.statemachine.idempotency import (
     IdempotencyTable,
 )
@@ -21,7 +23,6 @@ from shardkv.group.statemachine.rows import (
     row_version,
 )
 from shardkv.group.statemachine.shard import HeldShard
-from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.command_codec import decode_answer
 from shardkv.protocol.commands import (
     NO_STAMP,
@@ -36,7 +37,6 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.files import HEAD
 from shardkv.protocol.redis_segments import MARK, starts_like_an_effect
-from shardkv.types import DONE, Answer, Code, KeyVersion
 
 _new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
 # Every write needs these, and looking up an enum member takes 60 ns.

@@ -1,9 +1,9 @@
 """Changes of a shard's catalogs, and the bounded steps that build an index or remove its rows.
 
-A transaction changes all copies of a catalog at once (`shardkv/client/indexes/builds.py`). For each
-index that appears or disappears, the shard then writes a progress row. An `IndexStep` continues
-from that row, and deletes it when the work is done. Steps need no session, because a duplicate only
-does the next piece of work, so any client can continue after a crash.
+A transaction changes all copies of a catalog at once (`shardkv/records/indexes/builds.py`). For
+each index that appears or disappears, the shard then writes a progress row. An `IndexStep`
+continues from that row, and deletes it when the work is done. Steps need no session, because a
+duplicate only does the next piece of work, so any client can continue after a crash.
 
 **Invariant: an index in the catalog has an entry for every record before its progress row's
 cursor, and for every record if it has no progress row.** Writes maintain entries from the moment
@@ -15,6 +15,8 @@ from typing import Final
 
 from raft.disk.range_heads import RangeHead, heads
 from raft.ports import Rows
+from shardkv.common.limits import INDEXES_MAX, KIB
+from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine.indexes import KeyWrite, first_unfit
 from shardkv.group.statemachine.ownership import OwnedShards
@@ -25,7 +27,6 @@ from shardkv.group.statemachine.rows import (
     encode_row,
 )
 from shardkv.group.statemachine.shard import HeldShard
-from shardkv.limits import INDEXES_MAX, KIB
 from shardkv.protocol.commands import Addition, BatchWrite, IndexStep, Op
 from shardkv.protocol.indexes import (
     CATALOG,
@@ -43,7 +44,6 @@ from shardkv.protocol.indexes import (
     with_kind,
 )
 from shardkv.protocol.range_codec import FORMAT
-from shardkv.types import LOCKED, Answer, Code
 
 BYTES_PER_KEY: Final = KIB
 """A step ends once it has read this many bytes for each key that it may examine."""

@@ -15,7 +15,7 @@ expiry and range deletes. `protocol/indexes.py` defines the rows. The rules are:
   change what I2 derives.
 - **I6.** A shard lists only the entries of an index that it has, and that is past `building`.
 - **I7.** A query in a transaction also checks a copy of the catalog, because a range lock protects
-  nothing once its index is dropped (`shardkv/client/indexes/entry_listing.py`).
+  nothing once its index is dropped (`shardkv/records/indexes/entry_listing.py`).
 - **I8.** A listing returns each entry with its record, read from the same state.
 - **I9.** From feature level 9 on, a write is rejected if a program could read it as a record that
   its entry does not describe (`protocol/index_fields.py`). The client finds the reason.
@@ -28,6 +28,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
 from raft.ports import LazyRow, LazyWrite, Reader, Rows
+from shardkv.common.limits import KIB
+from shardkv.common.types import Answer, Code
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine.rows import (
     DATA_KEY_BYTES,
@@ -35,7 +37,6 @@ from shardkv.group.statemachine.rows import (
     RowDamaged,
     after_prefix,
 )
-from shardkv.limits import KIB
 from shardkv.protocol.commands import Addition, Op
 from shardkv.protocol.index_fields import MISFIT, starts_like_an_object
 from shardkv.protocol.index_terms import parse
@@ -51,7 +52,6 @@ from shardkv.protocol.indexes import (
     row_head,
 )
 from shardkv.protocol.internal_keys import form_of
-from shardkv.types import Answer, Code
 
 PARSED_ROW_BYTES_MAX: Final = 2 * KIB
 """A record with a larger row has reverse rows. This is part of the stored format."""

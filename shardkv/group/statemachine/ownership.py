@@ -54,6 +54,12 @@ from raft.types import GroupId, GroupUuid, Index
 from shardctrler.codec import BadConfig, decode_config
 from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig, ShardId
+from shardkv.common.limits import (
+    CHUNK_BYTES_MAX,
+    GARBAGE_BYTES_MAX,
+    SLOTS,
+)
+from shardkv.common.types import DONE, NO_TRANSFER, Answer, Code
 from shardkv.group.statemachine import chunks, epochs, transitions
 from shardkv.group.statemachine.change_log import LATEST_BYTES_MAX
 from shardkv.group.statemachine.indexes import IndexingRows
@@ -77,11 +83,6 @@ from shardkv.group.statemachine.rows import (
     record_shard,
 )
 from shardkv.group.statemachine.shard import HeldShard, find_garbage, live_prefixes
-from shardkv.limits import (
-    CHUNK_BYTES_MAX,
-    GARBAGE_BYTES_MAX,
-    SLOTS,
-)
 from shardkv.protocol.commands import (
     AbandonTransfer,
     Chunk,
@@ -97,7 +98,6 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.migration import PullRequest
 from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT
-from shardkv.types import DONE, NO_TRANSFER, Answer, Code
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 

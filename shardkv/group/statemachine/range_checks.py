@@ -31,13 +31,13 @@ from typing import Final
 
 from raft.disk.range_heads import Range, heads
 from raft.ports import Reader
+from shardkv.common.limits import MIB, RANGE_BYTES_MAX, RANGE_KEYS_MAX
+from shardkv.common.types import Code
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, after_prefix, row_version
-from shardkv.limits import MIB, RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.protocol.commands import RangeState
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.range_checks import digest_of, is_covered
-from shardkv.types import Code
 
 ROWS_MAX: Final = 2 * RANGE_KEYS_MAX
 """The rows that the checks of one command may read, including the internal ones that they skip."""

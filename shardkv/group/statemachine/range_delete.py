@@ -28,6 +28,7 @@ from typing import Final, NamedTuple
 
 from raft.disk.range_heads import heads
 from raft.ports import Reader, Rows
+from shardkv.common.limits import KIB
 from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import (
     DATA,
@@ -38,7 +39,6 @@ from shardkv.group.statemachine.rows import (
     row_versions,
 )
 from shardkv.group.statemachine.shard import HeldShard
-from shardkv.limits import KIB
 from shardkv.protocol.commands import DeleteRange
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.internal_keys import HOME, RowKind, are_ordinary, form_of, is_specific

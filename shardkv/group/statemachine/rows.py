@@ -54,10 +54,10 @@ import msgpack
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.types import NO_GENERATION, NO_TRANSFER, Generation, Row, TransferId
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import COUNTER, ROW_KEYS_END
-from shardkv.types import NO_GENERATION, NO_TRANSFER, Generation, Row, TransferId
 
 CONFIG_KEY: Final = b"c"
 RECORDS: Final = (b"r", b"s")

@@ -39,6 +39,7 @@ from raft.disk.stored_rows import stored_rows
 from raft.host.sessions import SessionTable
 from raft.ports import Reader, Rows
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.types import NO_GENERATION, Generation, TransferId
 from shardkv.group.statemachine.batches import BatchResults
 from shardkv.group.statemachine.change_log import ChangeLog, count_changes
 from shardkv.group.statemachine.epochs import config_of_version, version_floor
@@ -78,7 +79,6 @@ from shardkv.protocol.commands import (
     TransactionId,
     WriteStamp,
 )
-from shardkv.types import NO_GENERATION, Generation, TransferId
 
 OUTGOING_PHASES: Final = (Phase.MOVING, Phase.LEAVING)
 """The phases of an outgoing shard, in which it has change rows."""

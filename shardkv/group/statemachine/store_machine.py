@@ -21,6 +21,8 @@ from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
+from shardkv.common.limits import SESSION_WINDOW, SESSIONS_MAX
+from shardkv.common.types import ABSENT, DONE, LOCKED, Answer, Code, Row
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine import execution, index_builds, ttl_commands, two_phase_commit
 from shardkv.group.statemachine.idempotency import (
@@ -44,7 +46,6 @@ from shardkv.group.statemachine.rows import (
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.group.statemachine.ttl_commands import TTL_AT_FINISH_LEVEL
-from shardkv.limits import SESSION_WINDOW, SESSIONS_MAX
 from shardkv.protocol import hinted_codec, range_delete_codec
 from shardkv.protocol.command_codec import decode, decode_answer
 from shardkv.protocol.commands import (
@@ -86,7 +87,6 @@ from shardkv.protocol.commands import (
     WriteStamp,
 )
 from shardkv.protocol.indexes import CATALOG
-from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 # Every write needs these, and looking up an enum member takes 60 ns.

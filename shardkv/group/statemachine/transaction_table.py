@@ -24,12 +24,12 @@ import msgpack
 
 from raft.ports import Reader, Rows
 from shardctrler.types import ShardId
+from shardkv.common.limits import OUTCOMES_MAX, PARTS_MAX
+from shardkv.common.types import SessionId
 from shardkv.group.statemachine.rows import RowDamaged
-from shardkv.limits import OUTCOMES_MAX, PARTS_MAX
 from shardkv.protocol.command_codec import pack
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op, TransactionId
 from shardkv.protocol.range_checks import KEYS_END, Span, checked_spans, is_covered
-from shardkv.types import SessionId
 
 _COMMIT_RECORDS: Final = b"o"
 PARTS: Final = b"p"

@@ -33,6 +33,8 @@ from typing import Final, TypeAlias, cast
 from raft.disk.overlay import Overlay
 from raft.disk.range_heads import Range
 from raft.ports import Reader, Rows
+from shardkv.common.limits import INTEGER_MAX
+from shardkv.common.types import ABSENT, Answer, Code
 from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.range_checks import RangeChecker
@@ -43,7 +45,6 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.ttl import is_claim
-from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     NO_STAMP,
@@ -58,7 +59,6 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.integers import parse_integer
 from shardkv.protocol.range_checks import Span, checked_spans
-from shardkv.types import ABSENT, Answer, Code
 
 _VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
 _OK: Final = Code.OK

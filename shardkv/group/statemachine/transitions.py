@@ -10,10 +10,11 @@ from typing import Final
 
 from raft.types import GroupId, Index
 from shardctrler.types import NO_GROUP, ConfigNumber
+from shardkv.common.limits import RESTARTS_MAX
+from shardkv.common.types import DONE, NO_TRANSFER, Answer, Code, Generation, TransferId
 from shardkv.group.statemachine.epochs import is_renewed, renewed_transfer_id
 from shardkv.group.statemachine.phases import Event, Phase, next_phase
 from shardkv.group.statemachine.rows import ShardRecord
-from shardkv.limits import RESTARTS_MAX
 from shardkv.protocol.commands import (
     Chunk,
     Drop,
@@ -24,7 +25,6 @@ from shardkv.protocol.commands import (
     RestartTransfer,
     changes_cursor,
 )
-from shardkv.types import DONE, NO_TRANSFER, Answer, Code, Generation, TransferId
 
 TRANSFER_MISMATCH: Final = Answer(Code.TRANSFER_MISMATCH)
 

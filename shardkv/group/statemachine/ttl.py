@@ -46,8 +46,8 @@ from typing import Final, NamedTuple
 
 from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
+from shardkv.common.limits import GARBAGE_BYTES_MAX, INTEGER_MAX
 from shardkv.group.statemachine.rows import RowDamaged, after_prefix, row_version
-from shardkv.limits import GARBAGE_BYTES_MAX, INTEGER_MAX
 from shardkv.protocol.locks import CLAIM, lock_name
 from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT
 

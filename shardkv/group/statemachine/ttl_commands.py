@@ -14,6 +14,7 @@ from typing import Final, TypeAlias
 
 from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Reader, Rows
+from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.ownership import OwnedShards
@@ -32,7 +33,6 @@ from shardkv.protocol.commands import (
     WithShardTimes,
 )
 from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT, FORMAT, expiry_format, oldest_format
-from shardkv.types import LOCKED, Answer, Code
 
 TTL_AT_FINISH_LEVEL: Final = 4
 """From this feature level on, the TTL of a prepared write starts at `Finish` instead of `Prepare`.

@@ -71,6 +71,7 @@ from raft.disk.overlay import Overlay
 from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Rows
 from shardctrler.machine import SESSIONS_SKIPPED
+from shardkv.common.types import DONE, LOCKED, Answer, Code, SessionId
 from shardkv.group.statemachine import execution, index_builds, transactions
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
@@ -103,7 +104,6 @@ from shardkv.protocol.range_checks import checked_spans
 from shardkv.protocol.range_codec import plain_command, request_writes
 from shardkv.protocol.transaction_codec import commit_format
 from shardkv.protocol.ttl_codec import oldest_format
-from shardkv.types import DONE, LOCKED, Answer, Code, SessionId
 
 _LOCK_CONFLICT: Final = Answer(Code.LOCK_CONFLICT)
 _OK: Final = Code.OK  # looking up an enum member takes 60 ns

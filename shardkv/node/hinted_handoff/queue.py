@@ -30,7 +30,6 @@ from raft.host.background import (
 )
 from raft.ports import Disk, Write
 from shardctrler.types import ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.deliveries import (
     Deliveries,
     Delivery,
@@ -39,6 +38,8 @@ from shardkv.client.engine.deliveries import (
     Superseded,
 )
 from shardkv.client.internals import internals_of
+from shardkv.common.routing import Routing
+from shardkv.common.types import SessionId
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.node.hinted_handoff import writes
 from shardkv.node.hinted_handoff.replicas import KeyState, Replicas
@@ -56,8 +57,7 @@ from shardkv.protocol.hinted_handoff import (
     HintQueueStatus,
     is_covered,
 )
-from shardkv.routing import Routing
-from shardkv.types import SessionId
+from shardkv.store.async_store import AsyncStore
 from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.kept")
@@ -114,7 +114,7 @@ class HintedWriteQueue:
         *,
         disk: Disk,
         deliveries: Deliveries,
-        clerk: Clerk,
+        clerk: AsyncStore,
         replicas: Replicas,
         routing: Routing,
         rng: Random,
@@ -263,7 +263,7 @@ class HintedWriteQueue:
         Raises:
             Unavailable: The write was neither applied nor hinted.
             OutcomeUnknown: The write may have been applied, and is not hinted.
-            ShardKVError: Any other error of `Clerk.put`.
+            ShardKVError: Any other error of `AsyncStore.put`.
         """
         deadline = self._loop.time() + seconds
         key_lock = self._key_locks.get(key)

@@ -7,11 +7,11 @@ from typing import Final, NamedTuple
 from raft.errors import UnreadableValue
 from raft.host.replica import Replica
 from raft.types import NO_REPLICA, GroupId
+from shardkv.common.types import Row
 from shardkv.group.server.group import GroupServer
 from shardkv.protocol import hinted_codec
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import NO_STAMP, BaseVersion, TrackKeys, WriteStamp
-from shardkv.types import Row
 
 IDLE_FLUSH_SECONDS: Final = 1.0
 """Applied entries are flushed once the replicas have been idle for this long."""

@@ -17,11 +17,12 @@ from typing import Final
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.internals import internals_of
+from shardkv.common.limits import MIB
+from shardkv.common.routing import Routing
+from shardkv.common.types import Row
 from shardkv.errors import ShardKVError, Unavailable
-from shardkv.limits import MIB
 from shardkv.node.hinted_handoff.replicas import KeyState, Replicas
 from shardkv.node.hinted_handoff.writes import Hint
 from shardkv.protocol.commands import NO_STAMP, BaseVersion, WriteStamp
@@ -34,8 +35,7 @@ from shardkv.protocol.hinted_handoff import (
     encode_hinted_request,
 )
 from shardkv.protocol.kv import BadFrame
-from shardkv.routing import Routing
-from shardkv.types import Row
+from shardkv.store.async_store import AsyncStore
 
 REMOTE_READ_SECONDS: Final = 1.0
 """How long the node waits for another node's replica."""
@@ -57,7 +57,7 @@ class NodeView:
     """
 
     def __init__(
-        self, replicas: Replicas, clerk: Clerk, network: Network, routing: Routing
+        self, replicas: Replicas, clerk: AsyncStore, network: Network, routing: Routing
     ) -> None:
         self._replicas = replicas
         self._clerk = clerk

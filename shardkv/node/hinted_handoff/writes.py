@@ -40,9 +40,9 @@ ignores stamps and cannot detect that an absent key was created and deleted.
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from shardkv.common.types import SessionId
 from shardkv.protocol.commands import NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import sibling_id, sibling_prefix
-from shardkv.types import SessionId
 
 
 class DedupId(NamedTuple):

@@ -4,7 +4,7 @@ import math
 from random import Random
 from typing import Any, Final, TypeVar
 
-from shardkv.limits import INTEGER_MAX, MIB
+from shardkv.common.limits import INTEGER_MAX, MIB
 from shardkv.redis.commands.strings import NOT_A_FLOAT
 from shardkv.redis.commands.strings import SYNTAX as SYNTAX
 from shardkv.redis.commands.strings import Args as Args

@@ -5,11 +5,11 @@ from functools import reduce
 from operator import and_, or_, xor
 from typing import Final
 
+from shardkv.common.types import KEEP
 from shardkv.redis.commands.arguments import check_steps
 from shardkv.redis.commands.strings import SYNTAX, Args, check_size, clamp_range, parse_integer
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
-from shardkv.types import KEEP
 
 BAD_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 BAD_TYPE: Final = (

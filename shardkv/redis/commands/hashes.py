@@ -2,7 +2,7 @@
 
 from decimal import Decimal
 
-from shardkv.limits import INTEGER_MAX
+from shardkv.common.limits import INTEGER_MAX
 from shardkv.redis.commands.arguments import (
     Args,
     parse_integer,

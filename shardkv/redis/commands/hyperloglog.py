@@ -10,10 +10,10 @@ from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Final
 
+from shardkv.common.types import KEEP
 from shardkv.redis.commands.arguments import Args, check_steps
 from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
-from shardkv.types import KEEP
 
 REGISTERS: Final = 1 << 14
 HEAD_BYTES: Final = 16

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 from lupa.lua51 import LuaError, LuaRuntime, lua_type
 from msgpack import UnpackException
 
-from shardkv.limits import KIB, MIB
+from shardkv.common.limits import KIB, MIB
 from shardkv.redis.commands.arguments import Args, parse_at_least
 from shardkv.redis.commands.blocking import WouldBlock
 from shardkv.redis.commands.keys import parse_database

@@ -4,12 +4,12 @@ from collections.abc import Sequence
 from decimal import Decimal, InvalidOperation, localcontext
 from typing import Final
 
-from shardkv.limits import INTEGER_MAX, TTL_SECONDS_MAX, VALUE_BYTES_MAX
+from shardkv.common.limits import INTEGER_MAX, TTL_SECONDS_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import KEEP, Keep
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.values import RESERVED_PREFIX
-from shardkv.types import KEEP, Keep
 
 SYNTAX: Final = "ERR syntax error"
 # Wire format: Redis clients match this text.

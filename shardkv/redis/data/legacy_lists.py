@@ -7,7 +7,7 @@ and keeps its segments.
 from collections.abc import Sequence
 from typing import Final
 
-from shardkv.limits import KIB
+from shardkv.common.limits import KIB
 from shardkv.protocol.redis_legacy_lists import Parts, SegmentRange, part_size
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.structures import Effect, check_bytes

@@ -11,7 +11,7 @@ import re
 from random import Random
 from typing import Final
 
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol.internal_keys import PUBSUB_PREFIX
 from shardkv.redis.data.replies import ErrorReply
 

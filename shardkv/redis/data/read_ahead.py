@@ -7,7 +7,7 @@ one leaf further. The number of commands that stopped at a leaf tells how far th
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.redis.data.tree import Branch, Node
 
 BYTES_MAX: Final = 2 * MIB

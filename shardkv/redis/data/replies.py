@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 
 REPLY_BYTES_MAX: Final = 64 * MIB
 FRAME_BYTES: Final = 8

@@ -26,7 +26,9 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import msgpack
 
-from shardkv.limits import TTL_SECONDS_MIN
+from shardkv.common.limits import TTL_SECONDS_MIN
+from shardkv.common.transactions import TxnWrite, Version
+from shardkv.common.types import KEEP, Append, Delete, Keep, Put
 from shardkv.protocol.redis_segments import (
     homes_prefix,
     is_segment_key,
@@ -48,8 +50,6 @@ from shardkv.redis.data.values import (
     is_segmented,
     string_write,
 )
-from shardkv.transactions import TxnWrite, Version
-from shardkv.types import KEEP, Append, Delete, Keep, Put
 from shardkv.util.text import quoted
 
 V = TypeVar("V", bound=Value)

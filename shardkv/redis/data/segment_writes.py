@@ -8,12 +8,12 @@ from collections.abc import Iterable
 from functools import cached_property
 from random import Random
 
+from shardkv.common.transactions import TxnWrite
+from shardkv.common.types import Append, Delete, Keep, Put
 from shardkv.protocol.redis_segments import new_home, segment_key
 from shardkv.redis.data.structures import Value
 from shardkv.redis.data.tree_flush import flush
 from shardkv.redis.data.values import encode_head
-from shardkv.transactions import TxnWrite
-from shardkv.types import Append, Delete, Keep, Put
 
 
 class SegmentWrites:

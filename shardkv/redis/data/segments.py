@@ -4,7 +4,7 @@ from typing import Any, Final
 
 import msgpack
 
-from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.common.limits import VALUE_BYTES_MAX
 from shardkv.protocol.redis_segments import DECODE_ERRORS, MARK, NODE
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.tree import Branch, Child, Leaf, Node, Span

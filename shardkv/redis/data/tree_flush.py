@@ -14,7 +14,7 @@ from typing import Final
 
 from msgpack import Packer, packb
 
-from shardkv.limits import KIB, VALUE_BYTES_MAX
+from shardkv.common.limits import KIB, VALUE_BYTES_MAX
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.segments import encode_segment
 from shardkv.redis.data.tree import Branch, Child, Key, Leaf, Node, Tree, fingerprint

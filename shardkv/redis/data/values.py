@@ -15,7 +15,9 @@ from typing import Any, ClassVar, Final
 
 import msgpack
 
-from shardkv.limits import KIB, VALUE_BYTES_MAX
+from shardkv.common.limits import KIB, VALUE_BYTES_MAX
+from shardkv.common.transactions import TxnWrite
+from shardkv.common.types import Append, Keep, Put
 from shardkv.protocol.files import HEAD as FILE_HEAD
 from shardkv.protocol.redis_segments import (
     DECODE_ERRORS,
@@ -41,8 +43,6 @@ from shardkv.redis.data.structures import (
     Verb,
     check_bytes,
 )
-from shardkv.transactions import TxnWrite
-from shardkv.types import Append, Keep, Put
 from shardkv.util.text import shown
 
 INLINE_BYTES_MAX: Final = 32 * KIB

@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple
 from labrpc.transport import Address
 from raft.disk.memory import MemoryDisk
 from raft.types import GroupId
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup.cluster import ClusterAccess
 from shardkv.cluster.backup.create import ConsistentCut
@@ -21,6 +20,7 @@ from shardkv.protocol.hinted_handoff import original_of
 from shardkv.redis.commands.table import COMMANDS
 from shardkv.redis.data import replies
 from shardkv.redis.data.rows import ReadRow, Rows
+from shardkv.store.async_store import AsyncStore
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.restores import serve_admin
@@ -104,7 +104,7 @@ class Backups:
 
     def __init__(
         self,
-        kv: Clerk,
+        kv: AsyncStore,
         state: ClientState,
         backup: ContinuousBackup,
         points: dict[int, Extracted],

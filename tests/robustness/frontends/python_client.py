@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import shardkv
-from shardkv.client.clerk import Clerk
-from shardkv.transactions import Add, AtLeast, Range, Value, Version
+from shardkv.common.transactions import Add, AtLeast, Range, Value, Version
+from shardkv.store.async_store import AsyncStore
 from tests.robustness.frontends.replies import (
     Versioned,
     bounds,
@@ -301,7 +301,7 @@ class Python:
 class View:
     """Typed views, each of which covers the key's prefix up to its last slash."""
 
-    def __init__(self, kv: Clerk) -> None:
+    def __init__(self, kv: AsyncStore) -> None:
         self._kv = kv
 
     def _at(self, key: str, ttl: Any = None) -> tuple[Any, str]:

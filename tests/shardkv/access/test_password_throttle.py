@@ -13,12 +13,12 @@ from shardkv.access import passwords
 from shardkv.access.passwords import GUESSES_MAX, WAITING_MAX, PasswordChecker
 from shardkv.access.table import UserIndex
 from shardkv.access.tokens import Credential
-from shardkv.client.clerk import Clerk
 from shardkv.errors import InvalidCredentials, Overloaded
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.protocol.access import Identity
 from shardkv.redis.accounts import Accounts, StoreSession
+from shardkv.store.async_store import AsyncStore
 from tests.support.fake_store import FakeStore
 from tests.support.users import OPS, SALT, TABLE, with_password
 
@@ -78,7 +78,7 @@ class Server:
             return Identity(self._authenticator.authenticate_locally(credential).name, 1, (), ())
 
         first, store = await who(False), FakeStore()
-        clerk = Clerk(store, store, rng=Random(1))
+        clerk = AsyncStore(store, store, rng=Random(1))
         yield StoreSession(clerk, who), first
         await clerk.close()
 

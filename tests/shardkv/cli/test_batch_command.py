@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from tests.support.simulated_cli import simulated_cli
 
 

@@ -21,9 +21,9 @@ from shardkv.cli.main import COMMANDS, run, shardkv
 from shardkv.cli.nodes import default_address
 from shardkv.cli.server import quorum_notes
 from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
+from shardkv.common.version import __version__
 from shardkv.errors import Unavailable, Unfinished, no_node_reachable_error
 from shardkv.settings.table import ConfigError
-from shardkv.version import __version__
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port, free_port
 

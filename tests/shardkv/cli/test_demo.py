@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv.cli.demo import DemoFailed, Files, Probes, check_counter, check_files, run
-from shardkv.types import KeyVersion, Row
+from shardkv.common.types import KeyVersion, Row
 
 LOG = b"0 1\n1 1\n0 2\n1 2\n"
 

@@ -14,8 +14,8 @@ from shardkv.cli.demo import (
     check_total,
     retry_until_answered,
 )
+from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import OutcomeUnknown, Unavailable
-from shardkv.types import KeyVersion, Row
 
 
 def rows(*balances: int) -> list[Row]:

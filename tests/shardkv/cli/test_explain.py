@@ -7,6 +7,7 @@ import pytest
 from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
 from shardkv.cli.explain import Explainer, Explanation, Target, TargetNotFound, parse_target
+from shardkv.common.routing import SlotRouting
 from shardkv.protocol.admin import (
     HealthReport,
     MemberStatus,
@@ -16,7 +17,6 @@ from shardkv.protocol.admin import (
     ShardStatus,
     Statuses,
 )
-from shardkv.routing import SlotRouting
 from shardkv.util.text import quoted
 
 UUID = b"u" * 16

@@ -17,13 +17,13 @@ from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.file_transfer import walk
 from shardkv.cli.import_command import ImportProgress, _resolve_export_path, put_rows
 from shardkv.cli.main import run
-from shardkv.client.interchange.native import BadExport, ExportRow, read_export
-from shardkv.client.interchange.redis_segments import CollectionSurvey
-from shardkv.client.row_import import RowImporter
+from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import KeyVersion
 from shardkv.errors import DiskFull
-from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import KeyVersion
+from shardkv.protocol.redis_collections import CollectionSurvey
+from shardkv.transfer.formats.native import BadExport, ExportRow, read_export
+from shardkv.transfer.row_import import RowImporter
 from tests.support.exports import ExportWriter
 from tests.support.platforms import needs_linux
 

@@ -5,13 +5,13 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from shardkv.cli.files import files
 from shardkv.cli.main import COMMANDS
-from shardkv.client.recipes.fenced import Fenced
+from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import Put
 from shardkv.errors import BadCommand, LockLost, TransactionTooLong, Unavailable
 from shardkv.group.statemachine.transaction_table import PreparedPart, PreparedWrite, encode_part
-from shardkv.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import BatchWrite, Chunk, Op, Prepare, TransactionId
-from shardkv.types import Put
+from shardkv.recipes.fenced import Fenced
 from simulator.cluster import SimCluster
 from tests.support.fenced_commands import NO_FENCED_WRITES, WRITES
 from tests.support.older_nodes import run_as_older

@@ -8,12 +8,12 @@ import pytest
 
 from shardkv.cli.export_command import NAME
 from shardkv.cli.import_command import put_files, put_rows
-from shardkv.client.interchange.native import BadExport, FilePart, read_export
-from shardkv.client.interchange.redis_segments import CollectionSurvey
-from shardkv.client.row_import import RowImporter
-from shardkv.node.embedded import open_store
+from shardkv.common.types import KeyVersion
+from shardkv.embedded.single_node import open_store
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import KeyVersion
+from shardkv.protocol.redis_collections import CollectionSurvey
+from shardkv.transfer.formats.native import BadExport, FilePart, read_export
+from shardkv.transfer.row_import import RowImporter
 from tests.support.exports import ExportWriter, export_directory
 
 LONG = os.urandom(1_300_000)

@@ -7,12 +7,12 @@ import json
 import pytest
 
 import shardkv
-from shardkv.client.indexes import builds
-from shardkv.client.indexes.reports import measure_indexes
 from shardkv.client.indexes.unique import UniqueWriter
 from shardkv.protocol.access import Identity
 from shardkv.protocol.index_advice import create_call, drop_command
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
+from shardkv.records.indexes import builds
+from shardkv.records.indexes.reports import measure_indexes
 from tests.support.limited_users import with_users
 from tests.support.simulated_cli import simulated_cli
 from tests.support.users import user

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv import OutcomeUnknown, aio
 from shardkv.cli import locks
-from shardkv.types import KeyVersion
+from shardkv.common.types import KeyVersion
 from tests.support.one_node import in_virtual_time, one_node
 
 

@@ -19,6 +19,8 @@ from shardkv import (
     Version,
 )
 from shardkv.client.blocking import Transaction
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import Code
 from shardkv.errors import Forked
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -28,8 +30,6 @@ from shardkv.protocol.commands import (
     RaiseFeatureLevel,
     ResolveOutcome,
 )
-from shardkv.routing import SlotRouting
-from shardkv.types import Code
 from tests.support.fake_store import Fate
 from tests.support.socket_group import World
 from tests.support.wire import until

@@ -34,12 +34,10 @@ from shardkv import (
     Unavailable,
     VersionMismatch,
 )
-from shardkv.client import calling_thread
-from shardkv.client.calling_thread import CallingThread
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine import leader_link
 from shardkv.client.engine.tracing import SpanTracer
-from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.types import Code
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import ExpireSessions, Mutation, OpenSession
 from shardkv.protocol.kv import (
@@ -47,7 +45,9 @@ from shardkv.protocol.kv import (
     Get,
     encode_frame,
 )
-from shardkv.types import Code
+from shardkv.store import calling_thread
+from shardkv.store.async_store import AsyncStore
+from shardkv.store.calling_thread import CallingThread
 from tests.support.fake_store import Fate
 from tests.support.processes import wait_for
 from tests.support.socket_group import World
@@ -132,8 +132,8 @@ def test_the_calls_keep_the_signatures_of_the_clerk(name: str) -> None:
         found = inspect.signature(getattr(owner, name)).parameters.values()
         return [(one.name, one.kind, one.default) for one in found]
 
-    assert parameters(CallingThread) == parameters(Store) == parameters(Clerk)
-    assert getattr(Store, name).__doc__ == getattr(Clerk, name).__doc__
+    assert parameters(CallingThread) == parameters(Store) == parameters(AsyncStore)
+    assert getattr(Store, name).__doc__ == getattr(AsyncStore, name).__doc__
 
 
 @pytest.mark.slow

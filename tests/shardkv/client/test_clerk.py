@@ -11,10 +11,18 @@ import pytest
 
 from raft.types import GroupId, NodeId
 from shardctrler.types import ConfigNumber, Directory, View
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine import operation as client_sessions
 from shardkv.client.engine.operation import IDLE_SECONDS_MAX
 from shardkv.client.engine.operations import PARKED_MIN
+from shardkv.common.limits import (
+    FRAME_BYTES_MAX,
+    FRAME_OPERATIONS_MAX,
+    KEY_BYTES_MAX,
+    SESSION_WINDOW,
+    SESSIONS_MAX,
+    VALUE_BYTES_MAX,
+)
+from shardkv.common.types import ABSENT, Append, Delete, KeyVersion, Put, Row
 from shardkv.errors import (
     BatchCount,
     BatchTooLong,
@@ -31,14 +39,6 @@ from shardkv.errors import (
     VersionMismatch,
     VersionOutOfRange,
 )
-from shardkv.limits import (
-    FRAME_BYTES_MAX,
-    FRAME_OPERATIONS_MAX,
-    KEY_BYTES_MAX,
-    SESSION_WINDOW,
-    SESSIONS_MAX,
-    VALUE_BYTES_MAX,
-)
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     TOKEN_BYTES,
@@ -49,7 +49,7 @@ from shardkv.protocol.commands import (
     OpenSession,
 )
 from shardkv.protocol.kv import Frame, Leader, Proposal, Reply, Status
-from shardkv.types import ABSENT, Append, Delete, KeyVersion, Put, Row
+from shardkv.store.async_store import AsyncStore
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import HOP_SECONDS, FakeStore, Fate
 
@@ -70,7 +70,7 @@ def mutations(frames: list[tuple[str, Frame]]) -> list[Mutation]:
 
 @pytest.mark.slow
 def test_put_append_delete_and_get_round_trip() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> list[object]:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> list[object]:
         return [
             await clerk.get(KEY),
             await clerk.get_row(KEY),
@@ -97,7 +97,7 @@ def test_put_append_delete_and_get_round_trip() -> None:
 
 
 def test_text_is_utf8_and_two_normal_forms_are_two_keys() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put("\u00e9", "composed")
         await clerk.put("e\u0301", bytearray(b"decomposed"))
 
@@ -108,7 +108,7 @@ def test_text_is_utf8_and_two_normal_forms_are_two_keys() -> None:
 
 
 def test_conditional_put_mismatch_reports_current_version() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         assert await clerk.put(KEY, b"a", if_version=0) == 1
         with pytest.raises(VersionMismatch) as caught:
             await clerk.put(KEY, b"b", if_version=0)
@@ -147,9 +147,9 @@ def test_conditional_put_mismatch_reports_current_version() -> None:
     ],
 )
 def test_invalid_operation_is_rejected_before_sending(
-    call: Callable[[Clerk], Awaitable[object]], error: type[Exception]
+    call: Callable[[AsyncStore], Awaitable[object]], error: type[Exception]
 ) -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         with pytest.raises(error):
             await call(clerk)
 
@@ -159,7 +159,7 @@ def test_invalid_operation_is_rejected_before_sending(
 
 
 def test_key_and_value_of_the_largest_size_are_stored() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         key, value = b"k" * KEY_BYTES_MAX, b"v" * VALUE_BYTES_MAX
 
         await clerk.put(key, value)
@@ -177,7 +177,7 @@ L, R, LOG = "{pair}left", "{pair}right", "{pair}log"
 
 
 def test_batch_returns_version_of_each_key() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         batch = [
             Put(L, "1"),
             Put(R, b"1"),
@@ -219,7 +219,7 @@ def test_batch_returns_version_of_each_key() -> None:
 def test_a_batch_that_breaks_a_limit_is_never_sent(
     batch: Any, error: type[InvalidArgument], at: int | None, says: str
 ) -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         with pytest.raises(error, match=says) as caught:
             await clerk.batch(batch)
 
@@ -231,7 +231,7 @@ def test_a_batch_that_breaks_a_limit_is_never_sent(
 
 
 def test_idempotent_batch_across_shards_is_rejected_with_a_hint() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         keys = [f"key {number}" for number in range(20)]
         shards = [store.routing(key.encode()) for key in keys]
         other = next(at for at, shard in enumerate(shards) if shard != shards[0])
@@ -249,7 +249,7 @@ def test_idempotent_batch_across_shards_is_rejected_with_a_hint() -> None:
 
 
 def test_batch_error_identifies_the_failed_operation() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.batch([Put(L, "1"), Put(R, b"v" * VALUE_BYTES_MAX)][:1])
         await clerk.put(R, b"v" * VALUE_BYTES_MAX)
 
@@ -267,7 +267,7 @@ def test_batch_error_identifies_the_failed_operation() -> None:
 
 @pytest.mark.parametrize("fate", list(Fate))
 def test_batch_is_applied_once_despite_network_faults(fate: Fate) -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(L, "")
         store.frames.clear()
         store.fates.append(fate)
@@ -292,7 +292,7 @@ def test_concurrent_batches_stay_atomic_under_random_faults(seed: int) -> None:
     """Even across shard migrations, both keys must contain every batch, in the same order."""
     chance = Random(f"batches {seed}")
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.fates.extend(chance.choice([None, None, *Fate]) for _ in range(60))
 
         async def one(client: int) -> None:
@@ -319,7 +319,7 @@ async def moving(store: FakeStore, chance: Random) -> None:
 
 
 def test_timed_out_batch_is_outcome_unknown_only_if_sent() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(L, "")
         store.fates.append(Fate.REQUEST_LOST)
         with pytest.raises(OutcomeUnknown):
@@ -336,7 +336,7 @@ def test_timed_out_batch_is_outcome_unknown_only_if_sent() -> None:
 
 
 def test_concurrent_operations_share_one_frame_per_group() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         keys = [b"key %d" % n for n in range(100)]
         await asyncio.gather(*[clerk.put(key, b"v") for key in keys])
         store.frames.clear()
@@ -351,7 +351,7 @@ def test_concurrent_operations_share_one_frame_per_group() -> None:
 
 @pytest.mark.slow
 def test_frames_respect_operation_and_byte_limits() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         small = [clerk.put(b"{tag}%d" % n, b"v") for n in range(1500)]
         large = [clerk.put(b"{tag}large %d" % n, b"v" * 700_000) for n in range(7)]
 
@@ -371,7 +371,7 @@ def test_reads_per_frame_shrink_while_replies_are_full() -> None:
     """The client must not resend all reads for every few that fit into a reply, and must batch them
     again once they all fit."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         keys = [b"{tag}%d" % n for n in range(48)]
         await asyncio.gather(*[clerk.put(key, key) for key in keys])
         store.values_a_reply = 3
@@ -395,7 +395,7 @@ def test_reads_per_frame_shrink_while_replies_are_full() -> None:
 
 
 def test_writes_beyond_the_session_window_open_more_sessions() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await asyncio.gather(*[clerk.append(b"{tag}", b"%d " % n) for n in range(300)])
 
         sessions = {mutation.session for mutation in mutations(store.frames)}
@@ -410,7 +410,7 @@ def test_writes_beyond_the_session_window_open_more_sessions() -> None:
 def test_writes_queue_when_all_sessions_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_sessions, "SESSIONS_PER_SHARD_MAX", 1)
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         count = 3 * SESSION_WINDOW
         await asyncio.gather(*[clerk.append(KEY, b".") for _ in range(count)])
 
@@ -425,7 +425,7 @@ def test_writes_queue_when_all_sessions_are_full(monkeypatch: pytest.MonkeyPatch
 
 
 def test_a_session_is_opened_once_for_all_writes_that_wait() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await asyncio.gather(*[clerk.put(b"{tag}%d" % n, b"v") for n in range(10)])
 
         assert {mutation.session for mutation in mutations(store.frames)} == {1}
@@ -440,7 +440,7 @@ def test_open_session_is_not_retried_without_waiting_writes(fate: Fate) -> None:
     """Invariant L10 (simulation seed 950000061). Each retry adds an entry to the group's log, so
     endless retries could keep a group fully busy after an overload."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.fates.extend([fate] * 100)
         for _ in range(3):
             with pytest.raises(Unavailable):
@@ -458,7 +458,7 @@ def test_open_session_is_not_retried_without_waiting_writes(fate: Fate) -> None:
 
 
 def test_session_opened_for_cancelled_write_is_reused() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.get(KEY)
         given_up = asyncio.ensure_future(clerk.put(KEY, b"v"))
         await asyncio.sleep(HOP_SECONDS / 2)  # the OpenSession request is in flight
@@ -477,7 +477,7 @@ def test_session_opened_for_cancelled_write_is_reused() -> None:
 
 @pytest.mark.slow
 def test_write_error_names_session_limit_when_table_is_full() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         shard = store.routing(KEY)
         group = store.groups[store.config.shards[shard]]
         for _ in range(SESSIONS_MAX):
@@ -493,7 +493,7 @@ def test_write_error_names_session_limit_when_table_is_full() -> None:
 
 
 def test_slow_frame_does_not_block_later_operations() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> float:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> float:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
         slow = asyncio.ensure_future(clerk.get(KEY))
@@ -514,7 +514,7 @@ def test_operation_over_in_flight_limit_raises_overloaded(
 ) -> None:
     monkeypatch.setattr("shardkv.client.engine.shared_state.OPERATIONS_MAX", 3)
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         three = [asyncio.ensure_future(clerk.get(KEY)) for _ in range(3)]
         await asyncio.sleep(0)
 
@@ -532,7 +532,7 @@ def test_operation_over_in_flight_limit_raises_overloaded(
 
 @pytest.mark.parametrize("fate", list(Fate))
 def test_append_is_applied_once_despite_network_faults(fate: Fate) -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.append(KEY, b"a")
         store.frames.clear()
         store.fates.append(fate)
@@ -552,7 +552,7 @@ def test_append_is_applied_once_despite_network_faults(fate: Fate) -> None:
 def test_concurrent_appends_apply_once_under_random_faults(seed: int) -> None:
     chance = Random(seed)
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.fates.extend(chance.choice([None, None, *Fate]) for _ in range(60))
 
         async def one(client: int) -> None:
@@ -575,8 +575,8 @@ def test_retry_returns_the_original_version_mismatch() -> None:
     """Invariant C5: the reply is lost and then the key changes, but the retry still reports the
     original version."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
-        other = Clerk(store, store, rng=Random("other"))  # type: ignore[arg-type]
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
+        other = AsyncStore(store, store, rng=Random("other"))  # type: ignore[arg-type]
         await clerk.put(KEY, b"a")
         store.fates.append(Fate.REPLY_LOST)
         refused = asyncio.ensure_future(clerk.put(KEY, b"b", if_version=7))
@@ -594,7 +594,7 @@ def test_retry_returns_the_original_version_mismatch() -> None:
 
 
 def test_session_floor_advances_with_acknowledged_writes() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         for _ in range(3):
             await clerk.put(KEY, b"v")
 
@@ -604,7 +604,7 @@ def test_session_floor_advances_with_acknowledged_writes() -> None:
 
 
 def test_cancelled_write_advances_the_session_floor() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
         lost = asyncio.ensure_future(clerk.put(KEY, b"lost"))
@@ -621,7 +621,7 @@ def test_cancelled_write_advances_the_session_floor() -> None:
 
 
 def test_a_session_idle_for_long_is_not_used_again() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         await asyncio.sleep(IDLE_SECONDS_MAX + 1)
         await clerk.put(KEY, b"w")
@@ -639,7 +639,7 @@ def test_an_expired_session_is_replaced_where_that_is_safe(
     """If every frame that carried the write was answered, it was not applied and can be resent in a
     new session. If a frame was lost, it may have been applied, so the outcome is unknown."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         shard = store.routing(KEY)
         group = store.groups[store.config.shards[shard]]
@@ -664,7 +664,7 @@ def test_an_expired_session_is_replaced_where_that_is_safe(
 
 
 def test_a_redirection_is_followed_at_once_and_remembered() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> float:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> float:
         for group in store.groups.values():
             group.leader = group.members[2]
         await clerk.get(KEY)
@@ -679,7 +679,7 @@ def test_a_redirection_is_followed_at_once_and_remembered() -> None:
 
 
 def test_members_are_tried_in_turn_while_there_is_no_leader() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.leader = ""
         asking = asyncio.ensure_future(clerk.put(KEY, b"v"))
@@ -696,7 +696,7 @@ def test_members_are_tried_in_turn_while_there_is_no_leader() -> None:
 
 
 def test_redirect_to_dead_leader_does_not_trap_the_clerk() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.leader = "dead"  # `serve` answers NO_SUCH_GROUP there
 
@@ -717,7 +717,7 @@ def test_redirect_loop_between_members_backs_off() -> None:
             other = b if to == a else a
             return Reply(Status.NOT_LEADER, 1, Leader(NodeId(f"n-{other}"), other))
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         with pytest.raises(Unavailable):
             await clerk.get(KEY, timeout=2.0)
 
@@ -729,7 +729,7 @@ def test_redirect_loop_between_members_backs_off() -> None:
 def test_retried_write_goes_to_the_current_shard_owner() -> None:
     """The frame is lost while the shard migrates, and the group that it was sent to disappears."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.append(KEY, b"a")
         before = store.groups[store.config.shards[store.routing(KEY)]]
         store.fates.append(Fate.REQUEST_LOST)
@@ -749,7 +749,7 @@ def test_retried_write_goes_to_the_current_shard_owner() -> None:
 def test_newer_configuration_clears_redirects() -> None:
     """The group that served a shard during its migration may be gone, so it is not asked again."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         shard = store.routing(KEY)
         source = store.groups[store.config.shards[shard]]
         await clerk.append(KEY, b"a")
@@ -769,7 +769,7 @@ def test_newer_configuration_clears_redirects() -> None:
 
 
 def test_stale_configuration_is_ignored() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         old = View(store.config, Directory())
         store.configure([1] * 4)
@@ -783,7 +783,7 @@ def test_stale_configuration_is_ignored() -> None:
 
 
 def test_cached_leader_is_dropped_when_it_leaves_the_group() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.members = ("newcomer",)
@@ -800,7 +800,7 @@ def test_cached_leader_is_dropped_when_it_leaves_the_group() -> None:
 
 
 def test_a_moved_shard_is_followed_with_its_sessions() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.append(KEY, b"a")
         owner = store.config.shards[store.routing(KEY)]
         store.configure([3 - owner] * 4)
@@ -815,7 +815,7 @@ def test_a_moved_shard_is_followed_with_its_sessions() -> None:
 
 
 def test_migrating_shard_is_retried_without_blocking_other_shards() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         keys = {store.routing(b"%d" % n): b"%d" % n for n in range(50)}
         await asyncio.gather(*[clerk.put(key, b"v") for key in keys.values()])
         owners = list(store.config.shards)
@@ -844,7 +844,7 @@ def test_write_does_not_wait_for_lost_migration_source() -> None:
     """The source was abandoned, but the destination does not know that yet. The client must keep
     retrying the owner until it serves the shard."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         owner = store.routing(KEY) % 2 + 1
         lost, heir = GroupId(owner), GroupId(3 - owner)
         assert store.config.shards[store.routing(KEY)] == lost
@@ -869,7 +869,7 @@ def test_write_does_not_wait_for_lost_migration_source() -> None:
 
 
 def test_write_to_unassigned_shard_waits_for_an_owner() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.configure([0] * 4)
         waiting = asyncio.ensure_future(clerk.put(KEY, b"v"))
         await asyncio.sleep(1.0)
@@ -891,7 +891,7 @@ def test_unsent_write_fails_definitely_within_its_deadline(timeout: float) -> No
     """Invariants C7 and C4: the deadline holds, and a definite error means that nothing was
     done."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.controller_up = False
 
         with pytest.raises(Unavailable, match="nothing was done"):
@@ -906,7 +906,7 @@ def test_unsent_write_fails_definitely_within_its_deadline(timeout: float) -> No
 def test_expired_operations_are_freed_while_controller_is_down() -> None:
     """A node's internal client may get HTTP requests for hours before the controller is up."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.controller_up = False
         for _ in range(40):
             puts = [clerk.put(KEY, bytes(1000), timeout=0.1) for _ in range(10)]
@@ -928,7 +928,7 @@ def test_expired_operations_are_freed_while_controller_is_down() -> None:
 
 @pytest.mark.parametrize("fate", [Fate.REPLY_LOST, Fate.UNKNOWN, Fate.INTERNAL, Fate.TOO_MANY])
 def test_unanswered_write_raises_outcome_unknown(fate: Fate) -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([fate] * 1000)
         started = asyncio.get_running_loop().time()
@@ -951,7 +951,7 @@ def test_idempotency_key_limit_is_definite_unless_a_send_was_lost(
     """A lost request may still be applied later, once an expired idempotency key has freed a
     slot."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         for group in store.groups.values():
             group.machine.idempotency_keys_max = 0
@@ -967,7 +967,7 @@ def test_idempotency_key_limit_is_definite_unless_a_send_was_lost(
 
 @pytest.mark.parametrize("fate", [Fate.UNREACHABLE, Fate.BUSY, Fate.EXHAUSTED, Fate.NOT_APPLIED])
 def test_write_rejected_on_every_attempt_fails_definitely(fate: Fate) -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([fate] * 1000)
 
@@ -981,7 +981,7 @@ def test_write_rejected_on_every_attempt_fails_definitely(fate: Fate) -> None:
 
 
 def test_a_read_that_gets_no_answer_is_unavailable() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.fates.extend([Fate.REPLY_LOST] * 10)
 
         with pytest.raises(Unavailable):
@@ -991,7 +991,7 @@ def test_a_read_that_gets_no_answer_is_unavailable() -> None:
 
 
 def test_close_fails_pending_operations_and_rejects_new_ones() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         store.fates.append(Fate.REQUEST_LOST)
         sent = asyncio.ensure_future(clerk.put(KEY, b"w"))
@@ -1014,7 +1014,7 @@ def test_close_fails_pending_operations_and_rejects_new_ones() -> None:
 def test_group_removed_just_before_send_does_not_break_the_clerk() -> None:
     """The group's members disappear between the decision to send a frame and the send itself."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         owner = store.config.shards[store.routing(KEY)]
         asking = asyncio.ensure_future(clerk.append(KEY, b"w"))

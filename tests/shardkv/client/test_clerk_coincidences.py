@@ -19,7 +19,6 @@ from shardctrler.commands import OpenSession, decode_command, encode_result
 from shardctrler.errors import OutcomeUnknown
 from shardctrler.protocol import Reply, Status, encode_reply
 from shardctrler.types import Directory, View, first_config
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.leader_link import DISK_FULL_WAIT_SECONDS, PAYLOAD_BYTES_MAX
 from shardkv.client.engine.link import LINGER_SECONDS
 from shardkv.client.engine.tracing import SpanTracer
@@ -28,6 +27,7 @@ from shardkv.protocol.kv import Reply as GroupReply
 from shardkv.protocol.kv import Status as GroupStatus
 from shardkv.protocol.reads import READ, ReadRejection
 from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
+from shardkv.store.async_store import AsyncStore
 from tests.support.clerk_reads import KEY, ReadServingStore
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import FakeStore, Fate
@@ -110,7 +110,7 @@ class FirstIsOld(ReadServingStore):
 
 @pytest.mark.parametrize("moves", [False, True])
 def test_stale_read_retries_all_members_after_total_outage(moves: bool) -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         assert isinstance(store, FirstIsOld)
         await clerk.put(KEY, b"v")
         owner = store.config.shards[store.routing(KEY)]
@@ -133,7 +133,7 @@ def test_stale_read_retries_all_members_after_total_outage(moves: bool) -> None:
 def test_full_frame_leaves_space_for_trace_headers() -> None:
     async def main() -> list[int]:
         store = FakeStore(gids=(1,), nshards=1)
-        clerk = Clerk(store, store, rng=Random("clerk"), tracer=SpanTracer(TracerProvider()))
+        clerk = AsyncStore(store, store, rng=Random("clerk"), tracer=SpanTracer(TracerProvider()))
         try:
             await clerk.put(KEY, b"v")
             count = 16
@@ -166,7 +166,7 @@ def test_expired_reads_queued_behind_live_ones_are_freed() -> None:
     """After timeouts, a frame carries only one read, so sending never reaches the expired reads
     further back in the queue."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         assert isinstance(store, Silent)
         await clerk.put(KEY, b"v")
         store.silent = True
@@ -192,7 +192,7 @@ def test_frame_is_sent_when_its_timer_fires_slightly_early(turns: int) -> None:
     postponed by that remainder each time, two links would keep the loop busy while no time
     passed."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         assert isinstance(store, Silent)
         loop = asyncio.get_running_loop()
         one = KEY
@@ -247,7 +247,7 @@ class Full(FakeStore):
 def test_disk_full_wait_restarts_for_new_shard_owner() -> None:
     """The previous owner's full disk says nothing about the new owner's disk."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         assert isinstance(store, Full)
         await clerk.put(KEY, b"before")
         owner = store.config.shards[store.routing(KEY)]

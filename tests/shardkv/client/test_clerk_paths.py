@@ -18,12 +18,13 @@ from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.types import ConfigNumber, Directory, GroupMember, GroupRecord, View
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.leader_link import CALL_SECONDS, DISK_FULL_WAIT_SECONDS
 from shardkv.client.engine.link import EAGER_OPERATIONS, LINGER_SECONDS
 from shardkv.client.engine.operation import IDLE_SECONDS_MAX, SESSIONS_PER_SHARD_MAX, ShardSessions
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.internals import CONCURRENT_RENEWALS_MAX
+from shardkv.common.limits import KIB, MIB
+from shardkv.common.types import Answer, Code, KeyVersion, Put, Row, SessionId
 from shardkv.errors import (
     DiskFull,
     InvalidArgument,
@@ -32,7 +33,6 @@ from shardkv.errors import (
     TooStale,
     Unavailable,
 )
-from shardkv.limits import KIB, MIB
 from shardkv.protocol.commands import Mutation, OpenSession
 from shardkv.protocol.kv import (
     KV_4,
@@ -53,7 +53,7 @@ from shardkv.protocol.reads import ReadFailureReason as ReadTrouble
 from shardkv.protocol.reads import (
     ReadRejection,
 )
-from shardkv.types import Answer, Code, KeyVersion, Put, Row, SessionId
+from shardkv.store.async_store import AsyncStore
 from tests.support.clerk_reads import KEY, ReadServingStore
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import HOP_SECONDS, FakeStore, Fate
@@ -110,7 +110,7 @@ def opened(frames: list[tuple[str, Frame]]) -> int:
 # What callers may give
 
 
-def with_session(clerk: Clerk, session: Any) -> list[Callable[[], Awaitable[object]]]:
+def with_session(clerk: AsyncStore, session: Any) -> list[Callable[[], Awaitable[object]]]:
     """Return every call that accepts a session."""
     return [
         lambda: clerk.put(KEY, b"v", session=session),
@@ -129,7 +129,7 @@ def test_token_passed_as_session_is_rejected_before_sending() -> None:
     """If the error surfaced only with the reply, the write would be applied, but every caller that
     shared the frame would be told that nothing was done."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         beside = asyncio.ensure_future(clerk.put(b"other", b"v"))
         for call in with_session(clerk, str(clerk.session())):
             with pytest.raises(InvalidArgument, match=r"session\(token\)"):
@@ -145,7 +145,7 @@ def test_session_of_another_cluster_is_rejected_before_sending() -> None:
     """Its stale reads would wait in vain for replicas to reach positions in other logs, and the
     positions recorded here would make it unusable with its own cluster."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         for call in with_session(clerk, ReadSession(b"another cluster.")):
             with pytest.raises(InvalidArgument, match="another cluster"):
                 await call()
@@ -158,7 +158,7 @@ def test_session_of_another_cluster_is_rejected_before_sending() -> None:
 def test_call_from_another_event_loop_is_rejected_before_sending() -> None:
     """Otherwise the write would be applied while its caller got a RuntimeError from asyncio."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         calls: list[Callable[[], Coroutine[Any, Any, object]]] = [
             lambda: clerk.put(KEY, b"v"),
             lambda: clerk.get(KEY),
@@ -180,7 +180,7 @@ def test_call_from_another_event_loop_is_rejected_before_sending() -> None:
 
 
 def test_write_past_the_session_window_is_retried() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v", timeout=2.0)
 
         assert [write.seq for write in writes(store.frames)] == [1, 1]
@@ -189,7 +189,7 @@ def test_write_past_the_session_window_is_retried() -> None:
 
 
 def test_bad_command_after_lost_reply_raises_outcome_unknown() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         with pytest.raises(InvalidArgument):
             await clerk.put(KEY, b"v")
 
@@ -201,7 +201,7 @@ def test_bad_command_after_lost_reply_raises_outcome_unknown() -> None:
 
 
 def test_write_retries_briefly_then_raises_disk_full() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
 
@@ -217,7 +217,7 @@ def test_write_retries_briefly_then_raises_disk_full() -> None:
 def test_write_waiting_on_full_disk_does_not_block_reads() -> None:
     """One client serves all of a node's callers, and one of them writes to a full disk."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         loop = asyncio.get_running_loop()
         writing = asyncio.ensure_future(clerk.put(KEY, b"v"))
         await asyncio.sleep(0.1)
@@ -232,14 +232,14 @@ def test_write_waiting_on_full_disk_does_not_block_reads() -> None:
 
 
 def test_waiting_write_succeeds_when_disk_space_returns() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await asyncio.wait_for(clerk.put(KEY, b"v"), 1.0)
 
     with_clerk(scenario, Answering(once(FailureReason.DISK_FULL)))
 
 
 def test_disk_full_after_lost_reply_raises_outcome_unknown() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.fates.extend([None, Fate.REPLY_LOST])
         with pytest.raises(OutcomeUnknown):
             await clerk.put(KEY, b"v")
@@ -253,7 +253,7 @@ def test_unknown_rpc_method_is_not_retried() -> None:
             await asyncio.sleep(HOP_SECONDS)
             raise Refused("UNIMPLEMENTED", f"no such method: {method}")
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         with pytest.raises(InvalidArgument, match="no such method"):
             await asyncio.wait_for(clerk.get(KEY), 1.0)
 
@@ -266,7 +266,7 @@ def test_unknown_rpc_method_is_not_retried() -> None:
 def test_write_abandoned_while_queued_is_never_sent() -> None:
     """The caller has been told that nothing was done."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"before")
         group = store.groups[store.config.shards[store.routing(KEY)]]
         group.leader = ""
@@ -284,7 +284,7 @@ def test_write_abandoned_while_queued_is_never_sent() -> None:
 
 
 def test_cancelled_write_is_left_out_of_retried_frame() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"before")
         store.fates.extend([Fate.UNREACHABLE])
         first = asyncio.ensure_future(clerk.append(KEY, b"1"))
@@ -304,7 +304,7 @@ def test_write_abandoned_just_before_send_is_left_out_of_frame(which: int) -> No
     """Its sequence number already counts as acknowledged, and a node rejects any frame that
     contains such a number."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"before")
         both = [asyncio.ensure_future(clerk.append(KEY, b"%d" % n)) for n in range(2)]
         await asyncio.sleep(0)  # the writes are submitted
@@ -323,7 +323,7 @@ def test_write_abandoned_just_before_send_is_left_out_of_frame(which: int) -> No
 
 @pytest.mark.slow
 def test_expired_writes_queued_behind_a_live_one_are_freed() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.get(KEY)
         for group in store.groups.values():
             group.leader = ""
@@ -346,7 +346,7 @@ def test_finished_operations_leave_no_deadline_entries() -> None:
     """Otherwise an hour's worth of entries would block the loop for minutes once the first is
     due."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         for _ in range(200):
             await clerk.get(KEY, timeout=600.0)
             await asyncio.sleep(0.05)
@@ -371,9 +371,9 @@ def test_read_arriving_as_config_refresh_ends_is_still_served() -> None:
                     late.append(asyncio.ensure_future(clerks[0].get(KEY, timeout=5.0)))
                 raise
 
-    clerks: list[Clerk] = []
+    clerks: list[AsyncStore] = []
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         clerks.append(clerk)
         store.controller_up = False
         with pytest.raises(Unavailable):
@@ -397,7 +397,7 @@ def test_previous_owner_is_not_contacted_during_an_election() -> None:
                 raise Unreachable("no connection")
             return await super().call(to, method, body, timeout=timeout)
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.configure([2] * 4)
         await clerk.put(KEY, b"v")
         group, loop = store.groups[GroupId(2)], asyncio.get_running_loop()
@@ -415,7 +415,7 @@ def test_previous_owner_is_not_contacted_during_an_election() -> None:
 def test_write_cancelled_before_numbering_uses_no_sequence_number() -> None:
     """An unused sequence number would keep the session's floor from ever advancing."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.get(KEY)
         first, second = [asyncio.ensure_future(clerk.append(KEY, b"%d" % n)) for n in (1, 2)]
         await asyncio.sleep(HOP_SECONDS / 2)
@@ -431,7 +431,7 @@ def test_write_cancelled_before_numbering_uses_no_sequence_number() -> None:
 
 
 def test_config_polling_stops_when_no_operation_waits() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.controller_up = False
         with pytest.raises(Unavailable):
             await clerk.get(KEY, timeout=1.0)
@@ -449,7 +449,7 @@ def test_unassigned_shard_polls_controller_with_backoff() -> None:
     """Backoff applies however often the controller returns the configuration that is already
     known."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.configure([0] * 4)
         with pytest.raises(Unavailable):
             await clerk.get(KEY, timeout=10.0)
@@ -467,7 +467,7 @@ def test_operation_over_byte_limit_raises_overloaded(
 ) -> None:
     monkeypatch.setattr("shardkv.client.engine.shared_state.OPERATIONS_BYTES_MAX", 1000)
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         large = asyncio.ensure_future(clerk.put(KEY, bytes(900)))
         await asyncio.sleep(0)
 
@@ -481,7 +481,7 @@ def test_operation_over_byte_limit_raises_overloaded(
 
 
 def test_large_queue_is_sent_while_a_frame_is_in_flight() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"v")
         store.fates.extend([Fate.REQUEST_LOST])
         lost = asyncio.ensure_future(clerk.get(KEY))
@@ -516,7 +516,7 @@ def test_frames_stay_well_batched_with_two_busy_groups() -> None:
     """200 callers each send their next request immediately. A frame costs a group as much as many
     operations do."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         async def client(number: int) -> None:
             for turn in range(30):
                 await clerk.get(b"%d" % (number * turn))
@@ -574,7 +574,7 @@ def test_large_write_on_slow_link_is_not_resent_repeatedly(
     """A fixed attempt timeout would never let a large value through a link of a few megabits."""
     store = SlowLink(megabits * 1e6 / 8)
 
-    async def scenario(_: FakeStore, clerk: Clerk) -> None:
+    async def scenario(_: FakeStore, clerk: AsyncStore) -> None:
         puts = [clerk.put(b"%d" % number, bytes(size), timeout=60) for number in range(count)]
         await asyncio.gather(*puts)
         first = store.sent
@@ -589,7 +589,7 @@ def test_large_write_on_slow_link_is_not_resent_repeatedly(
 def test_largest_values_are_sent_once_on_the_slowest_link(count: int) -> None:
     store = SlowLink(64 * KIB)
 
-    async def scenario(_: FakeStore, clerk: Clerk) -> None:
+    async def scenario(_: FakeStore, clerk: AsyncStore) -> None:
         keys = [b"{tag}%d" % number for number in range(count)]
         await asyncio.gather(*(clerk.put(key, bytes(MIB), timeout=17 * count) for key in keys))
 
@@ -614,7 +614,7 @@ def test_a_stale_leader_hint_does_not_interrupt_a_large_write() -> None:
                 return reply._replace(leader=reply.leader._replace(address=other))
             return reply
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, bytes(MIB), timeout=17)
         assert store.value(KEY) == bytes(MIB)
 
@@ -625,7 +625,7 @@ def test_a_stale_leader_hint_does_not_interrupt_a_large_write() -> None:
 def test_large_values_are_read_over_a_slow_link(count: int, size: int) -> None:
     store = SlowLink(4e6 / 8)
 
-    async def scenario(_: FakeStore, clerk: Clerk) -> None:
+    async def scenario(_: FakeStore, clerk: AsyncStore) -> None:
         store._speed = 1e9
         keys = [b"%d" % number for number in range(count)]
         await asyncio.gather(*(clerk.put(key, bytes(size)) for key in keys))
@@ -646,7 +646,7 @@ def test_rpc_timeout_resets_after_a_reply() -> None:
 
     patience: list[float] = []
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         store.fates.extend([Fate.REQUEST_LOST, Fate.REQUEST_LOST])
         await clerk.get(KEY)
         await clerk.get(KEY)
@@ -657,7 +657,7 @@ def test_rpc_timeout_resets_after_a_reply() -> None:
 
 
 def test_redirect_budget_resets_after_each_success() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.get(KEY)
         group = store.groups[store.config.shards[store.routing(KEY)]]
         for turn in range(12):
@@ -684,7 +684,7 @@ def test_a_late_redirection_does_not_undo_a_newer_one() -> None:
             leader = Leader(NodeId(f"n-{other}"), other)
             return encode_reply(Reply(Status.NOT_LEADER, 1, leader))
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         assert isinstance(store, Late)
         store.held = []
         await clerk.get(KEY)
@@ -722,7 +722,7 @@ def test_a_group_that_moved_to_other_nodes_is_found_there() -> None:
 
     version = 1
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         nonlocal version
         await clerk.put(KEY, b"v")
         group = store.groups[store.config.shards[store.routing(KEY)]]
@@ -738,7 +738,7 @@ def test_a_group_that_moved_to_other_nodes_is_found_there() -> None:
 
 
 def test_idle_sessions_do_not_count_toward_session_limit() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         for turn in range(SESSIONS_PER_SHARD_MAX + 2):
             await clerk.put(KEY, b"%d" % turn)
             await asyncio.sleep(IDLE_SECONDS_MAX + 1)
@@ -761,7 +761,7 @@ def test_late_open_session_reply_causes_no_extra_open() -> None:
     """The write that requested a session is cancelled, but the reply still arrives while the next
     request is in flight."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.get(KEY)
         first = asyncio.ensure_future(clerk.put(KEY, b"1"))
         await asyncio.sleep(HOP_SECONDS / 2)
@@ -784,7 +784,7 @@ def test_late_open_session_reply_causes_no_extra_open() -> None:
 def test_timed_out_stale_read_reports_replica_age() -> None:
     """The age is reported even though one member does not respond at all."""
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         assert isinstance(store, ReadServingStore)
         await clerk.put(KEY, b"v")
         group = store.groups[store.config.shards[store.routing(KEY)]]
@@ -798,7 +798,7 @@ def test_timed_out_stale_read_reports_replica_age() -> None:
 
 
 def test_reads_queued_for_removed_group_go_to_new_owner() -> None:
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         assert isinstance(store, ReadServingStore)
         await clerk.put(KEY, b"v")
         owner = store.config.shards[store.routing(KEY)]
@@ -828,7 +828,7 @@ def test_removed_migration_source_is_skipped_after_backoff() -> None:
         store.config, number=number, groups=groups, departed={}, previous=(GroupId(0),) * 4
     )
 
-    async def scenario(store: FakeStore, clerk: Clerk) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.put(KEY, b"first")
         says.extend(
             [
@@ -846,7 +846,7 @@ def test_removed_migration_source_is_skipped_after_backoff() -> None:
 def test_renewal_limits_concurrent_shard_requests() -> None:
     """With long keys, sending all chunks at once would exceed the limit of bytes in flight."""
 
-    async def scenario(_: FakeStore, clerk: Clerk) -> None:
+    async def scenario(_: FakeStore, clerk: AsyncStore) -> None:
         under_way, most, times = 0, 0, set[bool]()
 
         async def ask(part: Mapping[bytes, KeyVersion], left: float) -> Sequence[bytes]:

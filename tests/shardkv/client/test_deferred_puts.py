@@ -7,8 +7,8 @@ import pytest
 
 import shardkv
 from shardkv import UniqueViolation
-from shardkv.client import deferred_puts, import_export
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
+from shardkv.transfer import deferred_puts, import_export
 
 COUNT = 12
 SHIFT = [number + 1 for number in range(COUNT)]

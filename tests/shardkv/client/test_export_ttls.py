@@ -7,11 +7,11 @@ import pytest
 
 from shardkv import aio
 from shardkv.cli.export_command import NAME
-from shardkv.client.interchange import native, writers
-from shardkv.client.interchange.rows import ExportResult, ImportOptions
-from shardkv.client.interchange.source import Source
-from shardkv.limits import TTL_SECONDS_MAX
+from shardkv.common.limits import TTL_SECONDS_MAX
 from shardkv.protocol.kv import TtlResult
+from shardkv.transfer.formats import native, writers
+from shardkv.transfer.formats.rows import ExportResult, ImportOptions
+from shardkv.transfer.formats.source import Source
 from tests.support.exports import export_directory
 
 MS_MAX = int(TTL_SECONDS_MAX * 1000)

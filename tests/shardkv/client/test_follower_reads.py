@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from labrpc.grpc.transport import GrpcTransport
-from shardkv.client import calling_thread, follower_reads
+from shardkv.common.types import LOCKED, KeyVersion, Row
 from shardkv.protocol.kv import Denied, Leader, Status, decode_reply, encode_reply
 from shardkv.protocol.reads import (
     READ,
@@ -19,7 +19,7 @@ from shardkv.protocol.reads import (
     decode_read,
     encode_read_reply,
 )
-from shardkv.types import LOCKED, KeyVersion, Row
+from shardkv.store import calling_thread, follower_reads
 from tests.support.processes import wait_for
 from tests.support.socket_group import World
 

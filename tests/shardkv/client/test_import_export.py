@@ -12,14 +12,14 @@ import shardkv
 from shardkv import aio
 from shardkv.cli.export_command import NAME
 from shardkv.client.bulk import PutRow
-from shardkv.client.import_export import BATCH_ROWS
-from shardkv.client.interchange import native
-from shardkv.client.interchange.native import FilePart
 from shardkv.client.internals import ClientInternals
-from shardkv.client.row_export import with_ttls
+from shardkv.common.types import KeyVersion
 from shardkv.protocol.kv import TtlResult
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import KeyVersion
+from shardkv.transfer.formats import native
+from shardkv.transfer.formats.native import FilePart
+from shardkv.transfer.import_export import BATCH_ROWS
+from shardkv.transfer.row_export import with_ttls
 from shardkv.util.wall_clock import wall_ms
 from tests.support.exports import ExportWriter
 

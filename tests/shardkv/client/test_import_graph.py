@@ -13,8 +13,10 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).parents[3]
-CLERK: Final = "shardkv.client.clerk"
-ABOVE: Final = frozenset({"shardkv", "shardkv.aio", "shardkv.sync", "shardkv.public_api"})
+CLERK: Final = "shardkv.store.async_store"
+ABOVE: Final = frozenset(
+    {"shardkv", "shardkv.aio", "shardkv.store.blocking_store", "shardkv.public_api"}
+)
 
 
 def import_graph(sources: Mapping[str, str]) -> dict[str, set[str]]:
@@ -48,7 +50,7 @@ def package_graph(package: str) -> dict[str, set[str]]:
 def test_the_client_has_no_import_cycle() -> None:
     graph = package_graph("shardkv.client")
 
-    assert "shardkv.client.recipes.locks" in graph[CLERK]
+    assert "shardkv.recipes.locks" in graph[CLERK]
     TopologicalSorter(graph).prepare()
 
 

@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.client.import_export import BATCH_ROWS, Importer
-from shardkv.client.import_pacing import BATCHES_REMEMBERED, PAUSE_SECONDS_MAX
-from shardkv.client.interchange.rows import Record
+from shardkv.transfer.formats.rows import Record
+from shardkv.transfer.import_export import BATCH_ROWS, Importer
+from shardkv.transfer.import_pacing import BATCHES_REMEMBERED, PAUSE_SECONDS_MAX
 
 USUAL = 0.02
 

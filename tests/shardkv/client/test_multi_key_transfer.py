@@ -14,14 +14,14 @@ import pytest
 import shardkv
 from shardkv import aio
 from shardkv.cli.export_command import NAME
-from shardkv.client.interchange.redis_segments import parse_head
-from shardkv.client.interchange.writers import WRITERS
+from shardkv.common.types import KeyVersion
 from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.protocol.lists import ListEntry
+from shardkv.protocol.redis_collections import parse_head
 from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis.data.values import decode_value, pack_effects
-from shardkv.types import KeyVersion
+from shardkv.transfer.formats.writers import WRITERS
 from tests.support.exports import ExportWriter, export_directory
 from tests.support.internal_rows import raw_rows
 from tests.support.redis_keys import Keys, needed

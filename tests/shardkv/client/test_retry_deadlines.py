@@ -9,16 +9,16 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from shardkv.client.clerk import Clerk
-from shardkv.client.recipes.files import Files
 from shardkv.errors import Unavailable
+from shardkv.recipes.files import Files
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 TIMEOUT = 2.0
 
 
 @asynccontextmanager
-async def two_clients() -> AsyncIterator[tuple[Clerk, Clerk]]:
+async def two_clients() -> AsyncIterator[tuple[AsyncStore, AsyncStore]]:
     cluster = SimCluster(RngStreams("retry deadlines"), nodes=3, groups=1)
     clients = await cluster.bootstrap(), cluster.client()
     yield clients[0][0], clients[1][0]

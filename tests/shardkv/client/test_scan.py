@@ -24,9 +24,11 @@ from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.leaders import Leaders
 from shardkv.client.listing import ListOptions, Lists, PageFetcher, ReadArguments, Scan
 from shardkv.client.selection import select
-from shardkv.consistency import reading
+from shardkv.common.consistency import reading
+from shardkv.common.limits import PAGE_BYTES_MAX
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import Answer, Code, KeyVersion
 from shardkv.errors import TooStale, Unavailable
-from shardkv.limits import PAGE_BYTES_MAX
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import (
     ListEntry,
@@ -37,8 +39,6 @@ from shardkv.protocol.lists import (
     encode_list_reply,
 )
 from shardkv.protocol.reads import ReadFailureReason, ReadRejection
-from shardkv.routing import SlotRouting
-from shardkv.types import Answer, Code, KeyVersion
 from tests.support.stores import group_info
 
 SHARDS = 12

@@ -13,7 +13,7 @@ import pytest
 
 import shardkv
 from shardkv import KEEP, Add, Append, Delete, Put, Version
-from shardkv.node import embedded
+from shardkv.embedded import single_node as embedded
 
 DAY = 86_400.0
 

@@ -9,10 +9,10 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv import aio
-from shardkv.client.row_export import with_ttls
 from shardkv.protocol.export_pages import LIST_EXPORT, PermanentRow
 from shardkv.protocol.kv import KV_3
 from shardkv.protocol.lists import ListEntry
+from shardkv.transfer.row_export import with_ttls
 from simulator.cluster import SimCluster
 
 

@@ -6,7 +6,8 @@ from shardctrler.types import ShardId
 from shardkv.client.change_feed import FeedResponse
 from shardkv.client.watch_state import GONE, Stage, WatchState
 from shardkv.client.watches import split_changes
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
+from shardkv.common.types import KeyVersion
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     REPLY_ROWS_MAX,
@@ -21,7 +22,6 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import KeyVersion
 from tests.support.stores import S0, S1, A
 
 BOTH = (S0, S1)

@@ -13,12 +13,12 @@ import pytest
 from raft.types import Index
 from shardctrler.types import ShardId
 from shardkv.client.watch_state import Stage, WatchState
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
+from shardkv.common.types import KeyVersion
 from shardkv.group.server.change_feed import RecentChanges
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import CaughtUp, HistoryLost, ShardChanges, WatchPosition
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import KeyVersion
 
 S = ShardId(0)
 REPLICAS = 3

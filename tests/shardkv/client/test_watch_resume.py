@@ -11,11 +11,11 @@ from shardkv.client import change_feed as client_feed
 from shardkv.client import watch_state, watches
 from shardkv.client.listing import scan_visible
 from shardkv.client.watches import Watch
+from shardkv.common.types import Put
 from shardkv.errors import Unavailable
 from shardkv.group.server import change_feed
 from shardkv.group.server.change_feed import ChangeFeed
 from shardkv.protocol.change_feed import ChangeFeedRequest
-from shardkv.types import Put
 from tests.support.one_node import in_virtual_time, one_node
 
 

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from shardkv.common.limits import MIB
 from shardkv.datadir import disk_space
 from shardkv.datadir.disk_space import (
     AMPLE_BYTES,
@@ -15,7 +16,6 @@ from shardkv.datadir.disk_space import (
     DiskUsage,
 )
 from shardkv.datadir.location_check import nodes_on_volume
-from shardkv.limits import MIB
 from tests.support.batch_files import open_disk
 
 

@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from shardctrler.types import ShardId
+from shardkv.common.limits import MIB
+from shardkv.common.types import SessionId
 from shardkv.datadir.disk_space import (
     BALLAST_FILE,
     DatabaseSizes,
@@ -19,9 +21,7 @@ from shardkv.datadir.disk_space import (
     release_ballast,
 )
 from shardkv.group.server.admission.proposal_filter import is_allowed_when_disk_full
-from shardkv.limits import MIB
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
-from shardkv.types import SessionId
 from tests.support.platforms import needs_linux
 
 S0 = ShardId(0)

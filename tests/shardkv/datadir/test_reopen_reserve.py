@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from tests.support.small_disk import small_disk
 
 

@@ -11,8 +11,8 @@ from raft.host.rsm import encode_entry
 from raft.types import Entry, EntryKind
 from shardkv.datadir import node_directory
 from shardkv.datadir.node_directory import NodeDatabases
+from shardkv.embedded.single_node import GROUP
 from shardkv.group.statemachine.rows import CONFIG_KEY
-from shardkv.node.embedded import GROUP
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 
 NEXT = NEWEST_FORMAT + 1

@@ -16,13 +16,13 @@ from shardctrler.client import ControllerClient
 from shardctrler.node_states import NodeState
 from shardkv.cli.explain import plan_lines
 from shardkv.cli.status import StatusView
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.healing.balance_report import balance_report, rebalancing_state
 from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, GrowthView, NodeView
 from shardkv.diagnosis.balance import fetch_balance
 from shardkv.diagnosis.health import Observation
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import BALANCE, BalanceReport, HealthReport, Peak
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import controller, run_scenario
 from tests.support.http import SimFront, series
@@ -136,7 +136,7 @@ async def http_on(simulated: SimCluster, directory: Path) -> AsyncIterator[list[
 
 
 def test_every_node_serves_the_report_and_only_the_leader_exports_it(tmp_path: Path) -> None:
-    async def scenario(simulated: SimCluster, _: Clerk, __: ControllerClient) -> None:
+    async def scenario(simulated: SimCluster, _: AsyncStore, __: ControllerClient) -> None:
         async with http_on(simulated, tmp_path) as fronts:
             for front in fronts:
                 found = json.loads((await front.http.get("/cluster")).body)["balance"]
@@ -158,7 +158,7 @@ def test_every_node_serves_the_report_and_only_the_leader_exports_it(tmp_path: P
 
 @pytest.mark.slow
 def test_a_leader_of_an_older_release_causes_no_error_or_delay(tmp_path: Path) -> None:
-    async def scenario(simulated: SimCluster, _: Clerk, __: ControllerClient) -> None:
+    async def scenario(simulated: SimCluster, _: AsyncStore, __: ControllerClient) -> None:
         async with http_on(simulated, tmp_path) as fronts:
             seen = {str(front.node.name): front._admin.full_status() for front in fronts}
             transport, clock = fronts[0].node.transport, asyncio.get_running_loop().time

@@ -7,11 +7,11 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import ABSENT, Answer, Code
 from shardkv.diagnosis.shard_availability import describe_unserved, unserved_shards
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, ShardStatus, Statuses
 from shardkv.protocol.kv import KV, FailureReason, Reply, Status, decode_frame, encode_reply
-from shardkv.routing import SlotRouting
-from shardkv.types import ABSENT, Answer, Code
 
 UUID = b"u" * 16
 CONFIG = ShardConfig(

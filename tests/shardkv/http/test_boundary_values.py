@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from shardkv.common.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.http.files import parse_range
 from shardkv.http.idempotency_key import parse_idempotency_key
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.transactions import json_keys, parse_batch
-from shardkv.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX
 from tests.support.http import JSON, Answer, World, with_world
 

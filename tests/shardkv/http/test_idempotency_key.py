@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from shardkv.common.types import Append
 from shardkv.http.idempotency_key import parse_idempotency_key
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest
 from shardkv.protocol.commands import IdempotencyKey
-from shardkv.types import Append
 from tests.support.http import JSON, OCTETS, World, with_world
 
 

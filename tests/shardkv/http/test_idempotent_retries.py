@@ -6,8 +6,8 @@ from random import Random
 
 import pytest
 
+from shardkv.common.limits import BATCH_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.http.routes import ROUTES
-from shardkv.limits import BATCH_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.files import CHUNK_BYTES, INLINE_BYTES_MAX
 from tests.support.http import JSON, OCTETS, Answer, World, with_world
 

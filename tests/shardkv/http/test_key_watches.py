@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from shardkv.client.watches import split_changes
-from shardkv.coordination import Change
+from shardkv.common.coordination import Change
+from shardkv.common.types import KeyVersion
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.message import ClientGone
-from shardkv.types import KeyVersion
 from tests.support.http import Answer, World, with_world
 
 

@@ -10,16 +10,16 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
 from shardkv.access.permissions import KeyPermissions
-from shardkv.client.clerk import Clerk
 from shardkv.errors import PermissionDenied
-from shardkv.node.auth.authorized_store import AuthorizedClerk
-from shardkv.node.grpc_kv import TypedService
+from shardkv.frontend.authorized_store import AuthorizedClerk
+from shardkv.grpc_api.service import TypedService
 from shardkv.node.hinted_handoff.service import HintedHandoffService
+from shardkv.store.async_store import AsyncStore
 from simulator.node import HINTS
 from tests.support.http import World, series, with_world
 
 
-async def cut_off(world: World) -> tuple[Clerk, Clerk]:
+async def cut_off(world: World) -> tuple[AsyncStore, AsyncStore]:
     """Enable hinted handoff for `cart/` on the HTTP node, and isolate that node. Return its client
     and a client of the other nodes."""
     front, cluster = world.fronts[0], world.cluster

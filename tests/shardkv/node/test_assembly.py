@@ -18,16 +18,16 @@ from raft.disk.log_store import ReplicaRecord
 from raft.types import GroupId, ReplicaId
 from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardId
-from shardkv.client.clerk import Clerk
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import NO_TRANSFER, Answer, Code, KeyVersion, Row, SessionId
 from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS, SURVEY_SECONDS, idle_sessions
 from shardkv.group.statemachine import idempotency
-from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol import commands, migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, FailureReason, Get, Reply, Status, decode_reply, encode_frame
-from shardkv.routing import SlotRouting
-from shardkv.types import NO_TRANSFER, Answer, Code, KeyVersion, Row, SessionId
+from shardkv.store.async_store import AsyncStore
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 
@@ -37,7 +37,7 @@ TWO = GroupId(2)
 
 
 def with_cluster(
-    scenario: Callable[[SimCluster, Clerk, ControllerClient, SimTransport], Awaitable[T]],
+    scenario: Callable[[SimCluster, AsyncStore, ControllerClient, SimTransport], Awaitable[T]],
     *,
     nodes: int = 4,
     replicas: int = 1,
@@ -84,7 +84,7 @@ def put(key: bytes, value: bytes, session: int, seq: int, shard: int | None = No
 @pytest.mark.slow
 def test_frame_gets_one_result_per_operation() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         to = address_of(cluster, ONE)
         shard = SlotRouting(4)(b"k")
@@ -125,7 +125,7 @@ def test_batch_with_keys_of_another_shard_is_not_proposed() -> None:
         return encode(Batch(ShardId(place), SessionId(1), 1, 1, writes))
 
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         to = address_of(cluster, ONE)
         await ask(stranger, to, encode(OpenSession(shard)))
@@ -157,7 +157,7 @@ def test_batch_with_keys_of_another_shard_is_not_proposed() -> None:
 )
 def test_malformed_request_is_rejected_as_invalid_argument(method: str, body: bytes) -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         with pytest.raises(Refused) as caught:
             await stranger.call(Address(address_of(cluster, ONE)), method, body, timeout=1.0)
@@ -170,7 +170,7 @@ def test_malformed_request_is_rejected_as_invalid_argument(method: str, body: by
 
 def test_wrong_group_reply_has_config_number_and_owner() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         shard = SlotRouting(4)(b"k")
         reply = await ask(
@@ -185,7 +185,7 @@ def test_wrong_group_reply_has_config_number_and_owner() -> None:
 @pytest.mark.slow
 def test_non_leaders_reply_not_leader_or_no_such_group() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         leader = address_of(cluster, ONE)
         for name in cluster.nodes:
@@ -204,7 +204,7 @@ def test_non_leaders_reply_not_leader_or_no_such_group() -> None:
 @pytest.mark.slow
 def test_resigning_leader_redirects_unprocessed_operations() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         leader = cluster.leader(ONE)
         assert leader is not None
@@ -227,7 +227,7 @@ def test_resigning_leader_redirects_unprocessed_operations() -> None:
 @pytest.mark.slow
 def test_reads_that_overflow_a_reply_are_retried() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         keys = [b"%d" % number for number in range(5)]
         large = b"v" * VALUE_BYTES_MAX
@@ -244,7 +244,7 @@ def test_reads_that_overflow_a_reply_are_retried() -> None:
 
 def test_frame_over_node_operation_limit_is_rejected_as_busy() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         node = cluster.leader(ONE)
         assert node is not None and node.assembly is not None
@@ -263,7 +263,7 @@ def test_frame_over_node_operation_limit_is_rejected_as_busy() -> None:
 
 def test_invalid_shard_pull_returns_specific_error_code() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         to = Address(address_of(cluster, ONE))
 
@@ -286,7 +286,7 @@ def test_invalid_shard_pull_returns_specific_error_code() -> None:
 
 def test_the_controller_is_found_from_any_node() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         for name in cluster.nodes:
             client = ControllerClient(stranger, [Address(name)], Random(1))
@@ -298,7 +298,7 @@ def test_the_controller_is_found_from_any_node() -> None:
 @pytest.mark.slow
 def test_a_node_and_the_members_of_a_group_are_registered() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         await asyncio.sleep(5.0)
 
@@ -325,7 +325,7 @@ def test_session_activity_resets_its_idle_timer() -> None:
 @pytest.mark.slow
 def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         node = cluster.leader(ONE)
         assert node is not None and node.assembly is not None
@@ -357,7 +357,7 @@ def test_idempotency_keys_expire_by_leader_measured_time(
     monkeypatch.setattr("simulator.store_invariants.DAY_MS", 2_000_000 - commands.AGE_STEP_MS_MAX)
 
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         def names() -> tuple[int, int]:
             node = cluster.leader(ONE)
@@ -392,7 +392,7 @@ def test_idempotency_keys_expire_by_leader_measured_time(
 
 def test_retiring_a_replica_removes_its_listeners() -> None:
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         host, assembly = cluster.nodes["n4"].host, cluster.nodes["n4"].assembly
         assert host is not None and assembly is not None and TWO not in assembly.groups
@@ -416,7 +416,7 @@ def test_replaced_controller_replica_is_closed() -> None:
     ID."""
 
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         host, assembly = cluster.nodes["n4"].host, cluster.nodes["n4"].assembly
         assert host is not None and assembly is not None and assembly.controller is None
@@ -452,7 +452,7 @@ def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
     frames, and the block lifts automatically. Deletes and reads are always accepted."""
 
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         await clerk.put(b"k", b"v")
         leader = cluster.leader(ONE)
@@ -499,7 +499,7 @@ def test_replica_start_during_node_shutdown_starts_no_tasks() -> None:
     (B8)."""
 
     async def scenario(
-        cluster: SimCluster, clerk: Clerk, admin: ControllerClient, stranger: SimTransport
+        cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
     ) -> None:
         node = cluster.leader(ONE)
         assert node is not None and node.assembly is not None and node.host is not None

@@ -12,7 +12,7 @@ from raft.disk.dead_space import SizedRange
 from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
 from raft.disk.range_heads import Range
 from raft.errors import StorageFailed
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.node.compaction import Compactor
 from shardkv.node.compaction_policy import (
     CHECK_SECONDS,

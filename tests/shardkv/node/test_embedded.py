@@ -22,12 +22,12 @@ import shardkv
 from labrpc.system.descriptors import descriptors_of
 from shardkv import aio
 from shardkv.client import loop_thread
-from shardkv.client.clerk import Clerk
+from shardkv.common.limits import SHARDS_MAX
 from shardkv.datadir import node_directory
-from shardkv.limits import SHARDS_MAX
-from shardkv.node import embedded
+from shardkv.embedded import single_node as embedded
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from shardkv.store.async_store import AsyncStore
 
 
 @pytest.mark.slow
@@ -770,7 +770,7 @@ def test_use_from_another_event_loop_raises_clear_error(tmp_path: Path) -> None:
     """A common mistake in servers is to open the store in one `asyncio.run` and use it in the
     next."""
 
-    async def keep() -> Clerk:
+    async def keep() -> AsyncStore:
         return await shardkv.aio.open(tmp_path / "store")
 
     kv = asyncio.run(keep())

@@ -8,9 +8,9 @@ import pytest
 
 import shardkv
 from shardkv import aio
+from shardkv.common.limits import MIB
 from shardkv.datadir.disk_space import directory_bytes
 from shardkv.errors import Closed, InvalidArgument
-from shardkv.limits import MIB
 from shardkv.node import compaction
 
 

@@ -27,18 +27,18 @@ from labrpc.inproc import InprocTransport
 from raft.disk.leveldb_writers import SyncedWriter
 from shardkv import aio
 from shardkv.client import loop_thread
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine import leader_link
 from shardkv.client.loop_thread import LoopResult
+from shardkv.common.types import Code
+from shardkv.embedded.client import GETS_PER_YIELD
+from shardkv.embedded.reads import EmbeddedReads
+from shardkv.embedded.single_node import GROUP
 from shardkv.node.assembly import GroupServices
-from shardkv.node.embedded import GROUP
-from shardkv.node.embedded_client import GETS_PER_YIELD
-from shardkv.node.embedded_reads import EmbeddedReads
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, Op, OpenSession, Prepare, TransactionId
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import KV
-from shardkv.types import Code
+from shardkv.store.async_store import AsyncStore
 from tests.support.interleaving import count_lines, interleave, line_tracer
 from tests.support.processes import wait_for
 from tests.support.thread_handoffs import hand_offs
@@ -256,7 +256,7 @@ def test_results_and_errors_are_those_of_the_ordinary_path(kv: shardkv.Store) ->
     options += [{"consistency": level} for level in ("stale", "spread", "one", "other")]
 
     for key, more in [*((key, {}) for key in keys), *(("k", more) for more in options)]:
-        expected = outcome_of(partial(kv._on_loop, Clerk.get_row, clerk, key, **more))
+        expected = outcome_of(partial(kv._on_loop, AsyncStore.get_row, clerk, key, **more))
         assert outcome_of(partial(kv.get_row, key, **more)) == expected
         assert outcome_of(partial(kv._on_loop, clerk.get_row, key, **more)) == expected
     assert "file" in kv

@@ -16,8 +16,8 @@ from raft.disk.large_values.store import LargeValues
 from raft.host import host
 from shardkv.datadir import background_check
 from shardkv.datadir.background_check import BackgroundCheck
-from shardkv.node import embedded
-from shardkv.node.embedded import GROUP, open_node, open_store
+from shardkv.embedded import single_node as embedded
+from shardkv.embedded.single_node import GROUP, open_node, open_store
 from tests.support.batch_files import flip_bit
 from tests.support.damaged_values import location_of, revive_neighbor
 from tests.support.steady_loop import run_steadily

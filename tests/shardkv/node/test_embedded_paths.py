@@ -10,7 +10,7 @@ import pytest
 
 import shardkv
 from shardkv.datadir import in_place, node_directory
-from shardkv.node.embedded import NODE
+from shardkv.embedded.single_node import NODE
 
 
 def visit(path) -> int:

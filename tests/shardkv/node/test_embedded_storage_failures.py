@@ -9,8 +9,8 @@ import pytest
 
 import shardkv
 from raft.disk.leveldb import LevelDB
-from shardkv.client.clerk import Clerk
-from shardkv.node.embedded import open_node, open_store
+from shardkv.embedded.single_node import open_node, open_store
+from shardkv.store.async_store import AsyncStore
 from tests.support.steady_loop import run_steadily
 
 pytestmark = pytest.mark.slow
@@ -21,7 +21,7 @@ def delete_store(path: Path) -> None:
     shutil.rmtree(path.rename(path.with_name("deleted")))
 
 
-def writes(store: Clerk) -> list[Awaitable[object]]:
+def writes(store: AsyncStore) -> list[Awaitable[object]]:
     """Return a write for each of the client's request engines."""
     return [
         store.put("plain", "value"),

@@ -10,8 +10,8 @@ from labrpc.errors import RpcError
 from labrpc.grpc.server.kv import _to_status
 from shardctrler.errors import ShardCtrlerError
 from shardkv import errors
+from shardkv.grpc_api.service import _raise_rpc_error
 from shardkv.http.problems import problem_of
-from shardkv.node.grpc_kv import _raise_rpc_error
 from tests.support.processes import ROOT
 
 RECORDED = """

@@ -1,6 +1,6 @@
 """Tests that race file deletes and garbage collection with writers and readers at chosen steps.
 
-Step names such as w4 and c2 refer to the table in `shardkv/client/recipes/files.py`. The tests
+Step names such as w4 and c2 refer to the table in `shardkv/recipes/files.py`. The tests
 invoke the collector directly, with tiny chunks and short grace periods.
 """
 
@@ -14,14 +14,14 @@ import msgpack
 import pytest
 
 from raft.types import GroupId
-from shardkv.client.recipes import files
-from shardkv.client.recipes.files import Files
+from shardkv.common.types import KeyVersion
 from shardkv.errors import CheckFailed, OutcomeUnknown, VersionMismatch
 from shardkv.file_errors import FileExists, FileNotWritten, FileReplaced, NoSuchFile, NotAFile
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import HIDDEN, RECORDS, chunk_key, record_key
-from shardkv.types import KeyVersion
+from shardkv.recipes import files
+from shardkv.recipes.files import Files
 from tests.support.one_node import OneNode, in_virtual_time, one_node
 
 OLD, NEW, INLINE = b"old content.", b"NEW CONTENT!", b"in"

@@ -13,8 +13,8 @@ from labrpc.grpc.server.in_flight import PortInFlight
 from labrpc.grpc.server.kv import ERROR_TYPE, KV_SERVICE, CallerInfo, kv_service
 from labrpc.limits import PortLimits
 from shardkv import aio
-from shardkv.client.clerk import Clerk
-from shardkv.node.grpc_kv import TypedService
+from shardkv.grpc_api.service import TypedService
+from shardkv.store.async_store import AsyncStore
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 class Anonymous:
     """Admits every caller."""
 
-    def __init__(self, clerk: Clerk) -> None:
+    def __init__(self, clerk: AsyncStore) -> None:
         self._clerk = clerk
 
     async def authorize(self, method: str, caller: CallerInfo) -> TypedService:
@@ -30,7 +30,7 @@ class Anonymous:
 
 
 def with_service(
-    directory: Path, scenario: Callable[[Clerk, grpc.aio.Channel], Awaitable[None]]
+    directory: Path, scenario: Callable[[AsyncStore, grpc.aio.Channel], Awaitable[None]]
 ) -> None:
     async def main() -> None:
         async with aio.open(directory / "store") as clerk:
@@ -72,7 +72,7 @@ def test_errors_have_the_stable_type_of_the_http_api(tmp_path: Path) -> None:
         (kv.DeleteRangeRequest(), "INVALID_ARGUMENT", "bad-request"),
     ]
 
-    async def scenario(clerk: Clerk, channel: grpc.aio.Channel) -> None:
+    async def scenario(clerk: AsyncStore, channel: grpc.aio.Channel) -> None:
         await clerk.put("k", "text", idempotency_key="r")
 
         found = [(request, *await error_of(channel, request)) for request, _, _ in expected]
@@ -83,7 +83,7 @@ def test_errors_have_the_stable_type_of_the_http_api(tmp_path: Path) -> None:
 
 
 def test_a_write_with_a_safety_option_in_its_metadata_is_rejected(tmp_path: Path) -> None:
-    async def scenario(clerk: Clerk, channel: grpc.aio.Channel) -> None:
+    async def scenario(clerk: AsyncStore, channel: grpc.aio.Channel) -> None:
         version = await clerk.put("k", "old")
         for request, key in (
             (kv.DeleteRangeRequest(prefix=b"k"), "dry_run"),

@@ -11,7 +11,7 @@ import pytest
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
 from shardkv import aio
-from shardkv.node.grpc_kv import TypedService
+from shardkv.grpc_api.service import TypedService
 
 SECONDS = 5.0
 

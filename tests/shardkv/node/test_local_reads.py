@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from shardctrler.types import ShardId
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.routing import SlotRouting
 from shardkv.errors import Closed, ShardKVError, Unavailable
-from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.node.local_reads import TIMEOUT_SECONDS_MIN
-from shardkv.routing import SlotRouting
 from tests.support.http import SimFront, World, with_world
 
 SECONDS = 5.0

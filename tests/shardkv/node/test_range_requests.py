@@ -11,10 +11,10 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
-from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB, RANGE_KEYS_MAX
-from shardkv.node.grpc_kv import TypedService
+from shardkv.common.limits import LARGE_TRANSACTION_OPERATIONS_MAX, MIB, RANGE_KEYS_MAX
+from shardkv.common.transactions import Range
+from shardkv.grpc_api.service import TypedService
 from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS, decode_wait
-from shardkv.transactions import Range
 from tests.support.http import JSON
 from tests.support.options import cli_endpoints
 from tests.support.options.cluster import Cluster

@@ -8,14 +8,14 @@ import pytest
 
 from raft.ports import Rows
 from shardkv import Add, Delete, Put
-from shardkv.client.clerk import Clerk
+from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.common.types import LOCKED
+from shardkv.embedded.shared.row_mirror import RowMirror
+from shardkv.embedded.shared.row_table import TableReader, TableWriter
+from shardkv.embedded.single_node import GROUP, open_node
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine.rows import generation_prefix
-from shardkv.limits import TRANSACTION_OPERATIONS_MAX
-from shardkv.node.embedded import GROUP, open_node
-from shardkv.node.shared.row_mirror import RowMirror
-from shardkv.node.shared.row_table import TableReader, TableWriter
-from shardkv.types import LOCKED
+from shardkv.store.async_store import AsyncStore
 from tests.support.steady_loop import run_steadily
 
 KEYS = [b"%c/%d" % (prefix, number) for prefix in b"ab" for number in range(4)]
@@ -46,7 +46,7 @@ class Checked:
                 self.wrong.append((index, key, cached, actual))
 
 
-async def write(kv: Clerk, kind: str, rng: Random) -> None:
+async def write(kv: AsyncStore, kind: str, rng: Random) -> None:
     key, other = rng.sample(KEYS, 2)
     value = b"%d" % rng.randrange(1000)
     match kind:

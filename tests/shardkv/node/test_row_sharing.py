@@ -15,16 +15,16 @@ import shardkv
 import shardkv.aio
 from labrpc.clock import monotonic
 from labrpc.system.shared_memory import create_sealed
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import internals_of
 from shardkv.datadir import shared_files
 from shardkv.datadir.node_directory import NodeLock
 from shardkv.datadir.shared_files import LEASE_SECONDS, DirectoryLock
-from shardkv.node.embedded import GROUP, EmbeddedNode, open_node
-from shardkv.node.shared import row_client, row_server
-from shardkv.node.shared.row_server import RowServer
-from shardkv.node.shared.server import serving
+from shardkv.embedded.shared import row_client, row_server
+from shardkv.embedded.shared.row_server import RowServer
+from shardkv.embedded.shared.server import serving
+from shardkv.embedded.single_node import GROUP, EmbeddedNode, open_node
 from shardkv.process import shared_node
+from shardkv.store.async_store import AsyncStore
 from tests.support.platforms import needs_linux
 from tests.support.steady_loop import run_steadily
 
@@ -32,7 +32,7 @@ pytestmark = needs_linux("sealed shared memory")
 
 
 @asynccontextmanager
-async def shared(store: Path, monkeypatch) -> AsyncIterator[tuple[EmbeddedNode, Clerk]]:
+async def shared(store: Path, monkeypatch) -> AsyncIterator[tuple[EmbeddedNode, AsyncStore]]:
     """Yield a node and its client, whose clock stays within the lease."""
     monkeypatch.setattr(row_client, "monotonic", lambda: 0.0)
     monkeypatch.setattr(row_client, "monotonic_with_suspend", lambda: 0.0)

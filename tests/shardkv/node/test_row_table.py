@@ -12,10 +12,15 @@ from zlib import crc32
 
 import pytest
 
+from shardkv.common.types import ABSENT, KeyVersion, Row
 from shardkv.datadir.shared_files import LEASE_SECONDS
-from shardkv.node.shared import row_table
-from shardkv.node.shared.row_table import RECORD_BYTES_MAX, TableReader, TableWriter, table_label
-from shardkv.types import ABSENT, KeyVersion, Row
+from shardkv.embedded.shared import row_table
+from shardkv.embedded.shared.row_table import (
+    RECORD_BYTES_MAX,
+    TableReader,
+    TableWriter,
+    table_label,
+)
 
 COLLIDING = (b"plumless", b"buckeroo")
 KEYS = (*COLLIDING, *(b"key%d" % number for number in range(8)))

@@ -16,7 +16,7 @@ import pytest
 
 from shardkv.datadir import shared_files
 from shardkv.datadir.shared_files import DirectoryLock
-from shardkv.node.embedded import GROUP, open_node
+from shardkv.embedded.single_node import GROUP, open_node
 from shardkv.process import shared_node
 from shardkv.process.shared_node import CHECK_SECONDS, LINGER_SECONDS
 from tests.support.steady_loop import SteadyLoop, run_steadily

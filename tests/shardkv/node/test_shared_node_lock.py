@@ -16,8 +16,8 @@ import pytest
 
 from shardkv.datadir import shared_files
 from shardkv.datadir.shared_files import DirectoryLock
+from shardkv.embedded.shared import client, launcher
 from shardkv.errors import DataUnusable, InvalidArgument, StoreInUse, Unavailable
-from shardkv.node.shared import client, launcher
 
 NODE_PROGRAM = f"""\
 import os, socket

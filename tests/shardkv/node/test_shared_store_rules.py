@@ -16,9 +16,9 @@ from shardkv.cli.connection import _connect_local
 from shardkv.datadir import shared_files
 from shardkv.datadir.shared_files import DirectoryLock
 from shardkv.diagnosis.ask_nodes import call_node
-from shardkv.node.embedded import GROUP, EmbeddedNode, open_node
-from shardkv.node.shared.client import RETRY_SECONDS, START_SECONDS, SharedStore
-from shardkv.node.shared.server import serving
+from shardkv.embedded.shared.client import RETRY_SECONDS, START_SECONDS, SharedStore
+from shardkv.embedded.shared.server import serving
+from shardkv.embedded.single_node import GROUP, EmbeddedNode, open_node
 from shardkv.protocol.admin import STATUS, Empty, NodeStatus, rpc_handler
 from shardkv.protocol.compaction import Compacted
 from shardkv.protocol.locks import LOCKS, Locks

@@ -19,8 +19,8 @@ import pytest
 from raft.disk import leveldb_space
 from raft.disk.leveldb import LevelDB
 from shardkv import Delete, Put, aio
+from shardkv.common.limits import KIB
 from shardkv.group.server.key_index.budget import KeyIndexBudget
-from shardkv.limits import KIB
 from shardkv.node.compaction import Compactor, Database
 from shardkv.node.compaction_policy import CompactionPolicy
 

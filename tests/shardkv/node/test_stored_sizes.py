@@ -11,7 +11,8 @@ import pytest
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, ShardId
 from shardkv import aio
-from shardkv.node import embedded, stored_sizes
+from shardkv.embedded import single_node as embedded
+from shardkv.node import stored_sizes
 from shardkv.node.assembly import GroupServices
 from shardkv.node.stored_sizes import QUERY_SECONDS_MAX, REFRESH_SECONDS, StoredSizes
 from tests.support.limited_users import SHARDS, AuthorizedCluster, key_in, shard_of, with_users

@@ -376,7 +376,8 @@ def test_malformed_traces_are_rejected(traces: tuple[tuple[Index, str], ...]) ->
 @pytest.mark.slow
 def test_a_process_loads_no_opentelemetry_until_it_is_asked_to() -> None:
     program = (
-        "import sys, shardkv.process.node, shardkv.aio, shardkv.node.embedded, shardkv.http.setup\n"
+        "import sys, shardkv.process.node, shardkv.aio, shardkv.http.setup\n"
+        "import shardkv.embedded.single_node\n"
         "sys.exit(any(name.startswith('opentelemetry') for name in sys.modules))"
     )
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

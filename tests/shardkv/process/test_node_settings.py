@@ -26,7 +26,7 @@ from labrpc.grpc import kv_pb2 as kv
 from raft.disk import leveldb_binding
 from shardkv.datadir import node_directory
 from shardkv.datadir.disk_space import BALLAST_FILE, DiskUsage
-from shardkv.node.error_types import error_type
+from shardkv.frontend.error_types import error_type
 from shardkv.process import logs
 from shardkv.process.run import _open_log
 from shardkv.settings import sources

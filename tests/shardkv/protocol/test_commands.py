@@ -9,7 +9,8 @@ import pytest
 
 from raft.errors import StopReplica
 from shardctrler.types import ConfigNumber
-from shardkv import limits
+from shardkv.common import limits
+from shardkv.common.types import Answer, Code, KeyVersion, SessionId, TransferId
 from shardkv.errors import (
     BadCommand,
     BatchCount,
@@ -46,7 +47,6 @@ from shardkv.protocol.commands import (
     check_key,
     check_value,
 )
-from shardkv.types import Answer, Code, KeyVersion, SessionId, TransferId
 from tests.support.stores import S0, S3, put
 
 MAX = limits.INTEGER_MAX

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardkv.limits import KEY_BYTES_MAX, SHARDS_MAX
+from shardkv.common.limits import KEY_BYTES_MAX, SHARDS_MAX
 from shardkv.protocol.compact_lists import (
     GROUPS_MAX,
     CompactPage,

@@ -8,7 +8,13 @@ from hypothesis import strategies as st
 from raft.host.tracing import TRACES_MAX
 from raft.types import GroupId, NodeId
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.common.limits import (
+    FRAME_BYTES_MAX,
+    FRAME_OPERATIONS_MAX,
+    KEY_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
+from shardkv.common.types import Answer, Code, KeyVersion, Row, SessionId, TransferId
 from shardkv.protocol import migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -36,7 +42,6 @@ from shardkv.protocol.kv import (
     encode_frame,
     encode_reply,
 )
-from shardkv.types import Answer, Code, KeyVersion, Row, SessionId, TransferId
 
 PUT = Mutation(Op.PUT, ShardId(3), SessionId(1), 2, 1, b"key", b"value", KeyVersion(0))
 

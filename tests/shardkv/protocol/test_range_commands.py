@@ -8,10 +8,15 @@ import msgpack
 import pytest
 
 from raft.errors import StopReplica
+from shardkv.common.limits import (
+    IDEMPOTENT_BYTES_MAX,
+    KEY_BYTES_MAX,
+    RANGE_KEYS_MAX,
+    RESERVED_RANGES_MAX,
+)
 from shardkv.errors import BadCommand, InvalidArgument, TransactionCount, TransactionTooLong
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.group.statemachine.transaction_table import decode_part
-from shardkv.limits import IDEMPOTENT_BYTES_MAX, KEY_BYTES_MAX, RANGE_KEYS_MAX, RESERVED_RANGES_MAX
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.indexes import CATALOG, GUARD
 from shardkv.protocol.kv import KV_8, KV_9, BadFrame, decode_frame, encode_frame

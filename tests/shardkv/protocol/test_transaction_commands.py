@@ -9,6 +9,7 @@ import pytest
 
 from raft.errors import StopReplica
 from raft.types import GroupId
+from shardkv.common.limits import TTL_SECONDS_MAX
 from shardkv.errors import (
     BadCommand,
     InvalidArgument,
@@ -16,7 +17,6 @@ from shardkv.errors import (
     TransactionCount,
     TransactionTooLong,
 )
-from shardkv.limits import TTL_SECONDS_MAX
 from shardkv.protocol import transaction_codec, two_phase_codec
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, BadFrame, decode_frame, encode_frame

@@ -6,11 +6,11 @@ import msgpack
 import pytest
 
 from shardctrler.types import ShardId
+from shardkv.common.limits import EXPIRE_KEYS_MAX, INTEGER_MAX, RENEW_KEYS_MAX, SLOTS
+from shardkv.common.types import KeyVersion, SessionId
 from shardkv.errors import InvalidArgument, TtlOutOfRange
-from shardkv.limits import EXPIRE_KEYS_MAX, INTEGER_MAX, RENEW_KEYS_MAX, SLOTS
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import ExpireKeys, RenewTtls, TtlCommand, WithShardTimes, check_ttl
-from shardkv.types import KeyVersion, SessionId
 
 S1, S2 = ShardId(1), ShardId(2)
 

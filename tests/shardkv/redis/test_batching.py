@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.client.clerk import Clerk
 from shardkv.errors import VersionMismatch
 from shardkv.redis.batching import CommandBatcher, Request
 from shardkv.redis.commands.table import Call, parse_call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.outages import Deadline
+from shardkv.store.async_store import AsyncStore
 
 
 def asked(line: str) -> Call:
@@ -28,7 +28,7 @@ async def ask(batcher: CommandBatcher, line: str) -> object:
     return answers[0]
 
 
-def counted(kv: Clerk, monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
+def counted(kv: AsyncStore, monkeypatch: pytest.MonkeyPatch) -> dict[str, int]:
     """Return live counts of the store calls that are made from now on."""
     counts = dict.fromkeys(("txn", "read_with_ttl", "get_ttl"), 0)
 

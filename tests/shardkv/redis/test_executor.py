@@ -10,16 +10,16 @@ from typing import Any
 import pytest
 
 from shardkv import aio
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
 from shardkv.redis.commands.table import Call, parse_call
 from shardkv.redis.data.replies import ErrorReply, Reply, SimpleString
 from shardkv.redis.executor import CommandExecutor
+from shardkv.store.async_store import AsyncStore
 from tests.support.redis_scenarios import in_loop
 
 
 @asynccontextmanager
-async def opened(path: Path) -> AsyncIterator[tuple[Clerk, CommandExecutor]]:
+async def opened(path: Path) -> AsyncIterator[tuple[AsyncStore, CommandExecutor]]:
     async with aio.open(path / "store", shards=4) as kv:
         yield kv, CommandExecutor(kv, time.time)
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from shardkv.common.limits import LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.datadir.disk_space import DiskUsage
-from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.data.pubsub_messages import MESSAGE_SECONDS
 from tests.support.redis_cluster import ONE_NODE_EACH, Error, World, gateway_test, run_with_gateways
 

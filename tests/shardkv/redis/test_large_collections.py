@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol.redis_segments import MARK, is_segment_key
 from shardkv.redis import committer, evaluation, row_reader, segment_gc
 from shardkv.redis.commands.table import Call

@@ -13,13 +13,13 @@ from labrpc.transport import Address
 from shardkv import aio
 from shardkv.cli.failures import Failure
 from shardkv.cli.import_command import put_rows
-from shardkv.client.interchange.redis_segments import CollectionSurvey
-from shardkv.client.interchange.rows import MalformedFile
-from shardkv.client.row_import import RowImporter
 from shardkv.cluster.backup.create import BackupCreator
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.lists import ListEntry
+from shardkv.protocol.redis_collections import CollectionSurvey
 from shardkv.redis import segment_gc
+from shardkv.transfer.formats.rows import MalformedFile
+from shardkv.transfer.row_import import RowImporter
 from shardkv.util.backoff import RateLimit
 from simulator.cluster import SimCluster
 from simulator.memory_backups import MemorySink

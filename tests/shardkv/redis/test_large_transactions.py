@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX
+from shardkv.common.limits import LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.redis.listener import serving
 from tests.support.redis_cluster import World, gateway_test
 from tests.support.redis_wire import wired

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from shardkv.client.point_reads import PointReads
-from shardkv.limits import MIB
-from shardkv.types import Delete, Put
+from shardkv.common.limits import MIB
+from shardkv.common.types import Delete, Put
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 

@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.routing import hash_tag
 from shardkv.group.server import change_feed
-from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.redis import pubsub
 from shardkv.redis.data.pubsub_messages import (
     MESSAGE_SECONDS,
@@ -14,7 +15,6 @@ from shardkv.redis.data.pubsub_messages import (
     channel_prefix,
     message_key_prefix,
 )
-from shardkv.routing import hash_tag
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 

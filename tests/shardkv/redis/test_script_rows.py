@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from shardkv import aio
-from shardkv.client.clerk import Clerk
 from shardkv.client.internals import ClientInternals
 from shardkv.client.point_reads import PointReads
 from shardkv.errors import InvalidArgument, PermissionDenied
@@ -22,6 +21,7 @@ from shardkv.redis.data.rows import ReadRow
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.script_frames import RowRequest
 from shardkv.redis.script_rows import ScriptRows
+from shardkv.store.async_store import AsyncStore
 from tests.support.redis_keys import format_reply
 from tests.support.redis_scenarios import in_loop, no_rows
 
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.retryable]
 
 
 @asynccontextmanager
-async def opened(path: Path) -> AsyncIterator[tuple[Clerk, CommandBatcher]]:
+async def opened(path: Path) -> AsyncIterator[tuple[AsyncStore, CommandBatcher]]:
     async with aio.open(path / "store", shards=4) as kv:
         batcher = CommandBatcher(CommandExecutor(kv, time.time))
         try:

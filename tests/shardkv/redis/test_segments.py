@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from shardkv.common.limits import KIB, VALUE_BYTES_MAX
 from shardkv.errors import InvalidArgument
-from shardkv.limits import KIB, VALUE_BYTES_MAX
 from shardkv.protocol.internal_keys import SWEEPER_KEY
 from shardkv.protocol.redis_segments import is_segment_key
 from shardkv.redis import committer, segment_gc, segment_staging

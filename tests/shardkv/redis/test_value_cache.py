@@ -5,7 +5,7 @@ import tracemalloc
 
 import pytest
 
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.commands.table import Call
 from shardkv.redis.data.rows import ReadRow

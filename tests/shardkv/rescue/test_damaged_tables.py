@@ -9,9 +9,9 @@ import pytest
 
 import shardkv
 from raft.errors import DataUnusable
+from shardkv.common.routing import SlotRouting
 from shardkv.rescue.report import Reason, Report
 from shardkv.rescue.run import rescue
-from shardkv.routing import SlotRouting
 from tests.support.rescues import (
     crash_image,
     fingerprints,

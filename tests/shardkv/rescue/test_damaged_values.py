@@ -14,6 +14,7 @@ import shardkv
 from shardctrler.codec import encode_config
 from shardctrler.types import GroupInfo, ShardConfig
 from shardkv import aio
+from shardkv.common.routing import SlotRouting
 from shardkv.group.statemachine.epochs import CONFIG_SPAN
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -34,7 +35,6 @@ from shardkv.protocol.files import CHUNK_BYTES
 from shardkv.redis.gateway import Gateway, NoAuthStore
 from shardkv.rescue.report import Reason
 from shardkv.rescue.run import rescue
-from shardkv.routing import SlotRouting
 from tests.support.redis_cluster import Client
 from tests.support.rescues import (
     OWN_FILE_BYTES,

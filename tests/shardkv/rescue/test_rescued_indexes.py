@@ -13,9 +13,9 @@ import pytest
 
 import shardkv
 from shardkv import Put
+from shardkv.common.routing import SlotRouting
 from shardkv.rescue.report import Reason
 from shardkv.rescue.run import rescue
-from shardkv.routing import SlotRouting
 from tests.support.rescues import crash_image, flip_bit, flush, lost_in, rows_in, rows_of
 from tests.support.seeds import some
 

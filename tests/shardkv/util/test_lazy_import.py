@@ -30,7 +30,7 @@ def test_importing_the_package_loads_no_client() -> None:
         "shardkv.util",
         "shardkv.util.import_check",
         "shardkv.util.lazy_import",
-        "shardkv.version",
+        "shardkv.common.version",
     }
     # Since Python 3.14, `logging` imports `dataclasses`.
     modules -= set(output_of("import logging, sys; print(*sys.modules)").split())
@@ -67,7 +67,7 @@ def test_submodules_are_attributes_after_a_bare_import() -> None:
 import pickle, shardkv
 assert shardkv.errors.Closed is shardkv.Closed
 assert type(pickle.loads(pickle.dumps(shardkv.Closed()))) is shardkv.Closed
-print(shardkv.client.clerk.Clerk.__name__, shardkv.aio.connect.__name__)
+print(shardkv.store.async_store.AsyncStore.__name__, shardkv.aio.connect.__name__)
 """
 
     assert output_of(program) == "Store connect\n"
@@ -101,7 +101,7 @@ warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of fork
 importing, forking = threading.Event(), threading.Event()
 
 def pause(event, arguments):
-    if event == "exec" and getattr(arguments[0], "co_filename", "").endswith("shardkv/sync.py"):
+    if event == "exec" and getattr(arguments[0], "co_filename", "").endswith("/blocking_store.py"):
         importing.set()
         forking.wait()
 

@@ -16,9 +16,9 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
-from shardkv.client.clerk import TIMEOUT_SECONDS, Clerk
+from shardkv.common.routing import SlotRouting
 from shardkv.node.hinted_handoff.service import HintedHandoffService
-from shardkv.routing import SlotRouting
+from shardkv.store.async_store import TIMEOUT_SECONDS, AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.http import SimFront
 
@@ -97,12 +97,12 @@ class Cluster:
         return f"k{next(self._numbers)}."
 
     @asynccontextmanager
-    async def connect(self, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[Clerk]:
+    async def connect(self, timeout: float = TIMEOUT_SECONDS) -> AsyncIterator[AsyncStore]:
         """Start another client."""
         name = self.new_name()
         transport, rng = self.sim.network.transport(Address(name)), Random(name)
         controller = ControllerClient(transport, self.sim.controllers, rng)
-        kv = Clerk(
+        kv = AsyncStore(
             transport, controller, rng=rng, timeout=timeout, nodes=lambda: controller.endpoints
         )
         try:

@@ -13,8 +13,8 @@ from typing import Any
 from labrpc.errors import RpcError
 from labrpc.grpc import kv_pb2 as kv
 from shardkv import KEEP
-from shardkv.node.auth.authorized_store import AuthorizedClerk
-from shardkv.node.grpc_kv import TypedService
+from shardkv.frontend.authorized_store import AuthorizedClerk
+from shardkv.grpc_api.service import TypedService
 from tests.support.options.cluster import Cluster
 from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Reply
 from tests.support.users import user

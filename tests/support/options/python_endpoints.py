@@ -8,20 +8,21 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from shardkv import Add, Append, Delete, Put, ShardKVError, sync
-from shardkv.client.calling_thread import CallingThread
-from shardkv.client.clerk import Clerk
-from shardkv.client.recipes import blocking_files, files
-from shardkv.client.recipes.fenced import Fenced
-from shardkv.client.views import async_view, blocking_view
-from shardkv.limits import MIB
-from shardkv.node.error_types import error_type
-from shardkv.transactions import AtLeast, Range, Value, Version
+from shardkv import Add, Append, Delete, Put, ShardKVError
+from shardkv.common.limits import MIB
+from shardkv.common.transactions import AtLeast, Range, Value, Version
+from shardkv.frontend.error_types import error_type
+from shardkv.recipes import blocking_files, files
+from shardkv.recipes.fenced import Fenced
+from shardkv.records import async_view, blocking_view
+from shardkv.store import blocking_store as sync
+from shardkv.store.async_store import AsyncStore
+from shardkv.store.calling_thread import CallingThread
 from tests.support.options.cluster import ABSENT_CLAIM, Cluster, key_in_other_shard
 from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Reply
 
 CLASSES = {
-    "asyncio": {"": Clerk, "files.": files.Files, "view.": async_view.View, "held.": Fenced},
+    "asyncio": {"": AsyncStore, "files.": files.Files, "view.": async_view.View, "held.": Fenced},
     "blocking": {"": sync.Store, "files.": blocking_files.Files, "view.": blocking_view.View},
 }
 OPERATIONS = {

@@ -1,4 +1,4 @@
-// Maps keys to shards like shardkv/routing.py: Redis Cluster hash slots, split into contiguous ranges.
+// Maps keys to shards like shardkv/common/routing.py: Redis Cluster hash slots, split into contiguous ranges.
 
 const SLOTS = 16384
 

@@ -14,7 +14,7 @@ from typing import IO, Any, Final
 from shardkv.cluster.backup.history.series_writer import TARGET_SECONDS
 from shardkv.cluster.backup.history.targets import Archived, NewFile
 from shardkv.cluster.backup.rows import BackupDamaged
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from shardkv.settings.table import ConfigError
 
 PACKAGES: Final = {

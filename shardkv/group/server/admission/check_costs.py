@@ -12,8 +12,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final, TypeVar
 
+from shardkv.common.limits import VALUE_BYTES_MAX
 from shardkv.group.statemachine.range_checks import BYTES_MAX
-from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.commands import ClientRequest, Commit, IndexStep, Prepare, RangeState
 
 T = TypeVar("T")

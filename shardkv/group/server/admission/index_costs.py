@@ -17,11 +17,11 @@ from typing import Final
 from labrpc.errors import Refused
 from raft.disk.overlay import Overlay
 from raft.ports import Reader
+from shardkv.common.limits import APPENDED_BYTES_MAX, INDEXED_APPEND_FACTOR, MIB, VALUE_BYTES_MAX
 from shardkv.group.statemachine.idempotency import IdempotencyTable
 from shardkv.group.statemachine.range_delete import ENTRIES_PER_STEP
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import APPENDED_BYTES_MAX, INDEXED_APPEND_FACTOR, MIB, VALUE_BYTES_MAX
 from shardkv.protocol.commands import (
     Addition,
     Batch,

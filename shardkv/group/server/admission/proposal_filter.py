@@ -15,6 +15,8 @@ from typing import Final
 
 from raft.ports import Reader
 from shardctrler.types import ShardId
+from shardkv.common.routing import Routing
+from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.group.server.admission.index_costs import index_weight
 from shardkv.group.server.admission.lost_writes import LossGate
 from shardkv.group.server.range_fairness import RangeFairness, Writer, deferral_of
@@ -62,8 +64,6 @@ from shardkv.protocol.indexes import (
 )
 from shardkv.protocol.kv import FailureReason, Result
 from shardkv.protocol.ttl_codec import oldest_format
-from shardkv.routing import Routing
-from shardkv.types import LOCKED, Answer, Code
 
 _BAD_COMMAND = Answer(Code.BAD_COMMAND)
 _RANGE: Final = CheckKind.RANGE  # A lookup in an enum class costs as much as a function call.

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 
 STEP_SECONDS_MIN: Final = 0.002
 STEP_SECONDS_MAX: Final = 0.008

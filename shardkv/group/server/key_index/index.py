@@ -23,6 +23,7 @@ from typing import Final
 from raft.disk.range_heads import Range
 from raft.host.replica import Replica
 from raft.ports import LazyWrite
+from shardkv.common.limits import KIB
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.key_index.demand import HISTORY_MAX, Demand, Pattern, Query
@@ -30,7 +31,6 @@ from shardkv.group.server.key_index.pages import KEYS_END, KeyPages
 from shardkv.group.server.key_index.scan import KeyScan
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, GENERATIONS
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import KIB
 
 UPDATE_COST: Final = 16
 """The cost of a write to a covered range."""
@@ -86,7 +86,7 @@ class KeyIndex:
     ) -> list[bytes] | None:
         """Return the first `count_max` keys of the served shards with `start <= key < end`.
 
-        Any thread may call this, under the rule in `shardkv/node/embedded_reads.py`.
+        Any thread may call this, under the rule in `shardkv/embedded/reads.py`.
 
         Args:
             is_queue: Whether the range is a lock queue. A hit then saves a seek in only one shard,

@@ -14,7 +14,7 @@ from typing import Final
 from msgpack import Packer, unpackb
 
 from raft.disk.range_heads import Range
-from shardkv.limits import KEY_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX
 
 KEYS_END: Final = b"\xff" * (KEY_BYTES_MAX + 1)
 """An upper bound on all keys."""

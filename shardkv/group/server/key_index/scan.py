@@ -10,10 +10,10 @@ from typing import Final
 
 from raft.disk.stored_rows import stored_rows
 from raft.ports import Reader
+from shardkv.common.limits import KIB
 from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.key_index.pages import update_sorted
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES
-from shardkv.limits import KIB
 
 READ_ROWS_MAX: Final = 512
 READ_VALUE_BYTES_MAX: Final = 256 * KIB

@@ -4,8 +4,8 @@ import pytest
 
 from shardctrler.types import ShardId
 from shardkv.client.engine.read_session import ReadSession, seal_token, unseal_token
+from shardkv.common.limits import SLOTS
 from shardkv.errors import InvalidArgument
-from shardkv.limits import SLOTS
 from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 
 S1, S2 = ShardId(1), ShardId(2)

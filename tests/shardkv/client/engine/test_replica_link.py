@@ -15,7 +15,8 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.link import LINGER_SECONDS, LinkCallbacks
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import SKIP_SECONDS, ReadPending, ReplicaLink
-from shardkv.consistency import reading
+from shardkv.common.consistency import reading
+from shardkv.common.types import Answer, Code, KeyVersion, Row
 from shardkv.errors import ShardKVError, TooStale
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.kv import Result, Status
@@ -29,7 +30,6 @@ from shardkv.protocol.reads import (
     encode_read_reply,
 )
 from shardkv.protocol.reads import Result as Answered
-from shardkv.types import Answer, Code, KeyVersion, Row
 
 G, NUMBER = GroupId(1), 7
 MEMBERS = tuple(Address(name) for name in "abc")

@@ -12,7 +12,7 @@ from shardctrler.types import View
 from shardkv import KEEP, Overloaded, Put
 from shardkv.aio import clerk_maker
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from tests.support.fake_store import FakeStore
 
 

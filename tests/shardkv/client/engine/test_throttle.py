@@ -6,7 +6,7 @@ import pytest
 
 from shardkv import ShardKVError
 from shardkv.client.engine.throttle import RETRY_TOKENS, WINDOW_MIN, Throttle
-from shardkv.limits import REPORTED_DELAY_SECONDS
+from shardkv.common.limits import REPORTED_DELAY_SECONDS
 from shardkv.protocol.kv import decode_reply, encode_reply
 from tests.support.clerks import with_clerk
 from tests.support.fake_store import FakeStore

@@ -21,7 +21,7 @@ from shardkv import (
     VersionMismatch,
     VersionOutOfRange,
 )
-from shardkv.limits import LARGE_TRANSACTION_OPERATIONS_MAX
+from shardkv.common.limits import LARGE_TRANSACTION_OPERATIONS_MAX
 from tests.support.both_clients import (
     TTL_UNIT,
     Rollback,

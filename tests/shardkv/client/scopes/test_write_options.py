@@ -20,7 +20,7 @@ from shardkv import (
     Version,
     VersionMismatch,
 )
-from shardkv.limits import MIB
+from shardkv.common.limits import MIB
 from tests.support.both_clients import (
     CLUSTER,
     EMBEDDED,

@@ -39,6 +39,8 @@ from shardkv.client.txn.coordinator import (
 )
 from shardkv.client.txn.snapshots import LockedSnapshot
 from shardkv.client.txn.transaction import split_by_shard
+from shardkv.common.transactions import TxnResult
+from shardkv.common.types import Answer, Code, KeyVersion, Row, SessionId
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable, possibly_applied
 from shardkv.protocol.commands import (
     Addition,
@@ -49,8 +51,6 @@ from shardkv.protocol.commands import (
     Participant,
     TransactionId,
 )
-from shardkv.transactions import TxnResult
-from shardkv.types import Answer, Code, KeyVersion, Row, SessionId
 from simulator.serializability import Step as Done_
 from simulator.serializability import find_anomaly
 from tests.support.seeds import some

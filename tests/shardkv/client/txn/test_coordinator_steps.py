@@ -32,6 +32,8 @@ from shardkv.client.txn.coordinator import (
 )
 from shardkv.client.txn.large import LargeCoordinator, LockedRead
 from shardkv.client.txn.transaction import split_by_shard
+from shardkv.common.transactions import TxnResult
+from shardkv.common.types import Answer, Code
 from shardkv.errors import (
     CheckFailed,
     NotANumber,
@@ -46,8 +48,6 @@ from shardkv.errors import (
     unavailable,
 )
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, TransactionId
-from shardkv.transactions import TxnResult
-from shardkv.types import Answer, Code
 from tests.support.stores import ok
 
 HOME, START, TIMEOUT = 3, 100.0, 10.0

@@ -27,6 +27,7 @@ from shardkv.client.txn.coordinator import (
     Release,
 )
 from shardkv.client.txn.transaction import split_by_shard
+from shardkv.common.types import Answer, Code, SessionId
 from shardkv.protocol.commands import (
     BatchWrite,
     Finish,
@@ -35,7 +36,6 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
-from shardkv.types import Answer, Code, SessionId
 from simulator.commit_checker import State
 from tests.support.cross_group_model import run, shard_of
 from tests.support.migration_model import GIDS, seen_in

@@ -12,8 +12,8 @@ from labrpc.sim.loop import run
 from shardkv.client.txn.key_queues import OVERTAKEN_MAX, KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy, Transaction, transact
 from shardkv.client.write_plan import WriteRequest, Written
+from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import CheckFailed, Unavailable
-from shardkv.types import KeyVersion, Row
 
 
 def test_only_callers_with_overlapping_keys_wait() -> None:

@@ -12,7 +12,7 @@ import pytest
 import shardkv
 from shardkv import CheckFailed, InvalidArgument, ListEntry, Put, Range, Row, aio
 from shardkv.client.txn.ranges import RangeListing
-from shardkv.limits import MIB, RANGE_KEYS_MAX
+from shardkv.common.limits import MIB, RANGE_KEYS_MAX
 from shardkv.protocol.indexes import shard_tags
 from tests.support.one_node import in_virtual_time, one_node
 from tests.support.shared_stores import without_leftovers

@@ -18,8 +18,8 @@ from shardkv.client.engine.leaders import Leaders
 from shardkv.client.txn.optimistic import Transaction
 from shardkv.client.txn.read_write_set import Attempt, ReadWriteSet
 from shardkv.client.txn.snapshots import IncompleteReason, read_in_one_frame
+from shardkv.common.types import LOCKED, Answer, Code, KeyVersion, Row
 from shardkv.protocol.kv import FailureReason, Leader, Reply, Status, decode_frame, encode_reply
-from shardkv.types import LOCKED, Answer, Code, KeyVersion, Row
 
 G = GroupId(1)
 KEYS = (b"0", b"1")

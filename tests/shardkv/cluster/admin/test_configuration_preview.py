@@ -10,7 +10,6 @@ from shardctrler.client import ControllerClient
 from shardctrler.commands import Change, Join, Leave, Move, RegisterNode
 from shardctrler.errors import ChangeRefused
 from shardctrler.types import NodeAddresses, ShardId
-from shardkv.client.clerk import Clerk
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.configuration import (
     TooFewReplicas,
@@ -21,6 +20,7 @@ from shardkv.cluster.admin.configuration import (
     remaining_groups,
     shard_moves,
 )
+from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.controller_machine import Controller
 from tests.support.controllers import group
@@ -72,7 +72,7 @@ def test_preview_rejects_what_the_controller_rejects(
 def test_a_dry_run_predicts_a_join_after_shards_were_moved(gids: tuple[int, ...]) -> None:
     """A plain `Join` would also even out groups 1 to 3. Groups 4 and 5 leave, to join again."""
 
-    async def scenario(cluster: SimCluster, _: Clerk, client: ControllerClient) -> None:
+    async def scenario(cluster: SimCluster, _: AsyncStore, client: ControllerClient) -> None:
         await client.leave([GroupId(4), GroupId(5)])
         for shard in (await client.newest()).config.shards_of(G3)[1:]:
             await client.move(shard, G1)

@@ -12,12 +12,6 @@ import pytest
 from shardkv.cli.export_command import NAME
 from shardkv.cli.failures import Failure
 from shardkv.cli.import_command import put_rows
-from shardkv.client.import_export import export_file, prepare_import
-from shardkv.client.interchange.native import read_export
-from shardkv.client.interchange.omissions import Omission
-from shardkv.client.interchange.redis_segments import parse_head
-from shardkv.client.interchange.rows import ImportOptions
-from shardkv.client.interchange.source import check_export
 from shardkv.cluster.backup import snapshot_file
 from shardkv.cluster.backup.files import read_manifest
 from shardkv.cluster.backup.reader import BackupReader
@@ -26,6 +20,12 @@ from shardkv.cluster.backup.snapshot_file import SnapshotFile
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.protocol.files import HIDDEN, is_head
 from shardkv.protocol.hinted_handoff import ID_BYTES, original_of, sibling_prefix
+from shardkv.protocol.redis_collections import parse_head
+from shardkv.transfer.formats.native import read_export
+from shardkv.transfer.formats.omissions import Omission
+from shardkv.transfer.formats.rows import ImportOptions
+from shardkv.transfer.formats.source import check_export
+from shardkv.transfer.import_export import export_file, prepare_import
 from shardkv.util.wall_clock import wall_ms
 from tests.support.embedded_backups import embedded_store
 from tests.support.exports import export_directory

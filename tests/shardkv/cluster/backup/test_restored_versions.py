@@ -15,11 +15,11 @@ from shardctrler.machine import rewrite_restored_rows
 from shardctrler.types import GroupInfo, GroupMember
 from shardkv.cluster.backup import ancestry
 from shardkv.cluster.backup.restore import CONFIGS_SKIPPED, rewrite_group
+from shardkv.common.types import DONE
 from shardkv.datadir import node_directory
 from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN, CONFIG_SPAN
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import AbandonTransfer, RaiseFeatureLevel, RaiseVersions
-from shardkv.types import DONE
 from simulator.node import CLUSTER
 from tests.support.controller_machine import NSHARDS, Controller
 from tests.support.memory_rows import MemoryRows

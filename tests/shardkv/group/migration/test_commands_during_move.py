@@ -17,7 +17,8 @@ from typing import NamedTuple, get_args
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv import limits
+from shardkv.common import limits
+from shardkv.common.types import LOCKED, Code
 from shardkv.group.statemachine import chunks, ownership
 from shardkv.group.statemachine.idempotency import RETENTION_MS
 from shardkv.protocol import commands as c
@@ -44,7 +45,6 @@ from shardkv.protocol.indexes import (
 )
 from shardkv.protocol.internal_keys import CLAIM
 from shardkv.protocol.redis_segments import TREE_HEAD
-from shardkv.types import LOCKED, Code
 from tests.support.live_move import NUMBER, SHARDS, LiveMove
 from tests.support.range_checks import range_check
 from tests.support.stores import S0, S1, S2, C, History, configure

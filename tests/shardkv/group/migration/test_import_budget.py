@@ -1,7 +1,7 @@
 """Tests how much a group may import between two measurements of its disks."""
 
+from shardkv.common.limits import MIB
 from shardkv.group.migration.reserve import ImportBudget
-from shardkv.limits import MIB
 from shardkv.protocol.placement import Volume
 
 

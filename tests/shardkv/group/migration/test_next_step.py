@@ -6,6 +6,8 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.limits import RESTARTS_MAX
+from shardkv.common.types import NO_TRANSFER, Generation, TransferId
 from shardkv.group.migration.plan import (
     AdvanceConfig,
     ConfirmTakeover,
@@ -18,7 +20,6 @@ from shardkv.group.migration.plan import (
 from shardkv.group.migration.plan import due_steps as due
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
-from shardkv.limits import RESTARTS_MAX
 from shardkv.protocol.commands import (
     ROWS_DONE,
     Chunk,
@@ -27,7 +28,6 @@ from shardkv.protocol.commands import (
     RestartTransfer,
     changes_cursor,
 )
-from shardkv.types import NO_TRANSFER, Generation, TransferId
 from tests.support.stores import S0, S1, S2, A, B, C, Group, History, configures
 
 N2 = ConfigNumber(2)

@@ -2,12 +2,12 @@
 
 from itertools import product
 
+from shardkv.common.types import NO_TRANSFER
 from shardkv.group.migration.plan import Pull, due_install, matches_pull
 from shardkv.group.statemachine import transitions
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.protocol.commands import ROWS_DONE, Chunk, Install, changes_cursor
-from shardkv.types import NO_TRANSFER
 from tests.support.stores import S1, S2, B
 
 CURSORS = (b"", b"dk", ROWS_DONE, changes_cursor(3))

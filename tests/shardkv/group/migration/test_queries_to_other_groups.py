@@ -13,15 +13,15 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.limits import TRANSFERS_MAX
+from shardkv.common.types import NO_TRANSFER, Generation, TransferId
 from shardkv.group.migration.driver import MigrationDriver, _UnresponsiveGroup
 from shardkv.group.migration.plan import Pull
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
-from shardkv.limits import TRANSFERS_MAX
 from shardkv.protocol import migration
 from shardkv.protocol.commands import Freeze, RestartTransfer
-from shardkv.types import NO_TRANSFER, Generation, TransferId
 
 DEAD, ALIVE, LEADS = (Address(name) for name in ("dead", "alive", "leads"))
 NUMBER = ConfigNumber(5)

@@ -12,15 +12,14 @@ from labrpc.errors import Refused
 from shardkv import PermissionDenied, Unauthenticated
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
 from shardkv.access.table import ALL, ANYBODY, User
-from shardkv.client.clerk import Clerk
 from shardkv.client.engine.inner_forms import InnerForm
 from shardkv.client.hint_nodes import HintNodes
 from shardkv.client.own_writes import OwnWrites
-from shardkv.client.recipes import files
-from shardkv.client.recipes.lock_queue import claim_prefix as claims_of
+from shardkv.common.transactions import Add, AtLeast, Value
+from shardkv.common.types import DONE, KEEP, Answer, Code, Put
 from shardkv.errors import OutcomeUnknown
+from shardkv.frontend.authorized_store import AuthorizedClerk
 from shardkv.group.statemachine.rows import owner_key
-from shardkv.node.auth.authorized_store import AuthorizedClerk
 from shardkv.protocol import change_feed, kv, lists, locks, reads
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
@@ -51,9 +50,10 @@ from shardkv.protocol.files import (
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.protocol.internal_keys import PUBSUB_PREFIX
 from shardkv.protocol.redis_segments import homes_prefix
+from shardkv.recipes import files
+from shardkv.recipes.lock_queue import claim_prefix as claims_of
 from shardkv.redis.data.pubsub_messages import channel_prefix, message_key_prefix
-from shardkv.transactions import Add, AtLeast, Value
-from shardkv.types import DONE, KEEP, Answer, Code, Put
+from shardkv.store.async_store import AsyncStore
 from simulator.node import HINTS
 from tests.support.limited_users import SHARDS, AuthorizedCluster, key_in, shard_of, with_users
 from tests.support.users import OPS, OTHER, READER, WATCHER, WRITER, user
@@ -172,12 +172,12 @@ def test_hash_tag_prefix_covers_no_derived_keys_of_other_names(reach: KeyPermiss
 # What users can do
 
 
-async def write_file(clerk: Clerk, key: bytes, data: bytes = DATA) -> None:
+async def write_file(clerk: AsyncStore, key: bytes, data: bytes = DATA) -> None:
     async with clerk.files.open(key, "wb") as file:
         await file.write(data)
 
 
-async def read_file(clerk: Clerk, key: bytes) -> bytes:
+async def read_file(clerk: AsyncStore, key: bytes) -> bytes:
     async with clerk.files.open(key) as file:
         return await file.read()
 
@@ -365,7 +365,7 @@ def test_restricted_user_gets_outcomes_despite_crashes_and_moves(seed: int) -> N
     async def scenario(world: AuthorizedCluster) -> None:
         rng, over = Random(seed), asyncio.Event()
 
-        async def count(clerk: Clerk) -> int:
+        async def count(clerk: AsyncStore) -> int:
             done = 0
             while not over.is_set():
                 await clerk.txn([], [Add(key, 1) for key in EVERY_SHARD], timeout=60)

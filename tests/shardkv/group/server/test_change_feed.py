@@ -7,9 +7,10 @@ import pytest
 
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
+from shardkv.common.limits import FRAME_OPERATIONS_MAX, KEY_BYTES_MAX
+from shardkv.common.types import Answer, Code, KeyVersion
 from shardkv.group.server import change_feed
 from shardkv.group.server.change_feed import KEY_OVERHEAD_BYTES, RecentChanges
-from shardkv.limits import FRAME_OPERATIONS_MAX, KEY_BYTES_MAX
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.change_feed import (
     WAIT_MS_MAX,
@@ -26,7 +27,6 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import ListEntry
-from shardkv.types import Answer, Code, KeyVersion
 
 G, S = GroupId(1), ShardId(3)
 

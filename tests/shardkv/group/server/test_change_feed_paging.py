@@ -7,6 +7,7 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from raft.types import GroupId
 from shardctrler.types import ShardId
+from shardkv.common.types import Answer, Put
 from shardkv.group.server import change_feed
 from shardkv.group.server.change_feed import RecentChanges
 from shardkv.protocol.causal_tokens import ShardPosition
@@ -20,7 +21,6 @@ from shardkv.protocol.change_feed import (
     encode_feed_request,
 )
 from shardkv.protocol.kv import Status
-from shardkv.types import Answer, Put
 from simulator.cluster import SimCluster
 from tests.support.one_node import OneNode, in_virtual_time, one_node
 

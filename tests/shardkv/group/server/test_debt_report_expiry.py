@@ -6,6 +6,7 @@ import pytest
 
 from labrpc.calls import BULK, NORMAL, Caller
 from labrpc.sim.loop import run
+from shardkv.common.limits import MIB
 from shardkv.group.server.admission.write_pacing import (
     FOLLOWER_DEBT_MAX,
     ORDINARY_DEBT_MAX,
@@ -16,7 +17,6 @@ from shardkv.group.server.admission.write_pacing import (
     WritePacer,
     stored_bytes,
 )
-from shardkv.limits import MIB
 from shardkv.protocol.commands import DeleteRange, Mutation, Op
 from shardkv.protocol.kv import Get, Proposal
 from shardkv.protocol.monitoring import DebtReport

@@ -2,6 +2,7 @@
 
 import pytest
 
+from shardkv.common.types import Code, SessionId
 from shardkv.group.server.compact_lists import _is_readable
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -10,7 +11,6 @@ from shardkv.protocol.commands import (
     RaiseFeatureLevel,
     TransactionId,
 )
-from shardkv.types import Code, SessionId
 from tests.support.stores import S0, S1, S2, S3, A, B, Group, configures
 
 

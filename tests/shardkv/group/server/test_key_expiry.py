@@ -1,5 +1,6 @@
 """Tests for TTLs through a group's log: transactions, renewal, expiry and shard migration."""
 
+from shardkv.common.types import Answer, Code, KeyVersion, SessionId
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Addition,
@@ -16,7 +17,6 @@ from shardkv.protocol.commands import (
     RenewTtls,
     WithShardTimes,
 )
-from shardkv.types import Answer, Code, KeyVersion, SessionId
 from tests.support.stores import S0, S1, Group, configures, delete, ok, put, row
 
 

@@ -16,6 +16,9 @@ from labrpc.sim.loop import run
 from raft.disk.memory import MemoryDisk
 from raft.ports import Write
 from shardctrler.types import ShardId
+from shardkv.common.limits import KEY_BYTES_MAX
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import Generation
 from shardkv.group.server.key_index.budget import KeyIndexBudget, KeyIndexLimits
 from shardkv.group.server.key_index.demand import Query
 from shardkv.group.server.key_index.index import (
@@ -27,9 +30,6 @@ from shardkv.group.server.key_index.index import (
 )
 from shardkv.group.server.key_index.pages import KEYS_END, KeyPages
 from shardkv.group.statemachine.rows import DATA, generation_prefix, record_key
-from shardkv.limits import KEY_BYTES_MAX
-from shardkv.routing import SlotRouting
-from shardkv.types import Generation
 
 EAGER = KeyIndexLimits(
     page_keys=2, scan_keys=16, repeated_misses=2, scattered_misses=4, step_reads=1

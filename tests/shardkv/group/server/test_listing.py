@@ -14,10 +14,11 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.range_heads import RangeHead, heads
 from raft.ports import Disk
 from shardkv.client.listing import rows_wanted
+from shardkv.common.limits import KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import KeyVersion
 from shardkv.group.server import reads as server_lists
 from shardkv.group.server.reads import SmallestKeys
 from shardkv.group.statemachine.rows import RowDamaged, encode_row
-from shardkv.limits import KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.protocol import lists as protocol_lists
 from shardkv.protocol.indexes import join_record
 from shardkv.protocol.kv import BadFrame, pack
@@ -26,7 +27,6 @@ from shardkv.protocol.lists import (
     ListEntry,
     ShardPage,
 )
-from shardkv.types import KeyVersion
 from tests.support.listing_replies import list_reply
 from tests.support.stores import A, Group, configures, put
 

@@ -5,6 +5,7 @@ from random import Random
 import pytest
 
 from shardctrler.types import ShardId
+from shardkv.common.types import LOCKED, Code, SessionId
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -15,7 +16,6 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.lists import ShardCursor, ShardPage
-from shardkv.types import LOCKED, Code, SessionId
 from tests.support.listing_replies import list_reply
 from tests.support.stores import S0, S1, S2, S3, A, Group, configures, put
 

@@ -8,6 +8,13 @@ import pytest
 from labrpc.sim.loop import run
 from raft.host.pacing import is_optional_move
 from raft.types import GroupId, Member, Membership, NodeId, ReplicaId
+from shardkv.common.limits import (
+    BUSY_CHUNK_BYTES,
+    CHUNK_BYTES_MAX,
+    MOVE_BUDGET_PERCENT,
+    PACED_CHANGES_MAX,
+    TRANSFERS_MAX,
+)
 from shardkv.group.migration.peers import RPC_SECONDS
 from shardkv.group.server.move_budget import (
     BUSY_OPERATIONS,
@@ -19,13 +26,6 @@ from shardkv.group.server.move_budget import (
 )
 from shardkv.group.server.transfer_source import may_pause
 from shardkv.group.server.transfer_throttle import IDLE_BATCH_CHUNKS, TransferThrottle
-from shardkv.limits import (
-    BUSY_CHUNK_BYTES,
-    CHUNK_BYTES_MAX,
-    MOVE_BUDGET_PERCENT,
-    PACED_CHANGES_MAX,
-    TRANSFERS_MAX,
-)
 from shardkv.protocol.commands import changes_cursor
 
 SHARE = MOVE_BUDGET_PERCENT / 100

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from shardkv.common.types import LOCKED, KeyVersion
 from shardkv.group.server import ranges
 from shardkv.group.server.ranges import EntryMerge, count_range, read_range
 from shardkv.group.statemachine.rows import encode_row
@@ -19,7 +20,6 @@ from shardkv.protocol.ranges import (
     decode_count_reply,
     encode_count_reply,
 )
-from shardkv.types import LOCKED, KeyVersion
 from tests.support.stores import S0, A, Group, configures, put
 
 

@@ -13,10 +13,11 @@ from labrpc.sim.loop import run
 from raft.errors import NotLeader, ReplicaStopped
 from raft.types import GroupId
 from shardctrler.types import ShardId
+from shardkv.common.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import ABSENT, Answer, Code, KeyVersion, Row
 from shardkv.group.server.group import REPLY_BYTES_MAX
 from shardkv.group.server.incoming_shards import IncomingShardWaiters
 from shardkv.group.server.reads import ReplicaReads
-from shardkv.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 from shardkv.protocol.kv import BadFrame, Status, pack
 from shardkv.protocol.lists import (
@@ -44,7 +45,6 @@ from shardkv.protocol.reads import (
     encode_read,
     encode_read_reply,
 )
-from shardkv.types import ABSENT, Answer, Code, KeyVersion, Row
 
 G, S = GroupId(1), ShardId(3)
 

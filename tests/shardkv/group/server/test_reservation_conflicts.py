@@ -2,8 +2,8 @@
 
 from random import Random
 
+from shardkv.common.limits import RESERVED_RANGES_MAX
 from shardkv.group.server.reservations import Request, Reservations
-from shardkv.limits import RESERVED_RANGES_MAX
 
 
 def test_a_write_waits_exactly_if_a_reserved_range_has_one_of_its_keys():

@@ -2,9 +2,9 @@
 
 import pytest
 
+from shardkv.common.limits import RESERVATION_SECONDS_MAX, RESERVED_RANGES_MAX
 from shardkv.group.server import reservations as module
 from shardkv.group.server.reservations import LEASE_SECONDS_MIN, Request, Reservations, key_span
-from shardkv.limits import RESERVATION_SECONDS_MAX, RESERVED_RANGES_MAX
 
 SEATS = [(b"seat/", b"seat0")]
 

@@ -8,12 +8,12 @@ import pytest
 from labrpc.sim.loop import run
 from raft.types import GroupUuid
 from shardctrler.types import Directory, GroupRecord
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import DONE
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.kv import Frame, Get, Leader
 from shardkv.protocol.migration import TakeoverReply, TakeoverRequest
-from shardkv.routing import SlotRouting
-from shardkv.types import DONE
 from tests.support.one_node import in_virtual_time, one_node
 from tests.support.stores import S0, A, Group, configures
 

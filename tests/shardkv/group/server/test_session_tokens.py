@@ -10,13 +10,13 @@ import pytest
 from labrpc.sim.loop import run
 from raft.types import GroupUuid, Index
 from shardctrler.types import GroupInfo
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import DONE
 from shardkv.group.server.group import GroupServer
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Drop, Freeze
 from shardkv.protocol.kv import Frame, Get, Proposal, Reply
-from shardkv.routing import SlotRouting
-from shardkv.types import DONE
 from tests.support.recovered_machines import NEW, config_with_new_uuid
 from tests.support.stores import S0, A, B, Group, History, configure, put
 

@@ -7,6 +7,8 @@ from random import Random
 
 import pytest
 
+from shardkv.common.routing import SlotRouting
+from shardkv.common.types import ABSENT, Answer, Code
 from shardkv.group.server.traffic_sampler import (
     DECAY_SECONDS,
     INTERVAL_MAX,
@@ -15,8 +17,6 @@ from shardkv.group.server.traffic_sampler import (
 )
 from shardkv.protocol.files import chunk_key
 from shardkv.protocol.kv import FailureReason, Get
-from shardkv.routing import SlotRouting
-from shardkv.types import ABSENT, Answer, Code
 from shardkv.util.heavy_hitters import HeavyHitters
 
 ROUTING = SlotRouting(8)

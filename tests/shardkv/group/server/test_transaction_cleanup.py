@@ -15,6 +15,8 @@ from shardkv.client.engine.operation import Pending
 from shardkv.client.txn import transaction_runner
 from shardkv.client.txn.transaction import ControlPending, FinishPending
 from shardkv.client.txn.transaction_runner import FORGET_SECONDS, ControlOperations
+from shardkv.common.transactions import Version
+from shardkv.common.types import Answer, Code, Put
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable
 from shardkv.group.server import abandoned_transactions
 from shardkv.group.server.abandoned_transactions import (
@@ -24,8 +26,6 @@ from shardkv.group.server.abandoned_transactions import (
 )
 from shardkv.group.statemachine import transaction_table
 from shardkv.protocol.commands import Commit, Finish, ForgetOutcomes, ResolveOutcome
-from shardkv.transactions import Version
-from shardkv.types import Answer, Code, Put
 from simulator import transaction_map
 from tests.support.one_node import OneNode, in_virtual_time, one_node
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from shardkv.common.types import ABSENT, LOCKED, Answer, Code
 from shardkv.errors import Unavailable
 from shardkv.group.server.abandoned_transactions import (
     COMMIT_RECORD_SECONDS,
@@ -36,7 +37,6 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.files import GUARD, chunk_key
-from shardkv.types import ABSENT, LOCKED, Answer, Code
 from tests.support.one_node import in_virtual_time
 from tests.support.stores import S0, S1, S2, S3, A, B, Group, configures, row
 

@@ -6,18 +6,18 @@ from itertools import product
 import pytest
 
 from labrpc.sim.loop import run
-from shardkv.group.server import transfer_source
-from shardkv.group.server.transfer_source import TransferProgress, TransferSource, may_pause
-from shardkv.limits import (
+from shardkv.common.limits import (
     PACED_CHANGES_MAX,
     ROUNDS_UNTIL_SLOWER,
     SLOWED_BYTES_PER_SECOND,
     STALLED_ROUNDS_MAX,
     WRITE_OVERHEAD_BYTES,
 )
+from shardkv.common.types import Code
+from shardkv.group.server import transfer_source
+from shardkv.group.server.transfer_source import TransferProgress, TransferSource, may_pause
 from shardkv.protocol.commands import ROWS_DONE, OpenSession, RestartTransfer
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.types import Code
 from tests.support.memory_rows import MemoryRows
 from tests.support.recovered_machines import NEW
 from tests.support.shard_states import apply_all, freeze, sole_owner

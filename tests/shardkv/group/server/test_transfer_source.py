@@ -11,22 +11,22 @@ from raft.disk.overlay import Overlay
 from raft.errors import NotLeader, OutcomeUnknown
 from raft.types import GroupId, Index, Member, NodeId, ReplicaId
 from shardctrler.types import ConfigNumber
-from shardkv.group.migration.progress import Progress, ProgressMeter
-from shardkv.group.server import transfer_source
-from shardkv.group.server.incoming_shards import IncomingShardWaiters
-from shardkv.group.server.transfer_source import TransferProgress, TransferSource
-from shardkv.group.statemachine.phases import Phase
-from shardkv.limits import (
+from shardkv.common.limits import (
     HOLD_SECONDS,
     ROUNDS_UNTIL_SLOWER,
     SLOWED_BYTES_PER_SECOND,
     STALLED_ROUNDS_MAX,
     WRITE_OVERHEAD_BYTES,
 )
+from shardkv.common.types import NO_TRANSFER, TransferId
+from shardkv.group.migration.progress import Progress, ProgressMeter
+from shardkv.group.server import transfer_source
+from shardkv.group.server.incoming_shards import IncomingShardWaiters
+from shardkv.group.server.transfer_source import TransferProgress, TransferSource
+from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import ROWS_DONE, Command, OpenSession, changes_cursor
 from shardkv.protocol.migration import PullReply, PullRequest
-from shardkv.types import NO_TRANSFER, TransferId
 from tests.support.stores import S0, S1, A, B, Group, configures, put
 
 T = TypeVar("T")

@@ -7,9 +7,9 @@ each step of the last attempt, all commands proposed for the earlier ones are re
 import pytest
 
 from shardctrler.types import ConfigNumber
+from shardkv.common.types import DONE
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.commands import Command, Freeze, Install, RestartTransfer
-from shardkv.types import DONE
 from tests.support.stores import S0, A, B, Group, configures, put
 
 NUMBER = ConfigNumber(2)

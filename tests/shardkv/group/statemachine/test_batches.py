@@ -9,12 +9,13 @@ import pytest
 from labrpc.sim.loop import run
 from raft.ports import Rows
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.limits import BATCH_OPERATIONS_MAX, SESSION_WINDOW, VALUE_BYTES_MAX
+from shardkv.common.types import ABSENT, DONE, Answer, Code, Generation, KeyVersion, SessionId
 from shardkv.group.server.admission.proposal_filter import ProposalFilter
 from shardkv.group.statemachine import batches, execution
 from shardkv.group.statemachine.rows import RowDamaged, generation_prefix
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.limits import BATCH_OPERATIONS_MAX, SESSION_WINDOW, VALUE_BYTES_MAX
 from shardkv.protocol.commands import (
     TOKEN_BYTES,
     Batch,
@@ -27,7 +28,6 @@ from shardkv.protocol.commands import (
     Op,
     OpenSession,
 )
-from shardkv.types import ABSENT, DONE, Answer, Code, Generation, KeyVersion, SessionId
 from tests.support.memory_rows import MemoryRows
 from tests.support.stores import S0, S3, A, B, Group, configures, delete, ok, put, row, served
 

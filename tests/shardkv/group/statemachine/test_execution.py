@@ -6,11 +6,11 @@ import pytest
 
 from raft.disk.overlay import Overlay
 from raft.host.sessions import SequenceCheck
+from shardkv.common.limits import INTEGER_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import ABSENT, DONE, Answer, Code, KeyVersion, SessionId
 from shardkv.group.statemachine import execution
-from shardkv.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.protocol.commands import Batch, BatchWrite, Op, RaiseFeatureLevel
 from shardkv.protocol.files import HEAD
-from shardkv.types import ABSENT, DONE, Answer, Code, KeyVersion, SessionId
 from tests.support.memory_rows import MemoryRows
 from tests.support.stores import S0, append, ok, put, row, served
 

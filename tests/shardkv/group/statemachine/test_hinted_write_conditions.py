@@ -2,8 +2,8 @@
 
 from itertools import count, product
 
+from shardkv.common.types import Answer, Code
 from shardkv.protocol import commands as c
-from shardkv.types import Answer, Code
 from tests.support.shard_states import PREPARED, apply_all, puts, sole_owner
 from tests.support.stores import S0, S1, S2, S3, delete, ok, put
 

@@ -10,6 +10,7 @@ import msgpack
 import pytest
 
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.types import DONE, Answer, Code
 from shardkv.errors import BadCommand
 from shardkv.group.statemachine.idempotency import EXPIRED_PER_AGE_STEP, RETENTION_MS
 from shardkv.protocol.command_codec import decode, encode
@@ -23,7 +24,6 @@ from shardkv.protocol.commands import (
     Mutation,
     Op,
 )
-from shardkv.types import DONE, Answer, Code
 from tests.support.stores import S0, Group, append, configures, ok, put, row
 
 

@@ -4,7 +4,8 @@ from itertools import product
 
 import pytest
 
-from shardkv.limits import VALUE_BYTES_MAX
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.types import ABSENT, DONE, LOCKED, Answer, Code
 from shardkv.protocol import commands as c
 from shardkv.protocol import indexes
 from shardkv.protocol.command_codec import encode
@@ -18,7 +19,6 @@ from shardkv.protocol.indexes import (
     shard_tags,
     with_kind,
 )
-from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code
 from tests.support.stores import S0, S1, S3, A, Group, configures
 
 TAG = shard_tags(4)[S0]

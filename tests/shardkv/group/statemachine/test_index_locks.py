@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from shardkv.common.types import DONE, LOCKED, Answer, Code
 from shardkv.protocol import commands as c
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Op, Participant
@@ -21,7 +22,6 @@ from shardkv.protocol.indexes import (
     shard_tags,
     with_kind,
 )
-from shardkv.types import DONE, LOCKED, Answer, Code
 from tests.support.range_checks import range_check
 from tests.support.stores import S0, S3, in_memory_state, ok, served
 

@@ -6,12 +6,13 @@ These tests cover the individual steps. `test_migration_model.py` runs random sc
 import pytest
 
 from shardctrler.types import ConfigNumber, ShardId
-from shardkv import limits
+from shardkv.common import limits
+from shardkv.common.limits import RESTARTS_MAX
+from shardkv.common.types import DONE, Answer, Code, Generation, SessionId, TransferId
 from shardkv.group.statemachine import chunks
 from shardkv.group.statemachine.change_log import LATEST_BYTES_MAX
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import CHANGES
-from shardkv.limits import RESTARTS_MAX
 from shardkv.protocol.commands import (
     ROWS_DONE,
     AdvanceShardAge,
@@ -28,7 +29,6 @@ from shardkv.protocol.commands import (
     RestartTransfer,
     changes_cursor,
 )
-from shardkv.types import DONE, Answer, Code, Generation, SessionId, TransferId
 from tests.support.stores import S0, A, B, Group, append, configures, delete, ok, put, row
 
 N1, N2 = ConfigNumber(1), ConfigNumber(2)

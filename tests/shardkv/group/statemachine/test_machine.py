@@ -7,6 +7,7 @@ from raft.errors import StopReplica
 from raft.types import GroupId
 from shardctrler.codec import encode_config
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.types import ABSENT, Answer, Code, SessionId, TransferId
 from shardkv.group.statemachine.epochs import CONFIG_SPAN, EPOCH_SIZE
 from shardkv.group.statemachine.rows import RowDamaged, encode_versions, record_key
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -21,7 +22,6 @@ from shardkv.protocol.commands import (
     Op,
     OpenSession,
 )
-from shardkv.types import ABSENT, Answer, Code, SessionId, TransferId
 from tests.support.stores import (
     S0,
     S1,

@@ -5,9 +5,9 @@ import sys
 import pytest
 
 from raft.disk.overlay import LazyOverlay, Overlay
+from shardkv.common.limits import GARBAGE_BYTES_MAX
 from shardkv.group.statemachine.rows import generation_prefix
 from shardkv.group.statemachine.store_machine import LAZY_DIGEST_BYTES_MAX
-from shardkv.limits import GARBAGE_BYTES_MAX
 from shardkv.protocol import commands as c
 from tests.support.memory_rows import MemoryRows
 from tests.support.shard_states import PREPARED, apply_all, freeze, group_with_shard, sole_owner

@@ -12,6 +12,7 @@ from shardctrler.codec import encode_config
 from shardctrler.machine import SESSIONS_SKIPPED
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig, ShardId
 from shardkv.cluster.backup.restore import rewrite_group
+from shardkv.common.types import ABSENT, DONE, NO_TRANSFER, Answer, Code, KeyVersion, SessionId
 from shardkv.group.migration.plan import ConfirmTakeover, Pull, due_steps
 from shardkv.group.server.admission.lost_writes import LossGate
 from shardkv.group.statemachine.chunks import PullResult
@@ -32,7 +33,6 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.index_losses import encode_report, report_key
 from shardkv.protocol.indexes import SUSPENSION_LEVEL
-from shardkv.types import ABSENT, DONE, NO_TRANSFER, Answer, Code, KeyVersion, SessionId
 from tests.support.recovered_machines import NEW, OLD, config_with_new_uuid, config_without_group
 from tests.support.stores import (
     S0,

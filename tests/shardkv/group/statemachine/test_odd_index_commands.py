@@ -5,9 +5,10 @@ from random import Random
 import msgpack
 import pytest
 
+from shardkv.common.limits import INDEXES_MAX
+from shardkv.common.types import DONE, Answer, Code
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, ROW_OVERHEAD_BYTES, after_prefix
-from shardkv.limits import INDEXES_MAX
 from shardkv.protocol import commands as c
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, Participant
 from shardkv.protocol.index_terms import parse
@@ -26,7 +27,6 @@ from shardkv.protocol.indexes import (
     row_head,
     shard_tags,
 )
-from shardkv.types import DONE, Answer, Code
 from tests.support.stores import S0, S3, A, B, Group, configures, served
 
 TAG = shard_tags(4)[S0]

@@ -6,7 +6,8 @@ from random import Random
 import pytest
 
 from shardctrler.types import ShardId
-from shardkv.limits import KEY_BYTES_MAX, RANGE_KEYS_MAX
+from shardkv.common.limits import KEY_BYTES_MAX, RANGE_KEYS_MAX
+from shardkv.common.types import Code
 from shardkv.protocol.commands import (
     BatchWrite,
     Check,
@@ -25,7 +26,6 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.range_checks import KEYS_END
 from shardkv.protocol.range_codec import FORMAT
-from shardkv.types import Code
 from tests.support.stores import S0, S2, A, B, Group, History, configure, put
 
 KEYS = [b"a", b"a/1", b"b", b"\0", b"\xff", b"\xff" * KEY_BYTES_MAX, HIDDEN, HIDDEN + b"x"]

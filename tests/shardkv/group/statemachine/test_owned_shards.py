@@ -4,15 +4,15 @@ from itertools import product
 
 import pytest
 
+from shardkv.common.limits import CHUNK_BYTES_MAX, GARBAGE_BYTES_MAX, SLOTS
+from shardkv.common.types import Answer, Code
 from shardkv.group.statemachine.change_log import LATEST_BYTES_MAX
 from shardkv.group.statemachine.rows import changes_prefix, generation_prefix
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.transitions import TRANSFER_MISMATCH
-from shardkv.limits import CHUNK_BYTES_MAX, GARBAGE_BYTES_MAX, SLOTS
 from shardkv.protocol import commands as c
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.migration import PullRequest
-from shardkv.types import Answer, Code
 from tests.support.memory_rows import MemoryRows
 from tests.support.shard_states import (
     NOT_SERVED,

@@ -2,8 +2,8 @@
 
 import pytest
 
+from shardkv.common.types import ABSENT, LOCKED, Answer, Code
 from shardkv.protocol import commands as c
-from shardkv.types import ABSENT, LOCKED, Answer, Code
 from tests.support.recovered_machines import NEW
 from tests.support.shard_states import (
     COMMITTED,

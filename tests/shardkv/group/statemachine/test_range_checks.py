@@ -2,13 +2,13 @@
 
 import pytest
 
+from shardkv.common.types import ABSENT, DONE, LOCKED, Answer, Code
 from shardkv.group.statemachine import range_checks
 from shardkv.protocol import commands as c
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, Participant
 from shardkv.protocol.files import chunk_key
 from shardkv.protocol.internal_keys import CLAIM
-from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code
 from tests.support.live_move import LiveMove
 from tests.support.range_checks import range_check
 from tests.support.stores import S0, S1, S3, delete, ok, put, row, served

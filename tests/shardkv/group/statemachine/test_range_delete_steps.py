@@ -6,6 +6,7 @@ from random import Random
 import pytest
 
 from shardctrler.types import ShardId
+from shardkv.common.types import ABSENT, LOCKED, Code, SessionId
 from shardkv.group.statemachine import range_delete
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -29,7 +30,6 @@ from shardkv.protocol.range_delete_codec import (
     is_deferred_step,
 )
 from shardkv.protocol.redis_segments import NODE, TREE_HEAD
-from shardkv.types import ABSENT, LOCKED, Code, SessionId
 from tests.support.stores import S0, Group, delete, put, served
 
 KEYS = (b"a", b"k1", b"k3", b"k5", b"z")

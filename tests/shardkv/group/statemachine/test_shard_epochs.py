@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from shardctrler.machine import SESSIONS_SKIPPED
+from shardkv.common.types import Code
 from shardkv.group.statemachine.epochs import CONFIG_SPAN
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol import commands as c
-from shardkv.types import Code
 from tests.support.recovered_machines import OLD, config_with_new_uuid, config_without_group
 from tests.support.shard_states import apply_all, freeze, new_group, sole_owner
 from tests.support.stores import S0, S1, S2, S3, A, B, C, History, configure, put

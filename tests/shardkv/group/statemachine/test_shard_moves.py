@@ -9,10 +9,11 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.types import ABSENT, DONE, Answer, Code, Generation, SessionId, TransferId
 from shardkv.group.statemachine.chunks import PullResult
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
-from shardkv.limits import VALUE_BYTES_MAX
 from shardkv.protocol.commands import (
     ROWS_DONE,
     Chunk,
@@ -24,7 +25,6 @@ from shardkv.protocol.commands import (
     OpenSession,
     cursor_counter,
 )
-from shardkv.types import ABSENT, DONE, Answer, Code, Generation, SessionId, TransferId
 from tests.support.stores import (
     S0,
     S1,

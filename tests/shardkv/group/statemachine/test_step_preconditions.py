@@ -4,14 +4,14 @@ from itertools import product
 
 import pytest
 
+from shardkv.common.limits import RESTARTS_MAX
+from shardkv.common.types import DONE, NO_TRANSFER, Answer, Code
 from shardkv.group.statemachine import transitions
 from shardkv.group.statemachine.epochs import CONFIG_SPAN
 from shardkv.group.statemachine.phases import Event, IllegalTransition, Phase
 from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.group.statemachine.transitions import TRANSFER_MISMATCH
-from shardkv.limits import RESTARTS_MAX
 from shardkv.protocol import commands as c
-from shardkv.types import DONE, NO_TRANSFER, Answer, Code
 from tests.support.stores import S0, A, B, C
 
 # All of these differ, so that a field that is copied from the wrong place is noticed.

@@ -5,7 +5,8 @@ from itertools import product
 import pytest
 
 from shardctrler.machine import SESSIONS_SKIPPED
-from shardkv.limits import OUTCOMES_MAX, SESSION_WINDOW, TRANSACTION_BYTES_MAX
+from shardkv.common.limits import OUTCOMES_MAX, SESSION_WINDOW, TRANSACTION_BYTES_MAX
+from shardkv.common.types import ABSENT, DONE, LOCKED, Answer, Code
 from shardkv.protocol.commands import (
     BatchWrite,
     Check,
@@ -21,7 +22,6 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
-from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code
 from tests.support.stores import S0, S1, S2, S3, A, B, Group, configures, ok, put, row
 
 SESSION = 1

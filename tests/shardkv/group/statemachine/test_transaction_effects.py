@@ -5,8 +5,9 @@ from itertools import product
 import msgpack
 import pytest
 
+from shardkv.common.limits import INTEGER_MAX
+from shardkv.common.types import ABSENT, DONE, Answer, Code
 from shardkv.group.statemachine.transactions import parse_integer
-from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
@@ -25,7 +26,6 @@ from shardkv.protocol.commands import (
     TransactionId,
     WithShardTimes,
 )
-from shardkv.types import ABSENT, DONE, Answer, Code
 from tests.support.memory_rows import MemoryRows
 from tests.support.stores import S0, S1, S2, S3, A, B, Group, configures, ok, row
 

@@ -12,19 +12,19 @@ import pytest
 
 from raft.disk.overlay import Overlay
 from raft.ports import Rows
+from shardkv.common.limits import INTEGER_MAX
+from shardkv.common.types import Answer, Code, KeyVersion, Row
 from shardkv.group.statemachine import execution, transactions, two_phase_commit
 from shardkv.group.statemachine.change_log import ChangeTrackingRows
 from shardkv.group.statemachine.rows import encode_row
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.transactions import _failing_version
-from shardkv.limits import INTEGER_MAX
 from shardkv.protocol.commands import (
     Check,
     CheckKind,
     Commit,
     Participant,
 )
-from shardkv.types import Answer, Code, KeyVersion, Row
 from tests.support.memory_rows import MemoryRows
 from tests.support.migration_model import (
     seen_in,

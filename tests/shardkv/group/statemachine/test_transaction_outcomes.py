@@ -1,6 +1,7 @@
 """Tests for how a home shard (coordinator) stores and removes outcomes."""
 
 from shardctrler.types import ShardId
+from shardkv.common.types import DONE, Code
 from shardkv.protocol.commands import (
     BatchWrite,
     Check,
@@ -15,7 +16,6 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
-from shardkv.types import DONE, Code
 from tests.support.stores import S0, S1, S2, A, B, Group, History, configure, ok, put
 
 PARTICIPANTS = (S0, S1)

@@ -6,6 +6,7 @@ import msgpack
 import pytest
 
 from raft.disk.overlay import LazyOverlay
+from shardkv.common.limits import OUTCOMES_MAX, PARTS_MAX
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.group.statemachine.transaction_table import (
     CACHED_BYTES_MAX,
@@ -17,7 +18,6 @@ from shardkv.group.statemachine.transaction_table import (
     decode_commit_record,
     decode_part,
 )
-from shardkv.limits import OUTCOMES_MAX, PARTS_MAX
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, TransactionId
 from tests.support.memory_rows import MemoryRows
 

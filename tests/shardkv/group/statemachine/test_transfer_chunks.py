@@ -2,10 +2,10 @@
 
 from itertools import product
 
+from shardkv.common.limits import CHUNK_CHANGES_MAX, CHUNK_ROW_OVERHEAD_BYTES
 from shardkv.group.statemachine import chunks
 from shardkv.group.statemachine.change_log import LATEST_OVERHEAD_BYTES, ChangeLog, count_changes
 from shardkv.group.statemachine.rows import changes_prefix, generation_prefix
-from shardkv.limits import CHUNK_CHANGES_MAX, CHUNK_ROW_OVERHEAD_BYTES
 from shardkv.protocol.commands import ROWS_DONE, changes_cursor
 from tests.support.memory_rows import MemoryRows
 from tests.support.stores import S1

@@ -4,11 +4,11 @@ import pytest
 
 from raft.types import GroupId, Index
 from shardctrler.types import ConfigNumber, ShardId
+from shardkv.common.types import NO_TRANSFER, Generation, TransferId
 from shardkv.group.statemachine import transitions
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.protocol.commands import RestartTransfer
-from shardkv.types import NO_TRANSFER, Generation, TransferId
 
 G1, G2 = GroupId(1), GroupId(2)
 MOVING = ShardRecord(

@@ -12,6 +12,7 @@ import pytest
 from raft.disk.overlay import Overlay
 from raft.types import Index
 from shardctrler.types import ShardId
+from shardkv.common.types import ABSENT, DONE, LOCKED, Answer, Code, KeyVersion, SessionId
 from shardkv.group.statemachine import transaction_table
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
@@ -35,7 +36,6 @@ from shardkv.protocol.commands import (
     TransactionId,
     WithShardTimes,
 )
-from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, KeyVersion, SessionId
 from tests.support.recovered_machines import NEW, OLD, config_with_new_uuid, config_without_group
 from tests.support.stores import (
     S0,

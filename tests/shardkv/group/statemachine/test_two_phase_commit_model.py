@@ -15,13 +15,14 @@ import pytest
 from raft.disk.overlay import Overlay
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
+from shardkv.common.limits import SESSION_WINDOW
+from shardkv.common.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId
 from shardkv.group.statemachine import two_phase_commit
 from shardkv.group.statemachine.change_log import ChangeTrackingRows
 from shardkv.group.statemachine.phases import SERVING_PHASES
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.transaction_table import PreparedPart, TransactionTable
-from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     Addition,
@@ -40,7 +41,6 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     TransactionId,
 )
-from shardkv.types import ABSENT, DONE, LOCKED, Answer, Code, Row, SessionId
 from tests.support.migration_model import (
     ELSEWHERE,
     GIDS,

@@ -2,10 +2,10 @@
 
 import pytest
 
+from shardkv.common.limits import SESSION_WINDOW
+from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.group.statemachine.store_machine import LAZY_DIGEST_BYTES_MAX
-from shardkv.limits import SESSION_WINDOW
 from shardkv.protocol import commands as c
-from shardkv.types import LOCKED, Answer, Code
 from tests.support.shard_states import PREPARED, apply_all, puts, sole_owner
 from tests.support.stores import S0, ok, put
 

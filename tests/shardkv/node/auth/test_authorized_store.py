@@ -7,13 +7,13 @@ from typing import Any, cast
 import pytest
 
 from shardkv.access.permissions import KeyPermissions
-from shardkv.client.clerk import Clerk
 from shardkv.client.key_range import KeyRange
-from shardkv.client.recipes.files import Files
+from shardkv.common.transactions import AtLeast
+from shardkv.common.types import Put
 from shardkv.errors import PermissionDenied
-from shardkv.node.auth.authorized_store import AuthorizedClerk, AuthorizedFiles, AuthorizedInternals
-from shardkv.transactions import AtLeast
-from shardkv.types import Put
+from shardkv.frontend.authorized_store import AuthorizedClerk, AuthorizedFiles, AuthorizedInternals
+from shardkv.recipes.files import Files
+from shardkv.store.async_store import AsyncStore
 from tests.support.one_node import in_virtual_time
 
 NOT_OFFERED = {
@@ -36,7 +36,9 @@ def methods(kind: type) -> set[str]:
 
 
 def test_every_clerk_method_is_authorized_or_excluded() -> None:
-    assert methods(Clerk) == (methods(AuthorizedClerk) - {"require", "reauthorize"}) | NOT_OFFERED
+    assert (
+        methods(AsyncStore) == (methods(AuthorizedClerk) - {"require", "reauthorize"}) | NOT_OFFERED
+    )
     assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names", "noted"}
 
 

@@ -15,7 +15,7 @@ from labrpc.transport import Address
 from shardkv import aio
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import OPEN, UserIndex
-from shardkv.node.grpc_kv import METHODS, TypedAuthenticator
+from shardkv.grpc_api.service import METHODS, TypedAuthenticator
 from shardkv.protocol.admin import NodeStatus
 from tests.support.http import credential_verifier
 from tests.support.users import NOBODY, OPS, OTHER, READER, SALT, TABLE, WATCHER, WRITER, bearer

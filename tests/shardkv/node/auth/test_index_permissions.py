@@ -27,8 +27,8 @@ from shardkv import (
 )
 from shardkv.client.indexes.catalogs import list_rows
 from shardkv.client.internals import internals_of
+from shardkv.grpc_api import service as grpc_kv
 from shardkv.http.requests import OCTETS
-from shardkv.node import grpc_kv
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.indexes import CATALOG, ENTRY, GUARD, INDEX_ROWS, REVERSE, head_of, row_head
 from tests.support.http import JSON

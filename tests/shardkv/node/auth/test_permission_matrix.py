@@ -23,10 +23,12 @@ from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as pb
 from shardkv.access.rpc_table import METHODS as RPCS
 from shardkv.access.rules import AccessRule
+from shardkv.common.transactions import Range
+from shardkv.common.types import Answer, Code, Put
 from shardkv.errors import CheckFailed, PermissionDenied
 from shardkv.file_errors import IsAFile
+from shardkv.grpc_api import service as grpc_kv
 from shardkv.http.routes import ROUTES
-from shardkv.node import grpc_kv
 from shardkv.protocol import (
     admin,
     change_feed,
@@ -45,8 +47,6 @@ from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.indexes import ENTRY, row_head
 from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
-from shardkv.transactions import Range
-from shardkv.types import Answer, Code, Put
 from tests.support.http import JSON
 from tests.support.internal_rows import raw_rows
 from tests.support.limited_users import SHARDS, shard_of

@@ -25,10 +25,11 @@ from labrpc.grpc.server.authorization import PeerInfo
 from shardkv.access.rpc_table import METHODS
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
-from shardkv.client.clerk import Clerk
+from shardkv.common.transactions import Value
+from shardkv.common.types import Put
 from shardkv.datadir import node_directory
 from shardkv.errors import CheckFailed, PermissionDenied
-from shardkv.node.grpc_kv import TypedAuthenticator
+from shardkv.grpc_api.service import TypedAuthenticator
 from shardkv.process.node import Node
 from shardkv.protocol import (
     admin,
@@ -47,8 +48,7 @@ from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Participant, RenewTtls
 from shardkv.settings import sources
-from shardkv.transactions import Value
-from shardkv.types import Put
+from shardkv.store.async_store import AsyncStore
 from tests.support.http import JSON, World, with_world
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
 from tests.support.listing_replies import compact_request
@@ -252,7 +252,7 @@ def _text(value: bytes | None) -> str | None:
     return None if value is None else value.decode()
 
 
-async def by_clerk(clerk: Clerk, step: Step, consistency: str) -> object:
+async def by_clerk(clerk: AsyncStore, step: Step, consistency: str) -> object:
     try:
         match step.kind:
             case "get":

@@ -2,12 +2,12 @@
 
 from collections.abc import Iterator
 
+from shardkv.common.types import KeyVersion, SessionId
 from shardkv.node.hinted_handoff import writes
 from shardkv.node.hinted_handoff.rows import decode_hints, encode_hints
 from shardkv.node.hinted_handoff.writes import DedupId, Hint, KeyHints
 from shardkv.protocol.commands import NO_BASE, BaseVersion
 from shardkv.protocol.hinted_handoff import ID_BYTES
-from shardkv.types import KeyVersion, SessionId
 
 SINCE_MS = 1234
 Values = tuple[bytes | None, ...]

@@ -1,1 +1,0 @@
-"""Typed views of a prefix: codecs, and the blocking and asyncio views that use them."""

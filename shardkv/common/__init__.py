@@ -1,0 +1,1 @@
+"""Definitions that every layer shares: limits, key routing, and the types of keys and results."""

@@ -1,0 +1,165 @@
+"""The clients of an embedded store.
+
+Gets and small blocking listings are served by `EmbeddedReads`. A blocking write makes its first
+attempt as in a cluster client (`calling_thread.py`), on a connection that calls the node's handler.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from sys import is_finalizing
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from labrpc.errors import Unknown
+from labrpc.inproc import InprocTransport
+from labrpc.transport import Address
+from shardkv.client.engine.arguments import encode_key, positive_seconds
+from shardkv.client.engine.inner_forms import value_row
+from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.internals import internals_of
+from shardkv.client.scope import current_scopes
+from shardkv.common.consistency import LINEARIZABLE, Consistency, reading
+from shardkv.common.types import Row
+from shardkv.embedded.reads import EmbeddedReads
+from shardkv.errors import Closed, possibly_applied
+from shardkv.protocol.compact_lists import CompactPage, CompactRequest
+from shardkv.store.async_store import AsyncStore
+from shardkv.store.calling_thread import Begin, CallingThread
+
+if TYPE_CHECKING:
+    from labrpc.grpc.client.blocking_pool import BlockingPool
+    from shardkv.client.loop_thread import RunningStore
+    from shardkv.client.usage_reports import HotReport
+    from shardkv.store.blocking_lists import FetchPages
+
+GETS_PER_YIELD: Final = 8
+"""A blocking get lets other threads run this often, or about every 50 microseconds in a loop."""
+
+
+class EmbeddedClerk(AsyncStore):
+    """The asyncio client of an embedded store. The other arguments are `AsyncStore`'s."""
+
+    def __init__(
+        self,
+        *args: Any,
+        reads: EmbeddedReads,
+        storage_alarm: Callable[[], str],
+        **kwargs: Any,
+    ) -> None:
+        super().__init__(*args, **kwargs)
+        self._reads = reads
+        self._operations.shared.storage_alarm = storage_alarm
+        self._operations.shared.view.local_outage = storage_alarm
+
+    async def get_row(
+        self,
+        key: bytes | str,
+        *,
+        consistency: Consistency | str = Consistency.LINEARIZABLE,
+        max_age: float | None = None,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> Row:
+        is_joined = current_scopes() and self._transaction() is not None
+        if reading(consistency, max_age) is LINEARIZABLE and session is None and not is_joined:
+            name = encode_key(key)
+            self._operations.check_open()
+            if timeout is not None:
+                positive_seconds(timeout)
+            if (row := self._reads.read(name)) is not None:
+                await asyncio.sleep(0)  # A polling loop would otherwise starve the store.
+                return value_row(name, row)
+        return await super().get_row(
+            key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
+        )
+
+    async def hot(
+        self, prefix: bytes | str = b"", *, limit: int = 10, timeout: float | None = None
+    ) -> "HotReport":
+        self._operations.check_open()
+        self._reads.sample()
+        return await super().hot(prefix, limit=limit, timeout=timeout)
+
+
+class _OwnNode:
+    """Takes the place of a `BlockingPool` and of its connections. Any thread may use it."""
+
+    is_reply_due = False
+    used_at = 0.0
+
+    def __init__(self, transport: InprocTransport, running: "RunningStore[AsyncStore]") -> None:
+        self._transport = transport
+        self._running = running
+
+    def borrow(self, to: Address) -> "_OwnNode | None":
+        return self if self._running.can_block() else None
+
+    def release(self, connection: object) -> None:
+        """Do nothing, because there are no connections to manage."""
+
+    maybe_grow = drop_idle = release
+
+    def call(self, method: str, body: bytes, timeout: float, *failover_options: object) -> bytes:
+        call = partial(self._transport.call_inline, method, body, timeout)
+        try:
+            return self._running.run_within(timeout, call)
+        except TimeoutError:
+            raise Unknown(f"no response to {method} within {timeout:g} s") from None
+        except Closed:
+            raise Unknown("the store was closed") from None
+
+
+class EmbeddedCalls(CallingThread):
+    """The single-key calls of a blocking embedded store. Create it on the store's event loop."""
+
+    def __init__(self, running: "RunningStore[AsyncStore]") -> None:
+        clerk = running.client
+        assert isinstance(clerk, EmbeddedClerk)
+        transport = internals_of(clerk).engine.network.transport
+        assert isinstance(transport, InprocTransport)
+        super().__init__(clerk, cast("BlockingPool", _OwnNode(transport, running)), running.run)
+        self._reads = clerk._reads
+        self._yield_gil = running.yield_gil
+
+    def read_row(self, key: bytes) -> Row:
+        return self._read(key, None)
+
+    def _read(self, key: bytes, timeout: float | None) -> Row:
+        if not is_finalizing():
+            if timeout is not None:
+                positive_seconds(timeout)
+            if len(self._reads.served) % GETS_PER_YIELD == GETS_PER_YIELD - 1:
+                self._yield_gil()
+            if (row := self._reads.read(key)) is not None:
+                return row
+        return super()._read(key, timeout)
+
+    def _run_in_engine(self, engine: Operations, pending: Pending, begin: Begin) -> Any:
+        # Unlike that of a cluster client, this event loop ends when the store is closed.
+        try:
+            return self._on_loop(_abandon_if_cancelled, engine, pending, begin)
+        except Closed:
+            if pending.op is None or not pending.send_count:
+                raise
+        raise possibly_applied("the store was closed")
+
+    def _read_pages(self, request: CompactRequest, seconds: float) -> CompactPage | None:
+        if is_finalizing():
+            return None
+        self._yield_gil()
+        return self._reads.read_page(request)  # An embedded store has one group.
+
+    # On the event loop
+
+    def _page_source(self) -> "FetchPages":
+        return self._read_pages
+
+
+def _abandon_if_cancelled(
+    engine: Operations, pending: Pending, begin: Begin
+) -> asyncio.Future[Any]:
+    future = begin()
+    future.add_done_callback(lambda _: engine.abandon(pending))
+    return future

@@ -1,0 +1,62 @@
+"""The blocking calls of a shared store, whose gets try the row table on the calling thread."""
+
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+from shardkv.client.blocking import current_transaction
+from shardkv.client.bulk import get_cached_values
+from shardkv.client.engine.arguments import collection_items, positive_seconds
+from shardkv.common.types import Row
+from shardkv.store.calling_thread import CallingThread
+
+GETS_PER_YIELD: Final = 16
+"""A thread lets others run this often, or about every 50 microseconds in a loop of gets."""
+
+
+class SharedCalls(CallingThread):
+    """The single-key calls of a blocking shared store. The other arguments are `CallingThread`'s.
+
+    Args:
+        cached_row: `TableReader.get`.
+        yield_gil: Lets other threads run if one is waiting for the event loop.
+    """
+
+    def __init__(
+        self, *args: Any, cached_row: Callable[[bytes], Row | None], yield_gil: Callable[[], None]
+    ) -> None:
+        super().__init__(*args)
+        self._cached_row = cached_row
+        self._yield_gil = yield_gil
+        self._gets = 0
+
+    def get_many(self, keys: Iterable[Any], **options: Any) -> dict[Any, bytes | None]:
+        wanted = collection_items(keys)
+        ask_node: Callable[..., Awaitable[dict[Any, bytes | None]]] = self._clerk.get_many
+        is_joined = current_transaction(self._client, is_read=True) is not None
+        if options.keys() - {"timeout"} or self._hints.tracks_reads or is_joined:
+            return self._on_loop(ask_node, wanted, **options)
+        values, missing = get_cached_values(self._cached_row, wanted)
+        if missing:
+            values.update(self._on_loop(ask_node, missing, **options))
+        else:
+            self._finish_cached_read(options.get("timeout"))
+        return values
+
+    def _read(self, key: bytes, timeout: float | None) -> Row:
+        row = self._cached_row(key)
+        if row is None:
+            return super()._read(key, timeout)
+        self._finish_cached_read(timeout)
+        return row
+
+    def _finish_cached_read(self, timeout: float | None) -> None:
+        if timeout is not None:
+            positive_seconds(timeout)
+        self._gets += 1
+        if self._gets % GETS_PER_YIELD == 0:
+            # A thread that never blocks would keep the GIL from each other call for 5 ms at a time.
+            if self._threads:
+                time.sleep(0)
+            else:
+                self._yield_gil()

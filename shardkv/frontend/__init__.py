@@ -1,0 +1,1 @@
+"""What the HTTP and gRPC APIs share: a store limited to one user's permissions, and errors."""

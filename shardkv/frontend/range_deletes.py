@@ -1,0 +1,53 @@
+"""Range deletes that a node runs for an HTTP or typed gRPC caller."""
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from shardkv.client.key_range import KeyRange
+from shardkv.errors import InvalidArgument
+from shardkv.frontend.authorized_store import Store
+
+REPORT_SECONDS: Final = 0.5
+"""Interval between progress messages, which also keep proxies from closing the connection."""
+MANY_KEYS_MAX: Final = 512
+"""Maximum number of keys in one request to delete a list of keys."""
+
+
+def check_key_count(count: int) -> None:
+    """Raise `InvalidArgument` if a request lists too many keys to delete."""
+    if count > MANY_KEYS_MAX:
+        raise InvalidArgument(f"a request can delete at most {MANY_KEYS_MAX} keys, not {count}")
+
+
+class RunningDelete:
+    """A range delete in its own task, so that its caller can report progress.
+
+    The caller must call `stop` when it no longer waits for the result.
+
+    Attributes:
+        deleted: The number of keys deleted so far.
+    """
+
+    def __init__(self, store: Store, keys: KeyRange, timeout: float | None) -> None:
+        self.deleted = 0
+        self._task = asyncio.create_task(keys.delete_in(store, self._on_progress, timeout))
+        self._done = asyncio.Event()
+        self._task.add_done_callback(lambda _: self._done.set())
+
+    async def wait(self) -> bool:
+        """Wait for up to `REPORT_SECONDS`. Return whether the delete is done; raise its error."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REPORT_SECONDS):
+                await self._done.wait()
+        if self._task.done():
+            self._task.result()
+        return self._task.done()
+
+    def stop(self) -> None:
+        """Start no more steps. Those in flight may still be applied."""
+        if not self._task.cancel() and not self._task.cancelled():
+            self._task.exception()  # The caller has either seen the error or disconnected.
+
+    def _on_progress(self, deleted: int) -> None:
+        self.deleted = deleted

@@ -1,0 +1,315 @@
+"""Blocking access to files of any size, through standard Python file objects.
+
+`files.py` describes the guarantees and the protocol. This module buffers reads and writes to reduce
+round trips to the loop's thread.
+"""
+
+import io
+import sys
+import warnings
+from collections.abc import Iterator
+from threading import get_ident
+from types import FrameType, TracebackType
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
+
+from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking, blocking_iterator
+from shardkv.client.txn.joined import refuse_in_transaction
+from shardkv.errors import ShardKVError
+from shardkv.protocol.files import CHUNK_BYTES
+from shardkv.recipes import files
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer, WriteableBuffer
+
+BUFFER_BYTES: Final = CHUNK_BYTES
+NEVER_CLOSED: Final = (
+    "a file opened for writing was never closed, so its content was discarded; use a `with` block"
+)
+
+
+class HasFiles(Protocol):
+    @property
+    def files(self) -> files.Files: ...
+
+
+class Files:
+    """The interface for files of any size, available as `Store.files` and `HeldLock.files`.
+
+    Files share the key space with plain values, and each file is written and replaced atomically.
+    """
+
+    def __init__(self, owner: BlockingWrapper[HasFiles]) -> None:
+        self._owner = owner
+
+    @property
+    def _wrapped(self) -> files.Files:
+        return self._owner._wrapped.files
+
+    @property
+    def _on_loop(self) -> LoopCaller:
+        return self._owner._on_loop
+
+    @overload
+    def open(
+        self, key: bytes | str, mode: Literal["rb", "r"] = "rb", *, timeout: float | None = None
+    ) -> "FileReader": ...
+    @overload
+    def open(
+        self,
+        key: bytes | str,
+        mode: Literal["wb", "w", "xb", "x"],
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+    ) -> "FileWriter": ...
+    def open(
+        self,
+        key: bytes | str,
+        mode: Any = "rb",
+        *,
+        if_version: int | None = None,
+        timeout: float | None = None,
+    ) -> Any:
+        """Open a file for reading or writing.
+
+        A written file becomes visible atomically when it is closed. If the `with` block raises an
+        exception, the file is discarded. Opening can raise the same errors as `Store.get`.
+
+        ```python
+        with kv.files.open("video/a.mp4", "wb") as f:
+            f.write(data)
+        ```
+
+        Args:
+            key: The key of the file.
+            mode: `"rb"` to read, `"wb"` to create or replace, or `"xb"` to create the file only if
+                the key does not exist.
+            if_version: Write the file only if the key has this version when the file is closed.
+            timeout: The timeout in seconds for each step, such as one 512 KiB chunk. Defaults to
+                60.
+
+        Returns:
+            A `FileReader` or a `FileWriter`, depending on `mode`.
+
+        Raises:
+            NoSuchFile: The file to read does not exist.
+            NotAFile: The key to read holds a plain value.
+            FileExists: The mode is `"xb"` and the key exists.
+            InvalidArgument: The key or the mode is invalid.
+        """
+        opening: Any = self._wrapped.open(key, mode, if_version=if_version, timeout=timeout)
+        file = self._on_loop(lambda: opening)
+        if isinstance(file, files.FileWriter):
+            return FileWriter(file, self._on_loop)
+        return FileReader(file, self._on_loop)
+
+    stat = blocking(files.Files.stat)
+    delete = blocking(files.Files.delete)
+    list = blocking_iterator(files.Files.list)
+
+
+class FileReader(io.BufferedReader):
+    """A seekable binary file opened for reading, returned by `Files.open`.
+
+    It is an `io.BufferedReader`, with the usual `read`, `seek`, `tell` and `close` methods. It
+    returns the content that the file had when it was opened, even if the file is replaced or
+    deleted later. Reading raises `FileDamaged` if a chunk is missing or corrupt, and `FileReplaced`
+    if the old content expired while the reader was idle for many minutes.
+
+    Attributes:
+        info: The file's metadata when it was opened.
+        size: The file's size in bytes.
+    """
+
+    def __init__(self, file: files.FileReader, on_loop: LoopCaller) -> None:
+        super().__init__(_Source(file, on_loop), BUFFER_BYTES)
+        self.info = file.info
+        self.size = file.size
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        """Read up to `size` bytes, or the rest. A failed read does not move the position."""
+        begin = self.tell()
+        try:
+            return super().read(size)
+        except ShardKVError:
+            self.seek(begin)  # The base class drops the bytes that it had already collected.
+            raise
+
+
+class _Source(io.RawIOBase):
+    """The raw stream that fills a `FileReader`'s buffer."""
+
+    def __init__(self, file: files.FileReader, on_loop: LoopCaller) -> None:
+        super().__init__()
+        self._file = file
+        self._on_loop = on_loop
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: "WriteableBuffer") -> int:
+        target = memoryview(buffer).cast("B")
+        data = self._on_loop(self._file.read_some, len(target))
+        target[: len(data)] = data
+        return len(data)
+
+    def readall(self) -> bytes:
+        data: bytes = self._on_loop(self._file.read)
+        return data
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        return self._file.seek(offset, whence)
+
+    def tell(self) -> int:
+        return self._file.tell()
+
+    def close(self) -> None:
+        if not self.closed:
+            super().close()
+            self._file.drop()
+
+
+class FileWriter(io.BufferedIOBase):
+    """A binary file opened for writing, returned by `Files.open`.
+
+    The content becomes visible atomically when the file is closed. Until then, readers see the
+    previous content of the key.
+    """
+
+    def __init__(self, file: files.FileWriter, on_loop: LoopCaller) -> None:
+        super().__init__()
+        self._file = file
+        self._on_loop = on_loop
+        self._buffer = bytearray()
+        self._size = 0
+        self._is_wrapper_finalizing = False
+        self._prior_error = sys.exception()
+        self._prior_finalizers = _running_finalizers()  # A finalizer may write a file of its own.
+        self.version = 0
+        """The new version of the key after the file is closed, and 0 before that."""
+
+    def writable(self) -> bool:
+        return True
+
+    def tell(self) -> int:
+        """Return the number of bytes written so far."""
+        return self._size
+
+    def write(self, data: "ReadableBuffer") -> int:
+        """Append data to the file, and return the number of bytes written.
+
+        The errors are the same as for `Store.put`.
+        """
+        if self.closed:
+            raise ValueError("write to a closed file")
+        self._refuse_in_transaction()
+        part = memoryview(data).cast("B")
+        self._buffer += part
+        self._size += len(part)
+        if len(self._buffer) >= BUFFER_BYTES:
+            self._send_buffer()
+        return len(part)
+
+    def _refuse_in_transaction(self) -> None:
+        """Raise before anything is buffered or dropped, so that the file stays usable."""
+        refuse_in_transaction(self._file._store._internals, files.WRITING, thread=get_ident())
+
+    def _send_buffer(self) -> None:
+        try:
+            data, self._buffer = self._buffer, bytearray()
+            self._on_loop(self._file.write, data)
+        # For example Ctrl-C before the loop got the data, so bytes may be missing.
+        except BaseException:
+            self._file.cut_off()
+            raise
+
+    def flush(self) -> None:
+        """Do nothing. The content becomes visible only when the file is closed."""
+
+    def is_left_by_error(self) -> bool:
+        """Return whether an exception raised since the file was opened is being handled."""
+        return files.is_handling_new_error(self._prior_error)
+
+    def _is_closed_by_finalizer(self) -> bool:
+        """Return whether this call of `close` comes from a wrapper that is garbage collected.
+
+        Such a call does not show that the content is complete, so it must leave the file open. The
+        file's owner may still close it, and otherwise `__del__` discards it.
+        """
+        is_finalizing, self._is_wrapper_finalizing = self._is_wrapper_finalizing, False
+        return is_finalizing or _running_finalizers() > self._prior_finalizers
+
+    def close(self) -> None:
+        """Publish the file atomically, and set `version`.
+
+        If an exception that was raised since the file was opened is being handled, as in a
+        `finally` or `except` block, the content may be incomplete. The file is then discarded, and
+        that exception is raised again with a note.
+
+        Closing can also raise the same errors as `Store.put`.
+
+        Raises:
+            FileExists: The mode is `"xb"` and the key exists.
+            VersionMismatch: The key's version differs from `if_version`.
+            FileNotWritten: The upload stalled for so long that it was abandoned, or a write was
+                interrupted.
+            OutcomeUnknown: The file may or may not have been published.
+        """
+        if self.closed or self._is_closed_by_finalizer():
+            return
+        if self.is_left_by_error():
+            self.discard()
+            files.reraise_unwritten()
+        self._refuse_in_transaction()
+        try:
+            if self._buffer:
+                self._send_buffer()
+            self.version = self._on_loop(self._file.close)
+        except BaseException:
+            self._file.drop()
+            raise
+        finally:
+            super().close()
+
+    def discard(self) -> None:
+        """Close the file without publishing any of its content."""
+        if not self.closed:
+            self._buffer.clear()
+            super().close()
+            self._file.drop()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        if error is None:
+            self.close()
+        else:
+            self.discard()
+
+    def _dealloc_warn(self, wrapper: object) -> None:
+        """Note that the finalizer of one of `io`'s wrappers is about to close the file."""
+        self._is_wrapper_finalizing = True
+
+    def __del__(self) -> None:
+        """Discard a file that was never closed, because it may be incomplete."""
+        if not self.closed:
+            warnings.warn(NEVER_CLOSED, RuntimeWarning, stacklevel=2, source=self)
+            self.discard()
+
+
+def _running_finalizers() -> int:
+    return sum([frame.f_code.co_name == "__del__" for frame in _stack()])
+
+
+def _stack() -> Iterator[FrameType]:
+    """Yield the frames of the calling thread, from the innermost."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        yield frame
+        frame = frame.f_back

@@ -1,0 +1,1 @@
+"""Typed views of a prefix, with their codecs, models, indexes and queries."""

@@ -1,0 +1,57 @@
+"""The pages, watch events and descriptions that the blocking and the asyncio view return."""
+
+from typing import Generic, NamedTuple, TypeVar
+
+from shardkv.common.types import KeyVersion
+
+V = TypeVar("V")
+
+
+class ViewPage(NamedTuple, Generic[V]):
+    """One page of a view, returned by `View.list_page`.
+
+    Attributes:
+        items: The keys, without the view's prefix, and their decoded values, in order.
+        token: The token to pass to `list_page` for the next page, or None if this is the last page.
+    """
+
+    items: tuple[tuple[str, V], ...]
+    token: str | None
+
+    def __bool__(self) -> bool:
+        return bool(self.items or self.token)
+
+
+class ViewChange(NamedTuple, Generic[V]):
+    """An event of `View.watch`: the latest state of a key that changed.
+
+    Attributes:
+        key: The key, without the view's prefix.
+        value: The decoded value, or None if the key was deleted or has expired.
+        version: The new version, or 0 if the key no longer exists.
+    """
+
+    key: str
+    value: V | None
+    version: KeyVersion
+
+    @property
+    def deleted(self) -> bool:
+        """Whether the key was deleted or has expired, as opposed to holding the value None."""
+        return self.version == 0
+
+
+class IndexInfo(NamedTuple):
+    """An index of a view, as `View.indexes` reports it.
+
+    Attributes:
+        fields: The indexed fields, in order.
+        unique: Whether no two records may have the same values in them.
+        state: `"ready"` if queries can use it. Otherwise it is `"building"` or, while a unique
+            index is being checked for duplicates, `"enforced"`. After a loss of writes, a unique
+            index is `"suspended"` and then `"rechecking"` instead.
+    """
+
+    fields: tuple[str, ...]
+    unique: bool
+    state: str

@@ -1,0 +1,296 @@
+"""Move rows between a store and the files that `shardkv/transfer/formats/` reads and writes.
+
+Files are read and written in a worker thread, so that they do not block the event loop.
+"""
+
+import asyncio
+import errno
+import os
+import warnings
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+from labrpc.calls import BULK
+from raft import file_checks
+from shardkv.client.engine.priority import prioritized
+from shardkv.client.export_listing import indexes_for_export, siblings_for_export
+from shardkv.client.stores import ViewInternals
+from shardkv.common.limits import MIB
+from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.protocol.hinted_handoff import original_of
+from shardkv.recipes.files import Files
+from shardkv.records.indexes.builds import PrefixIndexes
+from shardkv.transfer.formats import native
+from shardkv.transfer.formats.omissions import Omission, is_plain, warnings_for
+from shardkv.transfer.formats.option_syntax import OptionSyntax, as_flag, as_keyword
+from shardkv.transfer.formats.rows import (
+    ExportResult,
+    ImportOptions,
+    ImportResult,
+    MalformedFile,
+    Record,
+)
+from shardkv.transfer.formats.source import CheckedExport, Source, open_rereadable, validate
+from shardkv.transfer.formats.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
+from shardkv.transfer.import_pacing import ImportPacer
+from shardkv.transfer.row_export import FileSource, RowExporter, with_ttls
+from shardkv.transfer.row_import import ImportStore, RowImporter
+from shardkv.util.output_files import Output, is_stream, open_output
+from shardkv.util.text import quoted, shown
+
+BATCH_ROWS: Final = 1_024
+BATCH_BYTES: Final = 8 * MIB
+
+
+class BulkStore(ImportStore, Protocol):
+    """The members of `AsyncStore` that an import needs."""
+
+    @property
+    def _internals(self) -> ViewInternals: ...
+    @property
+    def files(self) -> Files: ...
+
+
+class Importer:
+    """Writes rows in consecutive batches, so that the last row for a key determines its value.
+
+    Args:
+        writer: The writer of single rows, from `prepare_import`.
+        advance: Called with the number of rows in each batch that was written.
+
+    Attributes:
+        rows: The number of rows so far, including those that `writer` omitted.
+    """
+
+    def __init__(
+        self, store: BulkStore, writer: RowImporter, advance: Callable[[int], None] = lambda _: None
+    ) -> None:
+        self._store = store
+        self._writer = writer
+        self._advance = advance
+        self._batch: Sequence[Record] = ()
+        self._pacer = ImportPacer()
+        self._pause = 0.0
+        self.rows = self.size = 0
+
+    async def write_all(self, rows: Source | native.ExportRows) -> None:
+        """Write a validated file. After an error, `progress` describes the state of the store."""
+        await (self.write(rows) if isinstance(rows, Source) else self._write_export(rows))
+        with prioritized(BULK):
+            await self._writer.deferred.write()
+
+    async def write(self, records: Iterable[Record]) -> None:
+        """Write some rows, except those that the writer defers."""
+        rest, clock = iter(records), asyncio.get_running_loop().time
+        while batch := await asyncio.to_thread(_next_batch, rest):
+            await asyncio.sleep(self._pause)
+            self._batch, started = batch, clock()
+            distinct = {record.key: record for record in batch}.values()
+            with prioritized(BULK):
+                omitted = await self._writer.put_all(distinct)
+            self._batch, size = (), sum([len(record.value) for record in batch])
+            self._pause = self._pacer.pause_after(clock() - started, len(batch), size)
+            self.rows += len(batch)
+            self.size += size - sum([len(record.value) for record in omitted])
+            self._advance(len(batch))
+
+    async def _write_export(self, rows: native.ExportRows) -> None:
+        """Write the rows and files of a validated export in the checksummed format."""
+        parts: list[native.FilePart] = []
+
+        def until_next_file() -> Iterator[Record]:
+            for row in rows:
+                if isinstance(row, native.FilePart):
+                    parts.append(row)
+                    return
+                yield Record(0, *row)
+
+        await self.write(until_next_file())
+        while parts:
+            part = parts.pop()
+            files = self._store.files
+            with prioritized(BULK):
+                if await self._writer.put_file(files, part, lambda: asyncio.to_thread(next, rows)):
+                    self.size += part.size
+            self.rows += 1
+            self._advance(1)
+            await self.write(until_next_file())
+
+    def progress(self) -> str:
+        """Describe what an import that stopped early has written."""
+        written = f"the first {self.rows} rows were written{self._writer.deferred.describe()}"
+        if not self._batch:
+            return written
+        first, last = self._batch[0].line, self._batch[-1].line
+        lines = f" (lines {first} to {last})" if first else ""
+        return f"{written}, the next {len(self._batch)}{lines} may have been, and no later row was"
+
+
+async def prepare_import(
+    store: BulkStore, source: Source | CheckedExport, prefix: bytes, options: ImportOptions
+) -> RowImporter:
+    """Return the writer for the rows of a validated file, after writing what must precede them.
+
+    The indexes come first, so that no imported record is ever without its unique constraints. With
+    `if_absent`, the siblings follow.
+
+    Raises:
+        MalformedFile: The file has a large Redis collection that cannot be restored.
+    """
+    keeps_segments = isinstance(source, CheckedExport) and source.keeps_segments
+    writer = RowImporter(store, prefix, source.survey, keeps_segments, if_absent=options.if_absent)
+    await writer.prepare(
+        reads_store=isinstance(source, CheckedExport),
+        skip_incomplete=options.skip_incomplete,
+        spell=options.spell,
+    )
+    if isinstance(source, Source):
+        writer.omitted += Counter({Omission.EMPTY_KEYS: source.empty_keys})
+    else:
+        for index in source.indexes:
+            await PrefixIndexes(store._internals, prefix + index.prefix).create_like(index)
+    if options.if_absent:
+        rows = source if isinstance(source, Source) else source.records
+        siblings = (row for row in rows if original_of(native.add_prefix(prefix, row.key)))
+        await Importer(store, writer).write(siblings)
+    return writer
+
+
+def _next_batch(records: Iterator[Record]) -> list[Record]:
+    batch: list[Record] = []
+    size = 0
+    for record in records:
+        batch.append(record)
+        size += len(record.value)
+        if len(batch) == BATCH_ROWS or size >= BATCH_BYTES:
+            break
+    return batch
+
+
+async def export_rows(
+    store: FileSource,
+    prefix: bytes,
+    out: Output,
+    format: str,
+    *,
+    keep_ttl: bool = True,
+    values_only: bool = False,
+    advance: Callable[[int, int], None] = lambda rows, size: None,
+    spell: OptionSyntax = as_flag,
+    **read_options: Any,
+) -> ExportResult:
+    """Export a prefix, for every interface and format. Finish `out`, or discard it on an error.
+
+    Args:
+        advance: Called with the number of rows and bytes so far.
+        spell: Spells the options that errors recommend.
+        read_options: The read options of `AsyncStore.list`.
+    """
+    exporter = RowExporter(store, spell, keep_ttl=keep_ttl, values_only=values_only)
+    count = size = 0
+    buffer = bytearray()
+
+    async def flush() -> None:
+        nonlocal size, buffer
+        await asyncio.to_thread(out.write, buffer)
+        size, buffer = size + len(buffer), bytearray()
+        advance(count, size)
+
+    with ExitStack() as stack:
+        stack.callback(out.discard)
+        writer = WRITERS[format](spell)
+        indexes = [] if values_only else await indexes_for_export(store, prefix, **read_options)
+        buffer += writer.begin(prefix, indexes)
+        keys = store._internals.list_for_export(prefix, **read_options)
+        for listing in (keys, siblings_for_export(store, prefix, **read_options)):
+            async for row, ttl in with_ttls(store, listing):
+                assert row.value is not None, "exported rows must include values"
+                if ttl is None and is_plain(row.key, row.value) and len(buffer) < MIB:
+                    buffer += writer.row(row.key, row.value, None, row.version)
+                    count += 1
+                    continue
+                async for each in exporter.complete(row, ttl):
+                    if isinstance(each, native.FilePart):
+                        buffer += writer.file_part(each)
+                        count += not each.at
+                    else:
+                        key, version, value = each.listed
+                        buffer += writer.row(key, value or b"", each.ttl, version)
+                        count += 1
+                    if len(buffer) >= MIB:
+                        await flush()
+        buffer += writer.end(count)
+        await flush()
+        await asyncio.to_thread(out.finish)
+    return ExportResult(count, size, exporter.skipped_ttl, exporter.skipped_files)
+
+
+def open_export(place: str | Path, *, overwrite: bool = False) -> Output:
+    """Open a stream, or a private file that appears only when it is complete."""
+    if not overwrite and not is_stream(place) and file_checks.lexists(place):
+        raise FileExistsError(errno.EEXIST, "already exists; choose another name", str(place))
+    return open_output(place, mode=0o600)
+
+
+def _check_text(name: str, value: object) -> None:
+    if value is not None and not isinstance(value, str):
+        raise InvalidArgument(f"{name} must be a str, not {type(value).__name__}")
+
+
+async def export_file(
+    store: FileSource,
+    path: str | os.PathLike[str],
+    prefix: bytes,
+    format: str | None,
+    *,
+    keep_ttl: bool,
+    overwrite: bool,
+    values_only: bool = False,
+) -> ExportResult:
+    """Implement `AsyncStore.export_file`."""
+    _check_text("format", format)
+    place = Path(path)
+    format = format or FORMAT_OF_SUFFIX.get(place.suffix.lower())
+    if format is None:
+        raise InvalidArgument(
+            f"cannot tell the format from the name {quoted(place.name)}; use the extension "
+            ".shardkv, .csv, .jsonl or .json, or pass format="
+        )
+    kind, out = check_format(format), open_export(place, overwrite=overwrite)
+    return await export_rows(
+        store, prefix, out, kind, keep_ttl=keep_ttl, values_only=values_only, spell=as_keyword
+    )
+
+
+async def import_file(
+    store: BulkStore, path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
+) -> ImportResult:
+    """Implement `AsyncStore.import_file`."""
+    for option in ("format", "encoding", "separator", "key_field", "value_field", "ttl_field"):
+        _check_text(option, getattr(options, option))
+    if (lines := options.skip_lines) is not None and (type(lines) is not int or lines < 0):
+        raise InvalidArgument(f"skip_lines must be a number of lines, not {lines!r:.40}")
+    name = os.fspath(path)
+    options = replace(options, spell=as_keyword)
+    with ExitStack() as stack:
+        file = await asyncio.to_thread(stack.enter_context, open_rereadable(name))
+        try:
+            source = await asyncio.to_thread(validate, file, name, prefix, options)
+            writer = await prepare_import(store, source, prefix, options)
+        except MalformedFile as error:
+            error.args = (f"{shown(name)}: {error}; nothing was written",)
+            raise
+        importer = Importer(store, writer)
+        try:
+            rows = source if isinstance(source, Source) else native.read_export(file)
+            await importer.write_all(rows)
+        except (ShardKVError, OSError) as error:
+            error.add_note(f"import incomplete: {importer.progress()}")
+            raise
+    for message in warnings_for(writer.omitted):
+        warnings.warn(f"{shown(name)}: {message}", stacklevel=3)
+    return ImportResult(importer.rows - writer.skipped_rows, importer.size)

@@ -1,0 +1,222 @@
+"""Generated queries, and the Python filter that says what they must return.
+
+To add an operator, give it a row in `OPERATORS`, and name it in the `supports` of the field types
+that must accept it. To add a way of reading a query's result, give it a row in `READERS`.
+"""
+
+import math
+import operator
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from enum import Enum
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import msgspec
+from hypothesis import strategies as st
+
+from tests.shardkv.records.laws.field_types import AWARE, NAIVE, UUIDS, Color
+from tests.shardkv.records.laws.models import Field, contents, one_in
+from tests.support.both_clients import done
+
+STRANGERS = (None, "36", 36, 1.5, True, Decimal(1), math.nan, math.inf, 2**70, b"ab", [1])
+STRANGERS += (NAIVE, AWARE, NAIVE.date(), UUIDS[0], Color.RED)
+"""Operands that are tried on fields of every type."""
+
+
+@dataclass(frozen=True)
+class Operator:
+    holds: Callable[[Any, Any], bool]
+    """Takes a field's value and the operand."""
+    operands: Callable = lambda values: values
+    """Makes a strategy for the operand from one for the field's values."""
+
+
+def comparison(holds):
+    return lambda value, operand: value is not None and holds(value, operand)
+
+
+def prefixes(values):
+    def shorten(value, length):
+        return value[:length] if isinstance(value, str) else value
+
+    return st.builds(shorten, values, st.sampled_from([None, 0, 1, 2, 13, 256]))
+
+
+OPERATORS = {
+    "eq": Operator(operator.eq),
+    "gt": Operator(comparison(operator.gt)),
+    "gte": Operator(comparison(operator.ge)),
+    "lt": Operator(comparison(operator.lt)),
+    "lte": Operator(comparison(operator.le)),
+    "startswith": Operator(comparison(str.startswith), prefixes),
+}
+LAST_CONDITIONS = ((), *((name,) for name in OPERATORS), ("gte", "lt"), ("gt", "lte"))
+"""The operators that a query can apply to the field that follows its equal fields."""
+
+
+async def read_items(query, limit):
+    return [key for key, _ in await done(query.items(limit=limit))]
+
+
+async def read_keys(query, limit):
+    return await done(query.keys(limit=limit))
+
+
+async def read_first(query, limit):
+    found = await done(query.first())
+    return [found[0]] if found else []
+
+
+async def read_pages(query, limit):
+    keys, token = [], None
+    while True:
+        page = await done(query.list_page(limit=2, token=token))
+        keys += [key for key, _ in page.items]
+        if (token := page.token) is None:
+            return keys
+
+
+READERS = {
+    "items": (read_items, [None, None, 1, 2]),
+    "keys": (read_keys, [None, None, 2]),
+    "first": (read_first, [1]),
+    "pages": (read_pages, [None]),
+}
+"""Functions that return a query's keys, each with the limits that it can have."""
+
+
+def stored_text(value):
+    """Return the text that the manual lets a value equal, or else the value."""
+    if isinstance(value, UUID | Path) or type(value) is date:
+        return str(value)
+    return value.value if isinstance(value, Enum) else value
+
+
+@dataclass(frozen=True)
+class Condition:
+    field: Field
+    operator: str
+    operand: Any
+    is_given_as_text: bool = False
+
+    @property
+    def is_wrong(self):
+        return any(self.operand is wrong for wrong in self.field.type.wrong)
+
+    def holds(self, record):
+        value, operand = contents(self.field.of(record)), contents(self.operand)
+        if self.operator == "eq" and (type(value) is str) != (type(operand) is str):
+            value, operand = stored_text(value), stored_text(operand)
+        return OPERATORS[self.operator].holds(value, operand)
+
+
+@dataclass(frozen=True)
+class Spelling:
+    """One of the equivalent ways to name a field."""
+
+    separator: str = "__"
+    is_stored_name: bool = False
+
+    def __call__(self, model, field):
+        return self.separator.join(model.stored_path(field) if self.is_stored_name else field.path)
+
+
+spellings = st.builds(Spelling, st.sampled_from(["__", "."]), st.booleans())
+
+
+@dataclass(frozen=True)
+class Query:
+    conditions: tuple[Condition, ...]
+    order: Field | None
+    is_descending: bool
+    reader: str
+    limit: int | None
+    spelling: Spelling
+
+    async def run(self, view, model):
+        """Return the keys that the store finds."""
+        arguments = {}
+        for each in self.conditions:
+            suffix = "" if each.operator == "eq" else f"__{each.operator}"
+            operand = msgspec.to_builtins(each.operand) if each.is_given_as_text else each.operand
+            arguments[self.spelling(model, each.field) + suffix] = operand
+        query = view.where(**arguments)
+        if self.order:
+            query = query.order_by("-" * self.is_descending + self.spelling(model, self.order))
+        return await READERS[self.reader][0](query, self.limit)
+
+    def check(self, found, records):
+        """Assert that `found` has the keys that Python selects from the decoded records."""
+        assert not any(each.is_wrong for each in self.conditions), "a wrong type was accepted"
+        try:
+            matches = [
+                key
+                for key, record in records.items()
+                if all(each.holds(record) for each in self.conditions)
+            ]
+            ranks = {key: self._rank(records[key]) for key in matches}
+            nulls = [key for key in matches if not ranks[key] and not self.is_descending]
+            # The order of the other records cannot change a result that has only nulls.
+            needed = nulls if self.limit and len(nulls) >= self.limit else matches
+            expected = sorted(needed, key=ranks.get, reverse=self.is_descending)[: self.limit]
+        except TypeError as error:
+            raise AssertionError(f"Python raises, but the query returned {found}") from error
+        assert set(found) <= set(matches), f"returned too much: {found}, not {expected}"
+        assert len(set(found)) == len(found), f"returned a record twice: {found}"
+        assert len(found) == len(expected), f"missed a record: {found}, not {expected}"
+        is_ordered = [ranks[key] for key in found] == [ranks[key] for key in expected]
+        assert is_ordered, f"returned another order: {found}, not {expected}"
+
+    def _rank(self, record):
+        """Return a record's sort key. None comes first, and ties may come in any order."""
+        value = self.order.of(record) if self.order else None
+        return () if value is None else (contents(value),)
+
+
+@st.composite
+def conditions(draw, field, name, seen, ordinary):
+    values = [value for value in (*seen, *field.values) if value is not None or name == "eq"]
+    if not ordinary and draw(one_in(4)):
+        unusual = (*field.type.wrong * 4, *field.type.odd, *STRANGERS)
+        # The stored text of a value stands for that value, so Python's `==` does not apply to it.
+        values = [v for v in unusual if not (field.type.is_found_by_text and isinstance(v, str))]
+        return Condition(field, name, draw(OPERATORS[name].operands(st.sampled_from(values))))
+    operand = draw(OPERATORS[name].operands(st.sampled_from(values)))
+    as_text = field.type.is_found_by_text and name in field.type.supports and draw(one_in(5))
+    return Condition(field, name, operand, as_text)
+
+
+@st.composite
+def queries(draw, index, written, ordinary):
+    """Generate a query that an index of these fields serves.
+
+    Args:
+        written: The `Record`s that were written, whose values make likely operands.
+    """
+
+    def condition(field, name):
+        seen = [record.values.get(field.name) for record in written]
+        return draw(conditions(field, name, [v for v in seen if v in field.values], ordinary))
+
+    def is_allowed(*names):
+        return not ordinary or last.type.supports.issuperset(names)
+
+    *equal, last = index[: draw(st.integers(1, len(index)))]
+    names = draw(st.sampled_from([names for names in LAST_CONDITIONS if is_allowed(*names)]))
+    is_ordered = "eq" not in names and is_allowed("order_by") and (not names or draw(st.booleans()))
+    if not names and not is_ordered:
+        names = ("eq",)
+    drawn = [condition(field, "eq") for field in equal] + [condition(last, name) for name in names]
+    reader = draw(st.sampled_from(list(READERS)))
+    return Query(
+        tuple(drawn),
+        last if is_ordered else None,
+        is_ordered and draw(st.booleans()),
+        reader,
+        draw(st.sampled_from(READERS[reader][1])),
+        draw(spellings),
+    )
