@@ -16,7 +16,7 @@ import pytest
 from labrpc.errors import Refused, Unreachable
 from labrpc.grpc import resolver, tls
 from labrpc.grpc.client.discovery import fetch_cluster_info
-from labrpc.grpc.http2 import http2, http2_frames, huffman
+from labrpc.grpc.http2 import http2
 from labrpc.grpc.status import StatusCode
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import BODY_BYTES_MAX, PortLimits
@@ -124,32 +124,6 @@ def test_protocol_violation_by_the_server_fails_the_call(said: bytes) -> None:
                 await fetch_cluster_info(address, timeout=SOON)
 
     run(scenario())
-
-
-def test_headers_are_decoded_per_rfc_7541() -> None:
-    """Uses appendix C.6.1 without Huffman coding, and a multi-byte length."""
-    long = "x" * 1500
-    block = (
-        b"\x3f\xe1\x1f\x88"
-        + b"\0"
-        + http2_frames.encode_literal("grpc-message")
-        + http2_frames.encode_literal(long)
-    )
-
-    assert http2_frames.decode_headers(block) == {":status": "200", "grpc-message": long}
-
-
-def test_huffman_coded_headers_are_decoded() -> None:
-    """The strings are from RFC 7541, appendices C.4.3 and C.6.1."""
-    block = bytes.fromhex("48826402" + "408825a849e95ba97d7f8925a849e95bb8e8b4bf")
-
-    assert http2_frames.decode_headers(block) == {":status": "302", "custom-key": "custom-value"}
-
-
-@pytest.mark.parametrize("coded", ["00", "1fff", "ffffffff"], ids=["zeros", "too long", "EOS"])
-def test_invalid_huffman_padding_is_rejected(coded: str) -> None:
-    with pytest.raises(ValueError, match="invalid Huffman code"):
-        huffman.decode(bytes.fromhex(coded))
 
 
 def test_status_codes_match_those_of_the_library() -> None:

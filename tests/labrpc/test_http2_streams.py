@@ -2,6 +2,7 @@
 
 import asyncio
 
+import hpack
 import pytest
 
 from labrpc.grpc.http2 import http2
@@ -47,8 +48,35 @@ class Server:
 
 
 def status(code: str) -> bytes:
-    block = b"\x08" + frames.encode_literal(code)
+    block = hpack.Encoder().encode({":status": code})
     return frames.encode_frame(frames.HEADERS, frames.END_HEADERS, 1, block)
+
+
+def last_headers(stream: int, block: bytes) -> bytes:
+    return frames.encode_frame(
+        frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, stream, block
+    )
+
+
+@in_virtual_time
+async def test_compressed_headers_may_refer_to_earlier_ones_and_hold_any_bytes() -> None:
+    server, encoder = Server(), hpack.Encoder()
+    fields = {"server": b"\xff", "grpc-status": "5", "grpc-message": "no%20key"}
+    for stream in (1, 3):
+        call = await server.call()
+        server.send(last_headers(stream, encoder.encode(fields)))
+        assert (await call.code(), await call.details()) == (StatusCode.NOT_FOUND, "no key")
+
+
+@pytest.mark.parametrize(
+    "block", ["088100", "0805", "bf", "00"], ids=["padding", "truncated", "index", "no name"]
+)
+@in_virtual_time
+async def test_malformed_headers_close_the_connection(block: str) -> None:
+    server = Server()
+    call = await server.call()
+    server.send(last_headers(1, bytes.fromhex(block)))
+    assert server.http.is_closed and await call.code() is StatusCode.UNAVAILABLE
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import grpc.aio
+import hpack
 
 from labrpc.errors import Refused, RpcError
 from labrpc.grpc.client.blocking import BlockingConnection
@@ -183,7 +184,7 @@ class Wire:
 def trailers(code: str, message: str) -> bytes:
     """Return the HTTP/2 frame that ends a connection's first stream with a gRPC status."""
     fields = {"grpc-status": str(StatusCode[code].value), "grpc-message": message}
-    block = b"".join(b"\0" + b"".join(map(frames.encode_literal, pair)) for pair in fields.items())
+    block = hpack.Encoder().encode(fields)
     return frames.encode_frame(frames.HEADERS, frames.END_HEADERS | frames.END_STREAM, 1, block)
 
 

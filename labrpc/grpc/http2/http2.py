@@ -17,6 +17,8 @@ from struct import error as StructError
 from typing import Any, Final, Self
 from urllib.parse import unquote
 
+import hpack
+
 from labrpc.grpc import resolver
 from labrpc.grpc.direct.direct import MessageCallback
 from labrpc.grpc.http2 import http2_frames as frames
@@ -191,6 +193,7 @@ class _Http2(asyncio.Protocol):
         self._loop = loop
         self._received = bytearray()
         self._headers: tuple[int, int, bytes] | None = None  # an incomplete header block
+        self._header_decoder = hpack.Decoder()
         self._calls: dict[int, Call] = {}
         self._streams_max = math.inf
         self._last_stream_id = -1
@@ -309,7 +312,7 @@ class _Http2(asyncio.Protocol):
                 frame = bytes(received[HEAD.size : end])
                 del received[:end]
                 self._on_frame(kind, flags, stream & 0x7FFFFFFF, frame)
-        except (Http2ProtocolError, IndexError, StructError, ValueError) as broken:
+        except (Http2ProtocolError, hpack.HPACKError, IndexError, StructError) as broken:
             self.abort(str(broken))
 
     def _on_frame(self, kind: int, flags: int, stream: int, frame: bytes) -> None:
@@ -371,7 +374,9 @@ class _Http2(asyncio.Protocol):
             self._headers = flags, stream, block
             return
         self._headers = None
-        headers = frames.decode_headers(block)
+        # A proxy may send any bytes, which hpack would reject as invalid UTF-8.
+        fields = self._header_decoder.decode(block, raw=True)
+        headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in fields}
         if (call := self._calls.get(stream)) is None:
             return
         is_open = not (flags & frames.END_STREAM and call.is_half_closed)
