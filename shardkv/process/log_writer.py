@@ -2,18 +2,19 @@
 
 An unread pipe fills up, and a file system can hang. Either would stall a process that wrote its log
 directly, so lines go through a bounded queue. Lines that do not fit are dropped and counted, and
-the next accepted line is preceded by one that reports the count.
+the next accepted line is preceded by one that reports the count. `logging.handlers` cannot do
+this job: at exit, Python waits without limit for a handler whose destination is blocked.
 """
 
 import contextlib
 import os
-import select
 import threading
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import IO, Final, Protocol
+from typing import Final, Protocol
+
+from labrpc.system.descriptors import wait_writable
 
 WAITING_BYTES_MAX: Final = 4 * 1024 * 1024
 """The capacity of the queue."""
@@ -27,7 +28,7 @@ class Sink(Protocol):
     """A destination for log lines. Only the writer thread uses it."""
 
     def write(self, line: bytes) -> None:
-        """Write a whole line, blocking if necessary. May raise `OSError` or `ValueError`."""
+        """Write a whole line, blocking if necessary. May raise `OSError`."""
 
     def close(self) -> None: ...
 
@@ -101,7 +102,7 @@ class LogWriter:
             try:
                 self._sink.write(item)
                 written = True
-            except (OSError, ValueError):  # a full disk, a broken pipe or a closed stream
+            except OSError:  # a full disk or a broken pipe
                 written = False
             with self._lock:
                 self._waiting_bytes -= len(item)
@@ -125,38 +126,21 @@ class DescriptorSink:
             try:
                 rest = rest[os.write(self._descriptor, rest) :]
             except BlockingIOError:
-                poll = select.poll()
-                poll.register(self._descriptor, select.POLLOUT)
-                poll.poll(POLL_SECONDS * 1000)
+                wait_writable(self._descriptor, POLL_SECONDS)
 
     def close(self) -> None:
         """Leave the descriptor open, because it is shared."""
 
 
-class StreamSink:
-    """A sink that writes to a text stream, which may have no file descriptor."""
-
-    def __init__(self, stream: IO[str]) -> None:
-        self._stream = stream
-
-    def write(self, line: bytes) -> None:
-        self._stream.write(line.decode())
-        self._stream.flush()
-
-    def close(self) -> None:
-        """Leave the stream open for its owner to close."""
-
-
 class FileSink:
     """A log file that rotates to `path.1`, `path.2`, ... and is re-created if moved or deleted.
+
+    Unless `open` is called, the first line opens the file.
 
     Args:
         bytes_max: The file is rotated before it would exceed this size.
         files: The number of rotated files to keep.
         mode: The permissions of a newly created file.
-
-    Raises:
-        OSError: The file cannot be opened.
     """
 
     def __init__(self, path: Path, *, bytes_max: int, files: int, mode: int = 0o666) -> None:
@@ -164,37 +148,30 @@ class FileSink:
         self._bytes_max = bytes_max
         self._files = files
         self._mode = mode
-        self._file = self._open()
+        self._descriptor: int | None = None
+
+    def open(self) -> int:
+        """Return a descriptor of the file that has the path now, or raise `OSError`."""
+        if self._descriptor is not None:
+            with contextlib.suppress(FileNotFoundError):
+                if os.path.samestat(os.fstat(self._descriptor), self._path.stat()):
+                    return self._descriptor
+            self.close()
+        self._descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, self._mode)
+        return self._descriptor
 
     def write(self, line: bytes) -> None:
-        size = self._current_size()
-        if size is None:
-            self._reopen()
-        elif size and size + len(line) > self._bytes_max:
+        descriptor = self.open()
+        size = os.fstat(descriptor).st_size
+        if size and size + len(line) > self._bytes_max:
             self._rotate()
-        rest = memoryview(line)
-        while rest:
-            rest = rest[os.write(self._file.fileno(), rest) :]
+            descriptor = self.open()
+        DescriptorSink(descriptor).write(line)
 
     def close(self) -> None:
-        self._file.close()
-
-    def _open(self) -> IO[bytes]:
-        return open(self._path, "ab", buffering=0, opener=partial(os.open, mode=self._mode))
-
-    def _reopen(self) -> None:
-        file = self._open()  # Open first, so that the old file stays usable on failure.
-        self._file.close()
-        self._file = file
-
-    def _current_size(self) -> int | None:
-        """Return the open file's size, or None if the path no longer refers to it."""
-        opened = os.fstat(self._file.fileno())
-        try:
-            on_disk = self._path.stat()
-        except FileNotFoundError:
-            return None
-        return opened.st_size if os.path.samestat(opened, on_disk) else None
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            os.close(descriptor)
 
     def _rotate(self) -> None:
         for number in range(self._files, 0, -1):
@@ -202,21 +179,3 @@ class FileSink:
             newer = older.with_name(f"{self._path.name}.{number - 1}") if number > 1 else self._path
             with contextlib.suppress(FileNotFoundError):
                 newer.replace(older)
-        self._reopen()
-
-
-class LazySink:
-    """A sink that opens on its first line. If opening fails, only that line is lost."""
-
-    def __init__(self, open_sink: Callable[[], Sink]) -> None:
-        self._open_sink = open_sink
-        self._sink: Sink | None = None
-
-    def write(self, line: bytes) -> None:
-        if self._sink is None:
-            self._sink = self._open_sink()
-        self._sink.write(line)
-
-    def close(self) -> None:
-        if self._sink is not None:
-            self._sink.close()

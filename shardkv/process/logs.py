@@ -14,19 +14,11 @@ import logging
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 
 from shardkv.node.auth.audit import format_audit_line
 from shardkv.process.event_file import time_text
-from shardkv.process.log_writer import (
-    FLUSH_SECONDS,
-    DescriptorSink,
-    FileSink,
-    LazySink,
-    LogWriter,
-    Sink,
-    StreamSink,
-)
+from shardkv.process.log_writer import FLUSH_SECONDS, DescriptorSink, FileSink, LogWriter, Sink
 from shardkv.util.text import shown
 
 LINE_CHARACTERS_MAX: Final = 8192
@@ -122,13 +114,14 @@ def to_file(path: Path, *, level: str, form: str, bytes_max: int, files: int) ->
     Raises:
         OSError: the file cannot be opened.
     """
-    _install(FileSink(path, bytes_max=bytes_max, files=files), level=level, form=form)
-
-
-def to_stream(stream: IO[str] | None = None, *, level: str = "warning", form: str = "text") -> None:
-    """Send every log line of this process to a stream, standard error by default."""
-    sink = DescriptorSink(STANDARD_ERROR) if stream is None else StreamSink(stream)
+    sink = FileSink(path, bytes_max=bytes_max, files=files)
+    sink.open()
     _install(sink, level=level, form=form)
+
+
+def to_stream(*, level: str = "warning", form: str = "text") -> None:
+    """Send every log line of this process to standard error."""
+    _install(DescriptorSink(STANDARD_ERROR), level=level, form=form)
 
 
 def audit_writer(path: Path, *, bytes_max: int, files: int) -> LogWriter:
@@ -141,8 +134,7 @@ def audit_writer(path: Path, *, bytes_max: int, files: int) -> LogWriter:
         why = "audit lines were dropped because the disk was too slow or a write failed"
         return format_audit_line(time_text(time.time()), "lost", None, why, lines)
 
-    sink = LazySink(lambda: FileSink(path, bytes_max=bytes_max, files=files, mode=0o600))
-    return LogWriter(sink, lost)
+    return LogWriter(FileSink(path, bytes_max=bytes_max, files=files, mode=0o600), lost)
 
 
 def flush(seconds: float = FLUSH_SECONDS) -> None:

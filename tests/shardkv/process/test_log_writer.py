@@ -17,6 +17,12 @@ def missing(lines: int) -> bytes:
     return b"%d missing\n" % lines
 
 
+def opened(path: Path) -> FileSink:
+    sink = FileSink(path, bytes_max=10_000, files=2)
+    sink.open()
+    return sink
+
+
 class Hanging:
     """A file system that hangs until it is released."""
 
@@ -126,7 +132,7 @@ def test_deleted_or_moved_log_file_is_recreated(tmp_path: Path, moved: bool) -> 
 def test_writer_switches_to_file_created_by_logrotate(tmp_path: Path) -> None:
     """With `create`, `logrotate` creates the new file itself, with the intended permissions."""
     path = tmp_path / "node.log"
-    writer = LogWriter(FileSink(path, bytes_max=10_000, files=2), missing)
+    writer = LogWriter(opened(path), missing)
     path.rename(tmp_path / "node.log-20260131")
     path.write_bytes(b"")
 
@@ -139,7 +145,7 @@ def test_writer_switches_to_file_created_by_logrotate(tmp_path: Path) -> None:
 def test_lines_are_dropped_until_log_file_can_be_recreated(tmp_path: Path) -> None:
     place = tmp_path / "logs"
     place.mkdir()
-    writer = LogWriter(FileSink(place / "node.log", bytes_max=10_000, files=2), missing)
+    writer = LogWriter(opened(place / "node.log"), missing)
     (place / "node.log").unlink()
     place.rmdir()
     writer.put(b"one\n")

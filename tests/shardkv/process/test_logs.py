@@ -1,6 +1,5 @@
 """Tests that each log record is formatted as a single line, whatever it contains."""
 
-import io
 import json
 import logging
 from collections.abc import Iterator
@@ -43,29 +42,27 @@ def test_user_bytes_are_escaped_and_truncated(value: str | bytes, text: str) -> 
     assert shown(value) == text
 
 
-def test_text_format_includes_fields_and_escapes_newlines() -> None:
-    out = io.StringIO()
-    logs.to_stream(out, level="info")
+def test_text_format_includes_fields_and_escapes_newlines(capfd) -> None:
+    logs.to_stream(level="info")
     logging.getLogger("shardkv.node").warning("refused %s", HOSTILE, extra={"key": HOSTILE, "n": 3})
 
     logs.flush()
-    line = out.getvalue()
+    line = capfd.readouterr().err
     assert line.count("\n") == 1
     assert "\x1b" not in line
     assert " WARNING shardkv.node refused x\\n" in line
     assert line.endswith(" n=3\n")
 
 
-def test_a_json_line_is_one_object() -> None:
-    out = io.StringIO()
-    logs.to_stream(out, level="info", form="json")
+def test_a_json_line_is_one_object(capfd) -> None:
+    logs.to_stream(level="info", form="json")
     try:
         raise ValueError(HOSTILE)
     except ValueError:
         logging.getLogger("shardkv.node").exception("failed", extra={"key": b"\xff", "n": 3})
 
     logs.flush()
-    (line,) = out.getvalue().splitlines()
+    (line,) = capfd.readouterr().err.splitlines()
     record = json.loads(line)
     assert (record["level"], record["logger"], record["message"]) == (
         "error", "shardkv.node", "failed"
