@@ -1,6 +1,6 @@
 """The typed gRPC service of `kv.proto`, for clients in any language.
 
-The node acts as a clerk on the caller's behalf. If a caller retries a write after DEADLINE_EXCEEDED
+The node acts as a client on the caller's behalf. If a caller retries a write after DEADLINE_EXCEEDED
 or UNAVAILABLE (which gRPC itself returns when a connection breaks), the write may be applied twice,
 unless both calls have the same `request_id` (`statemachine/idempotency.py`).
 """
@@ -124,17 +124,17 @@ class TypedAuthenticator:
     """Authenticates a typed call and creates its handler; implements `KvAuthorizer`.
 
     Args:
-        clerk: Returns the node's clerk, or None while the node is starting.
+        client: Returns the node's client, or None while the node is starting.
         status: Returns the node's status, including its replicas.
     """
 
     def __init__(
         self,
-        clerk: Callable[[], AsyncStore | None],
+        client: Callable[[], AsyncStore | None],
         status: Callable[[], NodeStatus],
         logins: CredentialVerifier,
     ) -> None:
-        self._clerk = clerk
+        self._client = client
         self._status = status
         self._logins = logins
         self._limits = CallLimits()
@@ -156,8 +156,8 @@ class TypedAuthenticator:
             _raise_rpc_error(error)
 
         def store() -> Store | None:
-            clerk = self._clerk()
-            return None if clerk is None else principal.store(clerk)
+            client = self._client()
+            return None if client is None else principal.store(client)
 
         return TypedService(store, self._status, self._limits, principal)
 
@@ -174,7 +174,7 @@ def _audit_event(caller: CallerInfo, method: str, name: str, action: str) -> Aud
 
 
 class TypedService:
-    """Executes one caller's request; implements `labrpc.grpc.server.kv.KvHandler`.
+    """Executes one caller's request, with the methods that `KV_METHODS` names.
 
     Args:
         store: Returns the client for this caller, or None while the node is starting.
@@ -209,7 +209,7 @@ class TypedService:
         if request.with_ttl:
             return await self._get_with_ttl(request, timeout)
         session = self._session(request)
-        row = await self._clerk.get_row(
+        row = await self._store.get_row(
             request.key, session=session, timeout=timeout, **_read_options(request)
         )
         await self._ensure_authorized()
@@ -223,7 +223,7 @@ class TypedService:
     async def _get_with_ttl(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
         if request.consistency or request.HasField("session"):
             raise InvalidArgument("with_ttl requires a linearizable read without a session")
-        row = await self._clerk.get_with_ttl(request.key, timeout=timeout)
+        row = await self._store.get_with_ttl(request.key, timeout=timeout)
         await self._ensure_authorized()
         return kv.GetReply(
             found=row.value is not None,
@@ -238,11 +238,11 @@ class TypedService:
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _allows_hint(request, if_version, _ttl(request), session):
-            result = await store_internals(self._clerk).write_with_handoff(
+            result = await store_internals(self._store).write_with_handoff(
                 request.key, request.value, timeout=timeout
             )
             return kv.PutReply(version=result.version, kept_by=result.kept_by)
-        version = await self._clerk.put(
+        version = await self._store.put(
             request.key,
             request.value,
             ttl=_ttl(request),
@@ -258,7 +258,7 @@ class TypedService:
     async def append(self, request: kv.AppendRequest, timeout: float) -> kv.AppendReply:
         check_known_fields(request)
         session = self._session(request)
-        version = await self._clerk.append(
+        version = await self._store.append(
             request.key,
             request.value,
             ttl=_ttl(request, KEEP),
@@ -274,11 +274,11 @@ class TypedService:
         if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
         if request.consistency and _allows_hint(request, if_version, session):
-            result = await store_internals(self._clerk).write_with_handoff(
+            result = await store_internals(self._store).write_with_handoff(
                 request.key, None, timeout=timeout
             )
             return kv.DeleteReply(kept_by=result.kept_by)
-        await self._clerk.delete(
+        await self._store.delete(
             request.key,
             if_version=if_version,
             session=session,
@@ -294,7 +294,7 @@ class TypedService:
     ) -> kv.DeleteManyReply:
         check_known_fields(request)
         check_key_count(len(request.keys))
-        existed = await self._clerk.delete_many(request.keys, timeout=timeout)
+        existed = await self._store.delete_many(request.keys, timeout=timeout)
         return kv.DeleteManyReply(existed=[existed[key] for key in request.keys])
 
     async def delete_range(
@@ -312,11 +312,11 @@ class TypedService:
                 flag="all_keys",
             )
             if request.dry_run:
-                count = await keys.count_in(self._clerk, None)
+                count = await keys.count_in(self._store, None)
                 await self._ensure_authorized()
                 yield kv.DeleteRangeReply(deleted=count, done=True)
                 return
-            running, done = RunningDelete(self._clerk, keys, None), False
+            running, done = RunningDelete(self._store, keys, None), False
             while not done:
                 principal = self._principal
                 async with nullcontext() if principal is None else principal.while_authorized():
@@ -334,7 +334,7 @@ class TypedService:
         check_known_fields(request, *request.operations)
         session = self._session(request)
         operations = [_parse_operation(at, one) for at, one in enumerate(request.operations)]
-        versions = await self._clerk.batch(
+        versions = await self._store.batch(
             operations, session=session, idempotency_key=_idempotency_key(request), timeout=timeout
         )
         return kv.BatchReply(versions=versions, session=_token(session))
@@ -347,7 +347,7 @@ class TypedService:
         check_range_key_count(sum([len(one.range.rows) for one in request.checks]))
         checks = [_parse_check(at, one) for at, one in enumerate(request.checks)]
         writes = [_parse_write(at, one) for at, one in enumerate(request.writes)]
-        done = await self._clerk.txn(checks, writes, session=session, timeout=timeout)
+        done = await self._store.txn(checks, writes, session=session, timeout=timeout)
         numbers = [number or 0 for number in done.numbers]
         return kv.TransactReply(versions=done.versions, numbers=numbers, session=_token(session))
 
@@ -356,7 +356,7 @@ class TypedService:
         check_known_fields(request)
         number = request.number if request.HasField("number") else 1
         session = self._session(request)
-        done = await self._clerk.txn(
+        done = await self._store.txn(
             [],
             [Add(request.key, number, ttl=_ttl(request, KEEP))],
             session=session,
@@ -369,7 +369,7 @@ class TypedService:
     async def snapshot(self, request: kv.SnapshotRequest, timeout: float) -> kv.SnapshotReply:
         if request.HasField("range"):
             return await self._snapshot_range(request, timeout)
-        rows = await self._clerk.snapshot(request.keys, timeout=timeout)
+        rows = await self._store.snapshot(request.keys, timeout=timeout)
         await self._ensure_authorized()
         found = [rows[key] for key in request.keys]
         if sum(len(row.value or b"") for row in found) > SNAPSHOT_BYTES_MAX:
@@ -388,7 +388,7 @@ class TypedService:
         if request.keys:
             raise InvalidArgument("keys and range are mutually exclusive")
         prefix, _, start, end = _parse_range(request.range)
-        rows = await self._clerk.snapshot(prefix=prefix, start=start, end=end, timeout=timeout)
+        rows = await self._store.snapshot(prefix=prefix, start=start, end=end, timeout=timeout)
         await self._ensure_authorized()
         size = sum([len(key) + len(row.value or b"") for key, row in rows.items()])
         if size > SNAPSHOT_BYTES_MAX:
@@ -420,8 +420,8 @@ class TypedService:
     async def count(self, request: kv.CountRequest, timeout: float) -> kv.CountReply:
         session = self._session(request)
         try:
-            async with asyncio.timeout(timeout):  # The clerk's timeout applies to each step.
-                keys = await self._clerk.count(
+            async with asyncio.timeout(timeout):  # The client's timeout applies to each step.
+                keys = await self._store.count(
                     request.prefix,
                     start=request.start,
                     end=request.end if request.HasField("end") else None,
@@ -439,7 +439,7 @@ class TypedService:
         self, request: kv.ListRequest | kv.ListRangeRequest, timeout: float, **selection: Any
     ) -> kv.ListReply:
         session = self._session(request)
-        page = await self._clerk.list_page(
+        page = await self._store.list_page(
             request.prefix,
             after=request.after if request.HasField("after") else None,
             token=request.page_token or None,
@@ -468,7 +468,7 @@ class TypedService:
         is_exact = request.WhichOneof("keys") == "key"
         self._limits.watches += 1
         try:
-            watching = self._clerk.watch(
+            watching = self._store.watch(
                 b"" if is_exact else request.prefix,
                 key=request.key if is_exact else None,
                 existing=request.existing,
@@ -496,18 +496,18 @@ class TypedService:
     @_translate_errors
     async def expire(self, request: kv.ExpireRequest, timeout: float) -> kv.ExpireReply:
         check_known_fields(request)
-        found = await self._clerk.expire(request.key, request.ttl_seconds, timeout=timeout)
+        found = await self._store.expire(request.key, request.ttl_seconds, timeout=timeout)
         return kv.ExpireReply(found=found)
 
     @_translate_errors
     async def persist(self, request: kv.PersistRequest, timeout: float) -> kv.PersistReply:
         check_known_fields(request)
-        found = await self._clerk.persist(request.key, timeout=timeout)
+        found = await self._store.persist(request.key, timeout=timeout)
         return kv.PersistReply(found=found)
 
     @_translate_errors
     async def remaining(self, request: kv.RemainingRequest, timeout: float) -> kv.RemainingReply:
-        ttl_result = await store_internals(self._clerk).get_ttl(request.key, timeout=timeout)
+        ttl_result = await store_internals(self._store).get_ttl(request.key, timeout=timeout)
         await self._ensure_authorized()
         seconds = None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
         return kv.RemainingReply(found=ttl_result.version > 0, seconds=seconds)
@@ -522,16 +522,16 @@ class TypedService:
             raise InvalidArgument("each key must be given once, with its current version")
         for key in keys:
             check_key(key)
-        gone = await self._clerk.renew(keys, timeout=timeout)
+        gone = await self._store.renew(keys, timeout=timeout)
         return kv.RenewReply(gone=gone)
 
     @_translate_errors
     async def put_file(self, requests: AsyncIterator[kv.PutFileRequest]) -> kv.PutFileReply:
-        return await self._limits.files.put(self._clerk, requests, self._ensure_authorized)
+        return await self._limits.files.put(self._store, requests, self._ensure_authorized)
 
     async def get_file(self, request: kv.GetFileRequest) -> AsyncIterator[kv.GetFileReply]:
         try:
-            async for reply in self._limits.files.get(self._clerk, request):
+            async for reply in self._limits.files.get(self._store, request):
                 await self._ensure_authorized()
                 yield reply
         except ShardKVError as error:
@@ -539,7 +539,7 @@ class TypedService:
 
     @_translate_errors
     async def copies(self, request: kv.CopiesRequest, timeout: float) -> kv.CopiesReply:
-        found = await read_siblings(self._clerk, request.key, timeout)
+        found = await read_siblings(self._store, request.key, timeout)
         await self._ensure_authorized()
         values = [found.row.value, *(sibling.value for sibling in found.copies)]
         if sum(len(value or b"") for value in values) > SNAPSHOT_BYTES_MAX:
@@ -563,14 +563,14 @@ class TypedService:
         if not request.seen:
             raise InvalidArgument("seen is required: pass the value returned by Copies")
         value = request.value if request.HasField("value") else None
-        version, merged = await merge_seen(self._clerk, request.key, value, request.seen, timeout)
+        version, merged = await merge_seen(self._store, request.key, value, request.seen, timeout)
         return kv.MergeReply(version=version, merged=merged)
 
     def _session(self, request: "_InSession") -> ReadSession | None:
         """Return the request's read session or None. An empty token starts a new one."""
         if not request.HasField("session"):
             return None
-        return self._clerk.session(request.session or None)
+        return self._store.session(request.session or None)
 
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply:
         status = self._status()
@@ -597,7 +597,7 @@ class TypedService:
         return reply
 
     @property
-    def _clerk(self) -> Store:
+    def _store(self) -> Store:
         store = self._get_store()
         if store is None:
             raise Unreachable("the node is starting")
@@ -683,7 +683,7 @@ def _ttl(
     message: kv.PutRequest | kv.AppendRequest | kv.AddRequest | kv.BatchOperation,
     default: Keep | None = None,
 ) -> float | Keep | None:
-    """Return the requested TTL in seconds, `KEEP` or `default`. The clerk validates the value.
+    """Return the requested TTL in seconds, `KEEP` or `default`. The client validates the value.
 
     Raises:
         InvalidArgument: Both `ttl_seconds` and `keep_ttl` are set.

@@ -22,7 +22,7 @@ from labrpc.grpc.direct.direct import DirectConnection
 from labrpc.grpc.http2 import http2_frames as frames
 from labrpc.grpc.kv_pb2 import PutRequest
 from labrpc.grpc.local import LocalFirstTransport
-from labrpc.grpc.server.kv import ERROR_TYPE, KV_SERVICE, KvHandler
+from labrpc.grpc.server.kv import ERROR_TYPE, KV_SERVICE
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from tests.support.wire import (
@@ -301,13 +301,13 @@ def test_the_failure_of_a_handlers_own_call_is_not_passed_on(is_local: bool) -> 
     run(scenario())
 
 
-class FailingStore(KvHandler):
+class FailingStore:
     """A typed service whose writes start, and then fail or outlast the server's time limit."""
 
     def __init__(self, error: Exception | None) -> None:
         self._error = error
 
-    async def authorize(self, *_: object) -> KvHandler:
+    async def authorize(self, *_: object) -> object:
         return self
 
     async def put(self, request: PutRequest, timeout: float) -> NoReturn:

@@ -1,17 +1,18 @@
-"""Tests that the table of gRPC methods agrees with `kv.proto` and with `KvHandler`."""
+"""Tests that the table of gRPC methods agrees with `kv.proto` and with its handler."""
 
 from typing import get_args
 
 import pytest
 
 from labrpc.grpc import kv_pb2 as kv
-from labrpc.grpc.server.kv import KV_METHODS, KvHandler
-from labrpc.grpc.server.kv_range_checks import checks_range
+from labrpc.grpc.server.kv import KV_METHODS
+from labrpc.grpc.server.kv_admission import checks_range
+from shardkv.grpc_api.service import TypedService
 
 
 @pytest.mark.parametrize("name", kv.DESCRIPTOR.services_by_name["Kv"].methods_by_name)
 def test_each_method_is_routed_to_the_handler_of_its_request(name: str) -> None:
-    handler = getattr(KvHandler, KV_METHODS[name].handler)
+    handler = getattr(TypedService, KV_METHODS[name].handler)
     request = next(iter(handler.__annotations__.values()))
 
     assert getattr(kv, f"{name}Request") in (request, *get_args(request))

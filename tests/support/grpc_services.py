@@ -9,13 +9,12 @@ from grpc_health.v1 import health_pb2
 from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.server import kv as typed
-from labrpc.grpc.server.kv import KvHandler
 from tests.support.wire import CLUSTER, SOON
 
 Row = tuple[bytes, int]
 
 
-class Shelf(KvHandler):
+class Shelf:
     """An in-process store that fails with an error of the test's choice."""
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """The typed gRPC service of `kv.proto`, for clients in other languages.
 
 Each call is one operation or one stream, such as a watch. This layer knows the messages but not
-their meaning; a `KvHandler` executes the operations.
+their meaning; a handler executes the operations.
 """
 
 import asyncio
@@ -26,8 +26,7 @@ from labrpc.grpc.server.in_flight import (
     PortInFlight,
     internal_error,
 )
-from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission
-from labrpc.grpc.server.kv_range_checks import checks_range
+from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission, checks_range
 from labrpc.grpc.tls import certificate_names
 from labrpc.limits import BODY_BYTES_MAX, STREAM_IDLE_SECONDS, STREAM_RATE_MIN, UNARY_SECONDS_MAX
 
@@ -68,7 +67,7 @@ Reply = TypeVar("Reply")
 class KvMethod(NamedTuple):
     """What the server must know about a method, beyond its declaration in `kv.proto`."""
 
-    handler: str  # The name of the `KvHandler` method that executes it.
+    handler: str  # The name of the handler's method that executes it.
     is_read: bool = False
     is_long_running: bool = False  # The caller's permissions may change while it runs.
     is_public: bool = False  # Needs no credentials. Nodes call it too, so it counts as no client.
@@ -144,76 +143,17 @@ class CallerInfo:
 class KvAuthorizer(Protocol):
     """The policy that authenticates and authorizes typed calls."""
 
-    async def authorize(self, method: str, caller: CallerInfo) -> "KvHandler":
-        """Return the handler for this caller and method. May raise the same errors as a handler."""
+    async def authorize(self, method: str, caller: CallerInfo) -> object:
+        """Return the handler for this caller, which has the methods that `KV_METHODS` names.
+
+        A unary method takes the request and a timeout in seconds. A streaming method takes only the
+        request, or an iterator of requests, and runs for as long as the client keeps up.
+
+        This call and the handler may raise `Refused` (the client receives its code and message),
+        `Unreachable` (UNAVAILABLE: the operation had no effect) or `Unknown` (DEADLINE_EXCEEDED: it
+        may have been applied). Any other exception becomes INTERNAL with a generic message.
+        """
         ...
-
-
-class KvHandler(Protocol):
-    """The executor of typed calls, each of which must finish within `timeout` seconds.
-
-    A method may raise `Refused` (the client receives its code and message), `Unreachable`
-    (UNAVAILABLE: the operation had no effect) or `Unknown` (DEADLINE_EXCEEDED: it may have been
-    applied). Any other exception becomes INTERNAL with a generic message.
-    """
-
-    async def get(self, request: kv.GetRequest, timeout: float) -> kv.GetReply: ...
-
-    async def put(self, request: kv.PutRequest, timeout: float) -> kv.PutReply: ...
-
-    async def append(self, request: kv.AppendRequest, timeout: float) -> kv.AppendReply: ...
-
-    async def delete(self, request: kv.DeleteRequest, timeout: float) -> kv.DeleteReply: ...
-
-    async def delete_many(
-        self, request: kv.DeleteManyRequest, timeout: float
-    ) -> kv.DeleteManyReply: ...
-
-    def delete_range(self, request: kv.DeleteRangeRequest) -> AsyncIterator[kv.DeleteRangeReply]:
-        """Delete a range and stream the running total. There is no overall timeout."""
-        ...
-
-    async def batch(self, request: kv.BatchRequest, timeout: float) -> kv.BatchReply: ...
-
-    async def transact(self, request: kv.TransactRequest, timeout: float) -> kv.TransactReply: ...
-
-    async def add(self, request: kv.AddRequest, timeout: float) -> kv.AddReply: ...
-
-    async def snapshot(self, request: kv.SnapshotRequest, timeout: float) -> kv.SnapshotReply: ...
-
-    async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply: ...
-
-    async def list_range(self, request: kv.ListRangeRequest, timeout: float) -> kv.ListReply: ...
-
-    async def count(self, request: kv.CountRequest, timeout: float) -> kv.CountReply: ...
-
-    def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
-        """Stream change events until the client disconnects. There is no timeout."""
-        ...
-
-    async def expire(self, request: kv.ExpireRequest, timeout: float) -> kv.ExpireReply: ...
-
-    async def persist(self, request: kv.PersistRequest, timeout: float) -> kv.PersistReply: ...
-
-    async def remaining(
-        self, request: kv.RemainingRequest, timeout: float
-    ) -> kv.RemainingReply: ...
-
-    async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply: ...
-
-    async def put_file(self, requests: AsyncIterator[kv.PutFileRequest]) -> kv.PutFileReply:
-        """Store a file, with no overall timeout as long as the client keeps sending."""
-        ...
-
-    def get_file(self, request: kv.GetFileRequest) -> AsyncIterator[kv.GetFileReply]:
-        """Stream a file, with no overall timeout as long as the client keeps reading."""
-        ...
-
-    async def copies(self, request: kv.CopiesRequest, timeout: float) -> kv.CopiesReply: ...
-
-    async def merge(self, request: kv.MergeRequest, timeout: float) -> kv.MergeReply: ...
-
-    async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply: ...
 
 
 def kv_service(
@@ -283,7 +223,7 @@ class _Endpoint:
 
         return handle_counted
 
-    def _authorize(self, context: Context) -> Awaitable[KvHandler]:
+    def _authorize(self, context: Context) -> Awaitable[object]:
         if not self._method.is_read:
             _check_metadata(context)
         return self._authorizer.authorize(self._name, CallerInfo(context))

@@ -8,6 +8,7 @@ a pause still sends only one call per stream and timeout.
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 from labrpc.admission.control import AdmissionControl
 from labrpc.admission.limit import FOR_FRAMES
@@ -15,9 +16,17 @@ from labrpc.admission.loop_lag import LoopLag
 from labrpc.admission.queue import PRESSURE_SECONDS, AdmissionQueue, Ticket
 from labrpc.calls import Caller
 from labrpc.errors import Refused
+from labrpc.grpc import kv_pb2 as kv
+from labrpc.grpc.large_fields import large_field
 from labrpc.grpc.server.connections import PortConnections
 from labrpc.grpc.server.flood_guard import FloodGuard
 from labrpc.limits import BODY_BYTES_MAX
+
+CHECKS_MAX: Final = 128
+"""How many checks are examined. A call with more already has a high cost because of its size."""
+_CHECK_TAG: Final = large_field(kv.TransactRequest.CHECKS_FIELD_NUMBER, 0)[:1]
+_RANGE_TAG: Final = large_field(kv.Check.RANGE_FIELD_NUMBER, 0)[:1]
+_LENGTH_BYTES_MAX: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,3 +83,27 @@ def overloaded_error(retry_seconds: float) -> Refused:
     )
     refusal.retry_seconds = retry_seconds
     return refusal
+
+
+def checks_range(raw: bytes) -> bool:
+    """Return whether an encoded `TransactRequest` has a range check. It may be malformed.
+
+    Decoding a large request can take tens of milliseconds, so it must wait for admission.
+    Protobuf's encoders write the fields in order and omit the empty `key` of a range check. The
+    answer only chooses a queue, so a call that is encoded differently still gets the right result.
+    """
+    at = 0
+    for _ in range(CHECKS_MAX):
+        if not raw.startswith(_CHECK_TAG, at):
+            return False
+        at += 1
+        size = 0
+        for place, byte in enumerate(raw[at : at + _LENGTH_BYTES_MAX]):
+            size |= (byte & 0x7F) << 7 * place
+            at += 1
+            if byte <= 0x7F:
+                break
+        if raw.startswith(_RANGE_TAG, at, at + size):
+            return True
+        at += size
+    return False
