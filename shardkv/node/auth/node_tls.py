@@ -18,10 +18,10 @@ from typing import Any, Final, NamedTuple
 from labrpc.grpc.client.diagnosis import EXPIRED
 from labrpc.grpc.tls import Tls, TlsMaterial
 from shardkv.node.auth.peer_admission import KnownNodes, rejection_reason
-from shardkv.settings import tls_contexts, tls_keys
+from shardkv.settings import tls_contexts
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.tls import REVALIDATE_SECONDS, CertificateReloader, TlsFiles
-from shardkv.settings.tls_roles import Roles
+from shardkv.settings.tls_roles import Roles, grpc_problem
 from shardkv.settings.values import OFF, host_of
 from shardkv.util.text import shown
 
@@ -50,7 +50,7 @@ def certificate_problems(
 ) -> CertificateProblems:
     """Validate a node's certificates as its peers and clients would."""
     as_server, as_client = [], []
-    unusable = tls_keys.grpc_problem(material)
+    unusable = grpc_problem(material)
     if problem := unusable or tls_contexts.verification_problem(material, as_client=False):
         as_server.append(
             f"peers and clients will reject this node: {problem}; install a valid certificate "
