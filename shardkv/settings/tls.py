@@ -56,22 +56,6 @@ class TlsFiles(NamedTuple):
         """
         return tls_reading.read(self.ca, self.certificate, self.key)
 
-    def context(self) -> ssl.SSLContext:
-        """Return a client context that verifies the server and presents any local certificate.
-
-        Raises:
-            ConfigError: See `read`.
-        """
-        return tls_contexts.client_context(self.read())
-
-    def server_context(self, *, ask: bool) -> ssl.SSLContext:
-        """Return a server context; see `tls_contexts.server_context`.
-
-        Raises:
-            ConfigError: See `read`.
-        """
-        return tls_contexts.server_context(self.read(), ask=ask)
-
     def dialling(self, clock: Callable[[], float] = lambda: 0.0) -> Tls:
         """Return the TLS settings for a client-only process. Without a clock, files are read once.
 
@@ -89,22 +73,6 @@ class TlsFiles(NamedTuple):
         )
         assert ca is not None
         return TlsFiles(ca, certificate, key)
-
-    def flaw(self) -> str:
-        """Return why nodes that trust the same CA would reject this client certificate, or "".
-
-        Raises:
-            ConfigError: See `read`.
-        """
-        return tls_contexts.verification_problem(self.read(), as_client=True)
-
-    def not_after(self) -> float:
-        """Return the expiry of the certificate or its CA as a Unix time, possibly in the past.
-
-        Raises:
-            ConfigError: See `read`.
-        """
-        return tls_contexts.not_after(self.read())
 
 
 def of_environment(environment: Mapping[str, str]) -> TlsFiles | None:

@@ -1,6 +1,7 @@
 """Generates a test CA and valid or deliberately invalid certificates with openssl."""
 
 import shutil
+import ssl
 import subprocess
 import time
 from collections.abc import Iterable
@@ -8,6 +9,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from labrpc.grpc.tls import NameCheck, Tls
+from shardkv.settings import tls_contexts
 from shardkv.settings.tls import CertificateReloader, TlsFiles
 
 _DAY_SECONDS = 24 * 60 * 60
@@ -99,10 +101,24 @@ def tls(files: TlsFiles, *, ask: bool = True, admits: NameCheck | None = None) -
         watched.current,
         ask,
         admits,
-        files.context,
-        lambda: files.server_context(ask=False),
-        files.flaw,
+        lambda: client_context(files),
+        lambda: server_context(files),
+        lambda: flaw_of(files),
     )
+
+
+def client_context(files: TlsFiles) -> ssl.SSLContext:
+    return tls_contexts.client_context(files.read())
+
+
+def server_context(files: TlsFiles) -> ssl.SSLContext:
+    """Return a server context that requests no client certificate."""
+    return tls_contexts.server_context(files.read(), ask=False)
+
+
+def flaw_of(files: TlsFiles) -> str:
+    """Return why nodes that trust the same CA would reject a client's certificate, or ""."""
+    return tls_contexts.verification_problem(files.read(), as_client=True)
 
 
 def install(files: TlsFiles, directory: Path) -> TlsFiles:

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.settings import tls_contexts
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import TlsFiles, check_names
+from tests.support import certs
 from tests.support.certs import Authority
 
 
@@ -42,7 +44,7 @@ def test_inline_pem_text_is_equivalent_to_files(good: TlsFiles) -> None:
     given = TlsFiles(*(text(source) for source in good))
 
     assert given.read() == good.read()
-    assert given.flaw() == ""
+    assert certs.flaw_of(given) == ""
 
 
 @pytest.mark.parametrize(
@@ -78,8 +80,8 @@ def test_ca_bundle_ignores_expiry_of_unused_cas(good: TlsFiles, tmp_path: Path) 
 
     files = good._replace(ca=several)
 
-    assert files.flaw() == ""
-    assert files.not_after() == good.not_after()
+    assert certs.flaw_of(files) == ""
+    assert tls_contexts.not_after(files.read()) == tls_contexts.not_after(good.read())
 
 
 Spoils = Callable[[TlsFiles, Path], TlsFiles]

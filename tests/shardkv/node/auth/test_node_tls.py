@@ -13,6 +13,7 @@ from shardkv.node.auth.node_tls import NodeTls
 from shardkv.settings import tls_contexts
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import RELOAD_CHECK_SECONDS, CertificateReloader, TlsFiles, of_environment
+from tests.support import certs
 from tests.support.certs import Authority
 from tests.support.wire import SOON, run
 
@@ -70,7 +71,7 @@ def copy(source: TlsFiles, target: TlsFiles, *, ca: bool = False) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("days", "flaw"), [(1, ""), (-1, "the local certificate has expired")])
 def test_own_expired_certificate_is_detected(days: int, flaw: str, tmp_path: Path) -> None:
-    assert Authority(tmp_path).sign("n1", ("n1",), days=days).flaw() == flaw
+    assert certs.flaw_of(Authority(tmp_path).sign("n1", ("n1",), days=days)) == flaw
 
 
 @pytest.mark.slow
@@ -78,7 +79,7 @@ def test_own_certificate_from_untrusted_ca_is_detected(tmp_path: Path) -> None:
     mine = Authority(tmp_path / "a").sign("n1", ("n1",))
     other = Authority(tmp_path / "b", "other")
 
-    assert "was not signed by the trusted CA" in mine._replace(ca=other.certificate).flaw()
+    assert "was not signed by the trusted CA" in certs.flaw_of(mine._replace(ca=other.certificate))
 
 
 def test_a_clients_certificates_come_from_the_environment(tmp_path: Path) -> None:
