@@ -1,7 +1,7 @@
 """`shardkv demo`: a fault tolerance scenario that runs on real processes and files.
 
 The workload repeatedly writes every source file of Python's standard library. At the same time,
-clerks append to a shared counter log, transactions transfer money between 100 accounts, and probes
+clients append to a shared counter log, transactions transfer money between 100 accounts, and probes
 read from every shard.
 
 The cluster starts with three nodes. A fourth node joins and automatically takes its share of the
@@ -12,7 +12,7 @@ The demo checks that:
 
 - Each file has the right contents and the version that its last write returned, so no write was
   lost or applied twice.
-- The counter log contains each acknowledged append exactly once, in each clerk's order.
+- The counter log contains each acknowledged append exactly once, in each client's order.
 - The account balances always add up to the same total. The accounts are spread over all shards, so
   most transfers are cross-group transactions.
 """
@@ -100,8 +100,8 @@ class Accounts:
         stopping: Returns True when the clients should stop.
     """
 
-    def __init__(self, clerks: Sequence[AsyncStore], stopping: Callable[[], bool]) -> None:
-        self._clerks = clerks
+    def __init__(self, stores: Sequence[AsyncStore], stopping: Callable[[], bool]) -> None:
+        self._stores = stores
         self._stopping = stopping
         self._names = [f"account/{number}" for number in range(ACCOUNTS)]
         self.transfers = 0  # committed; excludes those rejected for insufficient funds
@@ -111,24 +111,24 @@ class Accounts:
     async def open(self) -> None:
         """Give every account the same opening balance."""
         puts = [Put(name, str(OPENING)) for name in self._names]
-        await retry_until_answered(lambda: self._clerks[0].batch(puts))
+        await retry_until_answered(lambda: self._stores[0].batch(puts))
 
     def work(self) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines that run for the whole demo."""
         clients = [
-            self._transfer(self._clerks[number % len(self._clerks)], Random(number))
+            self._transfer(self._stores[number % len(self._stores)], Random(number))
             for number in range(CLIENTS)
         ]
         return [*clients, self._audit_loop()]
 
-    async def _transfer(self, clerk: AsyncStore, rng: Random) -> None:
+    async def _transfer(self, store: AsyncStore, rng: Random) -> None:
         while not self._stopping():
             source, target = rng.sample(self._names, 2)
             amount = rng.randint(1, AMOUNT_MAX)
             checks = [AtLeast(source, amount)]
             writes = [Add(source, -amount), Add(target, amount)]
             try:
-                await retry_until_answered(partial(clerk.txn, checks, writes))
+                await retry_until_answered(partial(store.txn, checks, writes))
                 self.transfers += 1
             except CheckFailed:
                 pass  # insufficient funds
@@ -148,7 +148,7 @@ class Accounts:
             SumChanged: The total has changed or a balance is negative.
         """
         rows = await retry_until_answered(
-            lambda: self._clerks[-1].snapshot(self._names), reads=True
+            lambda: self._stores[-1].snapshot(self._names), reads=True
         )
         check_total(list(rows.values()))
         self.snapshots += 1
@@ -374,13 +374,13 @@ def node_environment() -> dict[str, str]:
 
 
 class Workload:
-    """The client activity that runs for the whole demo. The last clerk only reads."""
+    """The client activity that runs for the whole demo. The last store only reads."""
 
-    def __init__(self, clerks: list[AsyncStore], files: Files) -> None:
-        self._clerks = clerks
+    def __init__(self, stores: list[AsyncStore], files: Files) -> None:
+        self._stores = stores
         self.files = files
-        self.accounts = Accounts(clerks, lambda: self._stopping)
-        self.appended = [0] * APPENDERS  # lines per clerk, acknowledged or of unknown outcome
+        self.accounts = Accounts(stores, lambda: self._stopping)
+        self.appended = [0] * APPENDERS  # lines per client, acknowledged or of unknown outcome
         self.appends_unknown: set[tuple[int, int]] = set()
         self.probes = Probes()
         self._stopping = False
@@ -433,7 +433,7 @@ class Workload:
         for key, data in waiting:  # The iterator is shared, so each file goes to one writer.
             try:
                 self.files.versions[key] = await retry_until_answered(
-                    partial(self._clerks[0].put, key, data)
+                    partial(self._stores[0].put, key, data)
                 )
             except OutcomeUnknown:
                 self.files.unknown.add(key)
@@ -443,12 +443,12 @@ class Workload:
                 return
 
     async def _append(self, number: int) -> None:
-        """Append lines one at a time, so that the log preserves this clerk's order."""
+        """Append lines one at a time, so that the log preserves this client's order."""
         while not self._stopping:
             line = self.appended[number] + 1
             text = b"%d %d\n" % (number, line)
             try:
-                await retry_until_answered(partial(self._clerks[number].append, COUNTER, text))
+                await retry_until_answered(partial(self._stores[number].append, COUNTER, text))
             except OutcomeUnknown:
                 self.appends_unknown.add((number, line))
             self.appended[number] = line
@@ -457,7 +457,7 @@ class Workload:
     async def _probe(self, shard: int, key: bytes) -> None:
         while not self._stopping:
             started = self._loop.time()
-            await retry_until_answered(partial(self._clerks[-1].get, key), reads=True)
+            await retry_until_answered(partial(self._stores[-1].get, key), reads=True)
             self.probes.done.append((shard, started, self._loop.time()))
             await asyncio.sleep(PROBE_PAUSE_SECONDS)
 
@@ -496,7 +496,7 @@ class Demo:
         file = self._cluster.file
         files = tls.of_environment(sources.environment())
         async with AsyncExitStack() as stack:
-            clerks = [
+            stores = [
                 await stack.enter_async_context(
                     aio.connect(file.endpoints, timeout=OPERATION_SECONDS, tls=files)
                 )
@@ -506,14 +506,14 @@ class Demo:
             transport = GrpcTransport(bytes.fromhex(file.cluster), "demo", tls=client_tls)
             stack.push_async_callback(transport.close)
             operator = Operator(transport, self._cluster.clients)
-            load = Workload(clerks, Files(contents))
+            load = Workload(stores, Files(contents))
             await load.start()
             try:
                 outage, unavailable = await self._inject_faults(operator, load)
                 await load.stop()
             finally:
                 await load.abort()
-            appends = await self._verify(clerks[0], load)
+            appends = await self._verify(stores[0], load)
             await load.accounts.check()
         rate = load.operations / load.seconds
         written = sum(len(contents[key]) * n for key, n in load.files.acknowledged.items())
@@ -590,11 +590,11 @@ class Demo:
         self._log(f"{node} has restarted and caught up")
         return outage
 
-    async def _verify(self, clerk: AsyncStore, load: Workload) -> int:
+    async def _verify(self, store: AsyncStore, load: Workload) -> int:
         """Verify all files and the counter log, and return the number of appends."""
         waiting = iter(load.files.contents.items())
-        await asyncio.gather(*(check_files(clerk, load.files, waiting) for _ in range(WRITERS)))
-        log = await retry_until_answered(partial(clerk.get, COUNTER), reads=True) or b""
+        await asyncio.gather(*(check_files(store, load.files, waiting) for _ in range(WRITERS)))
+        log = await retry_until_answered(partial(store.get, COUNTER), reads=True) or b""
         return check_counter(log, load.appended, load.appends_unknown)
 
     async def _ctl(self, *arguments: str) -> None:
@@ -726,7 +726,7 @@ class ReadableStore(Protocol):
 
 
 async def check_files(
-    clerk: ReadableStore, files: Files, waiting: Iterator[tuple[bytes, bytes]]
+    store: ReadableStore, files: Files, waiting: Iterator[tuple[bytes, bytes]]
 ) -> None:
     """Check that each file has the right contents and the version that its last write returned.
 
@@ -736,7 +736,7 @@ async def check_files(
         DemoFailed: A file does not match. The message names it.
     """
     for key, data in waiting:
-        row = await retry_until_answered(partial(clerk.get_row, key), reads=True)
+        row = await retry_until_answered(partial(store.get_row, key), reads=True)
         if row.value != data:
             raise DemoFailed(f"{os.fsdecode(key)} does not contain the bytes that were written")
         acknowledged = files.versions.get(key, 0)
@@ -748,7 +748,7 @@ async def check_files(
 
 
 def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]) -> int:
-    """Check that each clerk's lines appear exactly once and in order.
+    """Check that each client's lines appear exactly once and in order.
 
     A line whose append had an unknown outcome may be missing.
 
@@ -760,7 +760,7 @@ def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]
     """
     lines = [tuple(map(int, line.split())) for line in log.splitlines()]
     for number, last in enumerate(appended):
-        own_lines = [line for clerk, line in lines if clerk == number]
+        own_lines = [line for client, line in lines if client == number]
         expected = [n for n in range(1, last + 1) if n in own_lines or (number, n) not in unknown]
         if own_lines != expected:
             at = next(
@@ -768,7 +768,7 @@ def check_counter(log: bytes, appended: list[int], unknown: set[tuple[int, int]]
                 min(len(own_lines), len(expected)),
             )
             raise DemoFailed(
-                f"clerk {number}: append {at + 1} of the counter log is "
+                f"client {number}: append {at + 1} of the counter log is "
                 f"{own_lines[at] if at < len(own_lines) else 'missing'}, not "
                 f"{expected[at] if at < len(expected) else 'absent'}"
             )

@@ -18,13 +18,13 @@ def test_a_log_with_every_append_once_and_in_order_passes() -> None:
 @pytest.mark.parametrize(
     ("log", "expected"),
     [
-        pytest.param(b"0 1\n1 1\n1 2\n", "clerk 0: append 2 .* missing", id="lost"),
+        pytest.param(b"0 1\n1 1\n1 2\n", "client 0: append 2 .* missing", id="lost"),
         pytest.param(
-            b"0 1\n0 1\n1 1\n0 2\n1 2\n", "clerk 0: append 2 .* is 1, not 2", id="doubled"
+            b"0 1\n0 1\n1 1\n0 2\n1 2\n", "client 0: append 2 .* is 1, not 2", id="doubled"
         ),
-        pytest.param(b"0 2\n0 1\n1 1\n1 2\n", "clerk 0: append 1 .* is 2, not 1", id="disordered"),
-        pytest.param(LOG + b"0 3\n", "clerk 0: append 3 .* is 3, not absent", id="from nowhere"),
-        pytest.param(b"", "clerk 0: append 1 .* missing", id="all lost"),
+        pytest.param(b"0 2\n0 1\n1 1\n1 2\n", "client 0: append 1 .* is 2, not 1", id="disordered"),
+        pytest.param(LOG + b"0 3\n", "client 0: append 3 .* is 3, not absent", id="from nowhere"),
+        pytest.param(b"", "client 0: append 1 .* missing", id="all lost"),
     ],
 )
 def test_counter_check_rejects_incorrect_log(log: bytes, expected: str) -> None:
