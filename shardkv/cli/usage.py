@@ -13,7 +13,6 @@ from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run_on_store
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
 from shardkv.common.limits import KEY_BYTES_MAX
-from shardkv.errors import PermissionDenied, Unauthenticated
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
 from shardkv.util.text import byte_size, shown, text_fields
 
@@ -95,14 +94,9 @@ async def _index_size(kv: "AsyncStore", start: bytes, show: Callable[[str], None
     from shardkv.client.internals import internals_of
     from shardkv.records.indexes.reports import measure_indexes
 
-    try:
-        found = await measure_indexes(
-            internals_of(kv), [start], lambda so_far: show(f"scanned {so_far:,} rows of indexes")
-        )
-    except Unauthenticated:
-        raise
-    except PermissionDenied:  # Older nodes deny this, but a cluster with one has no indexes.
-        return 0
+    found = await measure_indexes(
+        internals_of(kv), [start], lambda so_far: show(f"scanned {so_far:,} rows of indexes")
+    )
     return sum(index.size for index in found)
 
 

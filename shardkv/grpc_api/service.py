@@ -1,8 +1,8 @@
 """The typed gRPC service of `kv.proto`, for clients in any language.
 
-The node acts as a client on the caller's behalf. If a caller retries a write after DEADLINE_EXCEEDED
-or UNAVAILABLE (which gRPC itself returns when a connection breaks), the write may be applied twice,
-unless both calls have the same `request_id` (`statemachine/idempotency.py`).
+The node acts as a client on the caller's behalf. If a caller retries a write after
+DEADLINE_EXCEEDED or UNAVAILABLE (which gRPC itself returns when a connection breaks), the write may
+be applied twice, unless both calls have the same `request_id` (`statemachine/idempotency.py`).
 """
 
 import asyncio
