@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -14,7 +14,7 @@ from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
 from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
-from shardkv.util.text import byte_size, shown, text_fields
+from shardkv.util.text import byte_size, shown, table_text, text_fields
 
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
@@ -186,10 +186,6 @@ def _rate(rate: float) -> str:
     return f"{rate:.1f}" if 0 < rate < 10 else f"{rate:,.0f}"
 
 
-def _table(heading: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def _table(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Format right-aligned figures followed by a name, or return "" if there are no rows."""
-    lines = [heading, *rows]
-    if len(lines) == 1:
-        return ""
-    widths = [max(len(line[at]) for line in lines) for at in range(len(heading) - 1)]
-    return "".join("  ".join([*map(str.rjust, line, widths), line[-1]]) + "\n" for line in lines)
+    return table_text(heading, rows, ">" * (len(heading) - 1)) if rows else ""

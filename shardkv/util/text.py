@@ -2,7 +2,7 @@
 
 import binascii
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from os import PathLike, fspath
 from typing import Final
 
@@ -80,6 +80,31 @@ def byte_size(count: float) -> str:
             return f"{count:.0f} {unit}" if unit == "B" else f"{count:.1f} {unit}"
         count /= 1024
     return f"{count:.1f} GiB"
+
+
+def duration_text(seconds: int) -> str:
+    """Format a duration in its two largest units, such as `41 s`, `1 min 15 s` or `3 d 0 h`."""
+    minutes, seconds = divmod(seconds, 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days} d {hours} h"
+    if hours:
+        return f"{hours} h {minutes} min"
+    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"
+
+
+def table_text(heading: Sequence[str], rows: Iterable[Sequence[str]], align: str = "") -> str:
+    """Format a plain table, with one line for the heading and for each row.
+
+    Args:
+        align: `<` for left or `>` for right, for each of the first columns. The rest align left.
+    """
+    lines = [heading, *rows]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    sides = align.ljust(len(widths), "<")
+    layouts = [f"{side}{width}" for side, width in zip(sides, widths, strict=True)]
+    return "".join("  ".join(map(format, line, layouts)).rstrip() + "\n" for line in lines)
 
 
 def unescaped(text: str) -> bytes:

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from shardkv.util.pem import REDACTED
-from shardkv.util.text import one_line, shown, unescaped
+from shardkv.util.text import duration_text, one_line, shown, table_text, unescaped
 
 ODD = ("\\", "\n", "\x1b", "\x85", "\u00a0", "\u202e", "\U000e0001", "é", "я", "n", "x", "4", "'")
 
@@ -45,3 +45,15 @@ def test_a_long_path_keeps_its_last_component() -> None:
     assert shown(path) == str(path).replace("\n", "\\n")
     assert shown(str(path)).endswith("...")
     assert shown(Path("x" * 100_000, "name")) == "..." + "x" * 251 + "/name"
+
+
+def test_a_duration_has_its_two_largest_units() -> None:
+    texts = [duration_text(seconds) for seconds in (0, 59, 60, 3599, 3661, 3 * 86_400 + 3599)]
+
+    assert texts == ["0 s", "59 s", "1 min 0 s", "59 min 59 s", "1 h 1 min", "3 d 0 h"]
+
+
+def test_a_table_aligns_its_columns_without_trailing_spaces() -> None:
+    text = table_text(("n", "key", "state"), [("100", "a", "ok")], ">")
+
+    assert text == "  n  key  state\n100  a    ok\n"
