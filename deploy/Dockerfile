@@ -25,7 +25,7 @@ COPY pytest_shardkv pytest_shardkv
 # only variables pass them on to pip's isolated build environment.
 RUN python -m venv /opt/shardkv \
     && PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt \
-       HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/shardkv/bin/pip install --no-cache-dir '.[fast,redis]' \
+       HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/shardkv/bin/pip install --no-cache-dir '.[fast]' \
     && /opt/shardkv/bin/pip check \
     && /opt/shardkv/bin/python -I -c 'import raft.core.raft as module; assert module.__file__.endswith(".so")'
 

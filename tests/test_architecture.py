@@ -379,7 +379,7 @@ def test_the_client_needs_nothing_of_the_server() -> None:
     packages = {path.rpartition("/")[0] for path in files}
 
     optional = {"opentelemetry", "pydantic", "pydantic_core"}
-    assert libraries == {"grpc", "google", "msgpack", "msgspec", *optional}
+    assert libraries == {"grpc", "google", "hpack", "msgpack", "msgspec", *optional}
     assert not packages & {
         "raft/disk",
         "shardkv/group/statemachine",

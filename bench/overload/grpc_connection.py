@@ -7,14 +7,16 @@ from functools import lru_cache
 from typing import Final
 
 import grpc
+import hpack
 
-from bench.generators.grpc_calls import FRAME_HEADER, HPACK_STATIC_ENTRIES
+from bench.generators.grpc_calls import FRAME_HEADER
 from bench.overload.pool import NO_VALUE, Connection, Outcome, settle
 from labrpc.grpc.http2 import http2_frames as frames
 
 CANCEL: Final = frames.NUMBER.pack(8)
 STATUS_NAMES: Final = {str(code.value[0]): code.name for code in grpc.StatusCode}
-TIMEOUT_HEADER: Final = b"\0" + frames.encode_literal("grpc-timeout")
+TIMEOUT_HEADER: Final = b"\0\x0cgrpc-timeout"
+"""The start of an HPACK literal, written out because an encoder would slow down every call."""
 
 
 @dataclass(slots=True)
@@ -40,11 +42,9 @@ class GrpcConnection(Connection):
         self._loop = asyncio.get_running_loop()
         self._value_bytes = value_bytes
         # As real clients do, add the headers to the HPACK table once and then send their indexes.
-        self._headers = b"".join(
-            b"\x40" + frames.encode_literal(name) + frames.encode_literal(value)
-            for name, value in headers.items()
-        )
-        self._indexes = bytes(0x80 | HPACK_STATIC_ENTRIES + n for n in range(len(headers), 0, -1))
+        encoder = hpack.Encoder()
+        self._headers = encoder.encode(list(headers.items()), huffman=False)
+        self._indexes = encoder.encode(list(headers.items()))
         self._calls: dict[Outcome, _Call] = {}
         self._sending: dict[Outcome, _Call] = {}
         self._streams: dict[int, _Call] = {}
@@ -157,7 +157,8 @@ class GrpcConnection(Connection):
         call.stream, self._next_stream = self._next_stream, self._next_stream + 2
         self._streams[call.stream] = call
         remaining_ms = max(1, round((call.deadline - self._loop.time()) * 1000))
-        block = self._headers + TIMEOUT_HEADER + frames.encode_literal(f"{remaining_ms}m")
+        timeout = b"%dm" % remaining_ms
+        block = b"%s%s%c%s" % (self._headers, TIMEOUT_HEADER, len(timeout), timeout)
         self._queue(frames.HEADERS, frames.END_HEADERS, call.stream, block)
         self._headers = self._indexes
 
@@ -176,5 +177,5 @@ class GrpcConnection(Connection):
 
 @lru_cache(maxsize=1024)
 def _error_of(trailers: bytes) -> str | None:
-    status = frames.decode_headers(trailers).get("grpc-status", "")
+    status = dict(hpack.Decoder().decode(trailers, raw=True)).get(b"grpc-status", b"").decode()
     return None if status == "0" else STATUS_NAMES.get(status, "no gRPC status")

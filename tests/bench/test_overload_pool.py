@@ -5,6 +5,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+import hpack
 import pytest
 
 from bench.overload.grpc_connection import CANCEL, GrpcConnection
@@ -21,7 +22,7 @@ MESSAGE: Final = frames.encode_frame(frames.DATA, 0, 1, b"\0\0\0\0\5value")
 
 
 def trailers(status: int) -> bytes:
-    block = b"\0" + frames.encode_literal("grpc-status") + frames.encode_literal(str(status))
+    block = hpack.Encoder().encode({"grpc-status": str(status)})
     return frames.encode_frame(frames.HEADERS, frames.END_STREAM | frames.END_HEADERS, 1, block)
 
 

@@ -135,7 +135,6 @@ def test_gateway_recipes_use_valid_flags_and_listen_only_locally() -> None:
         assert (command, given["listen"]) == ("redis", "127.0.0.1:6379")
     node = yaml(DEPLOY / "compose" / "compose.3.yaml")["services"]["kv-0"]
     assert service["environment"]["SHARDKV_ENDPOINTS"] == node["environment"]["SHARDKV_SEEDS"]
-    assert "[fast,redis]" in (DEPLOY / "Dockerfile").read_text()
 
 
 def test_the_sidecar_has_memory_for_full_buffers() -> None:

@@ -20,6 +20,7 @@ from labrpc.grpc.direct.missed_offers import HOSTS_MAX, RECENT_MISSES, MissedOff
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.limits import PortLimits
 from labrpc.transport import Address
+from tests.support import certs
 from tests.support.certs import Authority
 from tests.support.direct import HOST, PATIENCE, offered
 from tests.support.platforms import needs_linux
@@ -67,10 +68,10 @@ def test_a_tls_peer_that_does_not_read_cannot_keep_its_socket_open(go: Run, tmp_
     files = Authority(tmp_path).sign("n1", [f"IP:{HOST}"])
 
     async def scenario() -> None:
-        port = DirectPort(files.server_context(ask=False))
+        port = DirectPort(certs.server_context(files))
         await port.open(HOST, 1)
         offer = await port.offer(f"{HOST}:1", HOST)
-        idle = await connect(HOST, offer.number, offer.key, files.context(), PATIENCE)
+        idle = await connect(HOST, offer.number, offer.key, certs.client_context(files), PATIENCE)
         idle._connection.pause_reading()
         accepted = await offer.connection()
         offer.close()

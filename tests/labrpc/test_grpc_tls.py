@@ -23,6 +23,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.settings.table import ConfigError
 from shardkv.settings.tls import TlsFiles
+from tests.support import certs
 from tests.support.certs import Authority, install, tls
 from tests.support.direct import offered
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, LoopFactory, echo, run, until
@@ -91,8 +92,8 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
             secured = made[0]._connection.get_extra_info("ssl_object")
             assert secured.version() == "TLSv1.3"
 
-        async with offered(pki.foreign.server_context(ask=False)) as (_, offer):
-            context = pki.client.context()
+        async with offered(certs.server_context(pki.foreign)) as (_, offer):
+            context = certs.client_context(pki.client)
             with pytest.raises(DirectConnectFailed, match="certificate verify failed"):
                 await connect("127.0.0.1", offer.number, offer.key, context, (SOON, SOON))
 
@@ -106,7 +107,7 @@ def test_direct_connection_without_a_tls_handshake_is_dropped(
     monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 0.1)
 
     async def scenario() -> None:
-        async with offered(pki.node.server_context(ask=False)) as (_, offer):
+        async with offered(certs.server_context(pki.node)) as (_, offer):
             reader, writer = await asyncio.open_connection("127.0.0.1", offer.number)
 
             async with asyncio.timeout(SOON):

@@ -12,6 +12,7 @@ import uvloop
 
 from labrpc.grpc.direct import tls_port
 from labrpc.grpc.direct.tls_port import TlsPort
+from tests.support import certs
 from tests.support.certs import Authority
 from tests.support.platforms import needs_linux
 from tests.support.steady_loop import SteadyLoop
@@ -32,9 +33,9 @@ def runner(request: pytest.FixtureRequest) -> asyncio.Runner:
 
 async def listening(directory: Path, handshakes_max: int) -> tuple[TlsPort, int, ssl.SSLContext]:
     files = Authority(directory).sign("node", ["localhost", "IP:127.0.0.1"])
-    port = TlsPort(Echo, files.server_context(ask=False), handshakes_max=handshakes_max)
+    port = TlsPort(Echo, certs.server_context(files), handshakes_max=handshakes_max)
     await port.open("127.0.0.1", 0)
-    return port, port._sockets[0].getsockname()[1], files.context()
+    return port, port._sockets[0].getsockname()[1], certs.client_context(files)
 
 
 async def says(number: int, context: ssl.SSLContext, what: bytes) -> bytes:

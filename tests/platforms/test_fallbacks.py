@@ -17,6 +17,7 @@ from shardkv.datadir.cluster_file import NodeEntry
 from shardkv.process.up import ExternalProcess
 from shardkv.settings.table import ConfigError
 from shardkv.util import output_files
+from tests.support import certs
 from tests.support.certs import Authority, variables
 from tests.support.platforms import needs_linux
 from tests.support.processes import Cluster, environment
@@ -52,9 +53,9 @@ def test_certificates_load_and_leave_no_key_behind(
     if missing != "nothing":
         monkeypatch.setattr(system_files, missing, tmp_path / "absent")
 
-    assert files.flaw() == ""  # makes a handshake
+    assert certs.flaw_of(files) == ""  # makes a handshake
     with pytest.raises(ConfigError, match="does not match the certificate"):
-        files._replace(key=other.key).context()
+        certs.client_context(files._replace(key=other.key))
     assert list(scratch.iterdir()) == []
 
 

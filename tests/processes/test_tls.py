@@ -18,6 +18,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from shardkv.protocol.admin import STATUS, Empty, NodeStatus, decode, encode
 from shardkv.settings.tls import TlsFiles
+from tests.support import certs
 from tests.support.certs import Authority, tls, variables
 from tests.support.processes import PROGRAM, Cluster, run_program, wait_for
 from tests.support.seeds import some
@@ -55,7 +56,7 @@ def http(cluster: Cluster) -> str:
 
 
 def ask(url: str, files: TlsFiles, *, data: bytes | None = None) -> tuple[int, bytes]:
-    context = files.context()
+    context = certs.client_context(files)
     context.set_alpn_protocols(["http/1.1"])
     request = urllib.request.Request(url, data=data, method="PUT" if data is not None else "GET")
     request.add_header("content-type", "application/octet-stream")

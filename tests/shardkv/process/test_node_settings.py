@@ -96,9 +96,7 @@ async def free_percent_min(parts: Parts) -> list[int]:
 
 
 def audit_log(parts: Parts) -> Any:
-    sink = parts.node._auth.audit_writer._sink._open_sink()
-    sink.close()
-    return sink
+    return parts.node._auth.audit_writer._sink
 
 
 def listen_hosts(parts: Parts) -> list[str]:
