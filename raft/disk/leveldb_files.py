@@ -37,7 +37,11 @@ from typing import Final
 
 from labrpc.system.descriptors import descriptors_of
 from labrpc.system.durability import sync_directory, sync_file
-from labrpc.system.processes import describe_lock_holder
+from labrpc.system.locks import (
+    LockHeld,
+    open_locked,
+    take_lock,
+)
 from raft import file_checks
 from raft.disk.preallocation import newest_wal
 from raft.disk.process import error_text, register_lock
@@ -79,17 +83,13 @@ def lock_file(path: Path) -> int:
     Unlike LevelDB's own lock, it also survives when another descriptor for the file is closed.
     """
     try:
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fd = open_locked(path)
+    except LockHeld as held:
+        raise DataInUse(
+            f"{path.parent}: in use by {held.holder}; stop that process first"
+        ) from held
     except OSError as error:
-        raise DataUnusable(f"{path}: cannot be opened: {error_text(error)}") from error
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        holder = describe_lock_holder(fd)
-        os.close(fd)
-        if not isinstance(error, BlockingIOError):
-            raise DataUnusable(f"{path}: cannot be locked: {error_text(error)}") from error
-        raise DataInUse(f"{path.parent}: in use by {holder}; stop that process first") from error
+        raise DataUnusable(f"{path}: cannot be opened and locked: {error_text(error)}") from error
     register_lock(fd)
     return fd
 
@@ -98,11 +98,10 @@ def lock_directory(path: Path) -> int:
     """Lock a database's directory, which excludes others even if all lock files are deleted."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        holder = describe_lock_holder(fd)
+        take_lock(fd)
+    except LockHeld as held:
         os.close(fd)
-        raise DataInUse(f"{path}: in use by {holder}; stop that process first") from error
+        raise DataInUse(f"{path}: in use by {held.holder}; stop that process first") from held
     except OSError as error:  # Some network file systems lock only regular files.
         log.debug("cannot lock %s: %s", path, error)
     register_lock(fd)

@@ -5,7 +5,6 @@ start each node.
 """
 
 import asyncio
-import fcntl
 import json
 import math
 import os
@@ -24,6 +23,9 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 import click
 
+from labrpc.system.locks import (
+    try_lock,
+)
 from raft import file_checks
 from shardkv.cli import output
 from shardkv.cli.failures import Exit, Failure
@@ -99,10 +101,9 @@ def _is_up_running(data: Path) -> bool:
     """Return whether `shardkv up` still runs on a directory, even if its nodes have exited."""
     try:
         with (data / UP_LOCK).open() as lock:
-            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        return isinstance(error, BlockingIOError)
-    return False
+            return not try_lock(lock.fileno(), shared=True)
+    except OSError:  # It has never run there, or the directory belongs to another user.
+        return False
 
 
 def display_path(directory: str) -> str:

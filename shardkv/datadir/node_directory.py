@@ -24,8 +24,6 @@ The directory is created under a temporary name and then renamed, so it is compl
 """
 
 import asyncio
-import errno
-import fcntl
 import logging
 import os
 import shutil
@@ -37,7 +35,12 @@ from pathlib import Path
 from typing import Final
 
 from labrpc.system.durability import sync_directory
-from labrpc.system.processes import describe_lock_holder
+from labrpc.system.locks import (
+    LockHeld,
+    take_lock,
+    try_lock,
+    unlock,
+)
 from raft import file_checks
 from raft.disk import missing_wal, splits
 from raft.disk.large_values.links import RecentValueFiles
@@ -297,7 +300,7 @@ def creation_lock(parent: Path) -> Iterator[None]:
     handle = os.open(parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     until = time.monotonic() + CREATE_LOCK_SECONDS
     try:
-        while not _try_lock(handle):
+        while not try_lock(handle):
             if time.monotonic() > until:
                 raise DataInUse(
                     f"{parent}: locked by another process that is creating a node there"
@@ -307,19 +310,9 @@ def creation_lock(parent: Path) -> Iterator[None]:
             yield
         finally:
             # a child forked in the meantime shares the descriptor
-            fcntl.flock(handle, fcntl.LOCK_UN)
+            unlock(handle)
     finally:
         os.close(handle)
-
-
-def _try_lock(handle: int) -> bool:
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno != errno.EWOULDBLOCK:
-            raise
-        return False
-    return True
 
 
 async def _create_databases(directory: Path, identity: NodeIdentity) -> None:
@@ -439,21 +432,20 @@ class NodeLock:
         flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
         with location_check.as_data_unusable(directory):
             self._handle = os.open(directory / LOCK_FILE, flags, 0o600)
-        for tries_left in reversed(range(LOCK_TRIES)):
-            try:
-                fcntl.flock(self._handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except OSError as error:
-                if error.errno == errno.EWOULDBLOCK and tries_left:
-                    time.sleep(LOCK_PAUSE_SECONDS)
-                    continue
-                by = describe_lock_holder(self._handle)
-                os.close(self._handle)
-                if error.errno != errno.EWOULDBLOCK:
-                    raise
-                raise DataInUse(
-                    f"{directory}: in use by {by}: a node is already running there"
-                ) from error
+        try:
+            for _ in range(LOCK_TRIES - 1):
+                if try_lock(self._handle):
+                    break
+                time.sleep(LOCK_PAUSE_SECONDS)
+            else:
+                take_lock(self._handle)
+        except OSError as error:
+            os.close(self._handle)
+            if not isinstance(error, LockHeld):
+                raise
+            raise DataInUse(
+                f"{directory}: in use by {error.holder}: a node is already running there"
+            ) from error
         register_lock(self._handle)
         os.ftruncate(self._handle, 0)
         os.write(self._handle, b"%d\n" % os.getpid())
@@ -473,14 +465,13 @@ def running_pid(directory: Path) -> int | None:
     except FileNotFoundError:
         return None  # the node has never run
     try:
-        fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno != errno.EWOULDBLOCK:
-            raise
+        take_lock(handle, shared=True)
+    except LockHeld as held:
         written = os.read(handle, 32).strip()
         if not written.isdigit():
-            by = describe_lock_holder(handle)
-            raise DataInUse(f"{directory}: in use by {by}: a node is starting there") from error
+            raise DataInUse(
+                f"{directory}: in use by {held.holder}: a node is starting there"
+            ) from held
         return int(written)
     finally:
         os.close(handle)  # also releases the lock if it was acquired

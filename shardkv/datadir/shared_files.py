@@ -14,7 +14,6 @@ holds the clients' lock exclusively has proved that there is no client, which ma
 Wire format: a client and a node can have different versions, so these names and rules must stay.
 """
 
-import fcntl
 import json
 import os
 import time
@@ -23,6 +22,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, Self
 
 from labrpc.system.descriptors import close_now
+from labrpc.system.locks import try_lock, unlock
 from raft.disk.process import register_lock, release_lock
 from shardkv.util.lazy_import import fork_safe
 
@@ -81,20 +81,13 @@ class DirectoryLock:
         return cls(store / DIRECTORY / CLIENTS)
 
     def try_shared(self) -> bool:
-        return self._try(fcntl.LOCK_SH)
+        return try_lock(self.descriptor, shared=True)
 
     def try_exclusive(self) -> bool:
-        return self._try(fcntl.LOCK_EX)
-
-    def _try(self, kind: int) -> bool:
-        try:
-            fcntl.flock(self.descriptor, kind | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
-        return True
+        return try_lock(self.descriptor)
 
     def unlock(self) -> None:
-        fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+        unlock(self.descriptor)
 
     def is_exclusive_elsewhere(self) -> bool:
         """Return whether the lock has an exclusive holder. This object must not hold it."""

@@ -8,7 +8,6 @@ ready.
 """
 
 import asyncio
-import fcntl
 import json
 import logging
 import os
@@ -28,7 +27,10 @@ from labrpc.grpc.client import discovery
 from labrpc.grpc.client.discovery import fetch_cluster_info
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
-from labrpc.system.processes import describe_lock_holder
+from labrpc.system.locks import (
+    LockHeld,
+    open_locked,
+)
 from labrpc.transport import Address
 from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
@@ -194,15 +196,12 @@ def _lock_directory(directory: Path) -> int:
     """Lock the directory's name until exit, so that two processes cannot both create it."""
     with location_check.as_data_unusable(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
-        path = directory.with_name(directory.name + LOCK_SUFFIX)
-        handle = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        by = describe_lock_holder(handle)
-        os.close(handle)
-        raise DataInUse(f"{directory}: in use by {by}; a node is already running there") from error
-    return handle
+        try:
+            return open_locked(directory.with_name(directory.name + LOCK_SUFFIX))
+        except LockHeld as held:
+            raise DataInUse(
+                f"{directory}: in use by {held.holder}; a node is already running there"
+            ) from held
 
 
 class _UninitializedNode:

@@ -5,12 +5,13 @@ exiting may hold a port without holding its directory's lock, or take either at 
 children therefore inherit a locked descriptor, which the OS releases when the last one has exited.
 """
 
-import fcntl
 import os
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
+
+from labrpc.system.locks import try_lock, wait_for_shared_lock
 
 FILE: Final = "children.lock"
 POLL_SECONDS: Final = 0.02
@@ -20,7 +21,7 @@ QUIET_SECONDS: Final = 1.0
 def acquire(data: Path) -> int:
     """Return a locked descriptor for the children to inherit. Close it, but never unlock it."""
     handle = os.open(data / FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    fcntl.flock(handle, fcntl.LOCK_SH)
+    wait_for_shared_lock(handle)
     return handle
 
 
@@ -32,18 +33,10 @@ def wait_for_release(data: Path, seconds: float, warn: Callable[[str], None]) ->
         return
     began, has_warned = time.monotonic(), False
     try:
-        while not _is_free(handle) and (waited := time.monotonic() - began) < seconds:
+        while not try_lock(handle) and (waited := time.monotonic() - began) < seconds:
             if waited > QUIET_SECONDS and not has_warned:
                 has_warned = True
                 warn("waiting for the nodes of an earlier `shardkv up` to stop")
             time.sleep(POLL_SECONDS)
     finally:
         os.close(handle)
-
-
-def _is_free(handle: int) -> bool:
-    try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True

@@ -1,7 +1,6 @@
 """Opens the directory to be rescued, without writing to it."""
 
 import asyncio
-import fcntl
 import logging
 import os
 import shutil
@@ -10,7 +9,10 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, 
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from labrpc.system.processes import describe_lock_holder
+from labrpc.system.locks import (
+    LockHeld,
+    take_lock,
+)
 from raft import file_checks
 from raft.disk import records
 from raft.disk.leveldb import LevelDB
@@ -67,12 +69,11 @@ def locked(directory: Path) -> Iterator[None]:
             handle = os.open(directory / name, os.O_RDONLY | os.O_CLOEXEC)
             locks.callback(os.close, handle)
             try:
-                fcntl.flock(handle, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError as error:
+                take_lock(handle, shared=True)
+            except LockHeld as held:
                 raise DataInUse(
-                    f"{shown(directory)}: in use by {describe_lock_holder(handle)}; stop that "
-                    "process first"
-                ) from error
+                    f"{shown(directory)}: in use by {held.holder}; stop that process first"
+                ) from held
             except OSError as error:  # Some network file systems lock only regular files.
                 if name == LOCK_FILE:
                     raise

@@ -38,7 +38,7 @@ PORTABLE = {
     """,
     "fcntl": """
         F_DUPFD_CLOEXEC F_GETFL F_GETLK F_SETFL F_UNLCK F_WRLCK LOCK_EX LOCK_NB LOCK_SH LOCK_UN
-        fcntl flock lockf
+        fcntl lockf
     """,
     "resource": """
         RUSAGE_CHILDREN RUSAGE_SELF getrusage

@@ -1,10 +1,10 @@
 """Guards a lock file. Once it is deleted, its lock no longer excludes other processes."""
 
-import fcntl
 import os
 from functools import partial
 from pathlib import Path
 
+from labrpc.system.locks import take_lock
 from raft.disk.integrity.damage import MODIFIED, Advice, Damage, check_access, unlinked_cause
 from raft.disk.process import held_lock
 
@@ -34,7 +34,7 @@ class LockFile:
         new = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         try:
             if not os.path.sameopenfile(new, held):
-                fcntl.flock(new, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                take_lock(new)
                 os.dup2(new, held, inheritable=False)  # Its owner releases it by this number.
         finally:
             os.close(new)

@@ -4,17 +4,16 @@ LevelDB rewrites both only when it opens a database, and then appends to the MAN
 one descriptor. A repair writes a new file and makes that descriptor refer to it.
 """
 
-import fcntl
 import os
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 from zlib import crc32
 
 from labrpc.system.descriptors import writer_of
+from labrpc.system.locks import take_lock, try_lock
 from raft.disk.file_formats.log_format import (
     VerifiedPrefix,
     are_valid_fragments,
@@ -122,7 +121,7 @@ class Manifest:
             raise OSError("some of its records are lost")
         content = prefix + self._unplaced + rest
         with restoring(self._path, content) as new, self._path.open("rb") as reader:
-            fcntl.flock(writer, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            take_lock(writer)
             os.dup2(new, writer, inheritable=False)
             self._wait_for_last_write()
             late = os.pread(self._reader, max(0, os.fstat(self._reader).st_size - end), end)
@@ -138,7 +137,6 @@ class Manifest:
         The wait is limited, because a forked child may hold the file too.
         """
         for _ in range(HANDOVER_POLLS):
-            with suppress(BlockingIOError):
-                fcntl.flock(self._reader, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            if try_lock(self._reader, shared=True):
                 return
             time.sleep(HANDOVER_POLL_SECONDS)

@@ -4,18 +4,17 @@ Creation can be repeated after a crash at any point: the plan is written first, 
 created, and the cluster file is written last.
 """
 
-import errno
-import fcntl
+import os
 import secrets
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 
 from labrpc.grpc.addresses import check_bindable_blocking
 from labrpc.system.durability import sync_directory
-from labrpc.system.processes import describe_lock_holder
+from labrpc.system.locks import LockHeld, open_locked
 from labrpc.transport import Address
 from raft.core.membership import VOTERS_MAX
 from raft.errors import DataInUse, DataUnusable
@@ -144,17 +143,12 @@ class DirectoryLock:
     """A lock that `up` holds on its directory. The OS releases it when the process exits."""
 
     def __init__(self, directory: Path) -> None:
-        self._file: IO[str] = (directory / LOCK).open("a")
         try:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            by = describe_lock_holder(self._file.fileno())
-            self._file.close()
-            if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
-                raise
+            self._file = os.fdopen(open_locked(directory / LOCK))
+        except LockHeld as held:
             raise DataInUse(
-                f"{directory}: in use by {by}; `shardkv up` is already running there"
-            ) from error
+                f"{directory}: in use by {held.holder}; `shardkv up` is already running there"
+            ) from held
 
     def release(self) -> None:
         self._file.close()

@@ -15,7 +15,6 @@ prefix.
 
 import contextlib
 import errno
-import fcntl
 import hashlib
 import os
 import re
@@ -26,6 +25,10 @@ from struct import Struct
 from typing import IO, Final
 
 from labrpc.system.durability import PeriodicSync, sync_directory, sync_file
+from labrpc.system.locks import (
+    LockHeld,
+    open_locked,
+)
 from raft import file_checks
 from raft.errors import DataInUse
 from raft.types import EntryId, GroupId, Index, Term
@@ -275,15 +278,10 @@ class BackupWriter:
 
 def lock_staging(lock: Path, activity: str, flags: int = 0) -> int:
     """Lock a temporary directory through its lock file, and return the file descriptor."""
-    handle = os.open(lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | flags, 0o600)
     try:
-        fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        os.close(handle)
-        if error.errno not in (errno.EWOULDBLOCK, errno.EAGAIN):
-            raise
-        raise DataInUse(f"{lock.parent}: another process is {activity} there") from error
-    return handle
+        return open_locked(lock, flags)
+    except LockHeld as held:
+        raise DataInUse(f"{lock.parent}: another process is {activity} there") from held
 
 
 # Reading
