@@ -19,7 +19,14 @@ from shardkv.protocol.indexes import IndexState, check_fields, check_prefix
 from shardkv.records.indexes.builds import PrefixIndexes
 from shardkv.records.indexes.reports import DROPPING, IndexReport, find_indexes, measure_indexes
 from shardkv.settings import env
-from shardkv.util.text import byte_size, plural, quoted, shown, text_fields
+from shardkv.util.text import (
+    byte_size,
+    plural,
+    quoted,
+    shown,
+    table_text,
+    text_fields,
+)
 
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
@@ -184,10 +191,8 @@ def _document(index: IndexReport) -> dict[str, object]:
 def _table(found: Sequence[IndexReport]) -> str:
     if not found:
         return "no indexes\n"
-    lines = [("prefix", "fields", "unique", "entries", "size", "state"), *map(_cells, found)]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    layouts = [f"{side}{width}" for side, width in zip("<<<>><", widths, strict=True)]
-    return "".join(["  ".join(map(format, line, layouts)).rstrip() + "\n" for line in lines])
+    heading = ("prefix", "fields", "unique", "entries", "size", "state")
+    return table_text(heading, map(_cells, found), "<<<>>")
 
 
 def _cells(index: IndexReport) -> tuple[str, ...]:

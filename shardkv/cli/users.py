@@ -59,7 +59,7 @@ from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedCl
 from shardkv.settings.secret_files import describe_invisible
 from shardkv.settings.values import ConfigError
 from shardkv.util.pem import has_token
-from shardkv.util.text import quoted, shown
+from shardkv.util.text import quoted, shown, table_text
 
 T = TypeVar("T")
 
@@ -466,7 +466,7 @@ def list_(request: Request) -> None:
         return
     users = known.table.users
     rows = [(one.name, format_permissions(one), _describe_credentials(one)) for one in users]
-    print_table(("USER", "PERMISSIONS", "AUTHENTICATION"), rows)
+    sys.stdout.write(table_text(("USER", "PERMISSIONS", "AUTHENTICATION"), rows))
 
 
 @click.command(
@@ -568,7 +568,9 @@ def who(request: Request) -> None:
             )
             for at, one in programs
         ]
-        print_table(("NODE", "USER", "FROM", "PROGRAM", "FOR", "WITH ACCESS ON"), rows)
+        sys.stdout.write(
+            table_text(("NODE", "USER", "FROM", "PROGRAM", "FOR", "WITH ACCESS ON"), rows)
+        )
     else:
         sys.stdout.write("no clients are connected\n")
     for node, reply in answers.items():
@@ -842,10 +844,3 @@ def _user_details(one: User) -> dict[str, object]:
         "tokens": _count_secrets(one, SecretKind.TOKEN),
         "certificates": list(one.certificates),
     }
-
-
-def print_table(heading: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    widths = [max(map(len, column)) for column in zip(heading, *rows, strict=True)]
-    for row in (heading, *rows):
-        cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
-        sys.stdout.write("  ".join(cells).rstrip() + "\n")
