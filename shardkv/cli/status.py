@@ -87,7 +87,7 @@ from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.locks import LOCKS, Locks
 from shardkv.protocol.monitoring import DISK, Activity, NodeDisk
 from shardkv.protocol.self_check import SelfCheck, has_data_file_problems
-from shardkv.util.text import plural, shown
+from shardkv.util.text import duration_text, plural, shown
 
 _CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
 
@@ -548,7 +548,7 @@ class StatusView:
         if (migration := self.migration) is not None:
             shards = _pluralize(migration["shards"], "shard")
             seconds = migration["seconds_left"]
-            left = "" if seconds is None else f", about {_format_duration(seconds)} left"
+            left = "" if seconds is None else f", about {duration_text(seconds)} left"
             lines.append(f"migration: {migration['arrived']} of {shards} done{left}")
         budgets = {node: one.moves.budget_percent for node, one in self.observed.progress.items()}
         if any(percent != MOVE_BUDGET_PERCENT for percent in budgets.values()):
@@ -592,7 +592,7 @@ class StatusView:
                 format_last_seen(by_node[node.node], self.at),
                 Text(node.client),  # Prevent Rich from parsing [fd00::1]:7400 as markup.
                 str(node.pid),
-                _format_duration(node.uptime_ms // 1000),
+                duration_text(node.uptime_ms // 1000),
                 *_format_storage(self.stored.get(node.client)),
                 " ".join(leads),
                 *([node.version] if len(versions) > 1 else []),
@@ -750,9 +750,3 @@ def _format_transfer(shard: ShardStatus) -> str:
 
 def _pluralize(count: int, what: str) -> str:
     return f"{count:,} {plural(what, count)}"
-
-
-def _format_duration(seconds: int) -> str:
-    hours, rest = divmod(seconds, 3600)
-    minutes, seconds = divmod(rest, 60)
-    return f"{hours}:{minutes:02d}:{seconds:02d}"

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from shardctrler.types import NO_GROUP, ShardConfig
 from shardkv.diagnosis.events import Event, unique_event
 from shardkv.protocol.admin import ReplicaStatus, ShardStatus, Statuses, leader_of
-from shardkv.util.text import byte_size, plural
+from shardkv.util.text import byte_size, duration_text, plural
 
 STALLED_SECONDS: Final = 60.0
 """A migration is reported as stalled if none of its transfers has advanced for this long."""
@@ -138,7 +138,7 @@ class Migration:
             f"configuration {self.number} migrated {_shard_count(len(self.moves))}"
             + (f" ({size})" if sent.size else "")
             + f" {self._route()}"
-            + ("" if seconds is None else f" in {_duration(seconds)}")
+            + ("" if seconds is None else f" in {duration_text(seconds)}")
         )
         details = self._details("finished", self.moves) | {"bytes": sent.size, "seconds": seconds}
         return unique_event(self.end_id, "shard", text, details)
@@ -157,7 +157,7 @@ class Migration:
         text = (
             f"the migration of configuration {self.number} {self._route()} is stalled with "
             f"{len(left)} of {_shard_count(len(self.moves))} left, and none has arrived for "
-            f"{_duration(round(waited))}: {cause}"
+            f"{duration_text(round(waited))}: {cause}"
         )
         return unique_event(
             f"{self.end_id}/stalled/{len(left)}", "shard", text, self._details("stalled", left)
@@ -199,11 +199,3 @@ def _groups(gids: Sequence[int]) -> str:
 
 def _shard_count(count: int) -> str:
     return f"{count} {plural('shard', count)}"
-
-
-def _duration(seconds: int) -> str:
-    minutes, seconds = divmod(seconds, 60)
-    hours, minutes = divmod(minutes, 60)
-    if hours:
-        return f"{hours} h {minutes} min"
-    return f"{minutes} min {seconds} s" if minutes else f"{seconds} s"

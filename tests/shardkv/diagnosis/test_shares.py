@@ -139,7 +139,7 @@ def test_status_shows_shares_disks_and_progress() -> None:
     assert {" ".join(line.split()) for line in out.getvalue().splitlines()} >= {
         "repair: replace a replica",
         "rebalancing: create group 3",
-        "migration: 1 of 2 shards done, about 0:01:15 left",
+        "migration: 1 of 2 shards done, about 1 min 15 s left",
         "move budget (default 15%): n1 60%, n4 15%",
         "n2 4 1.33x",
         "n4 1 0.33x 75 % of 100.0GB",
