@@ -117,7 +117,7 @@ COMPILED = (
     "shardkv/client/txn/transaction_runner.py",
     "shardkv/client/txn/transactions.py",
     "shardkv/client/txn/ttl_client.py",
-    "shardkv/util/backoff.py",
+    "labrpc/backoff.py",
     "shardkv/common/routing.py",
     "shardkv/common/types.py",
     "shardkv/group/statemachine/batches.py",

@@ -20,6 +20,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from labrpc.backoff import Backoff
 from labrpc.clock import monotonic
 from labrpc.grpc import green_threads
 from labrpc.grpc.client.blocking import BlockingConnection
@@ -60,7 +61,7 @@ class _NodePool:
         self.misses = 0
         self.dial_task: asyncio.Task[None] | None = None
         self.paused_until = 0.0
-        self.backoff = BACKOFF_SECONDS_MIN
+        self.backoff = Backoff(None, BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX)
 
     def retire(self, connection: BlockingConnection) -> None:
         """Never lend the connection again. It closes as soon as no thread holds it."""
@@ -195,12 +196,11 @@ class BlockingPool:
             connection, stream = await open_blocking(node.opener)
         except (StreamLost, DirectConnectFailed, DecodeError) as error:
             log.debug("no blocking connection to %s: %s", node.opener.address, error)
-            node.paused_until = monotonic() + node.backoff
-            node.backoff = min(2 * node.backoff, BACKOFF_SECONDS_MAX)
+            node.paused_until = monotonic() + node.backoff.next()
             return
         finally:
             node.dial_task, node.misses = None, 0
-        node.backoff = BACKOFF_SECONDS_MIN
+        node.backoff.reset()
         on_collected = partial(self._on_collected, asyncio.get_running_loop(), node)
         reference = weakref.ref(connection, on_collected)
         node.connections[reference] = stream

@@ -19,6 +19,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
+from labrpc.backoff import Backoff
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
 from shardkv.diagnosis.ask_nodes import call_node
@@ -256,7 +257,8 @@ class Verifier:
                 marker first.
         """
         loop = asyncio.get_running_loop()
-        marker_deadline, pause = loop.time() + WAIT_SECONDS, POLL_SECONDS
+        marker_deadline = loop.time() + WAIT_SECONDS
+        backoff = Backoff(None, POLL_SECONDS, POLL_SECONDS_MAX)
         by_node: dict[str, VerifyProgress] = {}
         left, timeouts = dict(tickets), dict.fromkeys(tickets, 0)
         while left:
@@ -290,8 +292,7 @@ class Verifier:
                 if node == group.leader and node in skipped:
                     raise _RetryComparison(f"leader {node}: {skipped[node]}")
             if left:
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, POLL_SECONDS_MAX)
+                await asyncio.sleep(backoff.next())
         return {node: by_node[node] for node in tickets if node in by_node}
 
     async def _query_progress(self, node: str, ticket: int) -> VerifyProgress | str | None:
