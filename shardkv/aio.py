@@ -35,12 +35,16 @@ from shardkv.client import simulation_hooks
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.internals import internals_of
 from shardkv.client.txn.optimistic import Transaction as Transaction
+from shardkv.common.endpoints import (
+    RecordedEndpoints,
+    check_no_credentials,
+    directory_hint,
+    named_directory,
+)
 from shardkv.errors import InvalidArgument
 from shardkv.store.async_store import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, AsyncStore
 from shardkv.util.closing import run_shielded
-from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
 from shardkv.util.lazy_import import fork_safe, importing_many, load
-from shardkv.util.recorded_endpoints import RecordedEndpoints
 from shardkv.util.text import quoted, split_addresses
 
 if TYPE_CHECKING:

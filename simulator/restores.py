@@ -22,7 +22,7 @@ from shardkv.cluster.backup.restore import (
     create_first_replica,
     rewrite_group,
 )
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster, SimNode
 from simulator.memory_backups import MemorySink
 

@@ -38,7 +38,7 @@ from shardkv.cluster.backup.manifest import Manifest
 from shardkv.cluster.backup.snapshot_file import settle_files
 from shardkv.common.limits import MIB
 from shardkv.settings.backup_settings import validate_settings
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 
 RATE_DEFAULT: Final = 24
 """Default read rate in MiB/s. At this rate, 1 GB takes 43 seconds."""

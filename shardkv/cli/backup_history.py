@@ -46,7 +46,7 @@ from shardkv.cluster.backup.manifest import Manifest
 from shardkv.cluster.backup.retention import check_single_backup, is_url
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.common.limits import MIB
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from shardkv.util.text import quoted, shown_path, text_fields
 
 DAY_SECONDS: Final = 86400

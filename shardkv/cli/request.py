@@ -30,6 +30,7 @@ from raft import file_checks
 from shardkv.cli import output
 from shardkv.cli.failures import Exit, Failure
 from shardkv.common.consistency import ALL
+from shardkv.common.endpoints import check_no_credentials, named_directory
 from shardkv.errors import InvalidArgument, Unavailable, unavailable
 from shardkv.settings import env, secret_files, values
 from shardkv.settings.values import ConfigError
@@ -43,7 +44,6 @@ from shardkv.store.environment import (
     parse_endpoints,
     read_cluster_file,
 )
-from shardkv.util.directory_endpoint import check_no_credentials, named_directory
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:

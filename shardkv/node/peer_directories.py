@@ -9,11 +9,11 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from raft.errors import DataUnusable
+from shardkv.common.endpoints import RecordedEndpoints
 from shardkv.datadir import cluster_file, node_directory
 from shardkv.datadir.node_directory import NODES_FILE as NODES_FILE
 from shardkv.protocol.data_directories import NodeLocation, NodeLocations
 from shardkv.settings.table import ConfigError
-from shardkv.util.recorded_endpoints import RecordedEndpoints
 
 
 def endpoints_of_nodes(addresses: Iterable[str], nodes: Collection[Path]) -> RecordedEndpoints:

@@ -22,6 +22,7 @@ from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
+from labrpc.backoff import Backoff
 from labrpc.calls import CONTROL
 from raft.host.background import Work, start_background_task, wait_shielded
 from shardkv.client.engine.arguments import check_seconds, to_bytes
@@ -55,7 +56,6 @@ from shardkv.recipes.lock_queue import (
     sort_claims,
 )
 from shardkv.recipes.self_deadlock import LockBlock
-from shardkv.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore

@@ -10,11 +10,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raft import file_checks
+from shardkv.common.endpoints import (
+    RecordedEndpoints,
+    check_no_credentials,
+    directory_hint,
+    named_directory,
+)
 from shardkv.datadir import CLUSTER_FILE
 from shardkv.settings import env, values
 from shardkv.settings.values import ConfigError
-from shardkv.util.directory_endpoint import check_no_credentials, directory_hint, named_directory
-from shardkv.util.recorded_endpoints import RecordedEndpoints
 from shardkv.util.text import quoted, split_addresses
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from shardkv.cluster.backup.restore import GroupBootstrap, create_first_replica
 from shardkv.cluster.backup.rows import BackupDamaged, check_cut
 from shardkv.protocol import admin as messages
 from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.history import History
 from simulator.memory_backups import MemorySink
 from simulator.node import CLUSTER

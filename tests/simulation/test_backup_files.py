@@ -11,7 +11,7 @@ from shardkv.cluster.backup.create import BackupCreator, ConsistentCut
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, GENERATIONS
 from shardkv.protocol.files import chunk_key, decode_chunk, decode_head, is_head
 from shardkv.recipes.files import Files
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.memory_backups import MemorySink
 from tests.support.seeds import some
 from tests.support.simulated_backups import keys_in, make_cluster

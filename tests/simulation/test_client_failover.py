@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from labrpc.backoff import BACKOFF_SECONDS_MAX
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
@@ -16,7 +17,6 @@ from shardkv.common.types import KEEP, Put
 from shardkv.errors import OutcomeUnknown
 from shardkv.group.server.authorization import RestrictedCaller
 from shardkv.store.async_store import AsyncStore
-from shardkv.util.backoff import BACKOFF_SECONDS_MAX
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
 from tests.support.limited_users import AuthorizedCluster, shard_of, with_users

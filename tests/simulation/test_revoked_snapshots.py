@@ -10,7 +10,7 @@ from raft.errors import SnapshotDamaged, SnapshotRevoked
 from raft.host.host import CompactionConfig
 from raft.types import GroupId
 from shardkv.cluster.backup.create import BackupCreator, BackupFailed
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.memory_backups import MemorySink
 from simulator.replica_comparison import run_verifier
 from tests.support.healing_cluster import run_scenario, start_scrubbers, until

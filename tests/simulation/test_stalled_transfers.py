@@ -14,7 +14,7 @@ from shardkv.common.routing import SlotRouting
 from shardkv.group.migration.reserve import FREE_BYTES_MIN
 from shardkv.group.statemachine.phases import Phase
 from shardkv.store.async_store import AsyncStore
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
 from tests.support.paced_moves import report_free_bytes
 

@@ -17,7 +17,7 @@ from shardkv.cluster.backup.create import BackupCreator
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.backup import HOLD, OPEN, PIN, POINT, RELEASE
 from shardkv.store.async_store import AsyncStore
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
 from simulator.history import History
 from simulator.nemesis import Nemesis

@@ -9,7 +9,7 @@ from labrpc.transport import Address
 from shardctrler.errors import ShardCtrlerError
 from shardkv.cluster.backup.create import BackupCreator, BackupFailed, ConsistentCut
 from shardkv.cluster.healing.cluster_view import HealPolicy
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
 from simulator.memory_backups import MemorySink
 from simulator.nemesis import Nemesis

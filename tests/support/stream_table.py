@@ -38,7 +38,7 @@ from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.recipes import files
 from shardkv.store import blocking_lists
 from shardkv.store import blocking_store as sync
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from tests.support import redis_cluster
 from tests.support.http import RecordingConnection
 from tests.support.redis_keys import use_tiny_segments

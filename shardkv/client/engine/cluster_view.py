@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence, Sized
 from random import Random
 from typing import Final, NamedTuple, Protocol
 
+from labrpc.backoff import Backoff
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.errors import PermissionDenied as ControllerRefused
@@ -29,7 +30,6 @@ from shardkv.errors import (
     not_applied,
     unavailable,
 )
-from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.operations")
 

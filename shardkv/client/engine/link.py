@@ -17,6 +17,7 @@ from math import inf
 from random import Random
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
+from labrpc.backoff import Backoff
 from labrpc.calls import CONTROL, NORMAL, AnnotatedMethod, annotate
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
@@ -29,7 +30,6 @@ from shardkv.errors import (
     with_cause,
 )
 from shardkv.protocol.kv import Result
-from shardkv.util.backoff import Backoff
 
 EAGER_OPERATIONS: Final = 64
 """A frame is pipelined when this many operations are queued, and as many as are in flight."""

@@ -28,6 +28,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, Final
 
+from labrpc.backoff import exponential_delay
 from labrpc.errors import RpcError, Unknown
 from labrpc.transport import Address
 from raft.types import GroupId
@@ -71,7 +72,6 @@ from shardkv.protocol.kv import (
     decode_reply,
     encode_frame,
 )
-from shardkv.util.backoff import exponential_delay
 
 CALL_SECONDS: Final = 1.0
 CONCURRENT_READS: Final = 32

@@ -23,7 +23,7 @@ from shardkv.protocol.backup import (
     OpenSnapshot,
     SnapshotOpened,
 )
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 
 CALL_SECONDS: Final = 5.0
 QUERY_SECONDS: Final = 3.0

@@ -25,6 +25,7 @@ from collections.abc import Iterable, Iterator
 from random import Random
 from typing import Final, TypeAlias
 
+from labrpc.backoff import Backoff
 from labrpc.errors import RpcError
 from labrpc.transport import Transport
 from raft.core.membership import members
@@ -74,7 +75,6 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.kv import BadFrame
-from shardkv.util.backoff import Backoff
 from shardkv.util.singleflight import SingleFlight
 
 log = logging.getLogger("shardkv.handover")

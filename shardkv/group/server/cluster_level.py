@@ -21,6 +21,7 @@ from collections.abc import Callable, Mapping
 from random import Random
 from typing import Final
 
+from labrpc.backoff import Backoff
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
@@ -35,7 +36,6 @@ from shardkv.protocol.admin import STATUS, NodeStatus
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.feature_levels import FORMAT_QUERY, decode_newest_format
 from shardkv.protocol.kv import BadFrame, pack
-from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.levels")
 

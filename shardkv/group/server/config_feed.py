@@ -12,13 +12,13 @@ from math import inf
 from random import Random
 from typing import Final, Protocol
 
+from labrpc.backoff import Backoff
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
 from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId, NodeId
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ConfigNumber, ShardConfig, View
-from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.feed")
 

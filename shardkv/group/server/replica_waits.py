@@ -25,6 +25,7 @@ from collections.abc import Iterator
 from itertools import count
 from typing import Final
 
+from labrpc.backoff import exponential_delay
 from labrpc.transport import Transport
 from raft.errors import RaftError
 from raft.types import GroupUuid
@@ -41,7 +42,6 @@ from shardkv.protocol.replica_waits import (
     decode_wait,
     encode_report,
 )
-from shardkv.util.backoff import exponential_delay
 
 LAG_SECONDS_MAX: Final = 5.0
 """A voter that lacks an index this long after it was first awaited is no longer in sync.

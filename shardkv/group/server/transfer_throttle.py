@@ -10,7 +10,7 @@ from raft.types import GroupId
 from shardkv.common.limits import TRANSFERS_MAX
 from shardkv.group.server.admission.write_pacing import WritePacer
 from shardkv.group.server.move_budget import MoveBudget
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 
 IDLE_BATCH_CHUNKS: Final = 4
 """Number of chunks that an idle node proposes together, to share a log entry and its fsyncs."""

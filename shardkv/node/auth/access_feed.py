@@ -23,6 +23,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
+from labrpc.backoff import Backoff
 from raft.host.background import cancel_and_wait, start_supervised_task, wait_shielded
 from shardctrler.client import ControllerClient
 from shardctrler.errors import PermissionDenied, ShardCtrlerError
@@ -32,7 +33,6 @@ from shardkv.datadir import access_file, location_check, node_directory
 from shardkv.errors import InvalidArgument
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.node.auth.authenticator import Authenticator, no_clock
-from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.access")
 

@@ -21,6 +21,7 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from labrpc.backoff import Backoff
 from raft.disk.records import APPLICATION
 from raft.host.background import (
     cancel_and_wait,
@@ -58,7 +59,6 @@ from shardkv.protocol.hinted_handoff import (
     is_covered,
 )
 from shardkv.store.async_store import AsyncStore
-from shardkv.util.backoff import Backoff
 
 log = logging.getLogger("shardkv.kept")
 

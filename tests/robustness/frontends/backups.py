@@ -21,7 +21,7 @@ from shardkv.redis.commands.table import COMMANDS
 from shardkv.redis.data import replies
 from shardkv.redis.data.rows import ReadRow, Rows
 from shardkv.store.async_store import AsyncStore
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
 from simulator.restores import serve_admin
 from tests.robustness.backup_model import SIBLINGS, BackedUp

@@ -28,7 +28,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
 from shardkv.protocol.kv import KV, FailureReason, Get, Reply, Status, decode_reply, encode_frame
 from shardkv.store.async_store import AsyncStore
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
 
 T = TypeVar("T")

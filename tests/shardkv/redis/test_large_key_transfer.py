@@ -20,7 +20,7 @@ from shardkv.protocol.redis_collections import CollectionSurvey
 from shardkv.redis import segment_gc
 from shardkv.transfer.formats.rows import MalformedFile
 from shardkv.transfer.row_import import RowImporter
-from shardkv.util.backoff import RateLimit
+from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
 from simulator.memory_backups import MemorySink
 from tests.support import redis_cluster

@@ -1,6 +1,7 @@
-"""Tell an endpoint that names a local store's directory from network addresses."""
+"""The kinds of endpoints: a local store's directory, and addresses that a file has recorded."""
 
 import os
+from collections.abc import Iterable
 from pathlib import Path
 from typing import cast
 
@@ -37,3 +38,25 @@ def check_no_credentials(*given: object) -> None:
             "a local store is protected by its file permissions, and takes no TLS files or "
             "credentials; omit them, or set them in the environment, which applies only to clusters"
         )
+
+
+class RecordedEndpoints(tuple[str, ...]):
+    """Addresses, together with the cluster IDs that their source records.
+
+    Files outlive their cluster's processes, and another cluster may use the ports by now.
+    `find_cluster` therefore rejects any cluster that is not in `clusters`.
+
+    Attributes:
+        source: The file or directories, for error messages.
+    """
+
+    clusters: frozenset[bytes]
+    source: str
+
+    @classmethod
+    def of(
+        cls, addresses: Iterable[str], clusters: Iterable[bytes], source: str
+    ) -> "RecordedEndpoints":
+        endpoints = cls(dict.fromkeys(addresses))
+        endpoints.clusters, endpoints.source = frozenset(clusters), source
+        return endpoints
