@@ -16,6 +16,7 @@ from shardkv.common.types import DONE, Answer, Code, KeyVersion
 from shardkv.group.statemachine.idempotency import (
     IdempotencyTable,
 )
+from shardkv.group.statemachine.old_rules import FILES_LEVEL, SAFE_APPEND_LEVEL
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
     ROW_OVERHEAD_BYTES,
@@ -46,15 +47,6 @@ _APPEND: Final = Op.APPEND
 _PUT: Final = Op.PUT
 _NOT_APPENDABLE: Final = Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))
 _MultiResultCommand: TypeAlias = Batch | DeleteRange | Commit | Prepare | RenewTtls
-FILES_LEVEL: Final = 3
-"""From this feature level on, every replica rejects an append to the head of a file."""
-SAFE_APPEND_LEVEL: Final = 9
-"""From this feature level on, an append changes only the value that it extends.
-
-In a `Mutation` or `Batch`, it keeps the key's TTL. It is rejected on a Redis collection, except in
-the forms that the gateway uses: in a transaction, and either empty or a conditional list of
-changes.
-"""
 
 
 def write(

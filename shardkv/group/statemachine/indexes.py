@@ -31,6 +31,7 @@ from raft.ports import LazyRow, LazyWrite, Reader, Rows
 from shardkv.common.limits import KIB
 from shardkv.common.types import Answer, Code
 from shardkv.errors import InvalidArgument
+from shardkv.group.statemachine.old_rules import MISFIT_LEVEL
 from shardkv.group.statemachine.rows import (
     DATA_KEY_BYTES,
     ROW_OVERHEAD_BYTES,
@@ -42,7 +43,6 @@ from shardkv.protocol.index_fields import MISFIT, starts_like_an_object
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import (
     CATALOG,
-    DEFINITIONS_LEVEL,
     Index,
     IndexState,
     decode_catalog,
@@ -215,7 +215,7 @@ class ShardIndexes:
 
         The latter is U1 in `shardkv/client/indexes/unique.py`.
         """
-        if level >= DEFINITIONS_LEVEL and (unfit := self._unfit(key, value)) is not None:
+        if level >= MISFIT_LEVEL and (unfit := self._unfit(key, value)) is not None:
             return Answer(Code.BAD_COMMAND, (len(unfit.prefix),))
         covering = self.covering(key) if self.unique else ()
         indexes = [each for each in covering if each in self.unique and each.head not in verified]

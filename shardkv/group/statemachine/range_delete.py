@@ -15,20 +15,20 @@ A step has the following properties:
    the prefix is sufficient.
 6. *It deletes only users' keys* (`protocol/internal_keys.py`), from feature level 7 on. A command
    of format 7 stops at a row that needs other shards, and defers it to the client
-   (`shardkv/client/row_delete.py`). Older clients send format 6 and cannot handle such a row. Their
-   step keeps it if it may be internal, and leaves a deleted head's segments to the gateway's sweep.
+   (`shardkv/client/row_delete.py`). A command of format 6, as old logs hold them, keeps such a row
+   if it may be internal, and leaves a deleted head's segments to the gateway's sweep.
 
 Every replica must select the same keys, so the rules depend only on the command and on the group's
-feature level, which rises through the log. Entries that were logged at level 6 replay as they did.
+feature level (`old_rules.py`). A leader admits no new step below level 7.
 """
 
-import re
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from raft.disk.range_heads import heads
 from raft.ports import Reader, Rows
 from shardkv.common.limits import KIB
+from shardkv.group.statemachine.old_rules import USER_KEYS_LEVEL, spared_at_level_6
 from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import (
     DATA,
@@ -42,16 +42,13 @@ from shardkv.group.statemachine.shard import HeldShard
 from shardkv.protocol.commands import DeleteRange
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.internal_keys import HOME, RowKind, are_ordinary, form_of, is_specific
-from shardkv.protocol.range_delete_codec import DEFERRING_FORMAT, FORMAT
-from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD, is_segment_key
+from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD
 
 BYTES_PER_KEY: Final = 4 * KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
 ENTRIES_PER_STEP: Final = 4096
 """A step examines fewer keys if they could have more entries in indexes. This is a format."""
-_OPEN_BRACE: Final = ord("{")
 _HEADS: Final = (TREE_HEAD, LEGACY_HEAD)
-_CLAIM_AT_LEVEL_6: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
 
 
 class _Action(Enum):
@@ -85,18 +82,6 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows, level: int) -
             if is_tracking:
                 held.add_tombstone(key, rows)
     return step
-
-
-def would_damage_collection(held: HeldShard, command: DeleteRange, rows: Reader) -> bool:
-    """Return whether a step, if applied now at level 6, may delete a segment or a home."""
-    step = _plan_step(held, command, rows, FORMAT)
-    if step is None:
-        return False
-    for key in filter(is_segment_key, step.keys):
-        row = rows.get(held.data_prefix + key) or b""
-        if _action(held, command, rows, DEFERRING_FORMAT, key, row) is not _Action.DELETE:
-            return True
-    return False
 
 
 def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) -> Step | None:
@@ -156,8 +141,8 @@ def _action(
     held: HeldShard, command: DeleteRange, rows: Reader, level: int, key: bytes, row: bytes
 ) -> _Action:
     """Decide what happens to a row in the range."""
-    if level == FORMAT:
-        return _Action.DELETE if _may_be_deleted(key, level) else _Action.SKIP
+    if level < USER_KEYS_LEVEL:
+        return _Action.SKIP if spared_at_level_6(key) else _Action.DELETE
     form = form_of(key)
     if form is not None and form.level <= level:
         # The client removes the segments of a home whose head is gone. It also knows the whole
@@ -174,9 +159,8 @@ def _action(
 
 def _may_be_deleted(key: bytes, level: int) -> bool:
     """Return False if a key's name alone protects it."""
-    if level == FORMAT:
-        is_claim = _OPEN_BRACE in key and _CLAIM_AT_LEVEL_6.fullmatch(key) is not None
-        return not (is_claim or key.startswith(HIDDEN))
+    if level < USER_KEYS_LEVEL:
+        return not spared_at_level_6(key)
     form = form_of(key)
     if form is None or form.level > level:
         return True

@@ -32,8 +32,9 @@ from shardkv.group.statemachine.idempotency import (
     expired_idempotency_keys,
     idempotency_stats,
 )
+from shardkv.group.statemachine.old_rules import TTL_AT_FINISH_LEVEL
 from shardkv.group.statemachine.ownership import OwnedShards
-from shardkv.group.statemachine.range_delete import delete_step, would_damage_collection
+from shardkv.group.statemachine.range_delete import delete_step
 from shardkv.group.statemachine.rows import (
     DATA,
     after_prefix,
@@ -45,7 +46,6 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
-from shardkv.group.statemachine.ttl_commands import TTL_AT_FINISH_LEVEL
 from shardkv.protocol import hinted_codec, range_delete_codec
 from shardkv.protocol.command_codec import decode, decode_answer
 from shardkv.protocol.commands import (
@@ -635,14 +635,6 @@ class StoreMachine(OwnedShards):
             if self.shards[shard].txns.has_conflict(checks, writes):
                 return False
         return True
-
-    def is_unsafe_at_level(self, rows: Reader, command: DeleteRange) -> bool:
-        """Return whether a new step must wait for level 7, because it would damage a collection."""
-        return (
-            self.level == range_delete_codec.FORMAT
-            and self.is_fresh(rows, command)
-            and would_damage_collection(self.shards[command.shard], command, rows)
-        )
 
     def is_fresh(
         self, rows: Reader, command: Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare

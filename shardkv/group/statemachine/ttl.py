@@ -47,9 +47,9 @@ from typing import Final, NamedTuple
 from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
 from shardkv.common.limits import GARBAGE_BYTES_MAX, INTEGER_MAX
+from shardkv.group.statemachine.old_rules import LEASE_LEVEL
 from shardkv.group.statemachine.rows import RowDamaged, after_prefix, row_version
 from shardkv.protocol.locks import CLAIM, lock_name
-from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT
 
 CLOCK_KEY: Final = b"e"
 _TTL_PREFIX: Final = b"l"
@@ -79,7 +79,7 @@ class TtlEntry(NamedTuple):
 
 def is_claim(key: bytes, level: int) -> bool:
     """Return whether a key is a lease from its first write on, at this feature level."""
-    return CLAIM in key and level >= DOWNTIME_FORMAT and lock_name(key) is not None
+    return CLAIM in key and level >= LEASE_LEVEL and lock_name(key) is not None
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)

@@ -10,13 +10,14 @@ therefore leaves the clock alone, and the wrapped command is rejected by its own
 """
 
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Reader, Rows
 from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine import execution
+from shardkv.group.statemachine.old_rules import LEASE_LEVEL, TTL_AT_FINISH_LEVEL
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
     row_version,
@@ -32,13 +33,8 @@ from shardkv.protocol.commands import (
     RenewTtls,
     WithShardTimes,
 )
-from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT, FORMAT, expiry_format, oldest_format
+from shardkv.protocol.ttl_codec import FORMAT, expiry_format, oldest_format
 
-TTL_AT_FINISH_LEVEL: Final = 4
-"""From this feature level on, the TTL of a prepared write starts at `Finish` instead of `Prepare`.
-
-The level selects the behavior because all replicas of a group must agree.
-"""
 TimedCommand: TypeAlias = Commit | Prepare | RenewTtls | Finish
 """The commands that `WithShardTimes` may wrap."""
 
@@ -115,7 +111,7 @@ def renew_ttls(machine: OwnedShards, held: HeldShard, command: RenewTtls, rows: 
         return machine.not_served(held)
     tracked, ttls = machine.track_changes(held, rows), held.ttls
     if not command.ttls:
-        is_lease = machine.level >= DOWNTIME_FORMAT
+        is_lease = machine.level >= LEASE_LEVEL
         renewed = [
             ttls.renew(tracked, key, version, is_lease=is_lease) for key, version in command.keys
         ]

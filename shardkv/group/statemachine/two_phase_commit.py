@@ -73,6 +73,7 @@ from raft.ports import Rows
 from shardctrler.machine import SESSIONS_SKIPPED
 from shardkv.common.types import DONE, LOCKED, Answer, Code, SessionId
 from shardkv.group.statemachine import execution, index_builds, transactions
+from shardkv.group.statemachine.old_rules import TTL_AT_FINISH_LEVEL
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
     ROW_OVERHEAD_BYTES,
@@ -81,7 +82,6 @@ from shardkv.group.statemachine.rows import (
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.transaction_table import KEEP_TTL, PreparedPart, PreparedWrite
 from shardkv.group.statemachine.ttl import is_claim
-from shardkv.group.statemachine.ttl_commands import TTL_AT_FINISH_LEVEL
 from shardkv.protocol import two_phase_codec
 from shardkv.protocol.command_codec import decode_answer
 from shardkv.protocol.commands import (

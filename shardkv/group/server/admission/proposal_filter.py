@@ -20,12 +20,12 @@ from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.group.server.admission.index_costs import index_weight
 from shardkv.group.server.admission.lost_writes import LossGate
 from shardkv.group.server.range_fairness import RangeFairness, Writer, deferral_of
+from shardkv.group.statemachine.old_rules import USER_KEYS_LEVEL
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol import (
     hinted_codec,
     index_writes,
     range_codec,
-    range_delete_codec,
     two_phase_codec,
 )
 from shardkv.protocol.command_codec import NEWEST_FORMAT
@@ -140,8 +140,6 @@ class ProposalFilter:
             conflict = self._check_conflicts(command)
             if conflict is not None and machine.is_fresh(self._rows(), command):
                 return conflict
-        if isinstance(command, DeleteRange) and machine.is_unsafe_at_level(self._rows(), command):
-            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
         if has_disk_space:
             return None
         if isinstance(command, IndexStep):  # A cleanup frees space.
@@ -235,7 +233,7 @@ def _format_of(command: ClientRequest) -> int:
     if isinstance(command, HintedWrite):
         return hinted_codec.FORMAT
     if isinstance(command, DeleteRange):
-        return range_delete_codec.format_of(command)
+        return USER_KEYS_LEVEL  # Below it, a step would take internal rows.
     if isinstance(command, Reserve | IndexStep):
         return range_codec.FORMAT
     if isinstance(command, OpenSessionFor):

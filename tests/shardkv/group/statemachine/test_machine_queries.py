@@ -4,9 +4,11 @@ from itertools import product
 
 import pytest
 
+from shardkv.common.types import Answer, Code
+from shardkv.group.server.admission.proposal_filter import ProposalFilter
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES
 from shardkv.protocol import commands as c
-from shardkv.protocol.redis_segments import NODE, homes_prefix, segment_key
+from tests.support.one_node import in_virtual_time
 from tests.support.shard_states import PREPARED, apply_all, puts, sole_owner, timed
 from tests.support.stores import S0, S1, S2, S3, put
 
@@ -113,15 +115,13 @@ def test_a_command_is_fresh_until_its_session_records_it():
     assert group.machine.session_digests(group.rows, S1, 1) == (command.digest,)
 
 
-def test_only_a_new_range_delete_that_would_remove_a_segment_waits_for_level_7():
-    segment = segment_key(homes_prefix(b"list") + b"0" * 16, 1)
-    command = c.DeleteRange(S0, 1, 1, 1, b"", b"", None, 10)
-    for level, value, is_retry in product((6, 7), (NODE, b"a user's value"), (False, True)):
+@pytest.mark.parametrize("defers", [False, True])
+@in_virtual_time
+async def test_a_range_delete_is_admitted_only_where_it_spares_internal_rows(defers):
+    def check(level):
         group, _ = sole_owner(level)
-        if is_retry:
-            apply_all(group, command)
-        apply_all(group, put(1, 2, segment, value))
+        admission = ProposalFilter(group.machine, lambda key: S0, lambda: group.rows)
+        return admission.check(c.DeleteRange(S0, 1, 1, 1, b"", b"", None, 10, defers))
 
-        must_wait = group.machine.is_unsafe_at_level(group.rows, command)
-
-        assert must_wait == (level == 6 and value == NODE and not is_retry), (level, value)
+    assert check(6) == Answer(Code.FEATURE_LEVEL_TOO_LOW, (6,))
+    assert check(7) is None
