@@ -36,6 +36,28 @@ from shardkv.errors import (
     ValueTooLong,
     VersionOutOfRange,
 )
+from shardkv.protocol.files import INDEX_ROWS
+
+# The command formats that other modules refer to. A group accepts a format from the feature level
+# of the same number on.
+
+TRANSACTION_FORMAT: Final = 2
+"""Transactions within one group, whose home is their highest shard."""
+TWO_PHASE_FORMAT: Final = 3
+"""Transactions across groups or with an idempotency key, and TTLs."""
+FINE_TTL_FORMAT: Final = 4
+"""TTLs below `WHOLE_SECOND_MS`, including `KEEP_TTL_MS`."""
+HINTED_FORMAT: Final = 5
+LARGE_FORMAT: Final = 6
+"""The pieces and the `Commit` of a large transaction."""
+OVERSIZE_FORMAT: Final = 7
+"""A piece of more than 960 KiB, which a transaction with a full-size value needs."""
+TICKET_FORMAT: Final = 8
+"""A `Prepare` or `Commit` with a ticket, which may check ranges and write the rows of indexes."""
+IDEMPOTENT_FORMAT: Final = 9
+"""A `Commit` that has both a ticket and an idempotency key."""
+DOWNTIME_FORMAT: Final = 9
+"""`RaiseVersions`, and an `ExpireKeys` that accounts for downtime."""
 
 # A cursor is the position of a shard transfer. It is a row key or, after all rows are copied, the
 # number of a change row.
@@ -100,7 +122,6 @@ _DIGEST_HEAD: Final = Struct(">BqI")  # op, if_version or -1, key length
 KEEP_TTL_MS: Final = 0
 """The TTL value that tells a write to keep the key's current expiration time."""
 WHOLE_SECOND_MS: Final = 1000
-"""TTLs below this value, including `KEEP_TTL_MS`, require format 4."""
 
 
 class Op(IntEnum):
@@ -224,6 +245,10 @@ class HintedWrite(NamedTuple):
         hasher.update(self.key)
         hasher.update(self.value or b"")
         return hasher.digest()
+
+
+TRACKED_PREFIXES_MAX: Final = 128
+"""Maximum number of prefixes in one `TrackKeys` command."""
 
 
 class TrackKeys(NamedTuple):
@@ -406,7 +431,7 @@ class Commit(NamedTuple):
     shard with the home shard first. All of those shards belong to one group. `participants` lists,
     in ascending order, the participant shards that have already received a `Prepare`.
     Without a ticket, `idempotency_key` is allowed only for a single-shard transaction. With one, it
-    identifies only the leading writes of the home shard (`range_codec.py`).
+    identifies only the *request* (`request_writes`).
 
     The `Commit` of a large transaction has no parts, and `participants` includes the home shard.
     """
@@ -436,6 +461,19 @@ class Commit(NamedTuple):
     def digest(self) -> bytes:
         """A digest of the transaction's ID, independent of its content."""
         return self.id.digest
+
+    @property
+    def request_writes(self) -> tuple[BatchWrite, ...]:
+        """In format 9, the leading writes of the home shard, which the application asked for.
+
+        The checks and the writes of guards only serve them, and may differ between retries.
+        """
+        writes: list[BatchWrite] = []
+        for write in self.parts[0].writes:
+            if not isinstance(write, BatchWrite) or write.key.startswith(INDEX_ROWS):
+                break
+            writes.append(write)
+        return tuple(writes)
 
     @property
     def content_digest(self) -> bytes:
@@ -527,8 +565,7 @@ class ResolveOutcome(NamedTuple):
 class ForgetOutcomes(NamedTuple):
     """Delete the commit records of transactions that no participant holds any longer.
 
-    `shard` is their home shard. With no IDs, the command only probes whether the group accepts this
-    format.
+    `shard` is their home shard.
     """
 
     shard: ShardId
@@ -722,8 +759,7 @@ class Chunk(NamedTuple):
     level: int = 1
     """The feature level that a group needs in order to understand the rows.
 
-    It is also the format of the encoded command, so an older version never stages rows that it
-    would ignore.
+    It is also the format of the encoded command, so no replica stages rows that it would ignore.
     """
 
 
@@ -825,6 +861,38 @@ def unlocks_keys(command: ClientRequest) -> bool:
     if isinstance(command, Reserve):
         return not command.ranges
     return isinstance(command, Finish | ResolveOutcome | ForgetOutcomes | RenewTtls)
+
+
+def shards_needing_clock(command: ClientRequest) -> list[ShardId]:
+    """Return the shards in which a command sets or renews TTLs. It is logged with their times."""
+    if isinstance(command, Prepare):
+        return [command.shard] if _sets_ttl(command.writes) else []
+    if isinstance(command, Commit):
+        return [part.shard for part in command.parts if _sets_ttl(part.writes)]
+    return [command.shard] if isinstance(command, RenewTtls) else []
+
+
+def keys_keeping_ttl(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
+    """Return the shard and key of each write in a command that keeps the key's expiration time."""
+    if isinstance(command, Mutation):
+        return [(command.shard, command.key)] if command.op is Op.APPEND else []
+    if isinstance(command, Batch):
+        return [(command.shard, write.key) for write in command.writes if write.op is Op.APPEND]
+    if isinstance(command, Prepare):
+        return _keep_ttl_keys(command.shard, command.writes)
+    if isinstance(command, Commit):
+        return [key for shard, _, writes in command.parts for key in _keep_ttl_keys(shard, writes)]
+    return []
+
+
+def _keep_ttl_keys(
+    shard: ShardId, writes: Sequence[BatchWrite | Addition]
+) -> list[tuple[ShardId, bytes]]:
+    return [(shard, write.key) for write in writes if write.ttl_ms == KEEP_TTL_MS]
+
+
+def _sets_ttl(writes: Sequence[BatchWrite | Addition]) -> bool:
+    return bool([write for write in writes if write.ttl_ms])  # faster than `any`
 
 
 # Limits that both clients and servers check

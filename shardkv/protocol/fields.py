@@ -3,24 +3,19 @@
     array(TransactionId, shard_id, session_id, uint("seq", 1))        decodes [3, 7, 5]
 
 Invalid data raises `BadCommand`, which names the field. Puts, gets and transactions use
-hand-written decoders instead, which validate the common case in one expression.
+the hand-written decoders of `write_codec.py` instead.
 """
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from operator import call
+from typing import Any, Final, TypeVar
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.common.limits import INTEGER_MAX, SLOTS
 from shardkv.common.types import SessionId, TransferId
 from shardkv.errors import BadCommand
-from shardkv.protocol.commands import (
-    TOKEN_BYTES,
-    DeleteRange,
-    HintedWrite,
-    IdempotencyKey,
-    check_key,
-)
+from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, check_key
 
 T = TypeVar("T")
 GID_MAX: Final = 2**31 - 1
@@ -87,11 +82,6 @@ def decode_idempotency_key(value: object) -> IdempotencyKey:
     return IdempotencyKey(value[0])
 
 
-def check_floor(command: HintedWrite | DeleteRange) -> None:
-    if command.floor > command.seq:
-        raise BadCommand(f"floor {command.floor} must not exceed seq {command.seq}")
-
-
 def command_fields(fields: list[Any], what: str, count: int) -> list[Any]:
     """Return the `count` fields that follow a command's format and kind."""
     if len(fields) != 2 + count:
@@ -135,7 +125,7 @@ def list_of(
     def read_all(value: Any) -> tuple[T, ...]:
         if type(value) is not list or not lo <= len(value) <= hi:
             raise BadCommand(f"expected a list of {lo} to {hi} {what}")
-        return tuple([read(one) for one in value])
+        return tuple(map(read, value))
 
     return read_all
 
@@ -157,28 +147,9 @@ def array(
     def read(row: Any) -> T:
         if type(row) is not list or len(row) != len(readers):
             raise BadCommand(f"{make.__name__} must be an array of {len(readers)} fields")
-        value = make(*[check(field) for check, field in zip(readers, row, strict=True)])
+        value = make(*map(call, readers, row))
         if rule is not None:
             rule(value)
         return value
 
     return read
-
-
-class Codec(NamedTuple):
-    """A command type encoded as `[format, number, field, ...]`, in the order of its class."""
-
-    kind: type
-    head: tuple[int, int]
-    read: Callable[[list[Any]], Any]
-
-
-def codec(
-    kind: type[T],
-    version: int,
-    number: int,
-    *readers: Callable[[Any], Any],
-    rule: Callable[[T], None] | None = None,
-) -> Codec:
-    read = array(kind, *readers, rule=rule)
-    return Codec(kind, (version, number), lambda fields: read(fields[2:]))

@@ -83,16 +83,18 @@ from shardkv.protocol import (
     views,
 )
 from shardkv.protocol import commands as store
-from shardkv.protocol.command_codec import decode, decode_answer, encode
-from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
-from shardkv.protocol.indexes import IndexState
-from shardkv.protocol.range_checks import KEYS_END, digest_of
-from shardkv.protocol.range_delete_codec import (
+from shardkv.protocol.command_codec import (
     StepResult,
+    decode,
+    decode_answer,
     decode_step,
+    encode,
     encode_step,
     is_deferred_step,
 )
+from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
+from shardkv.protocol.indexes import IndexState
+from shardkv.protocol.range_checks import KEYS_END, digest_of
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
 from shardkv.redis.data.values import decode_value, pack_effects

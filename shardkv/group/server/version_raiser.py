@@ -32,8 +32,7 @@ from shardkv.group.statemachine.phases import SERVING_PHASES
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import RaiseVersions
-from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT
+from shardkv.protocol.commands import DOWNTIME_FORMAT, RaiseVersions
 
 log = logging.getLogger("shardkv.versions")
 

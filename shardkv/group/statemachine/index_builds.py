@@ -43,7 +43,6 @@ from shardkv.protocol.indexes import (
     shard_tags,
     with_kind,
 )
-from shardkv.protocol.range_codec import FORMAT
 
 BYTES_PER_KEY: Final = KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
@@ -127,8 +126,6 @@ def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) 
     The result's details are the number of rows examined, and 1 if the shard has finished. Both are
     0 if a new index has met a misfit, which its build never passes.
     """
-    if machine.level < FORMAT:
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
     catalog = row_head(CATALOG, command.prefix) + shard_tags(machine.nshards)[held.id]

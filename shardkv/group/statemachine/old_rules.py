@@ -9,6 +9,8 @@ another level. The level rises through the log, so every replica switches at the
 import re
 from typing import Final
 
+from shardkv.protocol.command_codec import oldest_format
+from shardkv.protocol.commands import Command, OpenSessionFor, RaiseFeatureLevel
 from shardkv.protocol.files import HIDDEN
 
 FILES_LEVEL: Final = 3
@@ -31,6 +33,15 @@ MISFIT_LEVEL: Final = 9
 
 _OPEN_BRACE: Final = ord("{")
 _CLAIM_AT_LEVEL_6: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)
+
+
+def level_needed(command: Command) -> int:
+    """Return the feature level below which a command is rejected. It is usually its format.
+
+    `OpenSessionFor` has been logged at any level, because users could be added as soon as every
+    node read its format.
+    """
+    return 1 if isinstance(command, (OpenSessionFor, RaiseFeatureLevel)) else oldest_format(command)
 
 
 def spared_at_level_6(key: bytes) -> bool:

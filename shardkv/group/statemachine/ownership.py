@@ -97,7 +97,6 @@ from shardkv.protocol.commands import (
     cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
-from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT
 
 _BAD_COMMAND: Final = Answer(Code.BAD_COMMAND)
 
@@ -398,8 +397,6 @@ class OwnedShards:
         return before is not None and after is not None and before.uuid != after.uuid
 
     def _raise_versions(self, held: HeldShard, command: RaiseVersions, rows: Rows) -> Answer:
-        if self.level < DOWNTIME_FORMAT:
-            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         if held.record.phase not in SERVING_PHASES:  # A frozen shard must not change (S4).
             return self.not_served(held)
         held.raise_versions(command.time, held.epoch_start, self.track_changes(held, rows))
@@ -521,13 +518,7 @@ class OwnedShards:
         return 0 if changes is None else changes.count
 
     def _stage_chunk(self, held: HeldShard, command: Chunk, rows: Rows) -> Answer:
-        """Stage a chunk if it is the next one of the current transfer (S3).
-
-        The group must be at the feature level that the chunk's rows require, because it would
-        otherwise ignore the shard's locks and TTLs.
-        """
-        if self.level < command.level:
-            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
+        """Stage a chunk if it is the next one of the current transfer (S3)."""
         after = transitions.fence(held.record, command) or transitions.stage(
             held.record, command, self._index
         )

@@ -32,7 +32,7 @@ from shardkv.group.statemachine.idempotency import (
     expired_idempotency_keys,
     idempotency_stats,
 )
-from shardkv.group.statemachine.old_rules import TTL_AT_FINISH_LEVEL
+from shardkv.group.statemachine.old_rules import TTL_AT_FINISH_LEVEL, level_needed
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.range_delete import delete_step
 from shardkv.group.statemachine.rows import (
@@ -46,8 +46,13 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
-from shardkv.protocol import hinted_codec, range_delete_codec
-from shardkv.protocol.command_codec import decode, decode_answer
+from shardkv.protocol.command_codec import (
+    NEWEST_FORMAT,
+    StepResult,
+    decode,
+    decode_answer,
+    encode_step,
+)
 from shardkv.protocol.commands import (
     NO_STAMP,
     AbandonTransfer,
@@ -297,6 +302,8 @@ class StoreMachine(OwnedShards):
         self._index = index
         if isinstance(decoded, Mutation):
             return self._mutate(decoded, rows)
+        if self.level < NEWEST_FORMAT and self.level < level_needed(decoded):
+            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         if isinstance(decoded, Configure):
             return self._configure(index, decoded, rows)
         if isinstance(decoded, AbandonTransfer):
@@ -425,8 +432,6 @@ class StoreMachine(OwnedShards):
 
     def _hinted_write(self, held: HeldShard, command: HintedWrite, rows: Rows) -> Answer:
         """Apply a hinted write at most once, as `_mutate` applies an ordinary one."""
-        if self.level < hinted_codec.FORMAT:
-            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         if not held.serves:
             return self.not_served(held)
         rows = self.track_changes(held, rows)
@@ -470,8 +475,6 @@ class StoreMachine(OwnedShards):
         return Answer(_OK, _base_of(held, answer.details[0]))
 
     def _track_keys(self, held: HeldShard, command: TrackKeys, rows: Rows) -> Answer:
-        if self.level < hinted_codec.FORMAT:
-            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         if not held.serves:
             return self.not_served(held)
         held.history.track(self.track_changes(held, rows), command.prefixes, held.highest_deleted)
@@ -510,8 +513,6 @@ class StoreMachine(OwnedShards):
 
     def _delete_range(self, held: HeldShard, command: DeleteRange, rows: Rows) -> Answer:
         """Apply one step of a range delete at most once, like a batch. See `range_delete.py`."""
-        if self.level < range_delete_codec.format_of(command):
-            return Answer(Code.FEATURE_LEVEL_TOO_LOW, (self.level,))
         if not held.serves:
             return self.not_served(held)
         rows, digest = self.track_changes(held, rows), command.digest
@@ -523,8 +524,8 @@ class StoreMachine(OwnedShards):
         step = delete_step(held, command, rows, self.level)
         if step is None:
             return LOCKED  # not recorded, so a retry is evaluated again
-        result = range_delete_codec.StepResult(len(step.keys), step.resume)
-        answer = Answer(_OK, range_delete_codec.encode_step(result, step.is_deferred))
+        result = StepResult(len(step.keys), step.resume)
+        answer = Answer(_OK, encode_step(result, step.is_deferred))
         execution.record_result(held, command, digest, answer, rows)
         return answer
 

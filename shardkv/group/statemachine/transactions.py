@@ -262,7 +262,7 @@ def _checked_rows(machine: OwnedShards, parts: Sequence[Participant]) -> list[Ra
     last: Sequence[Check] = ()
     spans: Sequence[Span] = ()
     for shard, checks, _ in parts:
-        if checks is not last:  # The shards without keys share their checks (`range_codec.py`).
+        if checks is not last:  # The shards without keys share their checks (`write_codec.py`).
             last, spans = checks, checked_spans(checks)
         base = machine.shards[shard].data_prefix
         for lo, hi in spans:

@@ -17,13 +17,14 @@ from raft.ports import Reader, Rows
 from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine import execution
-from shardkv.group.statemachine.old_rules import LEASE_LEVEL, TTL_AT_FINISH_LEVEL
+from shardkv.group.statemachine.old_rules import LEASE_LEVEL, TTL_AT_FINISH_LEVEL, level_needed
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
     row_version,
 )
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.ttl import TtlEntry
+from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import (
     Command,
     Commit,
@@ -33,7 +34,6 @@ from shardkv.protocol.commands import (
     RenewTtls,
     WithShardTimes,
 )
-from shardkv.protocol.ttl_codec import FORMAT, expiry_format, oldest_format
 
 TimedCommand: TypeAlias = Commit | Prepare | RenewTtls | Finish
 """The commands that `WithShardTimes` may wrap."""
@@ -50,19 +50,14 @@ def apply_times(
     Returns:
         The wrapped command, which the caller must still apply, or a rejection.
     """
-    if machine.level < FORMAT:
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     try:
         command = decode(at.command)
     except InvalidArgument:
         return Answer(Code.BAD_COMMAND)
-    if isinstance(command, Finish):
-        level_needed = TTL_AT_FINISH_LEVEL
-    elif isinstance(command, (Commit, Prepare, RenewTtls)):
-        level_needed = oldest_format(command)
-    else:
+    if not isinstance(command, (Commit, Prepare, RenewTtls, Finish)):
         return Answer(Code.BAD_COMMAND)
-    if machine.level < level_needed:
+    needed = TTL_AT_FINISH_LEVEL if isinstance(command, Finish) else 0
+    if machine.level < NEWEST_FORMAT and machine.level < max(needed, level_needed(command)):
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     for shard, time in at.times:
         if shard < machine.nshards and machine.shards[shard].serves:
@@ -82,8 +77,6 @@ def _advance_clock(
 
 def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
     """Delete expired keys. The result's only detail is the number of keys deleted."""
-    if machine.level < expiry_format(command):
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
     tracked = _advance_clock(machine, held, command.time, command.wall, rows, command.downtime)
@@ -105,8 +98,6 @@ def renew_ttls(machine: OwnedShards, held: HeldShard, command: RenewTtls, rows: 
 
     The result's details are the positions of the keys that are absent or were overwritten.
     """
-    if machine.level < FORMAT:
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
     tracked, ttls = machine.track_changes(held, rows), held.ttls

@@ -82,11 +82,11 @@ from shardkv.group.statemachine.rows import (
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.transaction_table import KEEP_TTL, PreparedPart, PreparedWrite
 from shardkv.group.statemachine.ttl import is_claim
-from shardkv.protocol import two_phase_codec
 from shardkv.protocol.command_codec import decode_answer
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     Addition,
+    Batch,
     BatchWrite,
     CheckKind,
     Commit,
@@ -101,9 +101,6 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.files import GUARD
 from shardkv.protocol.range_checks import checked_spans
-from shardkv.protocol.range_codec import plain_command, request_writes
-from shardkv.protocol.transaction_codec import commit_format
-from shardkv.protocol.ttl_codec import oldest_format
 
 _LOCK_CONFLICT: Final = Answer(Code.LOCK_CONFLICT)
 _OK: Final = Code.OK  # looking up an enum member takes 60 ns
@@ -117,10 +114,6 @@ _WRITE_REJECTIONS: Final = (Code.VERSION_MISMATCH, Code.VALUE_TOO_LONG)
 
 def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -> Answer:
     """Apply a transaction atomically and at most once, and record the decision."""
-    if machine.level < two_phase_codec.FORMAT and machine.level < commit_format(command):
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
-    if (command.ticket or not command.parts) and machine.level < commit_format(command):
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not home.serves:
         return machine.not_served(home)
     tracked = machine.track_changes(home, rows)
@@ -183,7 +176,7 @@ def _transact_with_indexes(machine: OwnedShards, command: Commit, rows: Rows) ->
 
 
 def _transact_request(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -> Answer:
-    """Apply a `Commit` of format 9, unless its request has a result (`range_codec.py`).
+    """Apply a `Commit` of format 9, unless its request has a result.
 
     The request is applied at most once, whichever forms its retries take (C3):
 
@@ -200,8 +193,8 @@ def _transact_request(machine: OwnedShards, home: HeldShard, command: Commit, ro
     participants without a delayed duplicate committing later.
     """
     assert command.idempotency_key is not None
-    plain = plain_command(command)
-    count = len(request_writes(command.parts))
+    plain = _plain_command(command)
+    count = len(command.request_writes)
 
     def to_record(answer: Answer) -> Answer | None:
         if answer.code is _OK:
@@ -227,6 +220,18 @@ def _transact_request(machine: OwnedShards, home: HeldShard, command: Commit, ro
     return Answer(code, details)
 
 
+def _plain_command(command: Commit) -> Mutation | Batch | Commit:
+    """Return the request as a command without checks, guards and an idempotency key."""
+    shard, session, seq, floor = command.shard, command.session, command.seq, command.floor
+    writes = command.request_writes
+    if not all(write.has_implied_ttl for write in writes):
+        return Commit(shard, session, seq, floor, (Participant(shard, (), writes),))
+    if command.is_batch:
+        return Batch(shard, session, seq, floor, writes)
+    op, key, value, if_version, _ = writes[0]
+    return Mutation(op, shard, session, seq, floor, key, value, if_version)
+
+
 def _predates_recovery(held: HeldShard, session: SessionId, rows: Rows) -> bool:
     """Return whether a recovery may have lost results recorded for this session.
 
@@ -242,8 +247,6 @@ def settle(machine: OwnedShards, home: HeldShard, command: ResolveOutcome, rows:
     TRANSACTION_NOT_FOUND means that the session no longer knows the sequence number: the
     transaction cannot commit now, and if a part is still prepared, it never did.
     """
-    if machine.level < two_phase_codec.FORMAT:
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not home.serves:
         return machine.not_served(home)
     if command.id in home.txns.commit_records:
@@ -263,8 +266,6 @@ def settle(machine: OwnedShards, home: HeldShard, command: ResolveOutcome, rows:
 
 
 def forget(machine: OwnedShards, home: HeldShard, command: ForgetOutcomes, rows: Rows) -> Answer:
-    if machine.level < two_phase_codec.FORMAT:
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not home.serves:
         return machine.not_served(home)
     rows = machine.track_changes(home, rows)
@@ -278,11 +279,6 @@ def forget(machine: OwnedShards, home: HeldShard, command: ForgetOutcomes, rows:
 
 def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
     """Check and lock the keys and store the pending writes, or reject the part permanently."""
-    needed = two_phase_codec.FORMAT
-    if command.is_piece or command.ticket:
-        needed = oldest_format(command)
-    if machine.level < needed:
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     id_ = command.id
     if id_.home >= machine.nshards or id_.seq >= command.home_floor + machine.window:
         return Answer(Code.BAD_COMMAND)  # the home shard could never resolve it
@@ -359,8 +355,6 @@ def _to_prepared_write(
 
 def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -> Answer:
     """Commit or abort a prepared part, or one piece. Do nothing if there is none."""
-    if machine.level < two_phase_codec.finish_format(command):
-        return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     if not held.serves:
         return machine.not_served(held)
     rows = machine.track_changes(held, rows)

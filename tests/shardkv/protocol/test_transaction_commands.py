@@ -9,7 +9,6 @@ import pytest
 
 from raft.errors import StopReplica
 from raft.types import GroupId
-from shardkv.common.limits import TTL_SECONDS_MAX
 from shardkv.errors import (
     BadCommand,
     InvalidArgument,
@@ -17,7 +16,6 @@ from shardkv.errors import (
     TransactionCount,
     TransactionTooLong,
 )
-from shardkv.protocol import transaction_codec, two_phase_codec
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, BadFrame, decode_frame, encode_frame
 
@@ -28,7 +26,6 @@ WITHIN: list[Any] = [2, 31, 9, 1, 4, 2, [PART, [3, [], [WRITE]]], [], None]
 PREPARE: list[Any] = [3, 30, 3, 1, 4, 2, [9, 7, 5, 1], [CHECK], [WRITE]]
 COMMIT: list[Any] = [3, 31, 9, 1, 4, 2, [PART], [3, 12], None]
 NAMED: list[Any] = [3, 31, 9, 1, 4, 2, [PART], [], [b"t" * 16]]
-CLAIM: list[Any] = [3, 31, 9, 1, 4, 2, [[9, [], [[1, b"k", b"v", 0, 1000]]]], [], None]
 PIECE: list[Any] = [6, *PREPARE[1:]]
 LARGE: list[Any] = [6, 31, 9, 7, 5, 1, [], [3, 9], None]
 FINISH: list[Any] = [3, 32, 3, [9, 7, 5], True]
@@ -65,8 +62,8 @@ def changed(fields: list[Any], at: int, value: Any) -> list[Any]:
         pytest.param(changed(PREPARE, 8, [[3, b"k", b"v", None, None]]), BadCommand, id="delete v"),
         pytest.param(changed(PREPARE, 8, [[1, b"k", b"", None, 0]]), BadCommand, id="an end kept"),
         pytest.param(changed(PREPARE, 8, [[6, b"k", b"", None, None]]), StopReplica, id="a new op"),
-        pytest.param(changed(WITHIN, 7, [1]), StopReplica, id="others in format 2"),
-        pytest.param(changed(WITHIN, 8, [b"t" * 16]), StopReplica, id="a name in format 2"),
+        pytest.param(changed(WITHIN, 7, [1]), BadCommand, id="others in format 2"),
+        pytest.param(changed(WITHIN, 8, [b"t" * 16]), BadCommand, id="a name in format 2"),
         pytest.param(changed(WITHIN, 0, 3), BadCommand, id="in a newer format than it needs"),
         pytest.param(changed(WITHIN, 6, [[3, [], [WRITE]], PART]), BadCommand, id="home not first"),
         pytest.param(changed(COMMIT, 6, []), TransactionCount, id="nothing in the home"),
@@ -117,69 +114,6 @@ def test_newer_commands_require_a_newer_rpc_method() -> None:
                 decode_frame(frame, KV_2)
         with pytest.raises(BadFrame, match="not a client command"):
             decode_frame(frame)
-
-
-def said(data: bytes) -> object:
-    """Return the decoded command's repr, which shows each field's type, or the error."""
-    try:
-        return repr(decode(data))
-    except (InvalidArgument, StopReplica) as error:
-        return type(error), str(error)
-
-
-def spoiled(value: Any, rng: Random) -> Any:
-    """Replace the value, or one of its nested elements, with another value."""
-    if type(value) is list and value and rng.random() < 0.8:
-        return changed(value, at := rng.randrange(len(value)), spoiled(value[at], rng))
-    others = [None, 0, 1, -1, 2, 3, 9, 16384, 2**63, True, 1.0, 9.0, "k", b"", b"k" * 4097, []]
-    return rng.choice([*others, [CHECK], [[1, b"k", 5]], [PART, PART], [[2, [], [WRITE]]]])
-
-
-@pytest.mark.smoke("named")
-@pytest.mark.slow
-@pytest.mark.patches
-@pytest.mark.parametrize(
-    "fields",
-    [WITHIN, PREPARE, COMMIT, NAMED, CLAIM],
-    ids=["within", "prepare", "commit", "named", "claim"],
-)
-def test_fast_decode_path_matches_slow_path(
-    fields: list[Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Most transactions use the fast path. A replica that used the slow path must agree."""
-    rng = Random(7)
-    samples = [msgpack.packb(fields)]
-    for _ in range(3000):
-        try:
-            samples.append(msgpack.packb(spoiled(fields, rng)))
-        except OverflowError:
-            continue
-    short = [said(data) for data in samples]
-
-    monkeypatch.setattr(transaction_codec, "decode_simple_parts", lambda rows, allows_ttl: None)
-    monkeypatch.setattr(two_phase_codec, "decode_simple_parts", lambda rows: None)
-
-    assert short == [said(data) for data in samples]
-    assert len(set(map(repr, short))) > 20
-
-
-@pytest.mark.patches
-def test_fast_decode_path_matches_slow_path_at_the_limits_of_a_put(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    longest = int(TTL_SECONDS_MAX * 1000)
-    samples = [
-        msgpack.packb([version, *CLAIM[1:6], [[9, [], [[*WRITE[:3], guard, ttl]]]], others, None])
-        for version in (2, 3, 4)
-        for others in ([], [3], None)
-        for guard in (None, -1, 0, True, 2**63 - 1, 2**63)
-        for ttl in (None, 0, 999, 1000, 1000.0, longest, longest + 1)
-    ]
-    fast = [said(data) for data in samples]
-
-    monkeypatch.setattr(transaction_codec, "decode_simple_parts", lambda rows, allows_ttl: None)
-
-    assert fast == [said(data) for data in samples]
 
 
 @pytest.mark.parametrize("fields", [PIECE, LARGE])

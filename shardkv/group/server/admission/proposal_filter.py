@@ -20,14 +20,9 @@ from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.group.server.admission.index_costs import index_weight
 from shardkv.group.server.admission.lost_writes import LossGate
 from shardkv.group.server.range_fairness import RangeFairness, Writer, deferral_of
-from shardkv.group.statemachine.old_rules import USER_KEYS_LEVEL
+from shardkv.group.statemachine.old_rules import USER_KEYS_LEVEL, level_needed
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.protocol import (
-    hinted_codec,
-    index_writes,
-    range_codec,
-    two_phase_codec,
-)
+from shardkv.protocol import index_writes
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import (
     Addition,
@@ -38,13 +33,10 @@ from shardkv.protocol.commands import (
     ClientRequest,
     Commit,
     DeleteRange,
-    Finish,
     HintedWrite,
     IndexStep,
     Mutation,
     Op,
-    OpenSession,
-    OpenSessionFor,
     Prepare,
     RenewTtls,
     Reserve,
@@ -63,7 +55,6 @@ from shardkv.protocol.indexes import (
     row_head,
 )
 from shardkv.protocol.kv import FailureReason, Result
-from shardkv.protocol.ttl_codec import oldest_format
 
 _BAD_COMMAND = Answer(Code.BAD_COMMAND)
 _RANGE: Final = CheckKind.RANGE  # A lookup in an enum class costs as much as a function call.
@@ -129,7 +120,7 @@ class ProposalFilter:
         refusal = machine.check_ownership(command.shard)
         if refusal is not None:
             return machine.with_owner_hint(refusal, command.shard)
-        if machine.level < NEWEST_FORMAT and machine.level < _format_of(command):
+        if machine.level < NEWEST_FORMAT and machine.level < _admission_level(command):
             # A member that does not support the format would stop.
             return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
         if isinstance(command, Reserve):
@@ -221,24 +212,14 @@ def _written_indexes(command: ClientRequest) -> Iterator[tuple[ShardId, Index]]:
                 yield from [(shard, index) for index in decode_catalog(prefix, write.value)]
 
 
-def _format_of(command: ClientRequest) -> int:
-    """Return a command's format, which is the feature level that a group needs to accept it."""
+def _admission_level(command: ClientRequest) -> int:
+    """Return the feature level from which a leader proposes a command."""
     for _, index in _written_indexes(command):
         if index.definitions or index.state in (IndexState.SUSPENDED, IndexState.RECHECKING):
             return DEFINITIONS_LEVEL
-    if isinstance(command, Commit | Prepare | RenewTtls):
-        return oldest_format(command)
-    if isinstance(command, Finish):
-        return two_phase_codec.finish_format(command)
-    if isinstance(command, HintedWrite):
-        return hinted_codec.FORMAT
     if isinstance(command, DeleteRange):
         return USER_KEYS_LEVEL  # Below it, a step would take internal rows.
-    if isinstance(command, Reserve | IndexStep):
-        return range_codec.FORMAT
-    if isinstance(command, OpenSessionFor):
-        return 1  # users require format 4 on every node, and older nodes are then rejected
-    return 1 if isinstance(command, Mutation | Batch | OpenSession) else two_phase_codec.FORMAT
+    return level_needed(command)
 
 
 def is_allowed_when_disk_full(command: ClientRequest) -> bool:

@@ -9,6 +9,7 @@ from shardctrler.types import ShardId
 from shardkv.common.limits import KEY_BYTES_MAX, RANGE_KEYS_MAX
 from shardkv.common.types import Code
 from shardkv.protocol.commands import (
+    TICKET_FORMAT,
     BatchWrite,
     Check,
     CheckKind,
@@ -25,7 +26,6 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.range_checks import KEYS_END
-from shardkv.protocol.range_codec import FORMAT
 from tests.support.stores import S0, S2, A, B, Group, History, configure, put
 
 KEYS = [b"a", b"a/1", b"b", b"\0", b"\xff", b"\xff" * KEY_BYTES_MAX, HIDDEN, HIDDEN + b"x"]
@@ -82,7 +82,7 @@ def command(rng, session, seq):
 def test_every_command_gets_a_result_and_a_restart_restores_its_locks(seed):
     rng, group = Random(seed), Group(A)
     group.apply(configure(History().then(A, A, B, B)))
-    group.apply(RaiseFeatureLevel(FORMAT))
+    group.apply(RaiseFeatureLevel(TICKET_FORMAT))
     session = group.open(S0)
     codes = Counter()
 

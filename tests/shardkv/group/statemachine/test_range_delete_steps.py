@@ -8,6 +8,12 @@ import pytest
 from shardctrler.types import ShardId
 from shardkv.common.types import ABSENT, LOCKED, Code, SessionId
 from shardkv.group.statemachine import range_delete
+from shardkv.group.statemachine.old_rules import USER_KEYS_LEVEL
+from shardkv.protocol.command_codec import (
+    StepResult,
+    decode_step,
+    is_deferred_step,
+)
 from shardkv.protocol.commands import (
     BatchWrite,
     Check,
@@ -22,21 +28,17 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.range_delete_codec import (
-    DEFERRING_FORMAT,
-    FORMAT,
-    StepResult,
-    decode_step,
-    is_deferred_step,
-)
 from shardkv.protocol.redis_segments import NODE, TREE_HEAD
 from tests.support.stores import S0, Group, delete, put, served
 
 KEYS = (b"a", b"k1", b"k3", b"k5", b"z")
 TRANSACTION = TransactionId(ShardId(1), SessionId(1), 1)
 
+FIRST_LEVEL = 6
+"""The feature level that introduced range deletes."""
 
-def filled(level: int = FORMAT, value: bytes = b"v") -> tuple[Group, SessionId]:
+
+def filled(level: int = FIRST_LEVEL, value: bytes = b"v") -> tuple[Group, SessionId]:
     """Return a group that stores `KEYS`, and an unused session."""
     group = served()
     group.apply(RaiseFeatureLevel(level))
@@ -117,7 +119,7 @@ def test_a_step_waits_for_a_prepared_transaction(
 
 
 def test_a_group_below_level_6_rejects_a_step() -> None:
-    group, session = filled(FORMAT - 1)
+    group, session = filled(FIRST_LEVEL - 1)
 
     assert group.apply(step(session, 1)).code is Code.FEATURE_LEVEL_TOO_LOW
     assert left(group) == [*KEYS]
@@ -125,7 +127,7 @@ def test_a_group_below_level_6_rejects_a_step() -> None:
 
 def test_a_logged_step_replays_by_the_rules_of_its_level() -> None:
     segment, value = b"{k}/list/0123456789abcdef/1", NODE + b"\x90"
-    for level, deleted in ((FORMAT, 1), (DEFERRING_FORMAT, 0)):
+    for level, deleted in ((FIRST_LEVEL, 1), (USER_KEYS_LEVEL, 0)):
         group, session = filled(level)
         group.entry(put(group.open(), 1, segment, value))
 
@@ -138,7 +140,7 @@ def test_a_step_of_format_7_needs_the_level_and_defers_a_head_on_every_retry() -
     group.entry(put(group.open(), 1, b"k4", TREE_HEAD))
     command = step(session, 1)._replace(defers=True)
     assert group.apply(command).code is Code.FEATURE_LEVEL_TOO_LOW
-    group.apply(RaiseFeatureLevel(DEFERRING_FORMAT))
+    group.apply(RaiseFeatureLevel(USER_KEYS_LEVEL))
 
     for _ in range(2):
         details = group.apply(command).details
@@ -150,7 +152,7 @@ def test_a_step_of_format_7_needs_the_level_and_defers_a_head_on_every_retry() -
 def random_entries(seed: int) -> tuple[list[object], list[tuple[bytes, bytes]]]:
     """Apply steps and other writes in shared entries. Return the answers and the stored rows."""
     rng, group = Random(seed), served()
-    level = rng.choice([FORMAT, DEFERRING_FORMAT])
+    level = rng.choice([FIRST_LEVEL, USER_KEYS_LEVEL])
     group.apply(RaiseFeatureLevel(level))
     group.apply(TrackKeys(S0, (b"k1",)))
     session, numbers = group.open(), count(1)
@@ -173,7 +175,7 @@ def random_entries(seed: int) -> tuple[list[object], list[tuple[bytes, bytes]]]:
             answers += group.entry(*commands)
             commands = []
         bounds = rng.choice([b"", b"k"]), rng.choice([b"", *names]), rng.choice([None, b"k4"])
-        defers = level == DEFERRING_FORMAT and rng.random() < 0.7
+        defers = level == USER_KEYS_LEVEL and rng.random() < 0.7
         keys_max = rng.choice([1, 2, 5, 100])
         commands.append(DeleteRange(S0, session, next(numbers), 1, *bounds, keys_max, defers))
         answers += group.entry(*commands)
