@@ -61,10 +61,10 @@ HEARTBEAT, HEARTBEAT_REPLY = 5, 6
 LEASE_REQUEST: Final = b"lease request"
 LEASE_GRANT: Final = b"lease grant"
 LEASE_RELEASE: Final = b"lease release"
-"""Wire format: a lease message is encoded as a `ReadReply` with one of these contexts.
+"""Kind 10 is a label and a number. With one of these labels, it is a lease message and its stamp.
 
-Releases without leases ignore a reply that they did not ask for, whereas an unknown kind would make
-them drop the whole frame. The context of a real read has 16 bytes, so it is never one of these.
+With any other, it is a `ReadReply`, whose context and index these are. Invariant: a read is never
+taken for a lease message, because its context has 16 bytes and these labels are shorter.
 """
 
 _KINDS: Final[dict[int, EntryKind]] = {int(kind): kind for kind in EntryKind}

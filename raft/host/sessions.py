@@ -283,6 +283,11 @@ class SessionTable:
         for key, row in islice(found, max(0, self.count(rows) - seen)):
             yield _NUMBER.unpack(key[len(self.prefix) :])[0], _decode_session(key, row).last
 
+    def last_seq(self, rows: Reader, session: int) -> int | None:
+        """Return what `scan_activity` reports for one session, or None if it does not exist."""
+        state = self._load(rows, session)
+        return None if state is None else state.last
+
     def digests(self, rows: Reader, session: int) -> tuple[bytes, ...]:
         """Return the digests of the commands whose results the session still stores."""
         state = self._load(rows, session)

@@ -112,6 +112,7 @@ _transaction: Final = array(c.TransactionId, shard_id, session_id, _seq)
 _reserved_range: Final = array(c.ReservedRange, _prefix, range_bound, optional(range_bound))
 _shard_time: Final = array(as_tuple, shard_id, uint("time"))
 _session_position: Final = array(as_tuple, session_id, uint("last seq"))
+_idle_note: Final = array(as_tuple, session_id, uint("last seq"), uint("age", -limits.INTEGER_MAX))
 read_base: Final = array(c.BaseVersion, uint("version"), uint("horizon"))
 read_stamp: Final = array(c.WriteStamp, uint("writer"), uint("counter"))
 
@@ -311,6 +312,10 @@ COMMANDS: Final[tuple[Encoding, ...]] = (
     _plain(
         c.ExpireSessions, 11, 1, shard_id,
         list_of("sessions", _session_position, 1, limits.EXPIRE_SESSIONS_MAX),
+    ),
+    _plain(
+        c.NoteIdleSessions, 44, c.IDLE_NOTE_FORMAT, shard_id,
+        list_of("sessions", _idle_note, 1, limits.EXPIRE_SESSIONS_MAX),
     ),
     # The group and its migrations. Tags 21 and 22 belonged to an unreleased migration protocol.
     Encoding(

@@ -58,6 +58,7 @@ IDEMPOTENT_FORMAT: Final = 9
 """A `Commit` that has both a ticket and an idempotency key."""
 DOWNTIME_FORMAT: Final = 9
 """`RaiseVersions`, and an `ExpireKeys` that accounts for downtime."""
+IDLE_NOTE_FORMAT: Final = 9
 
 # A cursor is the position of a shard transfer. It is a row key or, after all rows are copied, the
 # number of a change row.
@@ -718,6 +719,17 @@ class ExpireSessions(NamedTuple):
     idle: tuple[tuple[SessionId, int], ...]
 
 
+class NoteIdleSessions(NamedTuple):
+    """Record since when sessions have been idle, for later leaders (`statemachine/idle_notes.py`).
+
+    Each session is listed with its highest sequence number and the shard's age at that time. The
+    age may be negative, because a shard does not age continuously.
+    """
+
+    shard: ShardId
+    idle: tuple[tuple[SessionId, int, int], ...]
+
+
 class AdvanceShardAge(NamedTuple):
     """Add `ms` milliseconds, measured by the leader, to a shard's age.
 
@@ -845,8 +857,7 @@ ClientRequest: TypeAlias = (
 """The commands that a group logs on behalf of clients."""
 Command: TypeAlias = (
     ClientRequest | TtlCommand | ExpireSessions | AdvanceShardAge | TrackKeys | RaiseVersions
-    | Configure | AbandonTransfer
-    | RaiseFeatureLevel | MigrationStep
+    | NoteIdleSessions | Configure | AbandonTransfer | RaiseFeatureLevel | MigrationStep
 )  # fmt: skip
 
 

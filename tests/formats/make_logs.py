@@ -1,8 +1,8 @@
 """Records the golden logs in `logs-1.json`: `python -m tests.formats.make_logs`.
 
 Each log exercises one rule of `statemachine/old_rules.py`, on one side of the level at which the
-rule changed. The named release applies the commands, and its results and rows are recorded with
-them. New logs are added to the file, and recorded ones are never replaced.
+rule changed, or writes one form of idle note. The named release applies the commands, and its
+results and rows are recorded with them. Recorded logs are never replaced.
 """
 
 import json
@@ -92,6 +92,16 @@ MISFIT = [
     commit(1, BatchWrite(Op.PUT, CATALOG_KEY, encode_catalog([INDEX])), ticket=1),
     write(2, Op.PUT, b"r/1", b'{"x": 1'),
 ]
+NOTE_SEQ = 2**60 + 60_000 * 64
+IDLE_NOTES = {
+    8: [
+        write(5, Op.PUT, b"k", b"v"),
+        c.OpenSession(0),
+        c.Mutation(Op.DELETE, 0, 2, NOTE_SEQ, NOTE_SEQ, HIDDEN + b"idle/1/5", b"", 2**63 - 1),
+    ],
+    9: [write(5, Op.PUT, b"k", b"v"), c.NoteIdleSessions(0, ((1, 5, 60_000),))],
+}
+"""How leaders record that session 1 has been idle since its shard was a minute old, by level."""
 
 SCRIPTS = {
     "an append to the head of a file": (append_to(HEAD), {1: "0.1.0", 2: "0.2.0", 3: "0.2.0"}),
@@ -103,6 +113,8 @@ SCRIPTS = {
     "a renewal": (RENEWAL, {8: "0.9.0", 9: None}),
     "claims of locks": (CLAIMS, {8: "0.9.0", 9: None}),
     "a record that its index cannot hold": (MISFIT, {8: "0.9.0", 9: None}),
+    "an idle note that is a session": (IDLE_NOTES[8], {8: "0.9.0"}),
+    "an idle note": (IDLE_NOTES[9], {9: None}),
 }
 """The commands of each log, and the release that applies them at each level. None is this code."""
 

@@ -469,6 +469,7 @@ DOWNTIME = (
     store.RaiseVersions(ShardId(3), 1_800_000_000_000_000),
 )
 """The commands of format 9 that follow downtime."""
+IDLE_NOTES = store.NoteIdleSessions(ShardId(3), ((SessionId(8), 5, 60_000), (SessionId(9), 0, -1)))
 
 
 GOLDEN_NAMES = {
@@ -493,6 +494,7 @@ def samples() -> dict[str, Sample]:
         found[f"wire: frame {number} {type(message).__name__}"] = (
             frames.pack([envelope]), lambda raw: frames.unpack(raw).envelopes, [envelope],
         )  # fmt: skip
+    found["log: NoteIdleSessions"] = (encode(IDLE_NOTES), decode, IDLE_NOTES)
     for each in DOWNTIME:
         found[f"log: {type(each).__name__} after downtime"] = (encode(each), decode, each)
     found["wire: a node's clock"] = (

@@ -30,6 +30,7 @@ from tests.formats.samples import (
     DOWNTIME,
     FORMAT_8,
     HINTED,
+    IDLE_NOTES,
     MESSAGES,
     NO_LONGER_WRITTEN,
     OWNED,
@@ -41,6 +42,7 @@ from tests.support.versions import extract
 
 HERE = Path(__file__).parent
 SAMPLES = samples()
+COMMANDS = (*STORE, OWNED, *HINTED, *RANGES, *FORMAT_8.values(), *DOWNTIME, IDLE_NOTES)
 KEPT = {
     name: bytes.fromhex(raw)
     for listed in sorted(HERE.glob("bytes-*.txt"))
@@ -66,10 +68,7 @@ def test_golden_samples_decode(name: str) -> None:
 @pytest.mark.parametrize(
     ("union", "sampled"),
     [
-        (
-            store.Command,
-            [*map(type, (*STORE, OWNED, *HINTED, *RANGES, *FORMAT_8.values(), *DOWNTIME))],
-        ),
+        (store.Command, [type(command) for command in COMMANDS]),
         (controller.Command, [type(command) for command in CONTROLLER]),
         (
             controller.Change,

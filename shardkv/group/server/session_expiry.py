@@ -3,7 +3,7 @@
 The leader finds them and proposes their deletion, so that every replica deletes the same ones. A
 leader may not last for a whole timeout, so it also records elapsed time in the log. It records the
 age of each shard about once a minute. It records which sessions are idle, and since when
-(`idle_sessions.py`), after 1, 2, 4, 8, ... minutes of leadership. Whenever it fails, its successor
+(`idle_notes.py`), after 1, 2, 4, 8, ... minutes of leadership. Whenever it fails, its successor
 therefore inherits at least half of the observed idle time, and a stable leader writes almost
 nothing.
 
@@ -22,28 +22,24 @@ import logging
 from collections.abc import Sequence
 from itertools import islice
 from math import ceil
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from raft.errors import RaftError
 from shardctrler.types import ShardId
-from shardkv.common.limits import (
-    EXPIRE_SESSIONS_MAX,
-    SESSION_WINDOW,
-    SESSIONS_MAX,
-)
-from shardkv.common.types import Answer, Code, SessionId
-from shardkv.group.server import idle_sessions as idle_notes
+from shardkv.common.limits import EXPIRE_SESSIONS_MAX, SESSIONS_MAX
+from shardkv.common.types import SessionId
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.idle_sessions import SessionPosition
 from shardkv.group.server.leader_task import LeaderTask
-from shardkv.group.statemachine.idempotency import AGE_STEP_SECONDS, IdempotencyStats
+from shardkv.group.statemachine import idle_notes
+from shardkv.group.statemachine.idempotency import AGE_STEP_SECONDS
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     AGE_STEP_MS_MAX,
+    IDLE_NOTE_FORMAT,
     AdvanceShardAge,
     Command,
     ExpireSessions,
-    OpenSession,
+    NoteIdleSessions,
 )
 
 log = logging.getLogger("shardkv.sessions")
@@ -52,8 +48,8 @@ SURVEY_SECONDS: Final = 60.0
 """Interval between a leader's scans for idle sessions."""
 SCAN_SESSIONS_MAX: Final = 256
 """Sessions scanned per event loop iteration, which takes 1 to 2 ms."""
-NOTES_PER_SCAN_MAX: Final = 64
-"""Maximum number of notes written at a time. Each covers up to 64 sessions in two log entries."""
+NOTES_PER_SCAN_MAX: Final = 4096
+"""Maximum number of sessions whose idle times are recorded at a time."""
 SESSION_IDLE_SECONDS: Final = 1800.0
 """Idle time after which a session expires. A write still pending in it has an unknown outcome."""
 SESSIONS_KEPT: Final = SESSIONS_MAX * 3 // 4
@@ -64,6 +60,9 @@ GROWTH_CHECK_SECONDS: Final = 1.0
 GROWTH_SESSIONS: Final = SESSIONS_MAX // 8
 """A shard is scanned early if it has gained this many sessions, or has space for fewer."""
 
+_T = TypeVar("_T")
+SessionPosition: TypeAlias = tuple[int, int]
+"""A session ID and the last sequence number that the session used."""
 _IdleSince: TypeAlias = dict[tuple[ShardId, int], tuple[int, float]]
 """Each session's last sequence number, and the loop time since which it has been unchanged."""
 
@@ -115,8 +114,7 @@ class LeaderExpiryState:
         self._scanned_at = 0.0  # start time of the last scan
         self._age_recorded_at: dict[ShardId, float] = {}
         """The loop time up to which each shard's age is recorded, if it has records or notes."""
-        self._notes: dict[tuple[ShardId, int], frozenset[SessionPosition]] = {}
-        """For each note, the session positions that were still current at the last scan."""
+        self._noted: dict[ShardId, set[int]] = {}  # the sessions with a note at the last scan
 
     async def scan(self) -> None:
         """Expire idle sessions, and advance shard ages so that idempotency records expire."""
@@ -156,18 +154,12 @@ class LeaderExpiryState:
         if stats is None:  # another group serves it
             self._age_recorded_at.pop(shard, None)
             return []
-        notes = {session: last for session, last in used if idle_notes.decode_age(last) is not None}
-        clients = [position for position in used if position[0] not in notes]
-        for note, last in notes.items():
-            if (shard, note) not in self._notes:
-                self._read_note(shard, note, last, stats, clients, before)
-        idle = idle_sessions(shard, clients, now, before, self._idle_since)
-        active = frozenset(clients).difference(idle)
-        for note, last in notes.items():
-            self._notes[shard, note] &= active
-            if not self._notes[shard, note]:
-                del self._notes[shard, note]
-                idle.append((SessionId(note), last))
+        notes = idle_notes.idle_since(machine.shards[shard], used, rows) if used else {}
+        self._noted[shard] = set(notes)
+        for session, last in used:
+            if session in notes and (shard, session) not in before:  # An earlier leader saw it.
+                before[shard, session] = (last, now - max(stats.age - notes[session], 0) / 1000)
+        idle = idle_sessions(shard, used, now, before, self._idle_since)
         self._counts[shard] = len(used) - len(idle)
         commands = _expire_commands(shard, idle)
         if not stats.records and not notes:  # nothing in this shard depends on its age
@@ -181,30 +173,6 @@ class LeaderExpiryState:
             self._age_recorded_at[shard] = now
             commands.append(AdvanceShardAge(shard, _elapsed_ms(elapsed)))
         return commands
-
-    def _read_note(
-        self,
-        shard: ShardId,
-        note: int,
-        last: int,
-        stats: IdempotencyStats,
-        clients: Sequence[SessionPosition],
-        before: _IdleSince,
-    ) -> None:
-        """Merge the idle times from an earlier leader's note into `before`."""
-        reader = self._server.replica.store.reader
-        digests = self._server.machine.session_digests(reader, shard, note)
-        positions = frozenset(
-            [one for one in clients if idle_notes.position_digest(one) in digests]
-        )
-        age = idle_notes.decode_age(last)
-        assert age is not None, "the session is an idle note"
-        since = self._loop.time() - max(stats.age - age, 0) / 1000
-        for session, at in positions:
-            known = before.get((shard, session))
-            if known is None or known[0] != at or known[1] > since:
-                before[shard, session] = (at, since)
-        self._notes[shard, note] = positions
 
     async def expire_all(self) -> None:
         """Expire all sessions."""
@@ -230,47 +198,37 @@ class LeaderExpiryState:
         await self._propose(commands)
 
     async def _write_notes(self) -> None:
-        """Write notes for the sessions idle since the previous scan that have no note yet.
-
-        At most `NOTES_PER_SCAN_MAX` notes are written, starting with the sessions that have been
-        idle longest.
-        """
-        idle: dict[ShardId, list[tuple[float, SessionPosition]]] = {}
+        """Note the sessions that have been idle since the previous scan, longest idle first."""
+        machine, rows = self._server.machine, self._server.replica.store.reader
+        if machine.level < IDLE_NOTE_FORMAT:
+            return
         cutoff = self._scanned_at - SESSION_IDLE_SECONDS
-        noted = {(shard, one) for (shard, _), covered in self._notes.items() for one in covered}
-        for (shard, session), (last, since) in self._idle_since.items():
-            if cutoff < since < self._scanned_at and (shard, (session, last)) not in noted:
-                idle.setdefault(shard, []).append((since, (session, last)))
-        batches = [
-            (shard, sorted(sessions)[at : at + SESSION_WINDOW])
-            for shard, sessions in idle.items()
-            for at in range(0, len(sessions), SESSION_WINDOW)
+        unnoted = [
+            (since, shard, SessionId(session), last)
+            for (shard, session), (last, since) in self._idle_since.items()
+            if cutoff < since < self._scanned_at and session not in self._noted[shard]
         ]
-        batches.sort(key=lambda batch: batch[1][-1][0])
-        for shard, sessions in batches[:NOTES_PER_SCAN_MAX]:
-            (opened,) = await self._propose([OpenSession(shard)])
-            stats = self._server.machine.idempotency_stats(self._server.replica.store.reader, shard)
-            if opened is None or stats is None:
+        by_shard: dict[ShardId, list[tuple[float, SessionId, int]]] = {}
+        for since, shard, session, last in sorted(unnoted)[:NOTES_PER_SCAN_MAX]:
+            by_shard.setdefault(shard, []).append((since, session, last))
+        commands: list[Command] = []
+        for shard, sessions in by_shard.items():
+            if (stats := machine.idempotency_stats(rows, shard)) is None:
                 continue
-            note = opened.session
-            positions = [position for _, position in sessions]
             recorded_at = self._age_recorded_at.setdefault(shard, self._loop.time())
-            # All of these sessions have been idle since this age.
-            age = stats.age + int((sessions[-1][0] - recorded_at) * 1000)
-            self._notes[shard, note] = frozenset(positions)
-            await self._propose(list(idle_notes.note_commands(shard, note, age, positions)))
+            notes = [
+                (session, last, stats.age + int((since - recorded_at) * 1000))
+                for since, session, last in sessions
+            ]
+            commands += [NoteIdleSessions(shard, piece) for piece in _pieces(notes)]
+        await self._propose(commands)
 
-    async def _propose(self, commands: Sequence[Command]) -> Sequence[Answer | None]:
-        """Propose commands, and return the result of each that succeeded, or None in its place."""
+    async def _propose(self, commands: Sequence[Command]) -> None:
         outcomes = await self._server.rsm.submit_frame([encode(each) for each in commands])
         for outcome in outcomes:
             if isinstance(outcome, RaftError):  # the next scan retries
                 log.debug("group %d: session expiry postponed: %s", self._server.gid, outcome)
                 break
-        return [
-            outcome if isinstance(outcome, Answer) and outcome.code is Code.OK else None
-            for outcome in outcomes
-        ]
 
     async def _sessions_of(self, shard: ShardId) -> list[SessionPosition]:
         """Return a shard's sessions with their last sequence numbers, yielding between batches."""
@@ -287,10 +245,13 @@ class LeaderExpiryState:
 
 
 def _expire_commands(shard: ShardId, idle: Sequence[tuple[SessionId, int]]) -> list[Command]:
-    return [
-        ExpireSessions(shard, tuple(idle[at : at + EXPIRE_SESSIONS_MAX]))
-        for at in range(0, len(idle), EXPIRE_SESSIONS_MAX)
-    ]
+    return [ExpireSessions(shard, piece) for piece in _pieces(idle)]
+
+
+def _pieces(sessions: Sequence[_T]) -> list[tuple[_T, ...]]:
+    """Split a list of sessions into pieces that fit into one command."""
+    starts = range(0, len(sessions), EXPIRE_SESSIONS_MAX)
+    return [tuple(sessions[at : at + EXPIRE_SESSIONS_MAX]) for at in starts]
 
 
 def _elapsed_ms(seconds: float) -> int:
@@ -299,7 +260,7 @@ def _elapsed_ms(seconds: float) -> int:
 
 def idle_sessions(
     shard: ShardId,
-    used: list[SessionPosition],
+    used: Sequence[SessionPosition],
     now: float,
     before: _IdleSince,
     seen: _IdleSince,

@@ -13,6 +13,7 @@ key (below group and install number)      value
                                           start of the epoch in which they were (`shard.py`)
 `s` u16 shard, u64 generation, `t` ...    the session table (`raft/host/sessions.py`)
 `s` u16 shard, u64 generation, `u` ...    by u64 session: format, the restricted user who opened it
+`s` u16 shard, u64 generation, `n` ...    by u64 session: since when it is idle (`idle_notes.py`)
 `s` u16 shard, u64 generation, `i` ...    idempotency records; their age index is in `j` ... and
                                           their count in `k` (`idempotency.py`)
 `s` u16 shard, u64 generation, `p` ...    prepared parts of transactions that other shards
@@ -68,6 +69,7 @@ CHANGES: Final = (b"m", b"n")
 """The key range `[lo, hi)` of all change rows, including garbage."""
 
 DATA: Final = b"d"
+IDLE_NOTES: Final = b"n"
 RAISED: Final = b"f"
 SESSIONS: Final = b"t"
 VERSIONS: Final = b"v"

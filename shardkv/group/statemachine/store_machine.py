@@ -24,7 +24,13 @@ from shardctrler.types import ShardId
 from shardkv.common.limits import SESSION_WINDOW, SESSIONS_MAX
 from shardkv.common.types import ABSENT, DONE, LOCKED, Answer, Code, Row
 from shardkv.errors import InvalidArgument
-from shardkv.group.statemachine import execution, index_builds, ttl_commands, two_phase_commit
+from shardkv.group.statemachine import (
+    execution,
+    idle_notes,
+    index_builds,
+    ttl_commands,
+    two_phase_commit,
+)
 from shardkv.group.statemachine.idempotency import (
     IDEMPOTENCY_KEYS_MAX,
     IdempotencyStats,
@@ -75,6 +81,7 @@ from shardkv.protocol.commands import (
     IndexStep,
     Install,
     Mutation,
+    NoteIdleSessions,
     Op,
     OpenSession,
     OpenSessionFor,
@@ -122,6 +129,7 @@ ShardCommand: TypeAlias = (
     | OpenSession
     | OpenSessionFor
     | ExpireSessions
+    | NoteIdleSessions
     | AdvanceShardAge
     | RaiseVersions
     | Chunk
@@ -249,10 +257,6 @@ class StoreMachine(OwnedShards):
         if self._is_served(held):
             yield from held.sessions.scan_activity(rows, after, seen)
 
-    def session_digests(self, rows: Reader, shard: ShardId, session: int) -> tuple[bytes, ...]:
-        """Return the digests of the commands whose results a session still holds."""
-        return self.shards[shard].sessions.digests(rows, session)
-
     def session_owner(self, rows: Reader, shard: ShardId, session: int) -> str | None:
         """Return the restricted user who opened a session.
 
@@ -357,6 +361,8 @@ class StoreMachine(OwnedShards):
                 return self._open_session_for(held, command, rows)
             case ExpireSessions():
                 return self._expire_sessions(held, command, rows)
+            case NoteIdleSessions():
+                return self._note_idle_sessions(held, command, rows)
             case AdvanceShardAge():
                 return self._advance_age(held, command, rows)
             case RaiseVersions():
@@ -550,14 +556,21 @@ class StoreMachine(OwnedShards):
         if not held.serves:
             return self.not_served(held)
         rows = self.track_changes(held, rows)
-        dropped = 0
+        prefix, dropped = held.prefix, 0
         for session, idle_since in command.idle:
             if held.sessions.drop(rows, session, idle_since=idle_since):
                 held.batches.drop_session(rows, session)
-                if rows.get(owner := owner_key(held.prefix, session)) is not None:
-                    rows.delete(owner)
+                for key in (owner_key(prefix, session), idle_notes.note_key(prefix, session)):
+                    if rows.get(key) is not None:
+                        rows.delete(key)
                 dropped += 1
         return Answer(Code.OK, (dropped,))
+
+    def _note_idle_sessions(self, held: HeldShard, command: NoteIdleSessions, rows: Rows) -> Answer:
+        if not held.serves:
+            return self.not_served(held)
+        idle_notes.record(held, command, self.track_changes(held, rows))
+        return DONE
 
     def _advance_age(self, held: HeldShard, command: AdvanceShardAge, rows: Rows) -> Answer:
         """Advance the shard's age, unless the shard is frozen (S4)."""

@@ -128,6 +128,7 @@ BASE = (
     single(append(b"b"), session=BACKGROUND),
 )
 """The state before every case. The batch's keys have versions 1 to 6."""
+IDLE_NOTE = c.NoteIdleSessions(S0, ((TESTED, 0, -5),))
 TRACK = c.TrackKeys(S0, (b"h/",))
 FINISH, ABORT = c.Finish(S0, TXN, True), c.Finish(S0, TXN, False)
 LOCKED_Z = prepare(put(b"z"), session=SETUP, seq=3)
@@ -471,6 +472,8 @@ CASES = {
         c.ExpireSessions(S0, ((OWNED, 1),)),
         (c.OpenSessionFor(S0, "web"), batch(put(b"a"), session=OWNED)),
     ),
+    "ExpireSessions: with an idle note": Case(c.ExpireSessions(S0, ((TESTED, 0),)), (IDLE_NOTE,)),
+    "NoteIdleSessions": Case(IDLE_NOTE),
     "AdvanceShardAge": Case(c.AdvanceShardAge(S0, 5000)),
     "AdvanceShardAge: expires a record": Case(
         c.AdvanceShardAge(S0, c.AGE_STEP_MS_MAX), OLD_RECORD, is_large=True

@@ -112,7 +112,6 @@ def test_a_command_is_fresh_until_its_session_records_it():
 
     assert not group.machine.is_fresh(group.rows, command)
     assert not group.machine.is_fresh(group.rows, command._replace(session=2))
-    assert group.machine.session_digests(group.rows, S1, 1) == (command.digest,)
 
 
 @pytest.mark.parametrize("defers", [False, True])

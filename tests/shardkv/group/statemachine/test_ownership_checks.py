@@ -35,6 +35,7 @@ COMMANDS = (
     c.OpenSession(S0),
     c.OpenSessionFor(S0, "batch"),
     c.ExpireSessions(S0, ((2, 0),)),
+    c.NoteIdleSessions(S0, ((2, 0, 0),)),
     c.AdvanceShardAge(S0, 1000),
 )
 
