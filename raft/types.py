@@ -118,7 +118,6 @@ class SnapshotMeta(NamedTuple):
 def draw_first_seq(rng: Random) -> int:
     """Return the first sequence number of a new client session. See `host/sessions.py`.
 
-    It is above those of most older clients, which start at 1. All numbers in the range have the
-    same encoded size.
+    All numbers in the range have the same encoded size.
     """
     return rng.randrange(2**16, 2**31)

@@ -15,7 +15,6 @@ from raft.core.log import Log
 from raft.core.messages import AnyMessage, InstallSnapshot
 from raft.core.raft import Raft
 from raft.core.ready import Ready
-from raft.core.trace import format_membership, format_ready, format_role
 from raft.errors import MembershipRefused, TransferRefused
 from raft.types import (
     ZERO,
@@ -28,6 +27,7 @@ from raft.types import (
     ReplicaId,
     SnapshotMeta,
 )
+from simulator.raft_traces import format_membership, format_ready, format_role
 from tests.support.builders import LAB, PRODUCTION, core, membership
 from tests.support.golden import check, replay
 

@@ -77,7 +77,7 @@ class ImportBudget:
 
 
 async def have_reserve(transport: Transport, addresses: Sequence[str]) -> bool:
-    """Return whether all these nodes confirm `FREE_BYTES_MIN`. Versions up to 0.5.0 never do."""
+    """Return whether all these nodes confirm `FREE_BYTES_MIN`."""
     volumes = await fetch_volumes(transport, addresses)
     return all(to in volumes and volumes[to].free_bytes >= FREE_BYTES_MIN for to in addresses)
 

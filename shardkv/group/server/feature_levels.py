@@ -13,9 +13,9 @@ Invariant: every member of a group supports the group's level. Two rules maintai
    the cluster's. This covers the nodes that registered after the level was recorded.
 
 A shard may arrive from a group whose level is above the cluster's, because that group was restored
-from a backup or an older version raised its level after querying every node. The receiving group
-then follows, unless some node reports an older format. Without this rule, no shard could migrate
-while a node is down. A shard whose rows require a level is accepted only at that level (`Chunk`).
+from a backup or was stored before the controller recorded levels. The receiving group then follows,
+unless some node reports an older format. Without this rule, no shard could migrate while a node is
+down. A shard whose rows require a level is accepted only at that level (`Chunk`).
 
 A node that is downgraded afterward refuses to start (`datadir/stored_level.py`).
 """

@@ -10,8 +10,7 @@ schedule. No record refers to them, so the scan does not reach them.
 
 The controller group has no shards. Its whole state is digested as shard 0.
 
-The same scan can check each shard's indexes (`index_audit.py`). That does not affect the digests,
-so they stay comparable with those of older versions.
+The same scan can check each shard's indexes (`index_audit.py`). That does not affect the digests.
 """
 
 from collections.abc import Collection, Generator, Iterator

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 from raft.disk.overlay import Overlay
 from raft.host.sessions import Command as SessionCommand
-from raft.host.sessions import RecordedResult, SequenceCheck
+from raft.host.sessions import SequenceCheck
 from raft.ports import Rows
 from shardkv.common.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.common.types import DONE, Answer, Code, KeyVersion
@@ -45,6 +45,7 @@ _OK: Final = Code.OK
 _DELETE: Final = Op.DELETE
 _APPEND: Final = Op.APPEND
 _PUT: Final = Op.PUT
+_FRESH: Final = SequenceCheck.FRESH
 _NOT_APPENDABLE: Final = Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))
 _MultiResultCommand: TypeAlias = Batch | DeleteRange | Commit | Prepare | RenewTtls
 
@@ -182,10 +183,19 @@ def record_result(
     held.sessions.record(rows, session, seq, floor, identity, answer)
 
 
-def replay_result(
-    held: HeldShard, command: _MultiResultCommand, outcome: RecordedResult, rows: Rows
-) -> Answer:
-    """Return the result that the command had when it was first applied."""
+def earlier_result(
+    machine: OwnedShards,
+    held: HeldShard,
+    command: _MultiResultCommand,
+    identity: SessionCommand,
+    rows: Rows,
+) -> Answer | None:
+    """Return what `record_result` stored or the session's rejection, or None for a new command."""
+    outcome = held.sessions.check(rows, command.session, command.seq, command.floor, identity)
+    if outcome is _FRESH:
+        return None
+    if isinstance(outcome, SequenceCheck):
+        return session_rejection(machine, outcome)
     held.sessions.acknowledge(rows, command.session, command.floor)
     answer = decode_answer(outcome.result)
     if answer.code is Code.OK:

@@ -126,12 +126,9 @@ def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) 
     The result's details are the number of rows examined, and 1 if the shard has finished. Both are
     0 if a new index has met a misfit, which its build never passes.
     """
-    if not held.serves:
-        return machine.not_served(held)
     catalog = row_head(CATALOG, command.prefix) + shard_tags(machine.nshards)[held.id]
     if catalog in held.txns.write_locks:
         return LOCKED  # The change may have committed, and then the shard has work to do.
-    rows = machine.track_changes(held, rows)
     head = row_head(ENTRY, command.prefix) + command.id
     progress_key = _progress_key(machine, held, head)
     progress = rows.get(progress_key)

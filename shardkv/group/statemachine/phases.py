@@ -96,13 +96,3 @@ def next_phase(phase: Phase, event: Event) -> Phase:
     if after is None:
         raise IllegalTransition(phase, event)
     return after
-
-
-def diagram() -> str:
-    """Render the table as a Mermaid state diagram for the docs, omitting unused phases."""
-    lines = ["stateDiagram-v2", f"    [*] --> {Phase.ABSENT.name}"]
-    lines += [
-        f"    {before.name} --> {after.name}: {event.value}"
-        for (before, event), after in TRANSITIONS.items()
-    ]
-    return "\n".join(lines) + "\n"

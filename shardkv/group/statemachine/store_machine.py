@@ -80,6 +80,7 @@ from shardkv.protocol.commands import (
     IdempotencyKey,
     IndexStep,
     Install,
+    MigrationStep,
     Mutation,
     NoteIdleSessions,
     Op,
@@ -94,6 +95,7 @@ from shardkv.protocol.commands import (
     ResolveOutcome,
     RestartTransfer,
     TrackKeys,
+    Transaction,
     TransactionId,
     WithShardTimes,
     WriteStamp,
@@ -113,32 +115,10 @@ A session identifies a larger command by its digest from the start, which bounds
 memory.
 """
 ShardCommand: TypeAlias = (
-    Batch
-    | DeleteRange
-    | HintedWrite
-    | TrackKeys
-    | Commit
-    | Prepare
-    | Finish
-    | ResolveOutcome
-    | ForgetOutcomes
-    | Reserve
-    | IndexStep
-    | ExpireKeys
-    | RenewTtls
-    | OpenSession
-    | OpenSessionFor
-    | ExpireSessions
-    | NoteIdleSessions
-    | AdvanceShardAge
-    | RaiseVersions
-    | Chunk
-    | Install
-    | Freeze
-    | RestartTransfer
-    | RecoverMigration
-    | Drop
-)
+    Batch | DeleteRange | HintedWrite | TrackKeys | Transaction | ExpireKeys | RenewTtls
+    | OpenSession | OpenSessionFor | ExpireSessions | NoteIdleSessions | AdvanceShardAge
+    | RaiseVersions | MigrationStep
+)  # fmt: skip
 """The commands that are addressed to one shard, apart from `Mutation`."""
 
 
@@ -327,10 +307,25 @@ class StoreMachine(OwnedShards):
         return self._apply_to_shard(held, decoded, rows)
 
     def _apply_to_shard(self, held: HeldShard, command: ShardCommand, rows: Rows) -> Answer:
-        """Dispatch a command that is addressed to one shard."""
+        """Dispatch a command that is addressed to one shard.
+
+        Invariant (S4, S9): apart from the steps of its migration, a command changes a shard only
+        while it is served here, and only through `track_changes`. This method ensures that for its
+        handlers, except for the two that check it themselves: `commit` may span several shards, and
+        `_raise_versions` also applies to a shard that awaits its configuration.
+        """
+        if isinstance(command, Commit):
+            return two_phase_commit.commit(self, held, command, rows)
+        if isinstance(command, (Chunk, Install, Freeze, RestartTransfer, RecoverMigration, Drop)):
+            return self._migrate(held, command, rows)
+        if isinstance(command, RaiseVersions):
+            return self._raise_versions(held, command, rows)
+        if isinstance(command, Reserve):
+            return DONE
+        if not held.serves:
+            return self.not_served(held)
+        rows = self.track_changes(held, rows)
         match command:
-            case Commit():
-                return two_phase_commit.commit(self, held, command, rows)
             case Batch():
                 return self._apply_batch(held, command, rows)
             case DeleteRange():
@@ -338,7 +333,8 @@ class StoreMachine(OwnedShards):
             case HintedWrite():
                 return self._hinted_write(held, command, rows)
             case TrackKeys():
-                return self._track_keys(held, command, rows)
+                held.history.track(rows, command.prefixes, held.highest_deleted)
+                return DONE
             case Prepare():
                 return two_phase_commit.prepare(self, held, command, rows)
             case Finish():
@@ -346,9 +342,7 @@ class StoreMachine(OwnedShards):
             case ResolveOutcome():
                 return two_phase_commit.settle(self, held, command, rows)
             case ForgetOutcomes():
-                return two_phase_commit.forget(self, held, command, rows)
-            case Reserve():
-                return DONE
+                return two_phase_commit.forget(held, command, rows)
             case IndexStep():
                 return index_builds.step(self, held, command, rows)
             case ExpireKeys():
@@ -362,11 +356,15 @@ class StoreMachine(OwnedShards):
             case ExpireSessions():
                 return self._expire_sessions(held, command, rows)
             case NoteIdleSessions():
-                return self._note_idle_sessions(held, command, rows)
+                idle_notes.record(held, command, rows)
+                return DONE
             case AdvanceShardAge():
-                return self._advance_age(held, command, rows)
-            case RaiseVersions():
-                return self._raise_versions(held, command, rows)
+                table = IdempotencyTable(rows, held.prefix, cursor=held.expiry_cursor)
+                table.advance_age(command.ms)
+                return DONE
+
+    def _migrate(self, held: HeldShard, command: MigrationStep, rows: Rows) -> Answer:
+        match command:
             case Chunk():
                 return self._stage_chunk(held, command, rows)
             case Install():
@@ -438,9 +436,6 @@ class StoreMachine(OwnedShards):
 
     def _hinted_write(self, held: HeldShard, command: HintedWrite, rows: Rows) -> Answer:
         """Apply a hinted write at most once, as `_mutate` applies an ordinary one."""
-        if not held.serves:
-            return self.not_served(held)
-        rows = self.track_changes(held, rows)
         session, seq, floor, digest = command.session, command.seq, command.floor, command.digest
         outcome = held.sessions.check(rows, session, seq, floor, digest)
         if isinstance(outcome, RecordedResult):
@@ -480,53 +475,28 @@ class StoreMachine(OwnedShards):
             held.history.record_writer(rows, key, answer.details[0], stamp)
         return Answer(_OK, _base_of(held, answer.details[0]))
 
-    def _track_keys(self, held: HeldShard, command: TrackKeys, rows: Rows) -> Answer:
-        if not held.serves:
-            return self.not_served(held)
-        held.history.track(self.track_changes(held, rows), command.prefixes, held.highest_deleted)
-        return DONE
-
     def _apply_batch(self, held: HeldShard, batch: Batch, rows: Rows) -> Answer:
         """Apply a batch atomically and at most once, like `_mutate`. See `batches.py`."""
-        if not held.serves:
-            return self.not_served(held)
-        rows = self.track_changes(held, rows)
-        _, session, seq, floor, _, idempotency_key = batch
-        digest = batch.digest
-        outcome = held.sessions.check(rows, session, seq, floor, digest)
-        if outcome is SequenceCheck.FRESH:
-            if held.has_conflict(rows, (), batch.writes):
-                return LOCKED
-            answer = (
-                self._write_all(held, batch.writes, rows)
-                if idempotency_key is None
-                else execution.run_idempotent(
-                    self,
-                    held,
-                    idempotency_key,
-                    digest,
-                    rows,
-                    lambda: self._write_all(held, batch.writes, rows),
-                )
+        digest, writes = batch.digest, batch.writes
+        if (earlier := execution.earlier_result(self, held, batch, digest, rows)) is not None:
+            return earlier
+        if held.has_conflict(rows, (), writes):
+            return LOCKED
+        if (key := batch.idempotency_key) is None:
+            answer = self._write_all(held, writes, rows)
+        else:
+            answer = execution.run_idempotent(
+                self, held, key, digest, rows, lambda: self._write_all(held, writes, rows)
             )
-            if answer.code is Code.TOO_MANY_IDEMPOTENCY_KEYS:
-                return answer
+        if answer.code is not _TOO_MANY_IDEMPOTENCY_KEYS:
             execution.record_result(held, batch, digest, answer, rows)
-            return answer
-        if isinstance(outcome, SequenceCheck):
-            return execution.session_rejection(self, outcome)
-        return execution.replay_result(held, batch, outcome, rows)
+        return answer
 
     def _delete_range(self, held: HeldShard, command: DeleteRange, rows: Rows) -> Answer:
         """Apply one step of a range delete at most once, like a batch. See `range_delete.py`."""
-        if not held.serves:
-            return self.not_served(held)
-        rows, digest = self.track_changes(held, rows), command.digest
-        outcome = held.sessions.check(rows, command.session, command.seq, command.floor, digest)
-        if isinstance(outcome, RecordedResult):
-            return execution.replay_result(held, command, outcome, rows)
-        if outcome is not SequenceCheck.FRESH:
-            return execution.session_rejection(self, outcome)
+        digest = command.digest
+        if (earlier := execution.earlier_result(self, held, command, digest, rows)) is not None:
+            return earlier
         step = delete_step(held, command, rows, self.level)
         if step is None:
             return LOCKED  # not recorded, so a retry is evaluated again
@@ -536,9 +506,7 @@ class StoreMachine(OwnedShards):
         return answer
 
     def _open_session(self, held: HeldShard, rows: Rows) -> Answer:
-        if not held.serves:
-            return self.not_served(held)
-        session = held.sessions.open(self.track_changes(held, rows))
+        session = held.sessions.open(rows)
         if session is None:
             return Answer(Code.SESSIONS_FULL, (self._sessions_max,))
         return Answer(Code.OK, (session,))
@@ -548,14 +516,11 @@ class StoreMachine(OwnedShards):
         answer = self._open_session(held, rows)
         if answer.code is _OK:
             key = owner_key(held.prefix, answer.details[0])
-            self.track_changes(held, rows).put(key, encode_owner(command.user))
+            rows.put(key, encode_owner(command.user))
         return answer
 
     def _expire_sessions(self, held: HeldShard, command: ExpireSessions, rows: Rows) -> Answer:
-        """Delete idle sessions, unless the shard is frozen and must not change (S4)."""
-        if not held.serves:
-            return self.not_served(held)
-        rows = self.track_changes(held, rows)
+        """Delete idle sessions that have not been used since the leader saw them."""
         prefix, dropped = held.prefix, 0
         for session, idle_since in command.idle:
             if held.sessions.drop(rows, session, idle_since=idle_since):
@@ -565,20 +530,6 @@ class StoreMachine(OwnedShards):
                         rows.delete(key)
                 dropped += 1
         return Answer(Code.OK, (dropped,))
-
-    def _note_idle_sessions(self, held: HeldShard, command: NoteIdleSessions, rows: Rows) -> Answer:
-        if not held.serves:
-            return self.not_served(held)
-        idle_notes.record(held, command, self.track_changes(held, rows))
-        return DONE
-
-    def _advance_age(self, held: HeldShard, command: AdvanceShardAge, rows: Rows) -> Answer:
-        """Advance the shard's age, unless the shard is frozen (S4)."""
-        if not held.serves:
-            return self.not_served(held)
-        tracked = self.track_changes(held, rows)
-        IdempotencyTable(tracked, held.prefix, cursor=held.expiry_cursor).advance_age(command.ms)
-        return DONE
 
     def _write_all(self, held: HeldShard, writes: tuple[BatchWrite, ...], rows: Rows) -> Answer:
         """Run the writes in order on an overlay, and apply the overlay to `rows` if all succeed.

@@ -20,11 +20,8 @@ its writes. It has the following properties:
    by sequence number. The result is stored there, like that of a batch (`batches.py`), and migrates
    with that shard. The group that owns the home shard returns it to a retry, wherever the other
    shards are by then.
-5. *Every replica supports it.* A group accepts the command only at feature level 2 or above
-   (`ownership.py`).
-
-A transaction leaves only rows that every version can read, so its shards may migrate to a group
-that does not support transactions yet. A retry waits until that group does.
+5. *Every replica supports it.* A group accepts the command only once its feature level has
+   reached the command's format.
 """
 
 from collections.abc import Sequence

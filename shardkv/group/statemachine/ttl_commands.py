@@ -12,7 +12,6 @@ therefore leaves the clock alone, and the wrapped command is rejected by its own
 from collections.abc import Callable
 from typing import TypeAlias
 
-from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Reader, Rows
 from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.errors import InvalidArgument
@@ -60,36 +59,31 @@ def apply_times(
     if machine.level < NEWEST_FORMAT and machine.level < max(needed, level_needed(command)):
         return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))
     for shard, time in at.times:
-        if shard < machine.nshards and machine.shards[shard].serves:
-            _advance_clock(machine, machine.shards[shard], time, at.wall, rows)
+        if shard < machine.nshards and (held := machine.shards[shard]).serves:
+            _advance_clock(machine, held, time, at.wall, machine.track_changes(held, rows))
     return command
 
 
 def _advance_clock(
     machine: OwnedShards, held: HeldShard, time: int, wall: int, rows: Rows, downtime: int = 0
-) -> Rows:
-    """Advance the shard's clock, and return the view of `rows` to use for further changes."""
-    tracked = machine.track_changes(held, rows)
-    held.ttls.advance_clock(tracked, time, wall, downtime)
+) -> None:
+    held.ttls.advance_clock(rows, time, wall, downtime)
     machine.clocks_set[held.id] = None
-    return tracked
 
 
 def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Rows) -> Answer:
     """Delete expired keys. The result's only detail is the number of keys deleted."""
-    if not held.serves:
-        return machine.not_served(held)
-    tracked = _advance_clock(machine, held, command.time, command.wall, rows, command.downtime)
+    _advance_clock(machine, held, command.time, command.wall, rows, command.downtime)
 
     def delete(key: bytes, version: int) -> None:
-        held.record_deleted_version(version, tracked)
-        tracked.delete(held.data_prefix + key)
-        held.add_tombstone(key, tracked)
+        held.record_deleted_version(version, rows)
+        rows.delete(held.data_prefix + key)
+        held.add_tombstone(key, rows)
 
     def must_wait(key: bytes, entry: TtlEntry) -> bool:
-        return (command.spares_leases and entry.is_lease) or held.is_locked(tracked, key)
+        return (command.spares_leases and entry.is_lease) or held.is_locked(rows, key)
 
-    expired = held.ttls.expire(tracked, command.limit, command.keys, must_wait, delete)
+    expired = held.ttls.expire(rows, command.limit, command.keys, must_wait, delete)
     return Answer(Code.OK, (expired,))
 
 
@@ -98,35 +92,30 @@ def renew_ttls(machine: OwnedShards, held: HeldShard, command: RenewTtls, rows: 
 
     The result's details are the positions of the keys that are absent or were overwritten.
     """
-    if not held.serves:
-        return machine.not_served(held)
-    tracked, ttls = machine.track_changes(held, rows), held.ttls
+    ttls = held.ttls
     if not command.ttls:
         is_lease = machine.level >= LEASE_LEVEL
         renewed = [
-            ttls.renew(tracked, key, version, is_lease=is_lease) for key, version in command.keys
+            ttls.renew(rows, key, version, is_lease=is_lease) for key, version in command.keys
         ]
         if _has_pending_write(held, command, rows):
             return LOCKED  # the other keys were renewed anyway
         return Answer(Code.OK, tuple([at for at, done in enumerate(renewed) if not done]))
     digest = command.digest
-    outcome = held.sessions.check(tracked, command.session, command.seq, command.floor, digest)
-    if isinstance(outcome, RecordedResult):
-        return execution.replay_result(held, command, outcome, tracked)
-    if outcome is not SequenceCheck.FRESH:
-        return execution.session_rejection(machine, outcome)
+    if (earlier := execution.earlier_result(machine, held, command, digest, rows)) is not None:
+        return earlier
     if _has_pending_write(held, command, rows):
         return LOCKED
     missing = []
     for at, ((key, version), ttl) in enumerate(zip(command.keys, command.ttls, strict=True)):
         if ttl is None:
-            done = ttls.renew(tracked, key, version)
+            done = ttls.renew(rows, key, version)
         else:
-            done = ttls.change_ttl(tracked, key, version, ttl)
+            done = ttls.change_ttl(rows, key, version, ttl)
         if not done:
             missing.append(at)
     answer = Answer(Code.OK, tuple(missing))
-    execution.record_result(held, command, digest, answer, tracked)
+    execution.record_result(held, command, digest, answer, rows)
     return answer
 
 

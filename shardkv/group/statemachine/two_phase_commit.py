@@ -120,11 +120,8 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
     identity, participants = command.id, command.participants
     if participants and participants[-1] >= machine.nshards:
         return Answer(Code.BAD_COMMAND)  # it could never be finished or forgotten
-    outcome = home.sessions.check(tracked, command.session, command.seq, command.floor, identity)
-    if isinstance(outcome, RecordedResult):
-        return execution.replay_result(home, command, outcome, tracked)
-    if outcome is not SequenceCheck.FRESH:
-        return execution.session_rejection(machine, outcome)
+    if (earlier := execution.earlier_result(machine, home, command, identity, tracked)) is not None:
+        return earlier
     if participants and _predates_recovery(home, command.session, tracked):
         return Answer(Code.SESSION_EXPIRED)
     for part in command.parts:
@@ -247,11 +244,8 @@ def settle(machine: OwnedShards, home: HeldShard, command: ResolveOutcome, rows:
     TRANSACTION_NOT_FOUND means that the session no longer knows the sequence number: the
     transaction cannot commit now, and if a part is still prepared, it never did.
     """
-    if not home.serves:
-        return machine.not_served(home)
     if command.id in home.txns.commit_records:
         return Answer(_OK, (1,))
-    rows = machine.track_changes(home, rows)
     _, session, seq, floor = command
     identity = command.id
     outcome = home.sessions.check(rows, session, seq, floor, identity)
@@ -265,10 +259,7 @@ def settle(machine: OwnedShards, home: HeldShard, command: ResolveOutcome, rows:
     return Answer(_OK, (0,))
 
 
-def forget(machine: OwnedShards, home: HeldShard, command: ForgetOutcomes, rows: Rows) -> Answer:
-    if not home.serves:
-        return machine.not_served(home)
-    rows = machine.track_changes(home, rows)
+def forget(home: HeldShard, command: ForgetOutcomes, rows: Rows) -> Answer:
     for id_ in command.ids:
         home.txns.forget_commit(rows, id_)
     return DONE
@@ -282,15 +273,9 @@ def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows)
     id_ = command.id
     if id_.home >= machine.nshards or id_.seq >= command.home_floor + machine.window:
         return Answer(Code.BAD_COMMAND)  # the home shard could never resolve it
-    if not held.serves:
-        return machine.not_served(held)
-    rows = machine.track_changes(held, rows)
     identity = PreparedId(command.id)
-    outcome = held.sessions.check(rows, command.session, command.seq, command.floor, identity)
-    if isinstance(outcome, RecordedResult):
-        return execution.replay_result(held, command, outcome, rows)
-    if outcome is not SequenceCheck.FRESH:
-        return execution.session_rejection(machine, outcome)
+    if (earlier := execution.earlier_result(machine, held, command, identity, rows)) is not None:
+        return earlier
     if _predates_recovery(held, command.session, rows):
         return Answer(Code.SESSION_EXPIRED)
     answer = _prepare_part(machine, held, command, rows)
@@ -355,9 +340,6 @@ def _to_prepared_write(
 
 def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -> Answer:
     """Commit or abort a prepared part, or one piece. Do nothing if there is none."""
-    if not held.serves:
-        return machine.not_served(held)
-    rows = machine.track_changes(held, rows)
     part = held.txns.pop_part(rows, command.id)
     if part is not None:
         held.update_fast_paths()

@@ -6,7 +6,7 @@ Every replica stores every write, so a leader paces by its followers' debt as we
 1. **The debt of the leader and of the healthiest quorum counts in full.**
 2. **One sick follower cannot stop writers.** Its debt counts only up to a limit, which falls to 0
    if the follower does not recover although writes are slow.
-3. **A node that does not report has no debt,** whether it is down or runs an older version.
+3. **A node that does not report has no debt,** for example because it is down.
 """
 
 import asyncio

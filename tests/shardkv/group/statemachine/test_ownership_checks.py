@@ -34,8 +34,8 @@ COMMANDS = (
     timed(c.RenewTtls(S0, ((b"k", 1),))),
     c.OpenSession(S0),
     c.OpenSessionFor(S0, "batch"),
-    c.ExpireSessions(S0, ((2, 0),)),
     c.NoteIdleSessions(S0, ((2, 0, 0),)),
+    c.ExpireSessions(S0, ((2, 0),)),
     c.AdvanceShardAge(S0, 1000),
 )
 

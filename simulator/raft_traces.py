@@ -1,4 +1,4 @@
-"""Formats each effect as one line of text, for golden traces and debug logs.
+"""Formats each effect of the Raft core as one line of text, for traces of runs and of tests.
 
     sync  1: term=1 vote=1 entries=[1/1]
     send  1->2 AppendEntries term=1 prev=0/0 entries=[1/1] commit=0
