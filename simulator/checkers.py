@@ -58,7 +58,6 @@ from raft.core.messages import (
 from raft.core.progress import Progress
 from raft.core.quorum import VoterConfig
 from raft.core.state import State
-from raft.core.trace import format_message
 from raft.disk.promise import ReplicaPromise, decode_promise
 from raft.disk.records import (
     HARD_STATE,
@@ -101,6 +100,7 @@ from raft.types import (
 from simulator.canonical import SnapshotInvariants
 from simulator.observer import InvariantBroken, Observer
 from simulator.probes import RaftProbes
+from simulator.raft_traces import format_message
 
 Content = tuple[EntryKind, bytes]
 

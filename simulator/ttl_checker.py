@@ -34,7 +34,7 @@ from shardkv.errors import (
 )
 from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.shard_clocks import STEP_SECONDS_MAX
-from shardkv.group.statemachine.execution import SAFE_APPEND_LEVEL
+from shardkv.group.statemachine.old_rules import SAFE_APPEND_LEVEL
 from shardkv.group.statemachine.rows import end_of_rows, generation_prefix
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import ShardCommand

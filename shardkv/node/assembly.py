@@ -64,9 +64,9 @@ from shardkv.node.index_suspension import IndexSuspender
 from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.node.stored_sizes import StoredSizes
-from shardkv.protocol import hinted_codec
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.backup import MigratingShard
+from shardkv.protocol.commands import HINTED_FORMAT
 from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.monitoring import Moves
 from shardkv.protocol.recovery import ShardState, ShardStates
@@ -360,7 +360,7 @@ class GroupServices:
         """
         if machine.level > self._marked_level and not self._closed:
             self._marked_level = machine.level
-            flags = FLAG_LEVEL_5 if machine.level >= hinted_codec.FORMAT else 0
+            flags = FLAG_LEVEL_5 if machine.level >= HINTED_FORMAT else 0
             on_failure = (
                 "failed to write the format marker, so an older version will stop without an "
                 "explanation"

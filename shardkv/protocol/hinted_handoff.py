@@ -20,9 +20,9 @@ from typing import Final, NamedTuple
 from shardkv.common.limits import KEY_BYTES_MAX, KIB, MIB, VALUE_BYTES_MAX
 from shardkv.common.types import KeyVersion
 from shardkv.errors import BadCommand, ShardKVError
+from shardkv.protocol.command_codec import read_base, read_stamp
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.fields import blob, decode_key, optional, string, uint
-from shardkv.protocol.hinted_codec import read_base, read_stamp
 from shardkv.protocol.kv import FORMAT, message, pack
 from shardkv.util.text import plural
 

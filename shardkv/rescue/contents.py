@@ -30,6 +30,7 @@ from shardkv.rescue.shards import RescuedShard
 _HEADS: Final = (files.HEAD, TREE_HEAD, LEGACY_HEAD)
 _OMITTED_KINDS: Final = (
     layout.SESSIONS, salvaged.SESSION_OWNERS, salvaged.BATCH_RESULTS, salvaged.COMMIT_RECORDS,
+    layout.IDLE_NOTES,
 )  # fmt: skip
 """The new store has a new cluster ID, so no client can continue a session or a transaction."""
 _MORE_REVIVED: Final = (

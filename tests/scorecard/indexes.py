@@ -83,7 +83,7 @@ _SIMULATED = (
     ),
     (
         "MF1", "a shard accepts a misfit", ("S16",),
-        Edit(INDEXES, "if level >= DEFINITIONS_LEVEL and", "if False and"),
+        Edit(INDEXES, "if level >= MISFIT_LEVEL and", "if False and"),
     ),
     (
         "MF1b", "plain puts skip the check for misfits", ("S16",),

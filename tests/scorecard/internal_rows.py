@@ -49,10 +49,10 @@ _ROWS = (
         "client.row_delete", " or not self._keys.contains(owner)", "",
     ),
     (
-        "I10", "an older client's range delete takes segments during an upgrade",
-        KEYS + "during_an_upgrade_an_older_clients_delete_waits_if_it_would_take_a_segment",
-        "group.statemachine.range_delete", "in filter(is_segment_key, step.keys)",
-        "in step.keys[:0]",
+        "I10", "a range delete is admitted at level 6, where it takes segments",
+        "group/statemachine/test_machine_queries.py::test_"
+        "a_range_delete_is_admitted_only_where_it_spares_internal_rows",
+        "group.server.admission.proposal_filter", "return USER_KEYS_LEVEL  #", "return 6  #",
     ),
     (
         "I11", "a range delete that was logged at level 6 replays by the rules of level 7",

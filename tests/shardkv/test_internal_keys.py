@@ -341,18 +341,6 @@ async def test_an_older_clients_delete_removes_no_internal_row(form):
             await restore(world.kv, ALL_KEYS - gone)
 
 
-@in_virtual_time
-async def test_during_an_upgrade_an_older_clients_delete_waits_if_it_would_take_a_segment():
-    async with filled(level=6) as world:
-        assert await delete_like_0_5(world.kv, Selected(b"zone/8")) == 1
-        with pytest.raises(Unavailable, match="feature level"):
-            await delete_like_0_5(world.kv, Selected(None, b"zone/9"), timeout=2.0)
-        assert await stored(world.kv) >= {each.key for each in EXAMPLES if each.is_internal}
-
-        world.upgrade()
-        assert await delete_like_0_5(world.kv, Selected(b"{cart}"), timeout=60.0) == 2
-
-
 # Watches
 
 

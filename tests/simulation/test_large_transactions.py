@@ -23,8 +23,7 @@ from shardkv.group.server.abandoned_transactions import PIECE_TIMEOUT_SECONDS
 from shardkv.group.statemachine import two_phase_commit
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.protocol.commands import Finish
-from shardkv.protocol.transaction_codec import LARGE_FORMAT
+from shardkv.protocol.commands import LARGE_FORMAT, Finish
 from simulator.cluster import SimCluster
 from tests.support.disruptions import disrupt
 from tests.support.older_nodes import run_as_older

@@ -11,10 +11,8 @@ from labrpc.sim.network import Faults
 from shardkv.client import range_delete
 from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, Unavailable
-from shardkv.protocol.range_delete_codec import FORMAT
 from simulator.cluster import SimCluster
 from tests.support.disruptions import disrupt
-from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
 
 PATIENT = 300.0
@@ -98,24 +96,6 @@ def test_a_failure_reports_how_many_keys_were_deleted() -> None:
         assert await clerk.delete_prefix("k", timeout=PATIENT) == 20
 
     run(main(), seed="partway")
-
-
-def test_an_older_node_causes_a_clear_error_until_it_is_upgraded() -> None:
-    async def main() -> None:
-        cluster = SimCluster(RngStreams("older"), nodes=3, groups=1, nshards=2)
-        await cluster.start()
-        upgrade = run_as_older(cluster.nodes["n2"], FORMAT - 1)
-        clerk, _ = await cluster.join_all()
-        await clerk.put_many({"a": "1", "b": "2"})
-
-        with pytest.raises(Unavailable, match="feature level 6") as caught:
-            await clerk.delete_prefix("a", timeout=2.0)
-        assert caught.value.deleted == 0
-        assert await clerk.delete_many(["b"]) == {"b": True}
-        upgrade()
-        assert await clerk.delete_prefix("a") == 1
-
-    run(main(), seed="older")
 
 
 def test_delete_many_deletes_a_key_that_is_constantly_overwritten() -> None:

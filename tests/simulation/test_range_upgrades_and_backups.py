@@ -11,7 +11,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.host.background import cancel_and_wait
 from shardkv import Put, Range, Unavailable
-from shardkv.protocol.range_codec import FORMAT
+from shardkv.protocol.commands import TICKET_FORMAT
 from simulator.cluster import SimCluster
 from simulator.memory_backups import MemorySink
 from simulator.restores import restore_cut
@@ -37,7 +37,9 @@ CALLS = {
 
 
 @pytest.mark.parametrize("groups", [1, 2])
-@pytest.mark.parametrize(("older", "level"), [("n1", FORMAT - 1), ("n2", FORMAT - 1), ("n3", 2)])
+@pytest.mark.parametrize(
+    ("older", "level"), [("n1", TICKET_FORMAT - 1), ("n2", TICKET_FORMAT - 1), ("n3", 2)]
+)
 def test_below_level_8_a_range_or_an_index_has_no_effect_and_names_the_older_node(
     older: str, level: int, groups: int
 ) -> None:

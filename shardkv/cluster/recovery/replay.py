@@ -23,6 +23,7 @@ from shardkv.protocol.commands import (
     ExpireSessions,
     HintedWrite,
     Mutation,
+    NoteIdleSessions,
     OpenSession,
     OpenSessionFor,
     RaiseVersions,
@@ -35,7 +36,7 @@ PAGE_BYTES: Final = 256 * 1024
 
 _CLIENT_COMMANDS: Final = (
     Mutation, Batch, OpenSession, OpenSessionFor, ExpireSessions, AdvanceShardAge,
-    HintedWrite, TrackKeys, RaiseVersions,
+    HintedWrite, TrackKeys, RaiseVersions, NoteIdleSessions,
     DeleteRange, *get_args(Transaction), *get_args(TtlCommand),
 )  # fmt: skip
 

@@ -51,9 +51,16 @@ from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.ttl import NEVER, TtlEntry
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import Command, ExpireKeys, Finish, WithShardTimes
+from shardkv.protocol.commands import (
+    DOWNTIME_FORMAT,
+    Command,
+    ExpireKeys,
+    Finish,
+    WithShardTimes,
+    keys_keeping_ttl,
+    shards_needing_clock,
+)
 from shardkv.protocol.kv import Proposal, TtlResult, TtlRow
-from shardkv.protocol.ttl_codec import DOWNTIME_FORMAT, keys_keeping_ttl, shards_needing_clock
 
 TICK_SECONDS: Final = 0.25
 """Interval at which the steady clock is read while any shard has a clock."""

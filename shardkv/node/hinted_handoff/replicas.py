@@ -9,9 +9,15 @@ from raft.host.replica import Replica
 from raft.types import NO_REPLICA, GroupId
 from shardkv.common.types import Row
 from shardkv.group.server.group import GroupServer
-from shardkv.protocol import hinted_codec
 from shardkv.protocol.command_codec import encode
-from shardkv.protocol.commands import NO_STAMP, BaseVersion, TrackKeys, WriteStamp
+from shardkv.protocol.commands import (
+    HINTED_FORMAT,
+    NO_STAMP,
+    TRACKED_PREFIXES_MAX,
+    BaseVersion,
+    TrackKeys,
+    WriteStamp,
+)
 
 IDLE_FLUSH_SECONDS: Final = 1.0
 """Applied entries are flushed once the replicas have been idle for this long."""
@@ -89,9 +95,9 @@ class Replicas:
         """
         while True:
             for server in [*self._groups.values()]:
-                if server.rsm.is_leader and server.machine.level >= hinted_codec.FORMAT:
+                if server.rsm.is_leader and server.machine.level >= HINTED_FORMAT:
                     commands = [
-                        encode(TrackKeys(shard, tuple(missing[: hinted_codec.PREFIXES_MAX])))
+                        encode(TrackKeys(shard, tuple(missing[:TRACKED_PREFIXES_MAX])))
                         for shard, missing in server.machine.untracked_prefixes(prefixes)
                     ]
                     if commands:

@@ -54,8 +54,8 @@ from shardkv.cluster.backup.points import LastEntries, Leader
 from shardkv.cluster.backup.rows import RowReader
 from shardkv.protocol import admin
 from shardkv.protocol.backup import LOG, ReadLog, RetainedLog, RetainLogs
+from shardkv.protocol.command_codec import find_range_deletes
 from shardkv.protocol.commands import DeleteRange
-from shardkv.protocol.range_delete_codec import find_range_deletes
 from shardkv.settings.backup_settings import BackupSettings
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
