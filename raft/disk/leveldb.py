@@ -89,7 +89,6 @@ from raft.disk.process import (
 )
 from raft.disk.range_heads import Range, RangeHead, first_rows
 from raft.disk.second_links import SecondLinks
-from raft.disk.splits import repairing_splits
 from raft.disk.worker import Worker, resolve_future
 from raft.disk.write_buffer import MISSING, Batch, merge_writes
 from raft.errors import StorageFailed, Unavailable, UnreadableValue
@@ -157,8 +156,6 @@ class LevelDB:
         self.buffered: Final = BufferedWriter(parts, self._before_flush)
         self._buffer = self.buffered.buffer
         self._idle: asyncio.Future[None] | None = None  # `close` waits for it
-        self.on_large_batch: Callable[[], object] | None = None
-        """Called after each batch, once one has been large enough for a batch file."""
         self.on_growth: Callable[[], object] | None = None
         """Called after a batch if `GROWTH_BYTES` were written since the last call."""
         self._growth_at = GROWTH_BYTES
@@ -307,8 +304,7 @@ class LevelDB:
         with locking(path) as locks:
             if not trust_log:
                 set_wal_aside(path)
-                with repairing_splits(path):
-                    opened = cls(path, options, locks, on_failure, create, trust_log, written)
+                opened = cls(path, options, locks, on_failure, create, trust_log, written)
                 opened._large.remove_orphans()
                 return opened
             try:
@@ -320,11 +316,6 @@ class LevelDB:
                     opened = cls(path, options, locks, on_failure, create, trust_log, written)
             opened.synced.is_used = not create
             return opened
-
-    @property
-    def has_large_values(self) -> bool:
-        """Whether this database has ever stored a value in a separate file."""
-        return self._large.used
 
     # For the checks in `integrity/`, which may call these from any thread until `close`
 
@@ -595,8 +586,6 @@ class LevelDB:
         if written >= self._growth_at and self.on_growth is not None:
             self._growth_at = written + GROWTH_BYTES
             self.on_growth()
-        if self._large.wants_batch_files and self.on_large_batch is not None:
-            self.on_large_batch()
         if self._large.batch_files.files:
             # Log entries are short-lived, so their files are not worth merging.
             self._rewriter.after_write(merge=not self.synced.is_used)

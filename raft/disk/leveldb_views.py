@@ -3,8 +3,9 @@
 **A view is a LevelDB iterator, never a LevelDB snapshot.** While a snapshot is open, compactions
 keep several versions of a key, and a table can end between two of them. LevelDB 1.22 and 1.23 can
 later drop the tombstone in one table and revive the old row in the next (google/leveldb#887; see
-`splits.py`). An iterator does not influence compactions. It keeps the tables and memtables that
-existed when it was created, so every table that a compaction writes has one version of each key.
+`shardkv/upgrade/splits.py`). An iterator does not influence compactions. It keeps the tables and
+memtables that existed when it was created, so every table that a compaction writes has one version
+of each key.
 
 The price is disk space: a slow reader can retain an old copy of all data. `OpenViews` therefore
 revokes the views before they can fill the disk, or make the node reject writes.

@@ -190,7 +190,6 @@ class BufferedWriter:
     Attributes:
         buffer: The rows that have not reached LevelDB yet.
         backpressure: See `raft.ports.Disk`.
-        on_large_value: Called once, when a batch is first stored while large-value files exist.
     """
 
     def __init__(self, parts: WriterParts, before_flush: Callable[[], None]) -> None:
@@ -204,7 +203,6 @@ class BufferedWriter:
         self._dead_timer: asyncio.TimerHandle | None = None
         self.buffer: Final = WriteBuffer()
         self.backpressure: asyncio.Future[None] | None = None
-        self.on_large_value: Callable[[], object] | None = None
 
     @property
     def pending_bytes(self) -> int:
@@ -302,9 +300,6 @@ class BufferedWriter:
         if error is None:
             self.buffer.drop_batch(batch)
             parts.reader.release_iterator()
-            if parts.large.used and self.on_large_value is not None:
-                callback, self.on_large_value = self.on_large_value, None
-                callback()
             self.flush_obsolete_files(at_once=False)
             parts.after_batch()
         if self.backpressure is not None and self._queued_bytes <= QUEUED_BYTES_MAX // 2:

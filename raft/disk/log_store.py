@@ -21,7 +21,6 @@ works in small batches, because one large batch would stall every group on the n
 """
 
 import asyncio
-import contextlib
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
@@ -47,12 +46,9 @@ from raft.disk.records import (
     BOOT_KEY,
     DROPPED_RANGE,
     ENTRY,
-    FLAG_BATCH_FILES,
     HARD_STATE,
     IDENTITY_KEY,
-    LARGE_ENTRY_BYTES,
-    MARKER_BASE,
-    MARKER_LARGE,
+    MARKER_WITH_USERS,
     REJOIN_ADVICE,
     REPLICA,
     START,
@@ -77,14 +73,13 @@ from raft.disk.records import (
     entry_error,
     entry_key,
     extend_chain,
-    flags_of,
     group_key,
     index_of,
     initial_chain,
     marker_of,
     peek_entry,
 )
-from raft.errors import Compacted, DataUnusable, RaftError, StorageFailed
+from raft.errors import Compacted, DataUnusable, RaftError
 from raft.ports import Disk, Slot, Write
 from raft.types import (
     NO_REPLICA,
@@ -147,8 +142,6 @@ class LogStore:
         self._next_sync: asyncio.Future[asyncio.Future[None]] | None = None
         self._dropped: dict[GroupId, ReplicaId] = {}  # tombstones that may not be durable yet
         self._dropped_ranges = read_dropped_ranges(disk)
-        self._format_marker = marker_of(disk.get(IDENTITY_KEY) or bytes(5))
-        self._flags = flags_of(disk.get(IDENTITY_KEY) or bytes(5))
 
     # Creating, opening and closing
 
@@ -232,39 +225,17 @@ class LogStore:
         await promise_writer.write_now()
         return cls(disk, promise_writer, promise.identity, groups, number, boot)
 
-    async def raise_format_marker(self, marker: int = MARKER_BASE, flags: int = 0) -> None:
-        """Raise the directory's format marker to at least `marker`, and add `flags`.
-
-        Older versions then report that they are too old before they read any data. They would fail
-        on that data in any case.
-        """
-        if self._format_marker < marker or flags & ~self._flags:
-            self._flags |= flags
-            await self._disk.sync([self._set_format_marker(max(marker, self._format_marker))])
-
     @property
-    def format_marker(self) -> int:
-        """The directory's current format marker."""
-        return self._format_marker
+    def has_users(self) -> bool:
+        """Whether `mark_users` has ever completed in this directory."""
+        stored = self._disk.get(IDENTITY_KEY)
+        return stored is not None and marker_of(stored) == MARKER_WITH_USERS
 
-    def mark_large_values(self) -> None:
-        """Start writing the format marker for large values.
-
-        A large entry sets the marker itself, but a large value can also arrive in a snapshot or
-        grow through small appends.
-        """
-        if self._format_marker < MARKER_LARGE:
-            with contextlib.suppress(StorageFailed):  # already reported through `on_failure`
-                self._disk.sync([self._set_format_marker(MARKER_LARGE)])
-
-    def mark_batch_files(self) -> "asyncio.Future[None]":
-        """Write the format marker for batch files. It is durable when the future resolves."""
-        self._flags |= FLAG_BATCH_FILES
-        return self._disk.sync([self._set_format_marker(self._format_marker)])
-
-    def _set_format_marker(self, marker: int) -> Write:
-        self._format_marker = marker
-        return IDENTITY_KEY, encode_identity(self.identity, marker | self._flags)
+    async def mark_users(self) -> None:
+        """Record durably that the cluster has users."""
+        if not self.has_users:
+            identity = encode_identity(self.identity, MARKER_WITH_USERS)
+            await self._disk.sync([(IDENTITY_KEY, identity)])
 
     async def close(self) -> None:
         """Wait for in-flight saves and write the final promise.
@@ -610,10 +581,7 @@ class LogStore:
         for entry in entries:
             assert entry.index == expected and entry.term >= term, f"{entry.id} is out of order"
             chain = extend_chain(chain, entry)
-            record = encode_entry(entry, chain)
-            rows.append((entry_key(gid, expected), record))
-            if len(record) >= LARGE_ENTRY_BYTES and self._format_marker < MARKER_LARGE:
-                rows.append(self._set_format_marker(MARKER_LARGE))
+            rows.append((entry_key(gid, expected), encode_entry(entry, chain)))
             group.pending[expected] = (entry, chain)
             term = entry.term
             expected = Index(expected + 1)

@@ -66,24 +66,12 @@ CLUSTER_BYTES: Final = 16
 UUID_BYTES: Final = 16
 NUMBER_MAX: Final = 2**63 - 1
 KINDS: Final = tuple(EntryKind)
-MARKER_BASE: Final = 2
-"""The format marker of a directory whose logs an older version cannot read. It is stored
-as the format of the identity record, which an older version reads first, so that it fails with a
-helpful error.
+MARKER: Final = 0x33
+"""The format of the whole directory. It is stored as the format of the identity record, which every
+release reads first, so one that is too old for the directory refuses it.
 """
-MARKER_LARGE: Final = 3
-"""The format marker of a directory that stores large values in files (`large_values/`)."""
-MARKER_ACCESS: Final = 4
-"""The format marker of a cluster with users, for which an older version would skip
-authentication.
-"""
-FLAG_LEVEL_5: Final = 0x10
-"""Added to the marker once a group here is at feature level 5, which 0.3.0 cannot read. It is a
-flag because a higher marker would also imply that the cluster has users.
-"""
-FLAG_BATCH_FILES: Final = 0x20
-"""Added to the marker before the first batch file is written, which 0.7.0 cannot read."""
-_FLAGS: Final = FLAG_LEVEL_5 | FLAG_BATCH_FILES
+MARKER_WITH_USERS: Final = 0x34
+"""The same once the cluster has had users, after which a missing user table counts as lost."""
 
 IDENTITY_KEY: Final = b"i"
 BOOT_KEY: Final = b"b"
@@ -227,23 +215,16 @@ def unseal_fields(
 # Node records
 
 
-def encode_identity(identity: NodeIdentity, version: int = FORMAT) -> bytes:
-    """Encode the identity record.
-
-    Args:
-        version: The format marker (see `MARKER_BASE`) that keeps older versions from opening the
-            directory. The rest of the record is the same for all markers.
-    """
+def encode_identity(identity: NodeIdentity, marker: int = MARKER) -> bytes:
     assert len(identity.cluster) == CLUSTER_BYTES and identity.node, (
         f"invalid node identity: {identity}"
     )
-    return seal_fields(IDENTITY_KEY, identity, version)
+    return seal_fields(IDENTITY_KEY, identity, marker)
 
 
 def decode_identity(raw: bytes | None) -> NodeIdentity:
     what = "log database, node identity"
-    newest = MARKER_ACCESS | (0 if raw is None or len(raw) < 5 else flags_of(raw))
-    cluster, node = unseal_fields(what, IDENTITY_KEY, raw, (bytes, str), newest=newest)
+    cluster, node = unseal_fields(what, IDENTITY_KEY, raw, (bytes, str), newest=MARKER_WITH_USERS)
     if len(cluster) != CLUSTER_BYTES or not node:
         raise corruption_error(what, "the cluster ID is not 16 bytes long, or the node ID is empty")
     return NodeIdentity(cluster, NodeId(node))
@@ -251,12 +232,7 @@ def decode_identity(raw: bytes | None) -> NodeIdentity:
 
 def marker_of(raw: bytes) -> int:
     """Return the format marker of an identity record that was already validated."""
-    return raw[4] & ~_FLAGS
-
-
-def flags_of(raw: bytes) -> int:
-    """Return the flags in the format marker of an identity record."""
-    return raw[4] & _FLAGS
+    return raw[4]
 
 
 def encode_number(key: bytes, number: int) -> bytes:

@@ -21,13 +21,14 @@ from raft.disk.file_formats.manifest import (
     TableEntry,
     Version,
     encode_manifest,
+    manifest_path,
+    read_version,
     table_name,
 )
 from raft.disk.file_formats.table import TableReader, encode_ending
 from raft.disk.large_values.references import DIRECTORY
 from raft.disk.leveldb_opening import check_existing_directory
 from raft.disk.process import is_damage
-from raft.disk.splits import read_version
 from raft.disk.table_check import has_readable_rows
 from raft.disk.table_gaps import Gap, TableGaps
 from raft.errors import DataUnusable
@@ -45,7 +46,7 @@ def copy_database(source: Path, copy: Path, *, with_wal: bool) -> TableGaps:
     """
     check_existing_directory(source)
     version = read_version(source)
-    manifest = (source / "CURRENT").read_text("ascii").strip()
+    manifest = manifest_path(source).name
     (copy / DIRECTORY).mkdir(parents=True)
     for file in filter(file_checks.is_file, file_checks.entries(source / DIRECTORY)):
         (copy / DIRECTORY / file.name).symlink_to(file)

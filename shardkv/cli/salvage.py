@@ -18,6 +18,7 @@ from shardkv.errors import Unfinished
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.hinted_handoff.replicas import Replicas
 from shardkv.store.async_store import AsyncStore
+from shardkv.upgrade.directory import upgrade_log
 from shardkv.util.text import quoted
 from shardkv.util.wall_clock import wall_ms
 
@@ -77,6 +78,7 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
                     f"{quoted(directory)} belongs to another cluster; nothing was "
                     "delivered. Specify its cluster with --endpoints"
                 )
+            await upgrade_log(disk)
             rng = SystemRandom()
             deliveries = Deliveries(conn.transport, client, rng=rng)
             hint_queue = HintedWriteQueue(

@@ -1,8 +1,8 @@
 """`DIR/access`: the node's persistent copy of the user table.
 
 The file is empty in a new directory, and the node admits only other nodes until it has received the
-table. A directory from a version without authentication has no such file. If the directory is
-marked with `MARKER_ACCESS`, however, a missing file means that the table was lost.
+table. A missing file stands for a table without users, unless the log records that the cluster has
+had some (`LogStore.has_users`). In that case, the table was lost.
 """
 
 import logging

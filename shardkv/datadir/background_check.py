@@ -12,7 +12,6 @@ from contextlib import closing
 from time import perf_counter
 from typing import Final
 
-from raft.disk import splits
 from raft.disk.data_store import ReplicaData
 from raft.disk.integrity.damage import Advice, Damage
 from raft.disk.large_values.references import REFERENCE_PREFIX, ValueDamaged
@@ -25,7 +24,7 @@ from raft.host.background import cancel_and_wait, start_background_task
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.common.types import Generation
-from shardkv.datadir.row_check import LAST_KEY, is_live
+from shardkv.datadir.row_check import LAST_KEY, forget_check, is_live
 from shardkv.datadir.storage_monitor import ALARM_CPU_SHARE, POLL_SECONDS, StorageMonitor
 from shardkv.group.statemachine.rows import generation_prefix
 
@@ -98,7 +97,7 @@ class BackgroundCheck:
         elif isinstance(error, binding().CorruptionError) or (
             isinstance(error, ValueDamaged) and is_damage(error.__cause__)
         ):
-            splits.forget_check(self._disk.directory_fd)
+            forget_check(self._disk)
             cause = f"has unreadable data ({error_text(error)})"
             await self._monitor.set_row_damage(Damage(self._disk.path, cause, advice=self._advice))
         else:  # For example, a permission is missing, which the monitor reports.

@@ -61,7 +61,7 @@ class ClusterFile:
     added_endpoints: tuple[str, ...] = ()
     """Client addresses of nodes that joined later and were added to `endpoints`."""
     replication_factor: int = 0
-    """The requested replication factor, or 0 in files from versions that did not record it."""
+    """The requested replication factor, or 0 if the file does not record it."""
 
     @property
     def requested_replicas(self) -> int:

@@ -42,7 +42,7 @@ from labrpc.system.locks import (
     unlock,
 )
 from raft import file_checks
-from raft.disk import missing_wal, splits
+from raft.disk import missing_wal
 from raft.disk.large_values.links import RecentValueFiles
 from raft.disk.leveldb import DATA_OPTIONS, LOG_OPTIONS, LevelDB
 from raft.disk.leveldb_binding import binding
@@ -55,37 +55,31 @@ from raft.disk.process import (
     release_lock,
 )
 from raft.disk.promise import find_promise
-from raft.disk.records import (
-    FLAG_BATCH_FILES,
-    IDENTITY_KEY,
-    MARKER_LARGE,
-    REJOIN_ADVICE,
-    NodeIdentity,
-    flags_of,
-)
+from raft.disk.records import REJOIN_ADVICE, NodeIdentity
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.errors import DataInUse, DataUnusable, UnreadableValue
-from raft.types import GroupId, NodeId
+from raft.types import NodeId
 from shardkv.common.limits import SHARDS_DEFAULT
 from shardkv.datadir import (
     CLUSTER_FILE,
     access_file,
     location_check,
     node_secret,
+    row_check,
     shard_count,
     shared_files,
 )
 from shardkv.datadir import LOG_DATABASE as LOG_DATABASE
 from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.disk_space import directory_bytes
-from shardkv.datadir.row_check import needs_check_at_open, verify_all_rows
 from shardkv.datadir.storage_inspector import StorageInspector
 from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.stored_level import check_levels
 from shardkv.settings import sources, table, values
 from shardkv.settings.sources import SETTINGS_FILE as SETTINGS_FILE
 from shardkv.settings.table import ConfigError
+from shardkv.upgrade.directory import upgrade_directory
 
 log = logging.getLogger("shardkv.nodedir")
 
@@ -546,52 +540,11 @@ class NodeDatabases:
             await self.log_disk.close()
 
 
-def _allow_batch_files_once_marked(
-    log_store: LogStore, log_disk: LevelDB, data_disk: LevelDB
-) -> None:
-    """Write the format marker at the first large batch, and use batch files once it is durable.
-
-    Until then, large batches are stored in LevelDB, so older versions can open the directory.
-    """
-
-    def allow(_: object = None) -> None:
-        is_marked = not log_disk.has_failed
-        for disk in (log_disk, data_disk):
-            disk.large_values.allows_batch_files = is_marked
-
-    def mark() -> None:
-        log_disk.on_large_batch = data_disk.on_large_batch = None
-        if not log_disk.has_failed:
-            log_store.mark_batch_files().add_done_callback(allow)
-
-    if flags_of(log_disk.get(IDENTITY_KEY) or b"") & FLAG_BATCH_FILES:
-        allow()
-    else:
-        log_disk.on_large_batch = data_disk.on_large_batch = mark
-
-
 def _promised_write(directory: Path) -> int:
     """Return the write number that the log database must have reached, or 0 if it is unknown."""
     with closing(PromiseFiles(directory)) as promises:
         promise = find_promise(promises.slots).promise
     return 0 if promise is None else promise.write_number
-
-
-def _was_checked(path: Path) -> bool:
-    """Return whether neither an older release nor known damage calls for a check of all rows."""
-    try:
-        return splits.is_checked(path)
-    except (OSError, DataUnusable):  # Opening the database reports it.
-        return False
-
-
-async def _verify_until_passed(disk: LevelDB, gids: Collection[GroupId]) -> list[UnreadableValue]:
-    """Verify all rows. If that fails or is interrupted, the next start verifies them again."""
-    splits.forget_check(disk.directory_fd)
-    unreadable = await verify_all_rows(disk, gids)
-    if not unreadable:
-        splits.record_check(disk.path)
-    return unreadable
 
 
 async def open_databases(
@@ -603,7 +556,7 @@ async def open_databases(
     on_failure: OnFailure = abort_process,
     is_embedded: bool = False,
 ) -> NodeDatabases:
-    """Open both databases and verify them against the promise.
+    """Open both databases, bring them to the current format, and verify them.
 
     Args:
         compression: The compression of newly written data tables. Each table records its own.
@@ -643,23 +596,22 @@ async def open_databases(
             compression=None if compression == table.NO_COMPRESSION else compression,
             bloom_filter_bits=bloom_filter_bits,
         )
-        was_checked = is_embedded and _was_checked(directory / DATA_DATABASE)
+        data = directory / DATA_DATABASE
+        was_checked = row_check.is_checked(data)
+        await upgrade_directory(log_disk, data, options, may_have_splits=not was_checked)
         data_disk = LevelDB.open(
-            directory / DATA_DATABASE,
-            options,
-            trust_log=False,
-            on_failure=on_failure,
-            written=written,
+            data, options, trust_log=False, on_failure=on_failure, written=written
         )
-        if data_disk.has_large_values:
-            await log_store.raise_format_marker(MARKER_LARGE)
-        data_disk.buffered.on_large_value = log_store.mark_large_values
-        _allow_batch_files_once_marked(log_store, log_disk, data_disk)
-        gids = [record.gid for record in log_store.replicas()]
         with location_check.as_data_unusable(directory):
-            verifies_rows = not was_checked or needs_check_at_open(data_disk)
-        verify = _verify_until_passed if is_embedded else verify_all_rows
-        unreadable = await verify(data_disk, gids) if verifies_rows else []
+            may_skip_rows = is_embedded and was_checked
+            verifies_rows = not may_skip_rows or row_check.needs_check_at_open(data_disk)
+        unreadable: Sequence[UnreadableValue] = ()
+        if verifies_rows:
+            row_check.forget_check(data_disk)
+            gids = [record.gid for record in log_store.replicas()]
+            unreadable = await row_check.verify_all_rows(data_disk, gids)
+        if not unreadable:
+            row_check.record_check(data)
         await check_levels(log_store, data_disk)
         with location_check.as_data_unusable(directory):
             inspector = StorageInspector(directory / LOCK_FILE, log_disk, data_disk, promises.slots)

@@ -7,12 +7,14 @@ depends on either check, because each read verifies its own checksum.
 
 import asyncio
 import logging
+import os
 from collections.abc import Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from raft.disk.data_store import ReplicaData
-from raft.disk.file_formats.manifest import table_name
+from raft.disk.file_formats.manifest import manifest_path, table_name
 from raft.disk.large_values.references import REFERENCE_PREFIX
 from raft.disk.leveldb import LevelDB
 from raft.disk.records import REJOIN_ADVICE
@@ -31,6 +33,42 @@ YIELD_SECONDS: Final = 0.02
 PROGRESS_SECONDS: Final = 5.0
 SMALL_BYTES: Final = 1024 * 1024
 """Verifying a database of up to this size takes only a few milliseconds."""
+CHECKED_FILE: Final = "SPLITS-CHECKED"
+"""Identifies the MANIFEST under which the rows were last found intact. LevelDB starts a new one
+whenever it opens a database, so a match shows that no other program has opened it since. Without a
+match, a start looks for splits (`shardkv/upgrade/splits.py`) and verifies all rows.
+"""
+
+
+def is_checked(database: Path) -> bool:
+    """Return whether `record_check` was called since a database was last opened."""
+    try:
+        return (database / CHECKED_FILE).read_bytes() == _manifest_identity(database)
+    except (OSError, DataUnusable) as error:  # Opening the database reports any damage.
+        log.debug("%s must be checked: %s", database, error)
+        return False
+
+
+def record_check(database: Path) -> None:
+    try:
+        (database / CHECKED_FILE).write_bytes(_manifest_identity(database))
+    except OSError as error:  # The next start only repeats the check.
+        log.debug("cannot write %s: %s", database / CHECKED_FILE, error)
+
+
+def forget_check(disk: LevelDB) -> None:
+    """Make the next start repeat the check. This works on a full disk and in a moved directory."""
+    try:
+        os.unlink(CHECKED_FILE, dir_fd=disk.directory_fd)
+    except OSError as error:
+        log.debug("cannot delete %s: %s", CHECKED_FILE, error)
+
+
+def _manifest_identity(database: Path) -> bytes:
+    """Return the MANIFEST's name and the checksum of its first record, which lists the tables."""
+    manifest = manifest_path(database)
+    with manifest.open("rb") as file:
+        return f"{manifest.name} {file.read(4).hex()}\n".encode()
 
 
 def needs_check_at_open(disk: LevelDB) -> bool:

@@ -6,7 +6,7 @@ an ordinary setting: settings get edited, and losing that line must not change a
 `DIR/shards` stores the number next to the node's identity, with a checksum so that a manual edit is
 detected and ignored.
 
-A directory that predates this file gets one at its next start. The number is taken from the first
+If the file is missing or damaged, the next start writes it again, with the number from the first
 available of these sources:
 
 1. The configurations that a local store group has applied or has in its log. They come from the

@@ -64,7 +64,7 @@ class StorageInspector:
     def directory_times(self) -> list[int]:
         """Return numbers that change when a file is created, renamed or deleted."""
         paths = [self.directory, *(database.path for database in self.databases)]
-        paths += [path for disk, path in self._value_directories if disk.has_large_values]
+        paths += [path for disk, path in self._value_directories if disk.large_values.used]
         try:
             return [status.st_ctime_ns if status else 0 for status in map(stat_or_none, paths)]
         except OSError:  # An inspection reports it.

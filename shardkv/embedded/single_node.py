@@ -27,7 +27,6 @@ from labrpc.clock import is_frozen
 from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
 from raft.core.config import RaftConfig
-from raft.disk import splits
 from raft.disk.leveldb import LevelDB
 from raft.disk.log_store import LogStore
 from raft.disk.memory import MemoryDisk, MemorySlot
@@ -48,6 +47,7 @@ from shardkv.datadir import (
     location_check,
     node_directory,
     permissions,
+    row_check,
     shard_count,
     store_path,
 )
@@ -336,9 +336,6 @@ async def _open_locked(
             compactor.serve(node.transport)
             compactor.start()
             internals_of(node.clerk).set_compactor(partial(compact_embedded, compactor))
-            # Every startup flushes the data. If the caller deleted or moved a file during that
-            # flush, the storage would fail before the monitor could repair or report the damage.
-            await node.assembly.wait_for_stored_level(BOOTSTRAP_SECONDS)
             closing.push_async_callback(_checkpoint, failures.host, databases)
             if not databases.are_rows_verified:
                 closing.push_async_callback(_start_check(directory, databases, nshards).close)
@@ -475,7 +472,7 @@ class _StorageFailureHandler:
 
     def _distrust_rows(self) -> None:
         if self._data_disk is not None:
-            splits.forget_check(self._data_disk.directory_fd)
+            row_check.forget_check(self._data_disk)
 
     def on_failure(self, failure: BaseException) -> None:
         """Start closing the store. This may be called from any thread."""

@@ -15,10 +15,11 @@ from labrpc.system.locks import (
 )
 from raft import file_checks
 from raft.disk import records
+from raft.disk.file_formats.manifest import manifest_path
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_opening import open_database
-from raft.disk.leveldb_options import LOG_OPTIONS
+from raft.disk.leveldb_options import DATA_OPTIONS, LOG_OPTIONS
 from raft.disk.process import is_damage
 from raft.disk.promise import decode_promise
 from raft.disk.scratch_copy import copy_database
@@ -28,6 +29,7 @@ from shardkv.datadir import node_directory, shared_files
 from shardkv.datadir.node_directory import DATA_DATABASE, LOCK_FILE, LOG_DATABASE, PROMISES
 from shardkv.rescue.report import Report
 from shardkv.rescue.stopped_log import StoppedLog
+from shardkv.upgrade.splits import repair_splits
 from shardkv.util.text import shown
 
 log = logging.getLogger("shardkv.rescue")
@@ -91,6 +93,7 @@ async def open_source(directory: Path, scratch: Path, report: Report) -> AsyncIt
         original, copy = directory / DATA_DATABASE, scratch / DATA_DATABASE
         gaps = stack.enter_context(closing(copy_database(original, copy, with_wal=False)))
         try:
+            repair_splits(copy, DATA_OPTIONS)
             data = LevelDB.open(copy, trust_log=False, on_failure=lambda _: None)
         except DataUnusable as error:
             if not isinstance(error.__cause__, binding().CorruptionError):
@@ -128,8 +131,7 @@ def _open_log(original: Path, copy: Path, report: Report, stack: AsyncExitStack)
 
 def _damaged_manifest(database: Path) -> str:
     """Name the cause if LevelDB finds a copy corrupt. Its tables and its WAL cannot be that."""
-    name = (database / "CURRENT").read_text("ascii").strip()
-    return f"{database / name}: file is damaged"
+    return f"{manifest_path(database)}: file is damaged"
 
 
 def _check_log(directory: Path, stopped_log: StoppedLog, report: Report) -> None:

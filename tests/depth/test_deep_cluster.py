@@ -17,8 +17,9 @@ from threading import Event
 import pytest
 
 import shardkv
-from raft.disk.splits import find_splits, read_version
+from raft.disk.file_formats.manifest import read_version
 from raft.errors import DataUnusable
+from shardkv.upgrade.splits import find_splits
 from tests.depth.load import MixedLoad
 from tests.depth.operations import GROUPS, RAFT_LOG_BYTES, SHARDS, STEP_SECONDS, Operations
 from tests.support.processes import Cluster, running

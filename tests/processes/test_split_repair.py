@@ -1,4 +1,4 @@
-"""Upgrades stores in which 0.7.0 and 0.8.0 have left splits. See `raft/disk/splits.py`.
+"""Upgrades stores in which 0.7.0 and 0.8.0 have left splits. See `shardkv/upgrade/splits.py`.
 
 Each kind of store has a control: on a copy, the same compactions under the old release must revive
 a key. Otherwise the store would prove nothing about the repair.

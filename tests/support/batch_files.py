@@ -19,11 +19,8 @@ ALL = b"", b"\xff"
 def open_disk(path: Path, options=SMALL, *, is_log=False) -> LevelDB:
     """Open or create a database. A failure raises `StorageFailed` instead of ending the process."""
     if path.exists():
-        disk = LevelDB.open(path, options, trust_log=is_log, on_failure=lambda _: None)
-    else:
-        disk = LevelDB.create(path, options, on_failure=lambda _: None)
-    disk.large_values.allows_batch_files = True
-    return disk
+        return LevelDB.open(path, options, trust_log=is_log, on_failure=lambda _: None)
+    return LevelDB.create(path, options, on_failure=lambda _: None)
 
 
 def batch_files(path: Path) -> list[Path]:
@@ -92,7 +89,6 @@ class DictDatabase:
         self.path, self._options = path, options
         self.stored: dict[bytes, bytes] = {}
         self.large = self._open()
-        self.large.allows_batch_files = True
 
     def _open(self) -> LargeValues:
         index = (row for row in sorted(self.stored.items()) if row[0] >= BATCH_INDEX_PREFIX)
@@ -107,11 +103,9 @@ class DictDatabase:
     def _delete(self, key: bytes) -> None:
         self.stored.pop(key, None)
 
-    def restart(self, *, allows_batch_files=True) -> None:
+    def restart(self) -> None:
         self.large.close()
         self.large = self._open()
-        if allows_batch_files:
-            self.large.allows_batch_files = True
 
     def write(self, batch, retired=(), *, yields=False) -> tuple[int, int]:
         """Write a dict or a list of rows, and return what `fill_batch` does."""

@@ -13,6 +13,8 @@ import resource
 import signal
 import sys
 from contextlib import suppress
+from importlib import import_module
+from importlib.util import find_spec
 from itertools import pairwise
 from pathlib import Path
 from types import FrameType
@@ -37,7 +39,7 @@ WRITING_MODULES = {
     "pathlib",
     "raft.disk.leveldb_files",
     "raft.disk.leveldb_opening",
-    "raft.disk.splits",
+    "shardkv.upgrade.splits",
 }
 """The modules whose calls change files at startup. Watching all calls would take minutes."""
 
@@ -131,9 +133,16 @@ def crash_in_compaction(disk: LevelDB) -> None:
     raise AssertionError("LevelDB did not start a compaction")
 
 
+def open_data(directory: Path) -> LevelDB:
+    """Open a data database as a node of the running release does."""
+    if find_spec("shardkv.upgrade") is not None:
+        import_module("shardkv.upgrade.splits").repair_splits(directory, DATA_OPTIONS)
+    return LevelDB.open(directory, DATA_OPTIONS, trust_log=False)
+
+
 async def compact(options: argparse.Namespace) -> None:
     """Compact each table of the deepest level without its neighbors, as scattered writes do."""
-    disk = LevelDB.open(options.store / "data", DATA_OPTIONS, trust_log=False)
+    disk = open_data(options.store / "data")
     for table in deepest_tables(disk):
         key = table.first + UNUSED_SUFFIX
         disk._db.delete(key)
@@ -178,7 +187,7 @@ async def open_and_die(options: argparse.Namespace) -> None:
         die_at_file_size(options.file_size)
     else:
         kill_after_changes(directory, options.changes)
-    disk = LevelDB.open(directory, DATA_OPTIONS, trust_log=False)
+    disk = open_data(directory)
     sys.setprofile(None)
     await disk.close()
 

@@ -1,8 +1,9 @@
 """Makes a released version leave an embedded store with splits, or with dangling references.
 
 Up to 0.8.0, a view was a LevelDB snapshot. Compactions then kept several versions of a key, and a
-table could end between two of them, which is a *split* (`raft/disk/splits.py`). A later compaction
-can revive the older version. If that refers to a value file that was freed, the store is *damaged*.
+table could end between two of them, which is a *split* (`shardkv/upgrade/splits.py`). A later
+compaction can revive the older version. If that refers to a value file that was freed, the store is
+*damaged*.
 
 All files are written by the old release's own code with its default options, in a subprocess.
 """
@@ -16,7 +17,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import shardkv
-from raft.disk.splits import find_splits, read_version
+from raft.disk.file_formats.manifest import read_version
+from shardkv.upgrade.splits import find_splits
 from tests.support import split_store_program
 from tests.support.processes import ROOT, environment
 from tests.support.split_store_program import DELETED, OVERWRITTEN, UNTOUCHED, rows

@@ -1,10 +1,13 @@
 """Reads and writes a MANIFEST, the log of changes to a database's set of tables."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from raft.disk.file_formats.encoding import (
-    TRAILER_BYTES,
+    DELETE,
     BadFormat,
     Decoder,
     InternalKey,
@@ -14,6 +17,8 @@ from raft.disk.file_formats.encoding import (
     encode_varint,
 )
 from raft.disk.file_formats.log_format import decode_records, encode_record
+from raft.disk.records import REJOIN_ADVICE
+from raft.errors import DataUnusable
 
 # The tags of a record's fields
 _COMPARATOR: Final = 1
@@ -50,6 +55,32 @@ class Version:
 
 def table_name(number: int) -> str:
     return f"{number:06d}.ldb"
+
+
+def read_version(database: Path) -> Version:
+    """Return the tables of a database that is not open, or raise `DataUnusable`."""
+    manifest = manifest_path(database)
+    with reporting_damage(manifest):
+        return decode_manifest(manifest.read_bytes())
+
+
+def manifest_path(database: Path) -> Path:
+    name = (database / "CURRENT").read_bytes().removesuffix(b"\n")
+    with reporting_damage(database / "CURRENT"):
+        if not name.removeprefix(b"MANIFEST-").isdigit():
+            raise BadFormat("it does not name a MANIFEST")
+    return database / name.decode()
+
+
+@contextmanager
+def reporting_damage(file: Path) -> Iterator[None]:
+    """Raise `DataUnusable` if the block finds that `file` is damaged or missing."""
+    try:
+        yield
+    except BadFormat as error:
+        raise DataUnusable(f"{file}: file is damaged: {error}. {REJOIN_ADVICE}") from error
+    except FileNotFoundError as error:
+        raise DataUnusable(f"{file}: file is missing. {REJOIN_ADVICE}") from error
 
 
 def decode_manifest(content: bytes) -> Version:
@@ -101,8 +132,6 @@ def encode_manifest(version: Version, next_file: int) -> bytes:
 
 def manifest_for_table(number: int, size: int) -> bytes:
     """Return the MANIFEST of a database that has one table, and is older than all of its rows."""
-    level = 0  # A scan reads a table of this level whatever its key range is.
-    fields = (_LOG_NUMBER, 0, _NEXT_FILE, number + 1, _LAST_SEQUENCE, 0)
-    table = (_NEW_FILE, level, number, size)
-    empty_key = encode_string(bytes(TRAILER_BYTES))
-    return encode_record(b"".join(map(encode_varint, fields + table)) + empty_key + empty_key)
+    bound = InternalKey(b"", 0, DELETE)  # A scan reads a table of level 0 whatever its bounds are.
+    table = TableEntry(0, number, size, bound, bound)
+    return encode_manifest(Version({(0, number): table}), number + 1)

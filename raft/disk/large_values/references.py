@@ -15,11 +15,10 @@ REFERENCE_PREFIX: Final = b"\xf1shardkv large\xff\x01"
 INDEX_PREFIX: Final = b"\xff" * 33
 """The key prefix of index rows. It sorts after every key that callers use."""
 BATCH_INDEX_PREFIX: Final = b"\xff" * 32 + b"b"
-"""The same for batch files. It is outside the range that versions before 0.8.0 read."""
+"""The same for batch files."""
 BATCH_FLAG: Final = 1 << 63
 """Added to the number of a batch file."""
 BATCH_SUFFIX: Final = ".batch"
-"""Older versions ignore files with a suffix, so they can never take these for orphans."""
 
 LOCATION: Final = Struct(">QQQI")
 """The file number, offset, length and CRC-32, which follow the prefix of a reference."""

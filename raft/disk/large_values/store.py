@@ -123,10 +123,6 @@ class LargeValues:
         """Whether there is such a load. The event loop sets this, and any value is safe."""
         self._batch_file_bytes = maxsize if options.compression else options.batch_file_bytes
         self.is_compressed = options.compression is not None
-        self.allows_batch_files = False
-        """Set this once a durable format marker keeps older versions from opening the database."""
-        self.wants_batch_files = False
-        """Whether any batch has been large enough for a file."""
         self.batch_files = BatchIndex()
         self.unflushed_bytes = 0
         """The size of the values written to batch files since `mark_durable`."""
@@ -225,12 +221,10 @@ class LargeValues:
             The approximate number of bytes added to the batch.
         """
         size = sum(map(len, rows.values()))
-        if size >= self._batch_file_bytes:
-            self.wants_batch_files = True
-            if self.allows_batch_files and self._put_batch_file(rows, put):
-                self.unflushed_bytes += size
-                self.written_bytes += size
-                return len(rows) * HEAD_AT
+        if size >= self._batch_file_bytes and self._put_batch_file(rows, put):
+            self.unflushed_bytes += size
+            self.written_bytes += size
+            return len(rows) * HEAD_AT
         for key, value in rows.items():
             put(key, value)
         return size

@@ -81,19 +81,6 @@ def test_reopened_log_syncs_its_rewrites_and_neither_merges_nor_flushes(tmp_path
     asyncio.run(main())
 
 
-def test_only_a_large_batch_is_announced(tmp_path):
-    async def main():
-        async with database(tmp_path) as disk:
-            announced = []
-            disk.on_large_batch = lambda: announced.append(True)
-            await store(disk, rows([0]))
-            assert not announced
-            await store(disk, rows([0, 1]))
-            assert announced
-
-    asyncio.run(main())
-
-
 def test_periodic_check_chooses_only_settled_files(tmp_path):
     async def main():
         async with database(tmp_path, rows([0, 1]), rows([2, 3]), deletes([0])) as disk:

@@ -109,16 +109,6 @@ def test_long_batch_yields_to_other_threads_on_request(db, monkeypatch, yields):
     assert pauses == ([(YIELD_ROWS, 0), (2 * YIELD_ROWS, 0)] if yields else [])
 
 
-def test_large_batch_only_asks_for_a_file_until_that_is_allowed(db):
-    db.restart(allows_batch_files=False)
-    db.write(rows([0]))
-    assert not db.large.wants_batch_files
-
-    db.write(rows(range(2)))
-    assert db.large.wants_batch_files
-    assert db.stored == rows(range(2))
-
-
 def test_compression_keeps_all_values_in_the_tables(tmp_path):
     db, batch = DictDatabase(tmp_path, replace(SMALL, compression="snappy")), rows(range(2), 1000)
     db.write(batch)

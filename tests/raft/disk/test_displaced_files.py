@@ -23,7 +23,6 @@ def test_values_are_not_written_to_a_directory_that_took_the_databases_place(
 
     async def main() -> None:
         disk = LevelDB.create(path, LOG_OPTIONS, on_failure=lambda _: None)
-        disk.large_values.allows_batch_files = True
         path.rename(moved)
         path.mkdir()
         await disk.sync(list(rows.items()))

@@ -8,16 +8,17 @@ from random import Random
 
 import pytest
 
-from raft.disk import splits
 from raft.disk.file_formats.encoding import PUT, BadFormat, InternalKey
 from raft.disk.file_formats.log_format import decode_records, encode_record
-from raft.disk.file_formats.manifest import TableEntry, Version, decode_manifest
+from raft.disk.file_formats.manifest import TableEntry, Version, decode_manifest, read_version
 from raft.disk.file_formats.table import decompress
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_binding import binding
 from raft.disk.leveldb_files import BLOCK_BYTES, set_wal_aside
-from raft.disk.splits import CHECKED_FILE, find_splits, read_states, read_version
+from raft.disk.leveldb_options import DATA_OPTIONS
 from raft.errors import DataUnusable
+from shardkv.upgrade import splits
+from shardkv.upgrade.splits import find_splits, read_states, repair_splits
 
 FLUSH = {"start": b"\xff", "stop": b"\xff"}
 
@@ -120,6 +121,8 @@ def test_split_is_a_key_in_adjacent_tables_of_one_level():
 
 
 def reopen(path):
+    repair_splits(path, DATA_OPTIONS)
+
     async def main():
         disk = LevelDB.open(path, trust_log=False)
         found = dict(disk.range(b"", b"\xff"))
@@ -150,24 +153,6 @@ def test_repair_writes_newer_versions_and_changes_no_row(tmp_path, repaired_keys
     assert reopen(tmp_path) == {key: value for key, value in model.items() if value is not None}
 
     assert read_version(tmp_path).last_sequence == before.last_sequence + len(model)
-
-
-def test_check_is_repeated_only_after_another_program_has_opened_the_database(
-    tmp_path, repaired_keys, caplog
-):
-    repaired_keys.update(write_versions(tmp_path, 1))
-
-    def repairs():
-        caplog.clear()
-        reopen(tmp_path)
-        return len(caplog.records)
-
-    assert [repairs(), repairs()] == [1, 0]
-    assert re.fullmatch(r"MANIFEST-\d{6} [0-9a-f]{8}\n", (tmp_path / CHECKED_FILE).read_text())
-    binding().open_database(str(tmp_path)).close()
-    assert [repairs(), repairs()] == [1, 0]
-    (tmp_path / CHECKED_FILE).unlink()
-    assert [repairs(), repairs()] == [1, 0]
 
 
 @pytest.mark.parametrize("damage", ["flip", "truncate", "delete"])

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from raft.disk.file_formats.manifest import read_version
 from raft.disk.leveldb import LevelDB
-from raft.disk.splits import read_version
 from raft.disk.state_rows import rows_prefix
 from raft.types import GroupId
 

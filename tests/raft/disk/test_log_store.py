@@ -939,20 +939,20 @@ def test_newer_format_is_reported_as_unsupported_not_damaged() -> None:
     run(main())
 
 
-def test_downgrade_marker_does_not_affect_current_version() -> None:
+def test_the_mark_of_users_survives_a_crash_and_changes_no_log() -> None:
     async def main() -> None:
         storage = Storage()
         store = await one_group(storage, "1 1")
         before = held(store)
-        for _ in range(2):
-            await store.raise_format_marker()
-        await store.close()
+        assert not store.has_users
+        await store.mark_users()
+        store.abandon()
         storage.drive.crash()
 
         again = await storage.open()
 
         assert held(again) == before
-        assert again.identity == store.identity
+        assert again.identity == store.identity and again.has_users
 
     run(main())
 

@@ -74,7 +74,6 @@ def test_a_value_in_a_file_is_read_unless_the_file_is_gone(tmp_path: Path, size:
 
     async def main() -> None:
         db = LevelDB.create(tmp_path)
-        db.large_values.allows_batch_files = True
         db.write([(b"kept", bytes(size)), (b"other", bytes(size))])
         await db.flush()
         assert read_kept(db) == bytes(size)

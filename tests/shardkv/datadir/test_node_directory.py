@@ -13,7 +13,7 @@ import pytest
 
 from raft.disk.leveldb import LevelDB
 from raft.disk.leveldb_options import LARGE_BYTES
-from raft.disk.records import FORMAT, IDENTITY_KEY, MARKER_LARGE, NodeIdentity, marker_of
+from raft.disk.records import NodeIdentity
 from raft.errors import DataInUse, DataUnusable, StorageFailed
 from raft.types import NodeId
 from shardkv.cluster.healing.heartbeats import restart_backoff_seconds
@@ -299,24 +299,6 @@ def test_bloom_filter_setting_can_change_between_restarts(made: Path) -> None:
 
     for begin, bits in enumerate((0, 10, 0, 4)):
         asyncio.run(kept(bits, 50 * begin))
-
-
-def test_large_value_written_outside_log_sets_format_marker(made: Path) -> None:
-    """Such a value may come from a snapshot or grow by small appends. An older version would
-    mistake its reference for the value itself, and send that to other nodes."""
-
-    async def open_and_write(value: bytes) -> int:
-        databases = await node_directory.open_databases(made, node_directory.identity(made))
-        databases.data_disk.write([(b"k", value)])
-        await databases.data_disk.flush()
-        await databases.close()
-        log = LevelDB.open(made / "log", trust_log=True)
-        sign = marker_of(log.get(IDENTITY_KEY) or b"")
-        await log.close()
-        return sign
-
-    assert asyncio.run(open_and_write(bytes(LARGE_BYTES - 1))) == FORMAT
-    assert asyncio.run(open_and_write(bytes(LARGE_BYTES))) == MARKER_LARGE
 
 
 def test_data_store_closes_after_log_failure(made: Path) -> None:

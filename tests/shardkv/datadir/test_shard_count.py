@@ -15,16 +15,14 @@ from shardkv.datadir import node_directory, shard_count
 from shardkv.datadir.node_directory import SETTINGS_FILE
 from shardkv.datadir.shard_count import FILE, agreed_count, read_saved, save
 from shardkv.group.statemachine.rows import CONFIG_KEY, encode_config_row
-from shardkv.node.assembly import GroupServices
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings.sources import load
 from shardkv.settings.table import ConfigError
 
 
 @pytest.fixture
-def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A store of 5 shards with a key in it. As in releases up to 0.6.0, nothing is flushed."""
-    monkeypatch.setattr(GroupServices, "_store_level", lambda *_: asyncio.sleep(0))
+def store(tmp_path: Path) -> Path:
+    """A store of 5 shards with a key in it. Its data is only in the log."""
     path = tmp_path / "store"
     with shardkv.open(path, shards=5) as kv:
         kv.put("k", "v")

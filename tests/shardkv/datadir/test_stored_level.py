@@ -14,6 +14,7 @@ from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.embedded.single_node import GROUP
 from shardkv.group.statemachine.rows import CONFIG_KEY
 from shardkv.protocol.command_codec import NEWEST_FORMAT
+from tests.support.rescues import flush
 
 NEXT = NEWEST_FORMAT + 1
 RAISE_TO_NEXT = bytes([0x92, NEXT, 13])
@@ -30,7 +31,7 @@ async def raise_in_row(databases: NodeDatabases) -> None:
     """The level came with a snapshot or a restore."""
     data = ReplicaData(databases.data_disk, GROUP)
     row = data.get(CONFIG_KEY)
-    assert row is not None and row[0] == NEWEST_FORMAT, "the level was not flushed when it rose"
+    assert row is not None and row[0] == NEWEST_FORMAT
     data.commit([(CONFIG_KEY, bytes([NEXT]) + row[1:])], data.applied, None)
     await data.flush()
 
@@ -41,6 +42,7 @@ async def raise_in_row(databases: NodeDatabases) -> None:
 def test_a_newer_level_is_rejected_at_startup(tmp_path: Path, raise_level) -> None:
     with shardkv.open(tmp_path / "db", shards=2) as kv:
         kv.put("not a command", RAISE_TO_NEXT)
+    flush(tmp_path / "db", trims_log=False)
 
     async def upgrade() -> None:
         identity = node_directory.identity(tmp_path / "db")

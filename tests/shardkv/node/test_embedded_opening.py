@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from raft.disk import leveldb, log_store, splits
+from raft.disk import leveldb, log_store
 from raft.disk.large_values.store import LargeValues
 from raft.host import host
-from shardkv.datadir import background_check
+from shardkv.datadir import background_check, row_check
 from shardkv.datadir.background_check import BackgroundCheck
 from shardkv.embedded import single_node as embedded
 from shardkv.embedded.single_node import GROUP, open_node, open_store
@@ -109,7 +109,7 @@ def flip_table(store: Path) -> tuple[Path, int]:
 def flip_value(store: Path) -> tuple[Path, int]:
     """Damage a value without leaving a sign that another program has opened the database."""
     place = location_of(store, IN_FILE)
-    splits.record_check(store / "data")
+    row_check.record_check(store / "data")
     flip_bit(*place)
     return place
 
@@ -262,7 +262,7 @@ def test_open_verifies_every_row_if_it_has_a_reason(store, work, damage):
 
 
 def test_only_the_first_open_after_an_older_release_reads_every_row(store, work):
-    (store / "data" / splits.CHECKED_FILE).unlink()
+    (store / "data" / row_check.CHECKED_FILE).unlink()
 
     assert work_of_opening(store, work)["rows"] > 4000
     assert work_of_opening(store, work)["rows"] < 100

@@ -24,7 +24,6 @@ def test_garbage_is_deleted_without_reading_its_values(tmp_path, monkeypatch, ki
     async def main():
         disk = LevelDB.create(tmp_path / "data")
         try:
-            disk.large_values.allows_batch_files = True
             data = ReplicaData(disk, A)
             data.commit(rows[:-1], ZERO, None)
             await disk.flush()

@@ -1,6 +1,5 @@
-"""Tests the migration to batch files, and that older releases refuse a directory that has them."""
+"""Tests that releases before 0.8.0, which cannot check the feature level, refuse a directory."""
 
-import asyncio
 import subprocess
 import sys
 from pathlib import Path
@@ -8,50 +7,11 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from raft.disk.records import FLAG_BATCH_FILES, IDENTITY_KEY, flags_of
-from shardkv.datadir import node_directory
-from tests.support.batch_files import batch_files, settle
 from tests.support.seeds import some
 from tests.support.versions import RELEASES, version_of
 
 BEFORE_BATCH_FILES = [*RELEASES][: [*RELEASES].index("0.8.0")]
 DOCUMENTS = {b"document/%03d" % number: b"%04d" % number * 1000 for number in range(500)}
-
-
-@pytest.mark.slow
-def test_no_batch_file_is_written_before_the_marker_is_durable(tmp_path: Path) -> None:
-    directory, batch = tmp_path / "node", list(DOCUMENTS.items())
-    node_directory.create(directory, cluster=bytes(16), settings={"node": "n1"})
-    identity = node_directory.identity(directory)
-
-    async def main() -> None:
-        databases = await node_directory.open_databases(directory, identity)
-        data, log = databases.data_disk, databases.log_disk
-        data.write(batch[:10])
-        await settle(data)
-        await settle(log)
-        assert not flags_of(log.get(IDENTITY_KEY))
-
-        synced = asyncio.get_running_loop().create_future()
-        log.synced.after_sync = lambda: synced
-        for _ in range(2):
-            data.write(batch)
-            await settle(data)
-        assert not batch_files(data.path)
-
-        synced.set_result(None)
-        await log.sync([])
-        data.write(batch)
-        await settle(data)
-        assert batch_files(data.path)
-        assert flags_of(log.get(IDENTITY_KEY)) == FLAG_BATCH_FILES
-        await databases.close()
-
-        databases = await node_directory.open_databases(directory, identity)
-        assert databases.data_disk.large_values.allows_batch_files
-        await databases.close()
-
-    asyncio.run(main())
 
 
 def write_batch_files(store: Path) -> set[Path]:
