@@ -241,10 +241,6 @@ class Host:
         """The total number of messages in the frames counted by `frames_sent`."""
         return self._codec.envelopes_packed
 
-    async def raise_format_marker(self, flags: int = 0) -> None:
-        """Raise the data directory's format marker. See `LogStore.raise_format_marker`."""
-        await self._log_store.raise_format_marker(flags=flags)
-
     async def bootstrap_group(
         self, gid: GroupId, uuid: GroupUuid, incarnation: int
     ) -> ReplicaRecord:

@@ -8,21 +8,17 @@ is injected.
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from labrpc.address_book import book_of
 from labrpc.transport import Address, Transport
 from raft.core.membership import members
-from raft.disk.records import FLAG_LEVEL_5
-from raft.errors import StorageFailed
-from raft.host.background import start_background_task
 from raft.host.batcher import Batcher
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
-from raft.ports import Disk, StateStore
+from raft.ports import Disk
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
 from shardctrler.machine import ControllerMachine
@@ -77,15 +73,6 @@ if TYPE_CHECKING:
     from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 
 log = logging.getLogger("shardkv.assembly")
-
-FORMAT_MARKER_SECONDS: Final = 1.0
-"""How long shutdown waits for the format marker for older versions to be written."""
-LEVEL_WITHOUT_MARKER: Final = 2
-"""The highest feature level that needs no format marker.
-
-Versions that support only this level read only the first directory format. The directory is
-therefore marked as soon as one of its groups exceeds this level.
-"""
 
 
 class _Group(NamedTuple):
@@ -164,8 +151,6 @@ class GroupServices:
         self._controller_rsm: ReplicatedStateMachine | None = None
         self.groups: dict[GroupId, _Group] = {}
         self._closed = False
-        self._marker_task: asyncio.Task[None] | None = None  # writes the format marker
-        self._marked_level = LEVEL_WITHOUT_MARKER
         self._control_operations: ControlOperations | None = None
         self._gc_clerk: AsyncStore | None = None
         self.hint_queue: HintedWriteQueue | None = None
@@ -254,8 +239,6 @@ class GroupServices:
             versions=versions,
             services=services,
         )
-        rsm.listen(partial(self._publish_feature_level, machine, replica.store))
-        self._publish_feature_level(machine, replica.store)
         migration = MigrationDriver(
             server, self.feed, self.transport, self._rng, self.service.throttle
         )
@@ -353,33 +336,6 @@ class GroupServices:
             )
         return self._gc_clerk
 
-    def _publish_feature_level(self, machine: StoreMachine, store: StateStore) -> None:
-        """Write the format marker once a group accepts commands that older versions cannot read.
-
-        An older version then reports why it cannot use the directory.
-        """
-        if machine.level > self._marked_level and not self._closed:
-            self._marked_level = machine.level
-            flags = FLAG_LEVEL_5 if machine.level >= HINTED_FORMAT else 0
-            on_failure = (
-                "failed to write the format marker, so an older version will stop without an "
-                "explanation"
-            )
-            self._marker_task = start_background_task(self._store_level(flags, store), on_failure)
-
-    async def wait_for_stored_level(self, seconds: float) -> None:
-        """Wait up to `seconds` for the write and the flush that follow a new feature level."""
-        if self._marker_task is not None:
-            await asyncio.wait([self._marker_task], timeout=seconds)
-
-    async def _store_level(self, flags: int, store: StateStore) -> None:
-        await self.host.raise_format_marker(flags)
-        # No marker can keep out 0.5.0 and admit 0.6.0. Those versions find a newer level at startup
-        # only in the configuration row, which is not durable until it is flushed.
-        if self._services.has_disk_space():
-            with suppress(StorageFailed):  # the disk has already reported it
-                await store.flush()
-
     async def _start_controller(self) -> None:
         rsm = ReplicatedStateMachine(ControllerMachine(self.nshards))
         replica = await self.host.start_replica(CONTROLLER, rsm)
@@ -422,11 +378,6 @@ class GroupServices:
     async def close(self) -> None:
         """Stop all services. The replicas belong to the host and keep running."""
         self._closed = True
-        if self._marker_task is not None:
-            # The disk is still open for this write and flush. The timeout covers a hung disk.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(FORMAT_MARKER_SECONDS):
-                    await self._marker_task
         if self.hint_queue is not None:
             await self.hint_queue.close()
         self.backups.close()

@@ -98,6 +98,7 @@ from shardkv.protocol.range_checks import KEYS_END, digest_of
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
 from shardkv.redis.data.values import decode_value, pack_effects
+from shardkv.upgrade.directory import convert_hints
 from tests.formats import redis_samples
 from tests.support.memory_rows import MemoryRows
 
@@ -155,11 +156,11 @@ NO_LONGER_WRITTEN: dict[str, tuple[Callable[[bytes], Any], Any]] = {
         [(1, (3, 5, 0)), (0, (0, 4, 2)), (2, (0, 2, 6)), (None, [b"z"])],
     ),
     "disk: kept write, a put": (
-        hinted_rows.decode_hints,
+        lambda raw: hinted_rows.decode_hints(convert_hints(raw)),
         KeyHints(head=Hint(b"tea", BASE, is_plain=True), since_ms=1_800_000_000_000),
     ),
     "disk: kept write, a delete that was sent, and a put behind it": (
-        hinted_rows.decode_hints,
+        lambda raw: hinted_rows.decode_hints(convert_hints(raw)),
         KeyHints(
             head=Hint(None, BASE, is_plain=True),
             dedup_id=DedupId(SessionId(3), 5),
@@ -167,7 +168,7 @@ NO_LONGER_WRITTEN: dict[str, tuple[Callable[[bytes], Any], Any]] = {
         ),
     ),
     "disk: kept write, a copy": (
-        hinted_rows.decode_hints,
+        lambda raw: hinted_rows.decode_hints(convert_hints(raw)),
         KeyHints(head=Hint(b"tea", store.NO_BASE), sibling=bytes(range(8))),
     ),
 }
@@ -708,14 +709,14 @@ def _on_disk() -> dict[str, Sample]:
     at = rows.record_key(ShardId(3))
     return {
         "disk: identity": (
-            records.encode_identity(identity), records.decode_identity, identity
+            records.encode_identity(identity, 1), records.decode_identity, identity
         ),
         "disk: identity, and a sign for older programs": (
-            records.encode_identity(identity, records.MARKER_BASE),
+            records.encode_identity(identity, 2),
             records.decode_identity, identity
         ),
         "disk: identity, and a sign where large values have files": (
-            records.encode_identity(identity, records.MARKER_LARGE),
+            records.encode_identity(identity, 3),
             records.decode_identity, identity
         ),
         "disk: reference to the file of a large value": (
@@ -840,14 +841,10 @@ def _on_disk() -> dict[str, Sample]:
             _key_history(), _read_key_history, (True, False, 3, 9, (STAMP, True), (STAMP, True))
         ),
         "disk: identity, and the flag of level 5": (
-            records.encode_identity(identity, records.MARKER_BASE | records.FLAG_LEVEL_5),
-            lambda raw: (records.decode_identity(raw), records.marker_of(raw)),
-            (identity, records.MARKER_BASE),
+            records.encode_identity(identity, 0x12), records.decode_identity, identity
         ),
         "disk: identity, and the flag of batch files": (
-            records.encode_identity(identity, records.MARKER_BASE | records.FLAG_BATCH_FILES),
-            lambda raw: (records.decode_identity(raw), records.marker_of(raw)),
-            (identity, records.MARKER_BASE),
+            records.encode_identity(identity, 0x22), records.decode_identity, identity
         ),
         "disk: a batch file": (
             b"".join(pieces), lambda raw: batch_format.is_intact(raw, catalog), True

@@ -8,7 +8,6 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
-from raft.host.host import Host
 from raft.ports import Rows
 from raft.types import GroupId
 from shardkv.common.routing import SlotRouting
@@ -20,7 +19,6 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Commit, Participant
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
-from simulator.convergence import check_clean_shutdown
 from simulator.observer import InvariantBroken
 from simulator.serializability import Step, find_anomaly
 from tests.support.older_nodes import run_as_older
@@ -268,23 +266,3 @@ def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
         assert [await clerk.add(key) for key in keys] == [2] * len(keys)
 
     run_scenario(scenario, groups=3)
-
-
-def test_stalled_downgrade_marker_write_does_not_block_shutdown(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """On its first cross-group transaction, a node writes a format marker for older versions."""
-
-    async def never(_: Host, flags: int) -> None:
-        await asyncio.get_running_loop().create_future()
-
-    async def main() -> None:
-        cluster = SimCluster(RngStreams("a disk stands still"), nodes=3, groups=2)
-        clerk, admin = await cluster.bootstrap()
-        await clerk.txn([], [Add(b"key %d" % number) for number in range(20)])
-        await clerk.close()
-        await admin.close()
-        await check_clean_shutdown(cluster, 1.0)
-
-    monkeypatch.setattr(Host, "raise_format_marker", never)
-    run(main())

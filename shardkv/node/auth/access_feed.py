@@ -141,8 +141,7 @@ class AccessFeed:
         """Start following the controller.
 
         Args:
-            write_marker: Marks the directory so that versions without authentication do not open
-                it.
+            write_marker: Records that the cluster has users, so that a lost table is noticed.
         """
         self._client = client
         self._feed = feed
