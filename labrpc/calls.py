@@ -69,7 +69,9 @@ class Caller(NamedTuple):
     """When the caller gives up, on the clock of the server's event loop."""
     priority: int = NORMAL
     is_annotated: bool = False
-    """Whether the caller annotated the call, which versions up to 0.7.0 never do."""
+    """Whether the caller annotated the call, and so can act on advice to send less."""
+    is_previous_release: bool = False
+    """Whether the caller speaks only the oldest protocol version that this process supports."""
 
 
 OWN_PROCESS: Final = "own process"
@@ -82,7 +84,7 @@ CALLER: Final = ContextVar("caller", default=UNKNOWN_CALLER)
 def describe_caller(source: object, method: str, expires: float) -> Caller:
     """Return the caller of a call that times out at `expires`, on the caller's clock."""
     if isinstance(method, AnnotatedMethod):
-        return tuple.__new__(Caller, (source, method.deadline, method.priority, True))
+        return tuple.__new__(Caller, (source, method.deadline, method.priority, True, False))
     return Caller(source, expires)
 
 

@@ -3,6 +3,7 @@
 RpcError
 ├── Unreachable   the peer definitely did not receive the request; safe to retry anywhere
 ├── Refused       the peer rejected the request with a status code and a message
+│   └── HandshakeRejected  the peer belongs to another cluster or protocol version
 └── Unknown       sent, but no response in time; retry only with session deduplication
 
 CannotListen      a port could not be opened
@@ -47,6 +48,13 @@ class Refused(RpcError):
         super().__init__(f"{code}: {message}")
         self.code = code
         self.message = message
+
+
+class HandshakeRejected(Refused):
+    """The two processes belong to different clusters, or have no protocol version in common."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__("FAILED_PRECONDITION", message)
 
 
 class Unknown(RpcError):

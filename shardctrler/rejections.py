@@ -8,7 +8,7 @@ permanent only if it persists while no node of the client's own cluster responds
 from collections.abc import Sequence
 from typing import Final
 
-from labrpc.errors import Refused
+from labrpc.errors import HandshakeRejected, Refused
 from labrpc.transport import Address
 
 MAJORITY_SECONDS: Final = 3.0
@@ -17,8 +17,6 @@ MINORITY_SECONDS: Final = 30.0
 """How long rejections by fewer endpoints must persist. The others may just be restarting."""
 EXPIRY_SECONDS: Final = 15.0
 """Observations are discarded after this long without an attempt."""
-_REASONS: Final = ("cluster id mismatch", "protocol version mismatch")
-"""These texts are wire format; see `labrpc.grpc.handshake.Identity.mismatch`."""
 
 
 class RejectionTracker:
@@ -39,7 +37,7 @@ class RejectionTracker:
 
     def record_refusal(self, endpoint: Address, refusal: Refused, now: float) -> None:
         """Record a failed call, which may or may not be a rejected handshake."""
-        if is_rejection(refusal):
+        if isinstance(refusal, HandshakeRejected):
             self._record(endpoint, f"{endpoint}: {refusal.message}", now)
         else:
             self.record_response()
@@ -59,8 +57,3 @@ class RejectionTracker:
             self._first_at = now
         self._reasons[endpoint] = reason
         self._last_at = now
-
-
-def is_rejection(refusal: Refused) -> bool:
-    """Return whether a call failed because the handshake was rejected."""
-    return refusal.code == "FAILED_PRECONDITION" and refusal.message.startswith(_REASONS)

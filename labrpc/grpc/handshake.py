@@ -5,18 +5,24 @@ from dataclasses import dataclass
 from typing import Final
 
 from labrpc.grpc import wire_pb2 as wire
+from labrpc.limits import CLIENT
 
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 """The newest supported version of the protocol, covering `wire.proto` and all message bodies."""
-PROTOCOL_OLDEST: Final = 1
+PROTOCOL_OLDEST: Final = 2
 """The oldest supported protocol version.
 
 It is one below the newest, which allows rolling upgrades. Two processes are compatible if they have
 a version in common, and the newer one then sends only what the older one understands.
 
-Since version 2, a client can present credentials, and a server can reject individual operations in
-a call.
+Releases 0.3.0 to 0.9.0 all announce version 2, but only 0.9.0 is supported. The handshake tells
+those up to 0.6.0 from it. A node looks for the other two before it starts its replicas
+(`shardkv/upgrade/previous_release/kv.py`).
 """
+UPGRADE_ADVICE: Final = (
+    "a rolling upgrade works only from the previous release, so stop all nodes and start the new "
+    "version on each"
+)
 CREDENTIAL_BYTES_MAX: Final = 1024
 # Wire format: the dialing process searches a refusal for it to choose the log level.
 NO_CLUSTER: Final = "(none)"
@@ -62,14 +68,13 @@ class Identity:
     def mismatch(self, hello: wire.Hello) -> str | None:
         """Return why the sender of `hello` is incompatible, or None if it is compatible."""
         sender = hello.sender[:_SHOWN_CHARACTERS_MAX]
-        # Wire format: clients match both messages up to the colon (`shardctrler/rejections.py`),
-        # and nodes and the CLI search every refusal for the word "mismatch".
+        # Wire format: released clients match these messages up to the colon.
         oldest = hello.oldest or hello.version
         if max(oldest, PROTOCOL_OLDEST) > min(hello.version, PROTOCOL_VERSION):
             return (
                 f"protocol version mismatch: {sender!r} speaks "
                 f"{_format_versions(oldest, hello.version)}, {self.name!r} speaks "
-                f"{_format_versions(PROTOCOL_OLDEST, PROTOCOL_VERSION)}"
+                f"{_format_versions(PROTOCOL_OLDEST, PROTOCOL_VERSION)}; {_advice(hello)}"
             )
         if hello.cluster != self.cluster:
             return (
@@ -78,6 +83,20 @@ class Identity:
                 f"{_format_cluster(self.cluster)}"
             )
         return None
+
+
+def outdated_caller(hello: wire.Hello) -> str | None:
+    """Return why a caller that announces version 2 is too old, or None if it may be 0.9.0."""
+    if hello.version != 2 or hello.heartbeats or hello.additional:
+        return None
+    sender = hello.sender[:_SHOWN_CHARACTERS_MAX]
+    return f"protocol version mismatch: {sender!r} runs 0.6.0 or earlier; {_advice(hello)}"
+
+
+def _advice(hello: wire.Hello) -> str:
+    if hello.sender != CLIENT:
+        return UPGRADE_ADVICE
+    return "upgrade the client" if hello.version < PROTOCOL_VERSION else "upgrade the nodes first"
 
 
 def _format_versions(oldest: int, newest: int) -> str:

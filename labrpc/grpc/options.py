@@ -51,16 +51,6 @@ CLIENT: Final[Options] = (
     ("grpc.enable_retries", 0),  # only the caller knows what is safe to retry
 )
 
-CLOSE_WHEN_IDLE: Final[Options] = (
-    ("grpc.max_connection_idle_ms", RECONNECT_MAX_MILLISECONDS * 3 // 4),
-)
-"""Options for a port whose peers always keep a stream open.
-
-A peer of version 0.3.0 or earlier retries a rejected stream on the same connection, and resolves
-the name again only once that is closed. The time must therefore be less than that peer's maximum
-backoff. It must exceed a round trip, for which every new connection is idle.
-"""
-
 TYPED_HANDSHAKE_SECONDS: Final = 60.0
 """The time for the TLS and HTTP/2 handshakes on a port with the typed service.
 

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16labrpc/grpc/wire.proto\x12\tlabrpc.v1\"\xf0\x01\n\x05Hello\x12\x0f\n\x07\x63luster\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x0e\n\x06sender\x18\x03 \x01(\t\x12\x0e\n\x06target\x18\x04 \x01(\t\x12\x0e\n\x06oldest\x18\x05 \x01(\r\x12\x0e\n\x06\x64irect\x18\x06 \x01(\x08\x12\x13\n\x0b\x64irect_port\x18\x07 \x01(\r\x12\x12\n\ndirect_key\x18\x08 \x01(\x0c\x12\x12\n\ncredential\x18\t \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\n \x01(\t\x12\x0f\n\x07upgrade\x18\x0b \x01(\x08\x12\x12\n\nadditional\x18\x0c \x01(\x08\x12\x12\n\nheartbeats\x18\r \x01(\x08\"p\n\x07Request\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0c\n\x04\x62ody\x18\x03 \x01(\x0c\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\r\x12\x10\n\x08priority\x18\x05 \x01(\r\x12\x14\n\x0cremaining_ms\x18\x06 \x01(\r\"S\n\x06\x41nswer\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\x12\x0f\n\x07message\x18\x04 \x01(\t\x12\x10\n\x08stopping\x18\x05 \x01(\x08\"Q\n\x08Requests\x12\x1f\n\x05hello\x18\x01 \x01(\x0b\x32\x10.labrpc.v1.Hello\x12$\n\x08requests\x18\x02 \x03(\x0b\x32\x12.labrpc.v1.Request\"N\n\x07\x41nswers\x12\x1f\n\x05hello\x18\x01 \x01(\x0b\x32\x10.labrpc.v1.Hello\x12\"\n\x07\x61nswers\x18\x02 \x03(\x0b\x32\x11.labrpc.v1.Answer\"9\n\x06\x46rames\x12\x1f\n\x05hello\x18\x01 \x01(\x0b\x32\x10.labrpc.v1.Hello\x12\x0e\n\x06\x66rames\x18\x02 \x03(\x0c\x32@\n\x05\x43\x61lls\x12\x37\n\x08\x45xchange\x12\x13.labrpc.v1.Requests\x1a\x12.labrpc.v1.Answers(\x01\x30\x01\x32;\n\x08\x43hannels\x12/\n\x04\x46\x65\x65\x64\x12\x11.labrpc.v1.Frames\x1a\x10.labrpc.v1.Hello(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16labrpc/grpc/wire.proto\x12\tlabrpc.v1\"\xe6\x01\n\x05Hello\x12\x0f\n\x07\x63luster\x18\x01 \x01(\x0c\x12\x0f\n\x07version\x18\x02 \x01(\r\x12\x0e\n\x06sender\x18\x03 \x01(\t\x12\x0e\n\x06target\x18\x04 \x01(\t\x12\x0e\n\x06oldest\x18\x05 \x01(\r\x12\x13\n\x0b\x64irect_port\x18\x07 \x01(\r\x12\x12\n\ndirect_key\x18\x08 \x01(\x0c\x12\x12\n\ncredential\x18\t \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\n \x01(\t\x12\x0f\n\x07upgrade\x18\x0b \x01(\x08\x12\x12\n\nadditional\x18\x0c \x01(\x08\x12\x12\n\nheartbeats\x18\r \x01(\x08J\x04\x08\x06\x10\x07\"p\n\x07Request\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0e\n\x06method\x18\x02 \x01(\t\x12\x0c\n\x04\x62ody\x18\x03 \x01(\x0c\x12\x13\n\x0b\x64\x65\x61\x64line_ms\x18\x04 \x01(\r\x12\x10\n\x08priority\x18\x05 \x01(\r\x12\x14\n\x0cremaining_ms\x18\x06 \x01(\r\"S\n\x06\x41nswer\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04\x62ody\x18\x02 \x01(\x0c\x12\x0c\n\x04\x63ode\x18\x03 \x01(\t\x12\x0f\n\x07message\x18\x04 \x01(\t\x12\x10\n\x08stopping\x18\x05 \x01(\x08\"Q\n\x08Requests\x12\x1f\n\x05hello\x18\x01 \x01(\x0b\x32\x10.labrpc.v1.Hello\x12$\n\x08requests\x18\x02 \x03(\x0b\x32\x12.labrpc.v1.Request\"N\n\x07\x41nswers\x12\x1f\n\x05hello\x18\x01 \x01(\x0b\x32\x10.labrpc.v1.Hello\x12\"\n\x07\x61nswers\x18\x02 \x03(\x0b\x32\x11.labrpc.v1.Answer\"9\n\x06\x46rames\x12\x1f\n\x05hello\x18\x01 \x01(\x0b\x32\x10.labrpc.v1.Hello\x12\x0e\n\x06\x66rames\x18\x02 \x03(\x0c\x32@\n\x05\x43\x61lls\x12\x37\n\x08\x45xchange\x12\x13.labrpc.v1.Requests\x1a\x12.labrpc.v1.Answers(\x01\x30\x01\x32;\n\x08\x43hannels\x12/\n\x04\x46\x65\x65\x64\x12\x11.labrpc.v1.Frames\x1a\x10.labrpc.v1.Hello(\x01\x30\x01\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,19 +32,19 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'labrpc.grpc.wire_pb2', _glo
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_HELLO']._serialized_start=38
-  _globals['_HELLO']._serialized_end=278
-  _globals['_REQUEST']._serialized_start=280
-  _globals['_REQUEST']._serialized_end=392
-  _globals['_ANSWER']._serialized_start=394
-  _globals['_ANSWER']._serialized_end=477
-  _globals['_REQUESTS']._serialized_start=479
-  _globals['_REQUESTS']._serialized_end=560
-  _globals['_ANSWERS']._serialized_start=562
-  _globals['_ANSWERS']._serialized_end=640
-  _globals['_FRAMES']._serialized_start=642
-  _globals['_FRAMES']._serialized_end=699
-  _globals['_CALLS']._serialized_start=701
-  _globals['_CALLS']._serialized_end=765
-  _globals['_CHANNELS']._serialized_start=767
-  _globals['_CHANNELS']._serialized_end=826
+  _globals['_HELLO']._serialized_end=268
+  _globals['_REQUEST']._serialized_start=270
+  _globals['_REQUEST']._serialized_end=382
+  _globals['_ANSWER']._serialized_start=384
+  _globals['_ANSWER']._serialized_end=467
+  _globals['_REQUESTS']._serialized_start=469
+  _globals['_REQUESTS']._serialized_end=550
+  _globals['_ANSWERS']._serialized_start=552
+  _globals['_ANSWERS']._serialized_end=630
+  _globals['_FRAMES']._serialized_start=632
+  _globals['_FRAMES']._serialized_end=689
+  _globals['_CALLS']._serialized_start=691
+  _globals['_CALLS']._serialized_end=755
+  _globals['_CHANNELS']._serialized_start=757
+  _globals['_CHANNELS']._serialized_end=816
 # @@protoc_insertion_point(module_scope)

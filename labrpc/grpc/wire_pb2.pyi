@@ -7,13 +7,12 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Hello(_message.Message):
-    __slots__ = ("cluster", "version", "sender", "target", "oldest", "direct", "direct_port", "direct_key", "credential", "address", "upgrade", "additional", "heartbeats")
+    __slots__ = ("cluster", "version", "sender", "target", "oldest", "direct_port", "direct_key", "credential", "address", "upgrade", "additional", "heartbeats")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     OLDEST_FIELD_NUMBER: _ClassVar[int]
-    DIRECT_FIELD_NUMBER: _ClassVar[int]
     DIRECT_PORT_FIELD_NUMBER: _ClassVar[int]
     DIRECT_KEY_FIELD_NUMBER: _ClassVar[int]
     CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
@@ -26,7 +25,6 @@ class Hello(_message.Message):
     sender: str
     target: str
     oldest: int
-    direct: bool
     direct_port: int
     direct_key: bytes
     credential: bytes
@@ -34,7 +32,7 @@ class Hello(_message.Message):
     upgrade: bool
     additional: bool
     heartbeats: bool
-    def __init__(self, cluster: _Optional[bytes] = ..., version: _Optional[int] = ..., sender: _Optional[str] = ..., target: _Optional[str] = ..., oldest: _Optional[int] = ..., direct: bool = ..., direct_port: _Optional[int] = ..., direct_key: _Optional[bytes] = ..., credential: _Optional[bytes] = ..., address: _Optional[str] = ..., upgrade: bool = ..., additional: bool = ..., heartbeats: bool = ...) -> None: ...
+    def __init__(self, cluster: _Optional[bytes] = ..., version: _Optional[int] = ..., sender: _Optional[str] = ..., target: _Optional[str] = ..., oldest: _Optional[int] = ..., direct_port: _Optional[int] = ..., direct_key: _Optional[bytes] = ..., credential: _Optional[bytes] = ..., address: _Optional[str] = ..., upgrade: bool = ..., additional: bool = ..., heartbeats: bool = ...) -> None: ...
 
 class Request(_message.Message):
     __slots__ = ("id", "method", "body", "deadline_ms", "priority", "remaining_ms")

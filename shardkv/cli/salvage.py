@@ -13,11 +13,11 @@ from shardkv.cli.connection import connect_controller
 from shardkv.cli.failures import refused
 from shardkv.cli.request import PathType, Request, cluster_options_with_timeout, print_result, run
 from shardkv.client.engine.deliveries import Deliveries
+from shardkv.client.engine.operations import Operations
 from shardkv.datadir import node_directory, offline, permissions
 from shardkv.errors import Unfinished
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.hinted_handoff.replicas import Replicas
-from shardkv.store.async_store import AsyncStore
 from shardkv.upgrade.directory import upgrade_log
 from shardkv.util.text import quoted
 from shardkv.util.wall_clock import wall_ms
@@ -87,7 +87,7 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
                 disk=disk,
                 routing=await deliveries.routing(request.timeout),
                 deliveries=deliveries,
-                clerk=AsyncStore(conn.transport, client, rng=rng),
+                reads=Operations(conn.transport, client, rng=rng),
                 replicas=Replicas({}),
                 rng=rng,
                 wall_ms=wall_ms,

@@ -1,7 +1,7 @@
 """Reads for a gateway that must know at which instant, or since when, keys had their state.
 
 These calls ask the presumed leaders once, and never retry. If anything is unusual, such as a lock,
-a redirect or a node of an older version, they return less, and the caller takes its general path.
+a redirect or a 0.9.0 leader, they return less, and the caller takes its general path.
 
 **Invariant: the rows of a snapshot all existed at one instant during the call.** A leader reads one
 frame from one state. Several frames are consistent in either of two cases:
@@ -37,7 +37,7 @@ from shardkv.protocol.change_feed import (
     encode_feed_request,
 )
 from shardkv.protocol.kv import (
-    KV_9,
+    KV_TXN,
     BadFrame,
     FailureReason,
     GetVersioned,
@@ -183,7 +183,7 @@ class PointReads:
             for key in keys
         ]
         frame = encode_frame(gid, 0 if config is None else config.number, reads)
-        reply = await self._call(gid, KV_9, frame, decode_reply) or Reply(Status.BUSY)
+        reply = await self._call(gid, KV_TXN, frame, decode_reply) or Reply(Status.BUSY)
         if reply.applied:  # A reply lacks it if the node has refused some of the reads.
             self._applied[gid] = reply.applied
         if not reply.results:  # The queued reads must not each wait for the same failure.

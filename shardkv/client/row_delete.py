@@ -1,7 +1,7 @@
 """The part of a range delete that the client performs row by row.
 
 A replica leaves a row to the client if it cannot decide or finish it within its own shard. The
-client handles all rows of the range if the delete is fenced, or if the cluster is being upgraded.
+client handles all rows of the range if the delete is fenced.
 
 **Invariant: a collection whose head exists, or is about to, keeps all of its segments.** The
 segments under a home are removed only if the home names a key that the delete selects, in these

@@ -9,8 +9,6 @@ from typing import Final, NamedTuple, NewType, TypeAlias
 
 import msgpack
 
-from shardkv.common.limits import SLOTS
-
 KeyVersion = NewType("KeyVersion", int)
 """The version of a key: 0 while the key does not exist, and higher after each write.
 
@@ -76,10 +74,13 @@ class Code(IntEnum):
     TOO_MANY_INDEXES = 16  # (): the transaction would exceed the shard's limit
     # (): the shard does not have the index. As the response to a listing, this is not recorded.
     NO_INDEX = 17
+    # (length of the indexed prefix[, operation index]): an index has rejected a record, for a new
+    # unique value or as one that it cannot hold
+    UNIQUE_CHECK_NEEDED = 18
     # Rejections by the session table, which are never recorded.
     SESSION_EXPIRED = 10  # (): the shard has permanently dropped the session
     SEQUENCE_STALE = 11  # (): the client already acknowledged it, so its result is gone
-    SEQUENCE_OVER_WINDOW = 12  # (window): the session has too many requests in flight; see `LOCKED`
+    SEQUENCE_OVER_WINDOW = 12  # (window): the session has too many requests in flight
     SEQUENCE_REUSED = 13  # (): the sequence number belongs to a different command
     SESSIONS_FULL = 14  # (limit): no session can be opened until some expire
     # (limit): the shard is at its limit of idempotency keys; not applied
@@ -91,15 +92,18 @@ class Code(IntEnum):
     # (): the home shard has no record of the transaction and can never commit it
     TRANSACTION_NOT_FOUND = 24
     FEATURE_LEVEL_TOO_LOW = 25  # (group's feature level): some node may not support the command yet
+    # Conflicts. Nothing changed, and they are never recorded.
+    KEY_LOCKED = 26  # (): a transaction has briefly locked the key
+    # (): the leader lets an older request go first (`group/server/reservations.py`). The client may
+    # hold locks and must not wait, so it resolves its transaction, releases them and retries.
+    DEFERRED = 27
     # Rejections of configuration and migration steps.
     STALE_CONFIG = 30  # (config number): a later configuration has already decided about the shard
     CONFIG_OUT_OF_ORDER = 31  # (config number): configurations must be applied in sequence
     # (config number): incoming or outgoing migrations are still in progress
     MIGRATION_IN_PROGRESS = 32
     TRANSFER_MISMATCH = 33  # (): the transfer, cursor or phase differs from the staged one
-    # (): the command is invalid, and the leader should have rejected it
-    # (length of the indexed prefix[, operation index]): see `Answer.needs_unique_check`
-    BAD_COMMAND = 40
+    BAD_COMMAND = 40  # (): the command is invalid, and the leader should have rejected it
 
 
 class Answer(NamedTuple):
@@ -130,32 +134,32 @@ class Answer(NamedTuple):
 
     @property
     def needs_unique_check(self) -> bool:
-        """Whether an index rejected a write, for a new unique value or as one that it cannot hold.
+        return self.code is Code.UNIQUE_CHECK_NEEDED
 
-        This rejection is recorded in the session. It reuses a code that is final for clients of
-        all versions, because older ones cannot verify the value.
+    @property
+    def stored_fields(self) -> tuple[int, ...]:
+        """The code and the details as sessions and idempotency records store them.
+
+        Replicas of different releases must write identical rows, so `UNIQUE_CHECK_NEEDED` keeps its
+        number of format 8. That is the number of `BAD_COMMAND`, which has no details.
         """
-        return self.code is Code.BAD_COMMAND and bool(self.details)
+        return (Code.BAD_COMMAND if self.needs_unique_check else self.code, *self.details)
 
     def encode(self) -> bytes:
-        """Encode as the msgpack array `[code, detail, ...]`. See `command_codec.decode_answer`."""
-        data: bytes = msgpack.packb((self.code, *self.details))
+        """Encode `stored_fields` as a msgpack array. See `command_codec.decode_answer`."""
+        data: bytes = msgpack.packb(self.stored_fields)
         return data
 
 
+def stored_answer(code: Code, details: tuple[int, ...]) -> Answer:
+    """Return the answer that has these `stored_fields`."""
+    is_unique_check = code is Code.BAD_COMMAND and details
+    return Answer(Code.UNIQUE_CHECK_NEEDED if is_unique_check else code, details)
+
+
 DONE: Final = Answer(Code.OK)
-LOCKED: Final = Answer(Code.SEQUENCE_OVER_WINDOW, (0,))
-"""The response when a transaction has briefly locked the key. The request had no effect.
-
-It reuses a code that clients of all versions retry after a delay. The window of 0 distinguishes it
-from a full window.
-"""
-DEFERRED: Final = Answer(Code.SHARD_NOT_LOCAL, (SLOTS,))
-"""The response when a leader lets an older request go first (`group/server/reservations.py`).
-
-It is for clients that may hold locks, and so must not wait. It reuses a code after which clients of
-all versions resolve the transaction, release their locks and retry. No shard has this number.
-"""
+LOCKED: Final = Answer(Code.KEY_LOCKED)
+DEFERRED: Final = Answer(Code.DEFERRED)
 
 
 class RowWithTtl(NamedTuple):

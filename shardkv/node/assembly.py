@@ -24,7 +24,8 @@ from shardctrler.client import ControllerClient
 from shardctrler.machine import ControllerMachine
 from shardctrler.server import ControllerServer
 from shardctrler.types import CONTROLLER, ConfigNumber, NodeAddresses, ShardId
-from shardkv.client.txn.transaction_runner import ControlOperations
+from shardkv.client.engine.operations import Operations
+from shardkv.client.internals import internals_of
 from shardkv.cluster.backup.service import BackupService
 from shardkv.cluster.recovery.replay import concerns_shards, replay_log
 from shardkv.cluster.recovery.service import RecoveryService
@@ -63,11 +64,13 @@ from shardkv.node.stored_sizes import StoredSizes
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.backup import MigratingShard
 from shardkv.protocol.commands import HINTED_FORMAT
+from shardkv.protocol.kv import KV_TXN
 from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.monitoring import Moves
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
 from shardkv.store.async_store import AsyncStore
+from shardkv.upgrade.previous_release import kv as previous_kv
 
 if TYPE_CHECKING:
     from shardkv.node.hinted_handoff.queue import HintedWriteQueue
@@ -134,6 +137,7 @@ class GroupServices:
             self.client, transport, self.feed, self._leads_a_group, rng
         )
         self.service = StoreService(transport, services := services or NodeServices())
+        previous_kv.serve(transport, self.service)
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.config_page)
         self.replica_waits = ReplicaWaitService(transport, self.service, services.write_quorum)
         self.change_feed = ChangeFeedService(transport, self.service)
@@ -142,16 +146,15 @@ class GroupServices:
         self.shard_sizes = ShardSizes(self.service)
         self.usage = UsageService(transport, self.service, self.shard_sizes)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
-        self.authorizing = AuthorizingService(
-            self.service, self.reads, owners, ChunkOwners(self._get_gc_clerk)
-        )
+        files = ChunkOwners(lambda: internals_of(self._get_gc_clerk()).engine)
+        self.authorizing = AuthorizingService(self.service, self.reads, owners, files)
         self.controller: ControllerServer | None = None
         self.backups = BackupService(host, self, lambda: self.feed.view, rng)
         self.recovery = RecoveryService(host, self, self.client, self.feed, host.boot)
         self._controller_rsm: ReplicatedStateMachine | None = None
         self.groups: dict[GroupId, _Group] = {}
         self._closed = False
-        self._control_operations: ControlOperations | None = None
+        self._control_operations: Operations | None = None
         self._gc_clerk: AsyncStore | None = None
         self.hint_queue: HintedWriteQueue | None = None
         host.set_disk_space_check(services.has_disk_space)
@@ -300,7 +303,7 @@ class GroupServices:
                 routing=self._routing,
                 nodes=lambda: self.client.endpoints,
             ),
-            clerk=AsyncStore(
+            reads=Operations(
                 self.transport,
                 self.client,
                 rng=self._rng,
@@ -320,11 +323,11 @@ class GroupServices:
         )
         return self.hint_queue
 
-    def _get_control_operations(self) -> ControlOperations:
+    def _get_control_operations(self) -> Operations:
         """Return the client that resolves abandoned transactions, creating it on first use."""
         if self._control_operations is None:
-            self._control_operations = ControlOperations(
-                self.transport, self.client, rng=self._rng, routing=self._routing
+            self._control_operations = Operations(
+                self.transport, self.client, rng=self._rng, routing=self._routing, method=KV_TXN
             )
         return self._control_operations
 

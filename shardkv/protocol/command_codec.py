@@ -22,12 +22,21 @@ import msgpack
 from raft.errors import StopReplica
 from shardctrler.types import ShardId
 from shardkv.common import limits
-from shardkv.common.limits import CHUNK_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from shardkv.common.types import Answer, Code, KeyVersion, SessionId
+from shardkv.common.limits import CHUNK_BYTES_MAX
+from shardkv.common.limits import KEY_BYTES_MAX
+from shardkv.common.limits import VALUE_BYTES_MAX
+from shardkv.common.types import Answer
+from shardkv.common.types import Code
+from shardkv.common.types import KeyVersion
+from shardkv.common.types import SessionId
 from shardkv.errors import BadCommand
 from shardkv.protocol import commands as c
 from shardkv.protocol import write_codec
-from shardkv.protocol.commands import Command, IdempotencyKey, Mutation, Op
+from shardkv.protocol.commands import Command
+from shardkv.protocol.commands import IdempotencyKey
+from shardkv.protocol.commands import Mutation
+from shardkv.protocol.commands import Op
+from shardkv.common.types import stored_answer
 from shardkv.protocol.fields import (
     array,
     as_tuple,
@@ -470,7 +479,7 @@ def decode_answer(data: bytes) -> Answer:
     code = _CODES.get(fields[0]) if type(fields[0]) is int else None
     if code is None:
         raise BadCommand(f"unknown result code {fields[0]!r}")
-    return Answer(code, tuple(integer("detail", detail) for detail in fields[1:]))
+    return stored_answer(code, tuple(integer("detail", detail) for detail in fields[1:]))
 
 
 _WORD_BYTES: Final = 7

@@ -3,14 +3,12 @@
 =============  ============================================================================
 method         request and response
 =============  ============================================================================
-`keep`         [format, op, key, value or nil, timeout in ms];
-               [format, status, version, value or nil, node, reason]
-`keep.2`       as `keep`, followed by [version, horizon], [writer, counter];
-               as `keep`, followed by [version, horizon], last change or nil
+`keep.2`       [format, op, key, value or nil, timeout in ms, [version, horizon],
+               [writer, counter]];
+               [format, status, version, value or nil, node, reason, [version, horizon],
+               last change or nil]
 `keep.about`   `Empty`; `HintQueueStatus`, encoded as in `admin.py`
 =============  ============================================================================
-
-Version 0.3.0 lacks `keep.2`, and earlier versions lack all three.
 """
 
 import re
@@ -26,8 +24,7 @@ from shardkv.protocol.fields import blob, decode_key, optional, string, uint
 from shardkv.protocol.kv import FORMAT, message, pack
 from shardkv.util.text import plural
 
-HINT: Final = "keep"
-HINT_2: Final = "keep.2"
+HINT: Final = "keep.2"
 HINT_STATUS: Final = "keep.about"
 """The RPC method names."""
 HINTED_KEYS_MAX: Final = 100_000
@@ -62,8 +59,8 @@ class HintedStatus(IntEnum):
     NOT_HERE = 3  # this node does not handle the key; send the request to its group
     REFUSED = 4  # the write was not applied
     UNKNOWN = 5  # the write may have been applied
-    SUPERSEDED = 6  # `keep.2` only: the client has a later write than this write or value
-    FORKED = 7  # `keep.2` only: like `HINTED`, and the write's stamp is now `WriteStamp.forked()`
+    SUPERSEDED = 6  # the client has a later write than this write or value
+    FORKED = 7  # like `HINTED`, and the write's stamp is now `WriteStamp.forked()`
 
 
 class HintedRequest(NamedTuple):
@@ -146,8 +143,8 @@ class HintQueueStatus(NamedTuple):
         return tuple(messages)
 
 
-def encode_hinted_request(request: HintedRequest, method: str = HINT) -> bytes:
-    return pack((FORMAT, *(request if method == HINT_2 else request[:4])))
+def encode_hinted_request(request: HintedRequest) -> bytes:
+    return pack((FORMAT, *request))
 
 
 def _check_value(request: HintedRequest) -> None:
@@ -155,43 +152,22 @@ def _check_value(request: HintedRequest) -> None:
         raise BadCommand("a put must have a value, and no other request may have one")
 
 
-_REQUEST_FIELDS: Final = (
-    lambda op: HintedOp(uint("act", 1, max(HintedOp))(op)), decode_key,
-    optional(blob("value", VALUE_BYTES_MAX)), uint("ms", 1, WAIT_MS_MAX),
+decode_hinted_request: Final = message(
+    HintedRequest, lambda op: HintedOp(uint("operation", 1, max(HintedOp))(op)), decode_key,
+    optional(blob("value", VALUE_BYTES_MAX)), uint("ms", 1, WAIT_MS_MAX), read_base, read_stamp,
+    bytes_max=KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB, rule=_check_value,
 )  # fmt: skip
-_REQUEST_BYTES_MAX: Final = KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB
-_REQUEST_READERS: Final = {
-    method: message(
-        HintedRequest, *_REQUEST_FIELDS, *more, bytes_max=_REQUEST_BYTES_MAX, rule=_check_value
-    )
-    for method, more in ((HINT, ()), (HINT_2, (read_base, read_stamp)))
-}
 
 
-def decode_hinted_request(body: bytes, method: str = HINT) -> HintedRequest:
-    """Decode a request. Raise `BadFrame` if it is invalid."""
-    return _REQUEST_READERS[method](body)
+def encode_hinted_reply(reply: HintedReply) -> bytes:
+    return pack((FORMAT, *reply._replace(reason=reply.reason[:_REASON_CHARACTERS_MAX])))
 
 
-def encode_hinted_reply(reply: HintedReply, method: str = HINT) -> bytes:
-    reply = reply._replace(reason=reply.reason[:_REASON_CHARACTERS_MAX])
-    return pack((FORMAT, *(reply if method == HINT_2 else reply[:5])))
-
-
-_REPLY_FIELDS: Final = (
-    lambda status: HintedStatus(uint("end", 1, max(HintedStatus))(status)),
-    lambda at: KeyVersion(uint("version")(at)),
-    optional(blob("value", VALUE_BYTES_MAX)), string("node"), string("why"),
+decode_hinted_reply: Final = message(
+    HintedReply, lambda status: HintedStatus(uint("status", 1, max(HintedStatus))(status)),
+    lambda at: KeyVersion(uint("version")(at)), optional(blob("value", VALUE_BYTES_MAX)),
+    string("node"), string("reason"), read_base, optional(uint("last change")),
 )  # fmt: skip
-_REPLY_READERS: Final = {
-    HINT: message(HintedReply, *_REPLY_FIELDS),
-    HINT_2: message(HintedReply, *_REPLY_FIELDS, read_base, optional(uint("last change"))),
-}
-
-
-def decode_hinted_reply(body: bytes, method: str = HINT) -> HintedReply:
-    """Decode a response. Raise `BadFrame` if it is invalid."""
-    return _REPLY_READERS[method](body)
 
 
 def sibling_id(random: bytes, *, is_deletion: bool) -> bytes:

@@ -42,6 +42,8 @@ from shardkv.protocol.kv import (
     decode_status,
     message,
     pack,
+    rejection_fields,
+    rejection_of,
 )
 
 READ: Final = "read"
@@ -150,7 +152,7 @@ _FAILURE_REASONS: Final = {int(failure): failure for failure in ReadFailureReaso
 def encode_refusal(result: Answer | ReadRejection) -> tuple[object, ...]:
     if isinstance(result, ReadRejection):
         return (result.failure, result.age_ms)
-    return (result.code, *result.details)
+    return rejection_fields(result)
 
 
 def decode_refusal(row: Any) -> Answer | ReadRejection:
@@ -163,7 +165,7 @@ def decode_refusal(row: Any) -> Answer | ReadRejection:
     code = _CODES.get(number)
     if code is None:
         raise BadFrame(f"invalid result: code {number} with {len(details)} fields")
-    return Answer(code, tuple(details))
+    return rejection_of(code, tuple(details))
 
 
 _decode_value: Final = optional(blob("value", VALUE_BYTES_MAX))

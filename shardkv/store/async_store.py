@@ -985,7 +985,7 @@ class Store(metaclass=WithMovedMembers):
         if transaction is not None:
             rows: Sequence[Row] = [*map(value_row, wanted, await transaction._rows(wanted))]
         else:
-            read_locked = self._internals.engine_for(()).snapshot
+            read_locked = self._internals.transactions().snapshot
             with Outside():
                 rows = await snapshot(self, self._operations, read_locked, wanted, timeout)
         return dict(zip(names, rows, strict=True))
@@ -1670,7 +1670,8 @@ class Store(metaclass=WithMovedMembers):
     ) -> int:
         from shardkv.client.range_delete import RangeDelete  # Imported on first use.
 
-        engine = self._internals.range_delete_engine()
+        engine = self._operations
+        engine.check_open()
         session = check_session(session, self._cluster)
         await self._internals.wait_for_watches(None, timeout)
         return await RangeDelete(

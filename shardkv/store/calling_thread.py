@@ -154,7 +154,7 @@ class CallingThread:
         self._unsent: asyncio.Future[Any] = self._loop.create_future()
         self._unsent.cancel()
         self._lists: BlockingLists | None = None
-        self._transaction_engines: dict[str, Transactions] = {}  # By RPC method.
+        self._transactions: Transactions | None = None
 
     @property
     def lists(self) -> "BlockingLists":
@@ -321,8 +321,9 @@ class CallingThread:
         if not isinstance(pending, TransactionPending):
             written = Written((self._run(self._engine, pending, timeout),))
         else:
-            engine, started = self._engine_for(pending.method), monotonic()
-            if pending.is_large or engine.is_known_cross_group(pending):
+            engine = self._transactions = self._transactions or self._on_loop(self._new_engine)
+            started = monotonic()
+            if pending.is_large or pending.needs_format_9 or engine.is_known_cross_group(pending):
                 return self._on_loop(self._client.send_write, plan.request, timeout)
             try:
                 written = Written(*self._run(engine, pending, timeout))
@@ -332,11 +333,6 @@ class CallingThread:
         is_delete = pending.op is _DELETE
         self._hints.record_write(pending.key, KeyVersion(written.versions[0]), is_delete)
         return written
-
-    def _engine_for(self, method: str) -> "Transactions":
-        if method not in self._transaction_engines:
-            self._transaction_engines[method] = self._on_loop(self._new_engine, method)
-        return self._transaction_engines[method]
 
     # Running an operation
 
@@ -467,8 +463,8 @@ class CallingThread:
 
     # On the event loop
 
-    async def _new_engine(self, method: str) -> "Transactions":
-        return self._client.transaction_engine(method)
+    async def _new_engine(self) -> "Transactions":
+        return self._client.transactions()
 
     async def _new_lists(self) -> "BlockingLists":
         with fork_safe():  # Imported on first use.

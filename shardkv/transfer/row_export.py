@@ -13,7 +13,6 @@ from labrpc.calls import BULK
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.priority import prioritized
 from shardkv.client.stores import ExportSource, RowClassifier
-from shardkv.client.txn.ttl_client import NO_TTL
 from shardkv.common.limits import KIB, MIB
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.file_errors import NoSuchFile, NotAFile
@@ -200,7 +199,7 @@ async def _current_rows(store: ExportSource, page: Sequence[ListEntry]) -> list[
 
 async def _with_ttl(store: ExportSource, row: ListEntry) -> RowToExport | None:
     ttl_result = await store._internals.get_ttl(row.key)
-    if ttl_result is NO_TTL or ttl_result.version == row.version:
+    if ttl_result.version == row.version:
         return RowToExport(row, None if ttl_result.left_ms is None else ttl_result.left_ms / 1000)
     return await _read_again(store, row.key)
 

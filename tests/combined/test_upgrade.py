@@ -21,8 +21,6 @@ from tests.support.versions import RELEASES, version_of
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(3 * STEP_SECONDS)]
 
-OLD_CLIENT_TIMEOUT: Final = 60
-"""docs/upgrading.md tells loaders of 0.7.0 to use a long timeout."""
 RECORDS: Final = 200 * MEGABYTES
 
 
@@ -30,12 +28,10 @@ def node_versions(cluster: SecureCluster) -> list[str]:
     return [cluster.get_json(node, "/status")["version"] for node in cluster.nodes]
 
 
-@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", ["0.9.0"])
 def test_a_rolling_upgrade_succeeds_during_a_bulk_load(release: str, tmp_path: Path) -> None:
     old_source = tmp_path / "old"
-    python, *arguments = version_of(RELEASES[release], old_source)
-    # 0.7.0 exits without closing idle TLS connections, and the tests make warnings fatal.
-    old_program = (python, "-W", "ignore::ResourceWarning", *arguments)
+    old_program = version_of(RELEASES[release], old_source)
     with (
         secure_cluster(tmp_path, MUTUAL_TLS, old_program, shards=64, groups=2) as cluster,
         client_processes(cluster.namespace.enter, (old_source, ROOT)) as clients,
@@ -46,7 +42,7 @@ def test_a_rolling_upgrade_succeeds_during_a_bulk_load(release: str, tmp_path: P
         assert clients.call("version") == [release, shardkv.__version__]
         old_client, new_client = clients
         variables = add_application(cluster)
-        old_client.call("connect", variables, OLD_CLIENT_TIMEOUT)
+        old_client.call("connect", variables)
         new_client.call("connect", variables)
         indexer.call("connect", variables)
         with timed(f"load of {RECORDS} records"):

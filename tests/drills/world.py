@@ -22,7 +22,7 @@ import fsspec
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
-from labrpc.errors import Refused, Unreachable
+from labrpc.errors import HandshakeRejected, Unreachable
 from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.transport import Address
 from raft.disk.memory import MemoryDisk
@@ -213,8 +213,7 @@ class _Transport:
         if present is not own and to in present.running:
             await asyncio.sleep(0.001)
             self._world.probes.add("another cluster rejects a follower")
-            raise Refused(
-                "FAILED_PRECONDITION",
+            raise HandshakeRejected(
                 f"cluster id mismatch: 'backup' belongs to cluster {own.id.hex()}, "
                 f"{to!r} to cluster {present.id.hex()}",
             )

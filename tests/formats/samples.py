@@ -514,13 +514,13 @@ def samples() -> dict[str, Sample]:
     transaction = encode(within_a_group)
     found["wire: client frame of transactions"] = (
         kv.encode_frame(G1, 3, [transaction], wants_epochs=True),
-        lambda raw: kv.decode_frame(raw, kv.KV_2).operations,
+        lambda raw: kv.decode_frame(raw, kv.KV_TXN).operations,
         (kv.Proposal(transaction, within_a_group),),
     )
     over_groups = (*[each for each in STORE if isinstance(each, OVER_GROUPS)], store.OpenSession(4))
     found["wire: client frame of transactions over groups"] = (
         kv.encode_frame(G1, 3, [encode(each) for each in over_groups]),
-        lambda raw: kv.decode_frame(raw, kv.KV_3).operations,
+        lambda raw: kv.decode_frame(raw, kv.KV_TXN).operations,
         tuple([kv.Proposal(encode(each), each) for each in over_groups]),
     )
     lasting = store.Commit(
@@ -541,19 +541,19 @@ def samples() -> dict[str, Sample]:
     )
     found["wire: client frame of keys that end"] = (
         kv.encode_frame(G1, 3, [encode(lasting), kv.GetTtl(b"key")]),
-        lambda raw: kv.decode_frame(raw, kv.KV_3).operations,
+        lambda raw: kv.decode_frame(raw, kv.KV_TXN).operations,
         (kv.Proposal(encode(lasting), lasting), kv.GetTtl(b"key")),
     )
     fine = [each for each in FINE if isinstance(each, OVER_GROUPS)]
     found["wire: client frame of ends that are kept"] = (
         kv.encode_frame(G1, 3, [*map(encode, fine), kv.GetWithTtl(b"key")]),
-        lambda raw: kv.decode_frame(raw, kv.KV_4).operations,
+        lambda raw: kv.decode_frame(raw, kv.KV_TXN).operations,
         (*[kv.Proposal(encode(each), each) for each in fine], kv.GetWithTtl(b"key")),
     )
     versioned = kv.GetVersioned(b"key"), kv.GetVersioned(b"key", value=False)
     found["wire: client frame of versioned reads"] = (
         kv.encode_frame(G1, 3, versioned),
-        lambda raw: kv.decode_frame(raw, kv.KV_9).operations,
+        lambda raw: kv.decode_frame(raw, kv.KV_TXN).operations,
         versioned,
     )
     absent = kv.Reply(kv.Status.ANSWERED, 3, None, (kv.TtlRow(None, KeyVersion(7), None),), 12)
@@ -818,23 +818,18 @@ def _on_disk() -> dict[str, Sample]:
         "disk: key of a copy of a key with a tag": (
             sibling_key(b"{7}cart", bytes(range(8))), hinted_handoff.original_of, b"{7}cart"
         ),
-        "wire: keep": (hinted_handoff.encode_hinted_request(TO_KEEP),
-            hinted_handoff.decode_hinted_request,
-            TO_KEEP),
         "disk: key of a sibling that stands for a delete": (
             sibling_key(b"cart/7", hinted_handoff.sibling_id(bytes(range(8)), is_deletion=True)),
             lambda raw: hinted_handoff.is_deletion(raw, b""), True,
         ),
         "wire: keep.2": (
-            hinted_handoff.encode_hinted_request(TO_KEEP._replace(own_base=BASE, stamp=STAMP),
-                hinted_handoff.HINT_2),
-            lambda raw: hinted_handoff.decode_hinted_request(raw, hinted_handoff.HINT_2),
+            hinted_handoff.encode_hinted_request(TO_KEEP._replace(own_base=BASE, stamp=STAMP)),
+            hinted_handoff.decode_hinted_request,
             TO_KEEP._replace(own_base=BASE, stamp=STAMP),
         ),
         "wire: answer to keep.2": (
-            hinted_handoff.encode_hinted_reply(HINTED_REPLY._replace(base=BASE, changed_at=7),
-                hinted_handoff.HINT_2),
-            lambda raw: hinted_handoff.decode_hinted_reply(raw, hinted_handoff.HINT_2),
+            hinted_handoff.encode_hinted_reply(HINTED_REPLY._replace(base=BASE, changed_at=7)),
+            hinted_handoff.decode_hinted_reply,
             HINTED_REPLY._replace(base=BASE, changed_at=7),
         ),
         "disk: tracked prefixes, a last writer and a tombstone": (
@@ -852,9 +847,6 @@ def _on_disk() -> dict[str, Sample]:
         "disk: the index row of a batch file": (
             catalog.encode(), references.decode_reference, catalog
         ),
-        "wire: answer to keep": (hinted_handoff.encode_hinted_reply(HINTED_REPLY),
-            hinted_handoff.decode_hinted_reply,
-            HINTED_REPLY),
         "wire: what a node keeps": (
             admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.HintQueueStatus, raw),
             ABOUT,

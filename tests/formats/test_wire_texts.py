@@ -17,11 +17,9 @@ from labrpc.address_book import AddressBook, Peer
 from labrpc.errors import Refused
 from labrpc.grpc.handshake import Identity
 from raft.errors import LOST_DATA
-from shardctrler.rejections import is_rejection
 from shardkv import errors
 from shardkv.access import rules
 from shardkv.access.table import ANYBODY
-from shardkv.cluster.admin.operator import is_mismatch
 from shardkv.cluster.healing.cluster_view import (
     ClusterView,
     GrowthView,
@@ -116,7 +114,6 @@ def test_the_prefix_of_a_handshake_error(cluster_id: bytes, version: int, prefix
     refusal = Refused("FAILED_PRECONDITION", handshake_error(cluster_id, version))
 
     assert refusal.message.startswith(prefix)
-    assert is_rejection(refusal) and is_mismatch(refusal)
 
 
 def test_a_handshake_error_marks_a_missing_cluster_id() -> None:

@@ -161,7 +161,7 @@ def test_the_probe_stream_frees_its_slot_before_the_connection_needs_it(
         try:
             await serve_calls(services, context, caller, slot)
         finally:
-            if caller.hello.additional and caller.hello.direct:
+            if caller.hello.additional and caller.hello.upgrade:
                 await asyncio.sleep(0.05)
 
     async def blocked(*_: object) -> None:

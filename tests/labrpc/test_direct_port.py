@@ -73,7 +73,7 @@ def test_a_tls_peer_that_does_not_read_cannot_keep_its_socket_open(go: Run, tmp_
         offer = await port.offer(f"{HOST}:1", HOST)
         idle = await connect(HOST, offer.number, offer.key, certs.client_context(files), PATIENCE)
         idle._connection.pause_reading()
-        accepted = await offer.connection()
+        accepted = await asyncio.wait_for(offer.accepted, SOON)
         offer.close()
         await port.close()
 
@@ -245,7 +245,7 @@ async def offer_of(port: DirectPort, dialed: int, caller: str = HOST) -> DirectO
 
 async def accept(offer: DirectOffer, tls: ssl.SSLContext | None = None) -> DirectConnection:
     connection = await connect(HOST, offer.number, offer.key, tls, PATIENCE)
-    await offer.connection()
+    await asyncio.wait_for(offer.accepted, SOON)
     return connection
 
 
@@ -561,8 +561,6 @@ def test_client_connects_directly_through_a_port_mapping(base: int, taken: list[
 
 
 def test_only_repeatedly_missed_offers_cause_a_warning(base: int) -> None:
-    """Clients up to 0.5.0 do not ask again after a failure, so no open stream shows it."""
-
     async def scenario() -> None:
         async with fixed(base) as port:
             for _ in range(5):

@@ -256,11 +256,10 @@ def test_without_a_hello_nothing_is_sent() -> None:
             assert [bool(first.requests) for first in seen] == [False]
             assert seen[0].hello == wire.Hello(
                 cluster=CLUSTER,
-                version=2,
+                version=3,
                 sender="client",
                 target=address,
-                oldest=1,
-                direct=True,
+                oldest=2,
                 upgrade=True,
                 heartbeats=True,
             )

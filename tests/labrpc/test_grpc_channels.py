@@ -315,7 +315,7 @@ def test_a_stream_with_too_many_frames_in_a_message_is_ended() -> None:
         async with server() as peer, grpc.aio.insecure_channel(peer.address) as connection:
             peer.listen(got.append)
             stream: Any = connection.stream_stream(FEED.method)()
-            hello = wire.Hello(cluster=CLUSTER, version=1)
+            hello = wire.Hello(cluster=CLUSTER, version=3)
             await stream.write(wire.Frames(hello=hello).SerializeToString())
             await stream.write(wire.Frames(frames=[b""] * 1025).SerializeToString())
             with pytest.raises(grpc.aio.AioRpcError, match="too many frames in one message: 1025"):

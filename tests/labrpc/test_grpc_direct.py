@@ -11,7 +11,6 @@ import pytest
 
 from labrpc.errors import Unknown, Unreachable
 from labrpc.grpc.client import diagnosis, dialer
-from labrpc.grpc.client.dialer import StreamOpener
 from labrpc.grpc.direct import direct
 from labrpc.grpc.direct.direct import KEY_BYTES, DirectConnectFailed, DirectConnection, connect
 from labrpc.grpc.direct.direct_port import DirectPort
@@ -22,7 +21,6 @@ from tests.support.wire import (
     SOON,
     Fake,
     client,
-    closed_port,
     outcome,
     run,
     server,
@@ -32,36 +30,10 @@ from tests.support.wire import (
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
-@pytest.fixture
-def old_peers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hide `Hello.upgrade` from both sides, so that each takes the other for version 0.5.0.
-
-    A stream then waits for its direct connection before it sends a message.
-    """
-    hello, check_hello = StreamOpener.hello, StreamOpener.check_hello
-
-    def check_old_hello(self: StreamOpener, message: bytes) -> Any:
-        found, peer = check_hello(self, message)
-        found.upgrade = False
-        return found, peer
-
-    monkeypatch.setattr(StreamOpener, "check_hello", check_old_hello)
-    monkeypatch.setattr(
-        StreamOpener, "hello", lambda self, **flags: hello(self, **flags | {"upgrade": False})
-    )
-
-
-@pytest.fixture(params=["upgrade", pytest.param("old peers", marks=pytest.mark.patches)])
-def any_peers(request: pytest.FixtureRequest) -> None:
-    if request.param == "old peers":
-        request.getfixturevalue("old_peers")
-
-
 async def echo(body: bytes) -> bytes:
     return body
 
 
-@pytest.mark.usefixtures("any_peers")
 def test_calls_and_frames_take_a_connection_each(go: Run, taken: list[int]) -> None:
     async def scenario() -> None:
         got: list[bytes] = []
@@ -211,7 +183,6 @@ def test_oversized_message_closes_the_connection() -> None:
     run(scenario())
 
 
-@pytest.mark.usefixtures("any_peers")
 def test_blocked_direct_port_falls_back_to_grpc(
     go: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -248,7 +219,6 @@ def test_blocked_direct_port_falls_back_to_grpc(
     assert "falling back to gRPC: Connection refused" in caplog.text
 
 
-@pytest.mark.usefixtures("any_peers")
 def test_failed_direct_connection_is_retried_later(
     go: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,35 +262,6 @@ def test_failed_direct_connection_is_retried_later(
     go(scenario())
 
 
-@pytest.mark.usefixtures("old_peers")
-def test_peer_restart_during_dial_does_not_disable_direct_mode(
-    go: Run, monkeypatch: pytest.MonkeyPatch, taken: list[int]
-) -> None:
-    """A port that closed during a restart does not show that direct connections are blocked."""
-
-    async def scenario() -> None:
-        peer = await stack.enter_async_context(server(address=closed_port(), echo=echo))
-        counted: Callable[..., Coroutine[Any, Any, DirectConnection]] = vars(dialer)["connect"]
-
-        async def too_late(*values: Any) -> DirectConnection:
-            monkeypatch.setattr(dialer, "connect", counted)
-            await stack.aclose()
-            return await counted(*values)
-
-        monkeypatch.setattr(dialer, "connect", too_late)
-        async with client() as me:
-            assert await outcome(me.call(peer.address, "echo", b"", timeout=5)) is Unreachable
-            assert taken == []
-
-            async with server(address=peer.address, echo=echo), asyncio.timeout(SOON):
-                while await outcome(me.call(peer.address, "echo", b"", timeout=5)) != b"":  # noqa: ASYNC110
-                    await asyncio.sleep(0.01)  # gRPC pauses before it dials again
-                assert len(taken) == 1
-
-    stack = contextlib.AsyncExitStack()
-    go(scenario())
-
-
 def test_handshake_times_out_without_a_hello(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -338,7 +279,6 @@ def test_handshake_times_out_without_a_hello(
     run(scenario())
 
 
-@pytest.mark.usefixtures("any_peers")
 def test_slow_peer_still_gets_a_direct_connection(
     go: Run, monkeypatch: pytest.MonkeyPatch, taken: list[int]
 ) -> None:
@@ -347,7 +287,7 @@ def test_slow_peer_still_gets_a_direct_connection(
     greet = DirectPort._authenticate
 
     async def late(self: DirectPort, connection: DirectConnection) -> None:
-        await asyncio.sleep(1.5 * dialer.CONNECT_SECONDS)
+        await asyncio.sleep(0.45)
         await greet(self, connection)
 
     monkeypatch.setattr(DirectPort, "_authenticate", late)
@@ -438,7 +378,6 @@ def test_a_call_to_a_broken_connection_was_not_sent(go: Run, made: list[DirectCo
     go(scenario())
 
 
-@pytest.mark.usefixtures("any_peers")
 def test_broken_connection_ends_its_stream_and_next_call_redials(
     go: Run, made: list[DirectConnection]
 ) -> None:
@@ -464,7 +403,6 @@ def test_broken_connection_ends_its_stream_and_next_call_redials(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("any_peers")
 def test_closing_peer_delivers_pending_responses(go: Run) -> None:
     """The gRPC stream can end while the last responses are in flight on the direct connection."""
 

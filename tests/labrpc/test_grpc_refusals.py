@@ -119,7 +119,7 @@ def test_server_rejects_an_incompatible_version_and_names_both(
             assert caught.value.code() is grpc.StatusCode.FAILED_PRECONDITION
             assert caught.value.details() == (
                 "protocol version mismatch: 'newer' speaks version 7, "
-                "'server' speaks versions 1 to 2"
+                f"'server' speaks versions 2 to 3; {handshake.UPGRADE_ADVICE}"
             )
 
     run(scenario())
@@ -128,33 +128,48 @@ def test_server_rejects_an_incompatible_version_and_names_both(
 @pytest.mark.parametrize(
     ("oldest", "newest", "said"),
     [
-        pytest.param(1, 1, "", id="the version before"),
-        pytest.param(2, 3, "", id="the next version still speaks ours"),
-        pytest.param(0, 1, "", id="a partner that names no oldest one speaks one version"),
-        pytest.param(3, 4, "speaks versions 3 to 4, ", id="two versions on, ours is forgotten"),
-        pytest.param(0, 3, "speaks version 3, ", id="only the next one"),
-        pytest.param(0, 0, "speaks version 0, ", id="one before ours"),
+        pytest.param(1, 2, "", id="the version before"),
+        pytest.param(3, 4, "", id="the next version still speaks ours"),
+        pytest.param(0, 2, "", id="a peer that names no oldest one speaks one version"),
+        pytest.param(4, 5, "speaks versions 4 to 5, ", id="two versions on, ours is forgotten"),
+        pytest.param(0, 4, "speaks version 4, ", id="only the next one"),
+        pytest.param(0, 1, "speaks version 1, ", id="one before ours"),
     ],
 )
 def test_handshake_requires_a_common_protocol_version(oldest: int, newest: int, said: str) -> None:
     hello = wire.Hello(cluster=CLUSTER, version=newest, oldest=oldest, sender="other")
     reason = handshake.Identity(CLUSTER, "me").mismatch(hello)
     if said:
-        assert reason == f"protocol version mismatch: 'other' {said}'me' speaks versions 1 to 2"
+        assert reason == (
+            f"protocol version mismatch: 'other' {said}'me' speaks versions 2 to 3; "
+            f"{handshake.UPGRADE_ADVICE}"
+        )
     else:
         assert reason is None
+
+
+@pytest.mark.parametrize(
+    ("sender", "advice"), [(CLIENT, "upgrade the client"), ("n2", "stop all nodes")]
+)
+def test_a_caller_of_version_2_needs_the_handshake_of_0_9(sender: str, advice: str) -> None:
+    def reason(**flags: bool) -> str | None:
+        return handshake.outdated_caller(wire.Hello(version=2, oldest=1, sender=sender, **flags))
+
+    assert advice in reason(upgrade=True)
+    assert reason(heartbeats=True) is reason(additional=True) is None
 
 
 def test_newer_peer_accepts_us_while_it_supports_our_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     ours = handshake.Identity(CLUSTER, "old").hello()
-    monkeypatch.setattr(handshake, "PROTOCOL_VERSION", 3)
+    monkeypatch.setattr(handshake, "PROTOCOL_VERSION", 4)
     newer = handshake.Identity(CLUSTER, "new")
     assert newer.mismatch(ours) is None
-    monkeypatch.setattr(handshake, "PROTOCOL_OLDEST", 3)
+    monkeypatch.setattr(handshake, "PROTOCOL_OLDEST", 4)
     assert newer.mismatch(ours) == (
-        "protocol version mismatch: 'old' speaks versions 1 to 2, 'new' speaks version 3"
+        "protocol version mismatch: 'old' speaks versions 2 to 3, 'new' speaks version 4; "
+        f"{handshake.UPGRADE_ADVICE}"
     )
 
 
@@ -164,7 +179,7 @@ def test_rejection_of_a_huge_hello_has_a_short_message() -> None:
     async def scenario() -> None:
         async with server() as peer, grpc.aio.insecure_channel(peer.address) as channel:
             stream: Any = channel.stream_stream(EXCHANGE.method)()
-            hello = wire.Hello(cluster=bytes(100_000), version=1, sender="\n" * 1_000_000)
+            hello = wire.Hello(cluster=bytes(100_000), version=3, sender="\n" * 1_000_000)
             await stream.write(wire.Requests(hello=hello).SerializeToString())
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await stream.read()
@@ -187,7 +202,7 @@ def test_client_rejects_an_incompatible_version_and_names_both() -> None:
     async def scenario() -> None:
         async with Fake(lax) as address, client() as me:
             with pytest.raises(
-                Refused, match="'older' speaks version 0, 'client' speaks versions 1 to 2"
+                Refused, match="'older' speaks version 0, 'client' speaks versions 2 to 3"
             ):
                 await me.call(address, "echo", b"", timeout=SOON)
 
@@ -297,7 +312,7 @@ def test_garbage_closes_only_that_connection(garbage: bytes) -> None:
     run(scenario())
 
 
-HELLO = wire.Requests(hello=wire.Hello(cluster=CLUSTER, version=1)).SerializeToString()
+HELLO = wire.Requests(hello=wire.Hello(cluster=CLUSTER, version=3)).SerializeToString()
 
 
 @pytest.mark.smoke(

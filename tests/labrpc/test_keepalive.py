@@ -122,7 +122,7 @@ async def main():
     await port.open("127.0.0.1", 1)
     offer = await port.offer("127.0.0.1:1", "127.0.0.1")
     here = await connect("127.0.0.1", offer.number, offer.key, None, (5, 5))
-    there = await offer.connection()
+    there = await asyncio.wait_for(offer.accepted, SOON)
     if sys.argv[1] == "sends":
         here.send(b"x")
         assert await there.read() == b"x"

@@ -10,15 +10,12 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
-import grpc
 import pytest
 
 from labrpc.address_book import AddressBook, Peer
-from labrpc.errors import Refused, RpcError, Unreachable
-from labrpc.grpc import options, tls
+from labrpc.errors import HandshakeRejected, Refused, RpcError, Unreachable
+from labrpc.grpc import tls
 from labrpc.grpc.client import diagnosis
-from labrpc.grpc.client.channel import FEED
-from labrpc.grpc.handshake import Identity
 from labrpc.grpc.tls import Tls
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
@@ -186,7 +183,7 @@ def test_a_call_gets_past_a_node_of_another_cluster_with_the_same_name(
             nodes("n1", secured=secured, foreign="n1") as (stranger,),
         ):
             record.node = stranger
-            with pytest.raises(Refused, match="cluster id mismatch"):
+            with pytest.raises(HandshakeRejected, match="cluster id mismatch"):
                 await answerer(me.transport)
 
             record.node = n1
@@ -251,30 +248,6 @@ def test_a_name_that_cannot_be_verified_is_resolved_again(
     run(scenario())
 
 
-@pytest.mark.parametrize("starting", [False, True], ids=["running", "still starting"])
-def test_a_node_that_does_not_verify_its_peers_is_made_to_connect_again(starting: bool) -> None:
-    """It retries on the same gRPC channel, as 0.3.0 does. A new connection means a new lookup."""
-
-    async def scenario() -> None:
-        n2 = GrpcTransport(CLUSTER, "n2", address=LOOPBACK, close_idle=True)
-        n2.book.update(1, {} if starting else {NAME: ["n1"]})
-        hello = FEED.wrap(Identity(CLUSTER, "old").hello(NAME))
-        try:
-            async with tls.dial(await n2.start(), None, options.CLIENT) as connection:
-                stream = connection.stream_stream(FEED.method)()
-                await stream.write(hello)
-                if starting:
-                    await stream.read()
-                    n2.book.update(2, {NAME: ["n1"]})
-                assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
-                assert "of node n1, but node 'n2' answered" in await stream.details()
-                await until(lambda: connection.get_state() is grpc.ChannelConnectivity.IDLE)
-        finally:
-            await n2.close()
-
-    run(scenario())
-
-
 @pytest.mark.parametrize("direct", [False, True], ids=["grpc", "direct"])
 def test_a_node_that_took_over_an_address_is_accepted(direct: bool) -> None:
     async def scenario() -> None:
@@ -295,10 +268,7 @@ def test_a_node_that_took_over_an_address_is_accepted(direct: bool) -> None:
         pytest.param("a:1", Peer("n1", "other:1"), False, id="the expected node"),
         pytest.param("a:1", Peer("n2", "b:1"), True, id="another node"),
         pytest.param("a:1", Peer("n4", "a:1"), False, id="a new owner of the address"),
-        pytest.param("a:1", Peer("n1", ""), False, id="the expected node, 0.3.0"),
-        pytest.param("a:1", Peer("n2", ""), True, id="another node, 0.3.0"),
         pytest.param("10.0.0.1:1", Peer("n2", "10.0.0.2:1"), True, id="a misrouted IP address"),
-        pytest.param("10.0.0.1:1", Peer("n4", ""), False, id="0.3.0 took over an IP address"),
         pytest.param("balancer:1", Peer("n2", "b:1"), False, id="an address of no node"),
     ],
 )

@@ -4,12 +4,10 @@ Heartbeats are fast here and pings are not, so pings detect nothing, as behind a
 """
 
 import asyncio
-import itertools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from random import Random
 
-import grpc
 import pytest
 
 from labrpc.errors import Unknown, Unreachable
@@ -124,25 +122,8 @@ def test_slow_request_and_response_arrive(calls_only: bool) -> None:
     run(scenario())
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["heartbeats", "older peer"])
 @pytest.mark.parametrize("backlog", [0, 15], ids=["idle", "blocked write"])
-def test_channel_is_kept_while_idle_and_replaced_when_silent(
-    is_old: bool, backlog: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    accept = servicers.WireServices._accept_handshake
-
-    handshakes = itertools.count()
-
-    async def ignore_heartbeats(services, context, decode):
-        admitted = await accept(services, context, decode)
-        if next(handshakes) == 1:  # the first attempt to open the stream for probes
-            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "try again")
-        admitted.hello.heartbeats = False
-        return admitted
-
-    if is_old:
-        monkeypatch.setattr(servicers.WireServices, "_accept_handshake", ignore_heartbeats)
-
+def test_channel_is_kept_while_idle_and_replaced_when_silent(backlog: int) -> None:
     async def scenario() -> None:
         received: list[bytes] = []
         async with server() as peer, Wire(peer.address) as wire, client() as me:

@@ -11,7 +11,7 @@ from shardkv import Append, Put, ShardKVError
 from shardkv.common.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import IndexStep
-from shardkv.protocol.kv import KV_8, encode_frame
+from shardkv.protocol.kv import KV_TXN, encode_frame
 from tests.overload.scene import CLIENTS, SHARDS
 
 FIELDS = [f"f{number}" for number in range(INDEXES_MAX)]
@@ -122,7 +122,7 @@ async def send_steps(kind, scene):
         body = encode_frame(
             scene.gid, 0, [encode(step) for step in (steps if number else steps[:1])]
         )
-        method = annotate(KV_8, NORMAL, scene.loop.time() + TIMEOUT_SECONDS)
+        method = annotate(KV_TXN, NORMAL, scene.loop.time() + TIMEOUT_SECONDS)
         try:
             await transports[number].call(
                 scene.leader.address, method, body, timeout=TIMEOUT_SECONDS

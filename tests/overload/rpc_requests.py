@@ -27,12 +27,11 @@ from shardkv.protocol.compact_lists import LIST_COMPACT
 from shardkv.protocol.export_pages import LIST_EXPORT
 from shardkv.protocol.hinted_handoff import (
     HINT,
-    HINT_2,
     HintedOp,
     HintedRequest,
     encode_hinted_request,
 )
-from shardkv.protocol.kv import KV, KV_2, KV_3, KV_4, KV_6, KV_8, KV_9, Get, encode_frame
+from shardkv.protocol.kv import KV, KV_TXN, Get, encode_frame
 from shardkv.protocol.lists import LIST, LIST_ROWS_MAX, ListFrame, ShardCursor, encode_list
 from shardkv.protocol.locks import QUEUE, QueueRequest, encode_queue
 from shardkv.protocol.reads import READ, KeyRead, ReadFrame, encode_read
@@ -41,7 +40,8 @@ from tests.overload.scene import CLIENTS, SHARDS
 from tests.support.listing_replies import compact_request
 
 KINDS = [name for name, rpc in RPCS.items() if rpc.permission is AccessRule.KEYS]
-KINDS += [f"{KV_8} {prefix}" for prefix in data.RANGES]
+KINDS += [f"{KV_TXN} {kind}" for kind in ("transaction", "ttl", "keep", "large")]
+KINDS += [f"{KV_TXN} {prefix}" for prefix in data.RANGES]
 LARGE = [key.encode() for key in data.LARGE]
 ALL_SHARDS = tuple(range(SHARDS))
 QUEUED = [b"{lock}/%04d" % number for number in range(900)]
@@ -82,9 +82,9 @@ def place_in_queue(scene, number):
     return encode_queue(QueueRequest(scene.gid, 0, 500, b"{lock}/", QUEUED[number % len(QUEUED)]))
 
 
-def hinted_get(method):
+def hinted_get(scene, number):
     request = HintedRequest(HintedOp.GET, LARGE[0], None, 1000)
-    return lambda scene, number: encode_hinted_request(request, method)
+    return encode_hinted_request(request)
 
 
 def size_scan(scene, number):
@@ -101,8 +101,7 @@ def reserve(scene, number):
 
 
 REQUESTS = {
-    KV_8: reserve,
-    KV_9: reserve,
+    KV_TXN: reserve,
     KV: gets,
     READ: reads,
     LIST: lambda scene, number: encode_list(page(scene, b"large/")),
@@ -114,17 +113,18 @@ REQUESTS = {
     ranges.COUNT_USER_KEYS: ranged(),
     CHANGE_FEED: poll,
     QUEUE: place_in_queue,
-    HINT: hinted_get(HINT),
-    HINT_2: hinted_get(HINT_2),
+    HINT: hinted_get,
     usage.SCAN: size_scan,
     usage.HOT: lambda scene, number: admin.encode(usage.HotRequest(b"", usage.LIMIT_MAX)),
 }
 WRITES = {
-    KV_2: lambda kv, n: kv.txn([], [Put(key, "v") for key in data.SMALL[:128]]),
-    KV_3: lambda kv, n: kv.put(f"new/{n}", data.WRITTEN_VALUE, ttl=600),
-    KV_4: lambda kv, n: kv.put(f"new/{n}", data.WRITTEN_VALUE, ttl=KEEP),
-    KV_6: lambda kv, n: kv.txn([], [Put(f"new/{n}/{at}", data.LARGE_VALUE) for at in range(2)]),
-    **{f"{KV_8} {prefix}": lambda kv, n, check: kv.txn([check]) for prefix in data.RANGES},
+    f"{KV_TXN} transaction": lambda kv, n: kv.txn([], [Put(key, "v") for key in data.SMALL[:128]]),
+    f"{KV_TXN} ttl": lambda kv, n: kv.put(f"new/{n}", data.WRITTEN_VALUE, ttl=600),
+    f"{KV_TXN} keep": lambda kv, n: kv.put(f"new/{n}", data.WRITTEN_VALUE, ttl=KEEP),
+    f"{KV_TXN} large": lambda kv, n: kv.txn(
+        [], [Put(f"new/{n}/{at}", data.LARGE_VALUE) for at in range(2)]
+    ),
+    **{f"{KV_TXN} {prefix}": lambda kv, n, check: kv.txn([check]) for prefix in data.RANGES},
 }
 """These methods carry only commands, which need a session, so real clients send them."""
 

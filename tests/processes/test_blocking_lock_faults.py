@@ -17,7 +17,6 @@ from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.lock_worker import NAMES, PREFIX, Hold
 from tests.support.processes import ROOT, Cluster, environment, running, wait_for
 from tests.support.proxied_cluster import run_with_partitions
-from tests.support.versions import RELEASE_0_7, version_of
 
 HOLDS = 30
 """Locks that every running worker must hold during each fault, and again after it."""
@@ -162,19 +161,3 @@ def check_through(cluster: Cluster, steps: Iterator[None]) -> None:
 @pytest.mark.timeout(300)
 def test_locks_are_exclusive_during_partitions(tmp_path: Path) -> None:
     run_with_partitions(tmp_path / "cluster", check_through)
-
-
-@pytest.mark.release
-@pytest.mark.timeout(300)
-def test_locks_are_exclusive_throughout_an_upgrade_from_0_7(tmp_path: Path) -> None:
-    def upgrade_each_node() -> Iterator[None]:
-        for name in cluster.nodes:
-            cluster.kill(name)
-            cluster.restart(name)
-            yield
-
-    version_of(RELEASE_0_7, tmp_path / "old")
-    settings = {"PYTHONPATH": str(tmp_path / "old")}
-    with running(tmp_path / "cluster", groups=2, settings=settings) as cluster:
-        del cluster.settings["PYTHONPATH"]
-        check_through(cluster, upgrade_each_node())

@@ -12,7 +12,7 @@ from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.certs import Authority, variables
 from tests.support.processes import running, wait_for
 from tests.support.thread_handoffs import hand_offs
-from tests.support.versions import FIRST, RELEASES, version_of
+from tests.support.versions import RELEASE_0_9, version_of
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]
 
@@ -114,12 +114,8 @@ def test_with_mutual_tls_and_a_limited_user_whose_token_is_replaced(tmp_path: Pa
             wait_for(lambda: not hand_offs(lambda: kv.put("web/a", "v")), "a new connection")
 
 
-@pytest.mark.parametrize("release", RELEASES.values(), ids=list(RELEASES))
-def test_with_a_node_of_an_earlier_release(tmp_path: Path, release: str) -> None:
-    settings = {"PYTHONPATH": version_of(release, tmp_path / "old")[-1]}
+def test_with_a_node_of_the_previous_release(tmp_path: Path) -> None:
+    settings = {"PYTHONPATH": version_of(RELEASE_0_9, tmp_path / "old")[-1]}
     one_node = running(tmp_path / "c", nodes=1, replicas=1, shards=1, settings=settings)
     with one_node as cluster, shardkv.connect(cluster.endpoints) as kv:
-        if release == FIRST:
-            compare(kv, PLAIN, [])
-        else:
-            compare(kv, PLAIN + WITH_TTL[:3], TRANSACTIONS)
+        compare(kv, PLAIN + WITH_TTL, TRANSACTIONS)

@@ -48,7 +48,7 @@ def test_the_first_call_of_a_new_process_succeeds(tls) -> None:
     port = Address(f"{NODE_HOST}:7400")
 
     async def scenario() -> None:
-        node = GrpcTransport(CLUSTER, "n1", address=port, tls=settings, close_idle=True)
+        node = GrpcTransport(CLUSTER, "n1", address=port, tls=settings)
         node.serve("echo", echo)
         caller = GrpcTransport(CLUSTER, "ctl", tls=settings, connects_first=True)
         await node.start()

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from shardkv.protocol.command_codec import NEWEST_FORMAT
 from tests.support.auth_setup import add_user, protect
 from tests.support.hinted_nodes import HINTED_SETTINGS, hinted_key_counts
 from tests.support.processes import Cluster, running, wait_for
@@ -64,7 +63,7 @@ def test_get_all_names_a_sibling_that_is_a_delete(cluster: Cluster) -> None:
     assert json.loads(cluster.cli("get", "trolley", "--all", "--json").out)["copies"][0]["deletion"]
 
 
-def hint_on_n1(cluster: Cluster, program: tuple[str, ...] | None = None) -> None:
+def hint_on_n1(cluster: Cluster) -> None:
     """Leave three hinted writes on the stopped n1. One of them conflicts with a later write."""
     with shardkv.connect(cluster.endpoints, timeout=60) as kv:
         kv.put_many({"cart/both": "old", "cart/gone": "old"})
@@ -78,7 +77,7 @@ def hint_on_n1(cluster: Cluster, program: tuple[str, ...] | None = None) -> None
         kv.delete("cart/gone", consistency="one")
     cluster.kill("n1")
     for name in ("n2", "n3"):
-        cluster.restart(name, program=program)
+        cluster.restart(name)
     with shardkv.connect(cluster.endpoints, timeout=60) as kv:
         kv.put("cart/both", "theirs")
 
@@ -109,40 +108,34 @@ def test_hinted_writes_are_salvaged_from_a_node_whose_data_is_gone(
 
 
 @pytest.mark.release
-def test_an_upgraded_node_delivers_what_0_3_hinted_to_nodes_of_0_3(tmp_path: Path) -> None:
+def test_an_upgraded_node_delivers_what_0_3_hinted(tmp_path: Path) -> None:
     old = version_of(RELEASE_0_3, tmp_path / "old")
     settings = HINTED_SETTINGS | {"PYTHONPATH": str(tmp_path / "old")}
     with running(tmp_path / "cluster", settings=settings) as cluster:
         del cluster.settings["PYTHONPATH"]
-        hint_on_n1(cluster, old)
+
+        def ask(*words: str) -> bytes:
+            asked = [*old, *words, "--timeout=60", "--endpoints", cluster.nodes["n1"].client]
+            return subprocess.run(asked, capture_output=True, check=False).stdout
+
+        for key in ("cart/both", "cart/gone"):
+            ask("put", key, "old")
+        wait_for(lambda: ask("get", "cart/gone", "--consistency=one"), "n1 has applied the writes")
+        for name in ("n2", "n3"):
+            cluster.kill(name)
+        for key in ("cart/both", "cart/new"):
+            ask("put", key, "ours", "--consistency=one")
+        ask("delete", "cart/gone", "--consistency=one")
+        cluster.kill("n1")
+        for name in ("n2", "n3"):
+            cluster.restart(name)
+        with shardkv.connect(cluster.endpoints, timeout=60) as kv:
+            kv.put("cart/both", "theirs")
         cluster.restart("n1")
         wait_for(
             lambda: hinted_key_counts(cluster).get("n1") == 0, "n1 has delivered its writes", 60
         )
         assert_delivered(cluster)
-
-        with shardkv.connect(cluster.nodes["n1"].client, timeout=60) as kv:
-            kv.put("cart/mixed", "tea", consistency="one")
-            wait_for(
-                lambda: hinted_key_counts(cluster).get("n1") == 0, "a 0.3.0 leader takes the write"
-            )
-            assert kv.get("cart/mixed") == b"tea"
-        for name in ("n2", "n3"):
-            cluster.kill(name)
-            cluster.restart(name)
-        asked = [*old, "put", "cart/old", "tea", "--consistency=one", "--timeout=60"]
-        subprocess.run([*asked, "--endpoints", cluster.nodes["n1"].client], check=True)
-
-        wait_for(lambda: f"feature level {NEWEST_FORMAT}" in cluster.logs(), "the level rises", 60)
-        with shardkv.connect(cluster.endpoints, timeout=60) as kv:
-            wait_for(
-                lambda: set(hinted_key_counts(cluster).values()) == {0}, "the old client's write"
-            )
-            assert kv.get("cart/old") == b"tea"
-        cluster.send("n1", signal.SIGTERM)
-        cluster.wait_ended("n1")
-        assert cluster.restart("n1", wait=False, program=old).wait(60) == 4
-        assert "Start the newer version" in (cluster.directory / "n1.err").read_text()
 
 
 @pytest.mark.release

@@ -19,7 +19,6 @@ from labrpc.limits import MIB
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 from tests.support.processes import PROGRAM, ROOT, environment, listens, run_program, wait_for
-from tests.support.versions import RELEASES, version_of
 
 pytestmark = [
     pytest.mark.release,
@@ -146,17 +145,14 @@ def test_idle_streams_stay_open(deployment: Deployment) -> None:
         assert kv.get("key") == b"value"
 
 
-@pytest.mark.parametrize("version", ["current", "0.6.0"])
 @pytest.mark.timing
-def test_streams_to_a_vanished_node_are_replaced(deployment: Deployment, version: str) -> None:
-    old = deployment.directory / "old"
-    program = PROGRAM if version == "current" else version_of(RELEASES[version], old)
-    deployment.start_all(program)
+def test_streams_to_a_vanished_node_are_replaced(deployment: Deployment) -> None:
+    deployment.start_all()
     with shardkv.connect(deployment.endpoints, timeout=45) as kv:
         kv.put("key", b"before")
         deployment.move(3)
         kv.put("key", b"meanwhile")
-        deployment.start(3, program)
+        deployment.start(3)
         deployment.kill(2)  # Every quorum now needs the stream from n1 to n3.
         kv.append("key", b", after")
         assert kv.get("key") == b"meanwhile, after"

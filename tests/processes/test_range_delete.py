@@ -1,17 +1,14 @@
 """Tests of deleting many keys on a real cluster, with the command line and with typed gRPC."""
 
 import json
-from pathlib import Path
 
 import grpc
 import pytest
 
 import shardkv
 from labrpc.grpc import kv_pb2 as pb
-from shardkv.protocol.command_codec import NEWEST_FORMAT
-from tests.support.processes import Cluster, running, wait_for
+from tests.support.processes import Cluster
 from tests.support.terminal import Terminal
-from tests.support.versions import RELEASE_0_3, version_of
 
 pytestmark = pytest.mark.release
 
@@ -55,25 +52,6 @@ def test_a_terminal_gets_a_progress_bar(cluster: Cluster) -> None:
 
     assert b"100%" in terminal.output
     assert b"deleted 300 keys" in terminal.output
-
-
-def test_nodes_of_0_3_cause_a_clear_error_until_they_are_upgraded(tmp_path: Path) -> None:
-    version_of(RELEASE_0_3, tmp_path / "old")
-    with running(tmp_path / "cluster", settings={"PYTHONPATH": str(tmp_path / "old")}) as cluster:
-        del cluster.settings["PYTHONPATH"]
-        with shardkv.connect(cluster.endpoints, timeout=60) as kv:
-            kv.put_many(dict.fromkeys(("a/1", "a/2", "a/3"), "v"))
-            with pytest.raises(shardkv.Unavailable, match="upgrade every node"):
-                kv.delete_prefix("a/")
-            assert kv.delete_many(["a/1", "a/4"]) == {"a/1": True, "a/4": False}
-
-            for name in cluster.nodes:
-                cluster.kill(name)
-                cluster.restart(name)
-            wait_for(
-                lambda: f"feature level {NEWEST_FORMAT}" in cluster.logs(), "the level rises", 60
-            )
-            assert kv.delete_prefix("a/") == 2
 
 
 def test_typed_grpc_deletes_a_prefix_a_range_and_keys(cluster: Cluster) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-import shardkv
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
@@ -24,7 +23,6 @@ from shardkv.settings.table import NodeConfig
 from tests.support.processes import Cluster, StatusPoller, run, running
 from tests.support.proxied_cluster import through_proxies
 from tests.support.proxy import Links
-from tests.support.versions import RELEASES, version_of
 
 KEY = b"counter"
 CYCLES = 3
@@ -150,20 +148,3 @@ def test_no_stale_read_under_leases_when_the_leader_is_replaced(tmp_path: Path) 
     settings = {"SHARDKV_HEAL": "false", "SHARDKV_READ_LEASES": "true"}
     with running(tmp_path, settings=settings) as cluster:
         run(scenario(cluster), 240)
-
-
-@pytest.mark.release
-def test_older_followers_grant_nothing_and_drop_no_frame(tmp_path: Path) -> None:
-    old_program = version_of(RELEASES["0.5.0"], tmp_path / "old")
-    with running(tmp_path / "cluster", settings={"PYTHONPATH": old_program[-1]}) as cluster:
-        cluster.settings = {"SHARDKV_READ_LEASES": "true"}
-        for name, has_quorum in (("n1", False), ("n2", True)):
-            cluster.kill(name)
-            cluster.restart(name)
-            cluster.wait_until_healthy()
-            assert cluster.cli("ctl", "transfer", "1", "n1").status == 0
-            with shardkv.connect(cluster.endpoints) as kv:
-                kv.put(KEY, name)
-                assert {kv.get(KEY) for _ in range(300)} == {name.encode()}
-            assert (metric(cluster, "n1", LEASED) > 0) == has_quorum
-        assert metric(cluster, "n3", "shardkv_raft_messages_dropped_total", "kind|malformed") == 0

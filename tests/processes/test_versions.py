@@ -20,9 +20,9 @@ from tests.support.load import Load
 from tests.support.processes import Cluster, StatusPoller, run, running, wait_for
 from tests.support.versions import program
 
-NEXT = program(3, 2)
+NEXT = program(4, 3)
 """The next version, which is compatible with the current one."""
-AFTER_NEXT = program(4, 3)
+AFTER_NEXT = program(5, 4)
 """The version after that, which is not compatible."""
 HEAD = struct.Struct(">4sII")  # a promise's magic, and its body's length and checksum
 
@@ -91,7 +91,7 @@ async def refused_on_the_wire(cluster: Cluster, poller: StatusPoller, load: Load
     await asyncio.to_thread(cluster.restart, "n2", program=AFTER_NEXT)
     led = await asyncio.to_thread(cluster.cli, "ctl", "transfer", "1", "n1")
     assert led.status == 0, led
-    text = "protocol version mismatch: 'n2' speaks versions 3 to 4, 'n1' speaks versions 1 to 2"
+    text = "protocol version mismatch: 'n2' speaks versions 4 to 5, 'n1' speaks versions 2 to 3"
     await asyncio.to_thread(
         wait_for, lambda: text in log_of(cluster, "n1"), f"a refusal of n2 in the log of n1: {text}"
     )

@@ -4,10 +4,9 @@ import asyncio
 from math import inf
 from typing import Any, Final
 
-from shardkv.group.server.authorization import FRAME_METHODS
 from shardkv.group.statemachine.transactions import are_puts
 from shardkv.protocol.commands import Batch, Commit, Mutation, Prepare
-from shardkv.protocol.kv import Proposal, decode_frame
+from shardkv.protocol.kv import FRAME_METHODS, Proposal, decode_frame
 from tests.robustness.steps import StallPoint
 
 SETTLE_SECONDS: Final = 0.01

@@ -12,9 +12,9 @@ import pytest
 
 from raft.ports import Reader, Rows
 from shardctrler.types import ShardId
+from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.internals import ClientInternals
 from shardkv.client.scope import fences_of, outside
-from shardkv.client.txn import ttl_client
 from shardkv.client.watch_state import Stage, WatchState
 from shardkv.client.write_plan import Shape, WriteRequest, Written
 from shardkv.common.types import Answer
@@ -280,7 +280,7 @@ def report_loss_after_ttl(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_late_replies(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ttl_client.TtlLink, "handle_late_reply", lambda *_: None)
+    patch.setattr(LeaderLink, "handle_late_reply", lambda *_: None)
 
 
 def unlimited_concurrent_deletes(patch: pytest.MonkeyPatch) -> None:

@@ -53,8 +53,8 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "P06", "a waiting change feed request is not reauthorized",
-        Edit(AUTHORIZATION, "if method not in (HINT, HINT_2) or",
-             "if method not in (HINT, HINT_2, CHANGE_FEED) or method != CHANGE_FEED and"),
+        Edit(AUTHORIZATION, "if method != HINT or",
+             "if method not in (HINT, CHANGE_FEED) or method != CHANGE_FEED and"),
         PREFIXES + "test_waiting_requests_are_reauthorized_before_the_reply",
     ),
     (

@@ -5,10 +5,7 @@ from itertools import count
 
 import pytest
 
-from shardctrler.types import ShardId
 from shardkv.client.engine.inner_forms import allow_collection
-from shardkv.client.engine.range_step import StepPending
-from shardkv.client.range_delete import RangeDeleteEngine
 from shardkv.client.scope import Fence, LockScope
 from shardkv.common.transactions import Range
 from shardkv.common.types import Delete, Put
@@ -303,42 +300,6 @@ async def test_a_delete_of_all_keys_spares_the_segments_of_an_unfinished_import(
 
         assert await world.kv.delete_prefix("", all_keys=True) == 0
         assert len(await stored(world.kv)) == 3
-
-
-# Older clients
-
-
-async def delete_like_0_5(kv, keys: Selected, timeout=None) -> int:
-    engine, (prefix, first, end) = (
-        kv._internals.engine.sibling_engine(RangeDeleteEngine),
-        key_range(keys),
-    )
-    deleted = 0
-    try:
-        for shard in map(ShardId, range(2)):
-            start = first
-            while start is not None:
-                future = asyncio.get_running_loop().create_future()
-                step = StepPending(future, shard, prefix, start, end, 256, defers=False)
-                (number, start), is_deferred = await engine.run(step, timeout)
-                assert not is_deferred
-                deleted += number
-    finally:
-        await engine.close()
-    return deleted
-
-
-@each_form
-@pytest.mark.slow
-@in_virtual_time
-async def test_an_older_clients_delete_removes_no_internal_row(form):
-    undecided = b"{mine}/list/" + ID
-    async with filled() as world:
-        for keys in selections_for(form):
-            gone = {key for key in USER_KEYS if keys.contains(key)} - {undecided}
-            assert await delete_like_0_5(world.kv, keys) == len(gone), keys
-            assert await stored(world.kv) == ALL_KEYS - gone, keys
-            await restore(world.kv, ALL_KEYS - gone)
 
 
 # Watches

@@ -17,7 +17,7 @@ from shardkv.common.types import DONE, SessionId
 from shardkv.group.statemachine import transaction_table
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Finish, ForgetOutcomes, Op, Prepare, TransactionId
-from shardkv.protocol.kv import KV_3, FailureReason, decode_reply, encode_frame
+from shardkv.protocol.kv import KV_TXN, FailureReason, decode_reply, encode_frame
 from simulator import transaction_map
 from simulator.cluster import SimCluster
 
@@ -128,7 +128,7 @@ def test_overloaded_group_admits_only_steps_that_release_locks() -> None:
         leader.assembly.service.write_queue.try_admit(COST_MAX, Caller())
 
         transport = cluster.network.transport(Address("somebody"))
-        body = await transport.call(leader.address, KV_3, frame, timeout=9.0)
+        body = await transport.call(leader.address, KV_TXN, frame, timeout=9.0)
 
         assert decode_reply(body).results == (DONE, FailureReason.BUSY, DONE)
 

@@ -73,7 +73,7 @@ class World:
         def send() -> Awaitable[bytes]:
             return self._transport.call(to, method, body, timeout=timeout)
 
-        if method not in (kv.KV, *kv.LEVELS):
+        if method not in kv.FRAME_METHODS:
             return await send()
         operations = kv.decode_frame(body, method).operations
         commands = [each.command for each in operations if isinstance(each, kv.Proposal)]

@@ -12,7 +12,7 @@ from labrpc.transport import Address
 from shardctrler.client import ControllerClient
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unauthenticated, Unavailable
-from shardkv.protocol.hinted_handoff import HINT_2, HINT_STATUS
+from shardkv.protocol.hinted_handoff import HINT, HINT_STATUS
 from shardkv.store.async_store import AsyncStore
 from tests.support.hinted import KEPT, Sides, run_scenario
 
@@ -196,7 +196,7 @@ async def read_through_n2_without_a_replica(
     call, queried = transport.call, set[str]()
 
     async def lossy(to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        if method == HINT_2 and to not in queried:
+        if method == HINT and to not in queried:
             queried.add(to)
             raise Unknown("the connection was reset")
         return await call(to, method, body, timeout=timeout)

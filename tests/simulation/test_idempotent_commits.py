@@ -45,7 +45,7 @@ class Sender:
 
     async def send(self, command) -> Answer:
         gid, leader = self._world.leader_of(command.shard)
-        method = kv.KV if isinstance(command, c.Mutation) else kv.KV_9
+        method = kv.KV if isinstance(command, c.Mutation) else kv.KV_TXN
         frame = kv.encode_frame(gid, 0, [encode(command)])
         reply = await self._world.connections(OPS).call(leader, method, frame, timeout=5)
         return kv.decode_reply(reply).results[0]

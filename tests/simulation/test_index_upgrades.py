@@ -158,3 +158,24 @@ async def test_a_replacement_finds_the_duplicates_that_only_a_default_creates():
             await users.create_index("plan", unique=True)
 
         assert await defined(kv) == [False]
+
+
+@pytest.mark.parametrize("groups", [1, 2])
+@in_virtual_time
+async def test_a_commit_of_format_9_waits_without_locking_or_delaying_anything(groups):
+    cluster, kv, upgrade = await at_level_8(groups)
+    await with_old_index(kv)
+    record = json.dumps({"email": "eve@x"})
+    prepared = cluster.observer.probes["prepare OK"]
+
+    with pytest.raises(Unavailable, match="feature level above 8"):
+        await kv.put("user/eve", record, idempotency_key="once", timeout=3.0)
+    waiting = asyncio.ensure_future(kv.put("user/eve", record, idempotency_key="once", timeout=60))
+    await asyncio.sleep(1.0)
+
+    assert cluster.observer.probes["prepare OK"] == prepared
+    await kv.txn([], [Put("user/eve", json.dumps({"email": "other@x"}))], timeout=0.5)
+    assert not waiting.done()
+    upgrade()
+    await waiting
+    assert await kv.get("user/eve") == record.encode()

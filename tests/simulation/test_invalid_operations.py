@@ -1,7 +1,7 @@
 """Tests that an invalid operation does not fail the other operations in its frame."""
 
 import asyncio
-from typing import Any, NoReturn
+from typing import Any
 
 import pytest
 
@@ -11,8 +11,8 @@ from shardkv.access.table import User
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.replica_link import ReadPending
 from shardkv.common.consistency import reading
-from shardkv.common.types import KEEP, Answer, Code, KeyVersion
-from shardkv.errors import InvalidArgument, Unavailable
+from shardkv.common.types import Answer, Code, KeyVersion
+from shardkv.errors import InvalidArgument
 from shardkv.group.server import invalid_operations
 from shardkv.protocol import kv, reads
 from shardkv.protocol.causal_tokens import NO_POSITION
@@ -127,7 +127,7 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
             is_withheld = isinstance(results[3], kv.Denied | kv.FailureReason)
             assert is_withheld if user is WRITER else value_of(results[3]) == b"2"
 
-        for method, make in ((kv.KV, kv.Get), (kv.KV_4, kv.GetWithTtl)):
+        for method, make in ((kv.KV, kv.Get), (kv.KV_TXN, kv.GetWithTtl)):
             frame = kv.encode_frame(gid, 0, map(make, keys), wants_epochs=True)
             reply = kv.decode_reply(await call(method, frame))
             check(reply.results, lambda row: row.value)
@@ -139,26 +139,5 @@ def test_a_node_answers_the_valid_operations_of_a_frame(
 
         with pytest.raises(Refused, match="key must be 1 to"):
             await call(kv.KV, kv.encode_frame(gid, 0, [kv.Get(b"")]))
-
-    with_users(scenario)
-
-
-@pytest.mark.patches
-def test_reads_do_not_wait_for_a_write_that_needs_an_upgrade(monkeypatch) -> None:
-    async def too_early(*_: object) -> NoReturn:
-        raise Refused(kv.LEVEL_TOO_LOW, "a node runs an older version")
-
-    async def scenario(world: AuthorizedCluster) -> None:
-        clerk = world.ops
-        await clerk.put("a", "1", ttl=KEEP)
-        monkeypatch.setattr("shardkv.group.server.service.LEVELS", dict.fromkeys(kv.LEVELS, 99))
-        for node in world.cluster.nodes.values():
-            assert node.assembly is not None
-            node.assembly.service._require_feature_level = too_early  # type: ignore[method-assign]
-        write = asyncio.ensure_future(clerk.put("a", "2", ttl=KEEP, timeout=5))
-        for _ in range(3):
-            assert (await asyncio.ensure_future(clerk.get_living("a", timeout=2))).value == b"1"
-        with pytest.raises(Unavailable, match="older version"):
-            await write
 
     with_users(scenario)

@@ -49,7 +49,7 @@ def test_transfers_in_pieces_are_serializable_under_faults(seed: int) -> None:
     seen = transferred(seed)
 
     assert seen["done"] > 0
-    assert seen["finish SEQUENCE_OVER_WINDOW"] > 0, "no shard held several pieces"
+    assert seen["finish KEY_LOCKED"] > 0, "no shard held several pieces"
 
 
 @pytest.mark.release

@@ -90,7 +90,7 @@ REVIEWED_READS = {
     "frontend/authorized_store.py": 1, "cli/bench.py": 2, "cli/demo.py": 2,
     "records/async_view.py": 5, "records/blocking_view.py": 2,
     "recipes/cache.py": 2, "client/bulk.py": 1, "embedded/shared/calls.py": 1,
-    "client/engine/many_rows.py": 3,
+    "client/engine/row_reads.py": 3,
     # An embedded store has one voter, so no get depends on a lease.
     "embedded/client.py": 2,
     # A user's get, whose version is checked by any write that depends on it.

@@ -15,7 +15,7 @@ from shardkv.client.engine.operation import SESSIONS_PER_SHARD_MAX, Pending, Sha
 from shardkv.common.limits import SESSION_WINDOW
 from shardkv.common.types import KEEP, Put, SessionId
 from shardkv.errors import PermissionDenied, Unavailable
-from shardkv.protocol.kv import KV_3, LEVEL_TOO_LOW
+from shardkv.protocol.kv import KV_TXN
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.limited_users import AuthorizedCluster, with_users
@@ -95,13 +95,13 @@ def test_mixed_writes_in_one_session_are_applied_once_on_a_lossy_network(seed: i
 @pytest.mark.slow
 def test_blocked_writes_of_one_kind_neither_delay_others_nor_use_up_sessions() -> None:
     async def refuse(_: bytes) -> bytes:
-        raise Refused(LEVEL_TOO_LOW, "TTLs are not enabled yet")
+        raise Refused("UNAVAILABLE", "the node is starting")
 
     async def main() -> None:
         cluster = SimCluster(RngStreams("blocked"), nodes=3, groups=1, nshards=1)
         kv, _ = await cluster.bootstrap()
         for node in cluster.nodes.values():
-            node.transport._handlers[KV_3] = refuse
+            node.transport._handlers[KV_TXN] = refuse
         blocked = []
 
         for _ in range(2 * SESSIONS_PER_SHARD_MAX):
@@ -115,7 +115,7 @@ def test_blocked_writes_of_one_kind_neither_delay_others_nor_use_up_sessions() -
     run(main())
 
 
-def test_below_its_feature_level_a_write_is_never_sent_and_uses_no_shared_session() -> None:
+def test_below_its_feature_level_a_write_fails_with_a_definite_error() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("older"), nodes=3, groups=1, nshards=1)
         await cluster.start()

@@ -6,7 +6,7 @@ from typing import NoReturn
 
 import pytest
 
-from labrpc.errors import Refused
+from labrpc.errors import HandshakeRejected
 from labrpc.grpc.handshake import Identity
 from shardkv.client.engine import shared_state
 from shardkv.common.limits import MIB
@@ -24,7 +24,7 @@ def replace(world: World, nodes: Iterable[SimNode]) -> None:
     assert reason is not None
 
     async def reject(_: bytes) -> NoReturn:
-        raise Refused("FAILED_PRECONDITION", reason)
+        raise HandshakeRejected(reason)
 
     for node in list(nodes):
         assert node.transport is not None

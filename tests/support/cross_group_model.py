@@ -16,7 +16,6 @@ from shardkv.client.txn.coordinator import (
     Locate,
     Pause,
     PrepareAll,
-    ProbeHome,
     QueryOutcome,
     Release,
     ReportResult,
@@ -58,7 +57,13 @@ from tests.support.stores import Group
 
 LOST: Final = Answer(Code.BAD_COMMAND)
 """The placeholder for the reply to a command that was not answered."""
-RETRIABLE: Final = (LOST.code, Code.WRONG_GROUP, Code.NOT_READY, Code.SEQUENCE_OVER_WINDOW)
+RETRIABLE: Final = (
+    LOST.code,
+    Code.WRONG_GROUP,
+    Code.NOT_READY,
+    Code.SEQUENCE_OVER_WINDOW,
+    Code.KEY_LOCKED,
+)
 Exchange = Generator[list[Command], list[Answer], None]
 AnsweredExchange = Generator[list[Command], list[Answer], list[Answer]]
 
@@ -547,8 +552,6 @@ class Client:
             match step:
                 case Locate(shards):
                     answer = {shard: world.knows(ForgetOutcomes(shard)) for shard in shards}
-                case ProbeHome():
-                    answer = ""
                 case AllocateId(home):
                     has = yield from self.sessions_for([home])
                     answer = Unavailable("no session")

@@ -1,5 +1,6 @@
 """Direct connections without the gRPC stream that normally offers them."""
 
+import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -35,6 +36,6 @@ async def pair() -> AsyncIterator[tuple[DirectConnection, DirectConnection]]:
     async with offered() as (_, offer):
         here = await connect(HOST, offer.number, offer.key, None, PATIENCE)
         try:
-            yield here, await offer.connection()
+            yield here, await asyncio.wait_for(offer.accepted, SOON)
         finally:
             here.abort()

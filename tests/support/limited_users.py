@@ -117,7 +117,7 @@ class AuthorizedCluster:
         """Send one raw command, which may be one that a clerk would never send."""
         gid, to = self.leader_of(command.shard)
         frame = kv.encode_frame(gid, 0, [encode(command)])
-        method = kv.KV if type(command).__name__ in ("Mutation", "Batch") else kv.KV_4
+        method = kv.KV if type(command).__name__ in ("Mutation", "Batch") else kv.KV_TXN
         reply = kv.decode_reply(await self.connections(user).call(to, method, frame, timeout=5))
         (result,) = reply.results
         return result

@@ -16,8 +16,7 @@ from shardkv import Store
 from shardkv.common.types import Answer, Code
 from shardkv.protocol.commands import Mutation, OpenSession
 from shardkv.protocol.kv import (
-    KV,
-    LEVELS,
+    FRAME_METHODS,
     Frame,
     Proposal,
     Reply,
@@ -69,7 +68,7 @@ class World:
                     direct=self.is_direct,
                 )
                 node.serve_kv(Shelf())  # selects the server that a node's client port has
-                for method in (KV, *LEVELS):
+                for method in FRAME_METHODS:
                     node.serve(method, partial(self._serve, node, method))
                 await node.start()
                 stack.push_async_callback(node.close)

@@ -67,16 +67,6 @@ class DirectOffer:
         self.made_at = loop.time()
         self.accepted: asyncio.Future[DirectConnection] = loop.create_future()
 
-    async def connection(self) -> DirectConnection:
-        """Wait for the peer to present the key, and return the connection.
-
-        Raises:
-            TimeoutError: The peer did not present it within `HANDSHAKE_SECONDS`.
-        """
-        self.was_awaited = True  # such a peer gives up by closing its stream
-        async with asyncio.timeout(HANDSHAKE_SECONDS):
-            return await self.accepted
-
     def close(self) -> None:
         """Withdraw the offer, or close its connection. Call this exactly once."""
         self._port.release(self)

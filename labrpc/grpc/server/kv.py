@@ -246,7 +246,7 @@ class _Endpoint:
                 cost = 1 + size // self._admission.bytes_per_cost
                 if self._method.has_many_keys:
                     cost += estimated_keys(size)
-                caller = tuple.__new__(Caller, (peer, expires - margin, NORMAL, False))
+                caller = tuple.__new__(Caller, (peer, expires - margin, NORMAL, False, False))
                 ticket = self._queue.try_admit(cost, caller)
                 if ticket is None:
                     ticket = await self._wait(context, usage, size, cost, caller.deadline)

@@ -7,7 +7,6 @@ from typing import Final
 import grpc.aio
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
-from labrpc.address_book import AddressBook
 from labrpc.errors import CannotListen
 from labrpc.grpc import addresses, options, wire_pb2
 from labrpc.grpc.accepted_sockets import AcceptedSockets
@@ -53,8 +52,6 @@ class GrpcServer:
         direct: bool = True,
         direct_port_offset: int = 0,
         authorizer: Authorizer | None = None,
-        book: AddressBook | None = None,
-        close_idle: bool = False,
     ) -> None:
         """Create a server without opening its port.
 
@@ -66,10 +63,7 @@ class GrpcServer:
             direct_port_offset: The distance from this port to the port for direct connections. If
                 either this or the port to bind is 0, they use an ephemeral port.
             authorizer: Authorizes peers. If None, every admitted peer is unrestricted.
-            book: Detects frames that were meant for another node; see `WireServices`.
-            close_idle: Whether to close connections that have no stream.
         """
-        self._idle_options = options.CLOSE_WHEN_IDLE if close_idle else ()
         self.address = address
         self._bind = bind or address
         self._tls = tls
@@ -78,7 +72,7 @@ class GrpcServer:
         self._limits = limits or PortLimits()
         self.in_flight = PortInFlight(self._limits)
         """Counts the calls in flight against the port's limits."""
-        self._wire = WireServices(identity, self.in_flight, tls, authorizer, book)
+        self._wire = WireServices(identity, self.in_flight, tls, authorizer)
         self._kv: KvAuthorizer | None = None
         self._admission: KvAdmission | None = None
         self._health = health.aio.HealthServicer()
@@ -105,10 +99,6 @@ class GrpcServer:
     def has_feed_from(self, name: str) -> bool:
         """See `WireServices.has_feed_from`."""
         return self._wire.has_feed_from(name)
-
-    def check_feeds(self) -> None:
-        """See `WireServices.check_feeds`."""
-        self._wire.check_feeds()
 
     def serve_kv(self, kv_authorizer: KvAuthorizer, hooks: AdmissionHooks | None = None) -> None:
         """Enable the typed service of `kv.proto`. This must be called before `start`."""
@@ -204,10 +194,7 @@ class GrpcServer:
 
         Only typed calls are numerous: peers and Python clients each keep one stream open.
         """
-        settings = (
-            *options.server(self._limits, is_typed=self._kv is not None),
-            *self._idle_options,
-        )
+        settings = options.server(self._limits, is_typed=self._kv is not None)
         limits = self._limits
         calls_max = limits.node_operations_max + limits.connections_max * STREAMS_PER_CONNECTION_MAX
         if self._admission is None:

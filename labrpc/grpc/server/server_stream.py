@@ -59,16 +59,19 @@ class ServerStream:
         handlers: dict[str, CallHandler],
         in_flight: PortInFlight,
         peer_handlers: Mapping[str, CallHandler],
+        is_previous_release: bool = False,
     ) -> None:
         """Create the server side of a stream.
 
         Args:
             peer_handlers: Handlers specific to this peer, for methods that are not in `handlers`.
+            is_previous_release: See `Caller`.
         """
         self._messages = messages
         self._handlers = handlers
         self._in_flight = in_flight
         self._peer_handlers = peer_handlers
+        self._is_previous = is_previous_release
         self._loop = asyncio.get_running_loop()
         self.policy: CallPolicy | None = None
         """The policy that authorizes this peer's requests, or None if it is unrestricted.
@@ -132,7 +135,9 @@ class ServerStream:
         is_control = request.priority == CONTROL or method in self._in_flight.control_methods
         try:
             if handler is None:
-                raise Refused("UNIMPLEMENTED", f"unknown method {method[:METHOD_BYTES_MAX]!r}")
+                unknown = f"unknown method {method[:METHOD_BYTES_MAX]!r}"
+                advice = "; this node runs a newer release, so upgrade the client"
+                raise Refused("UNIMPLEMENTED", unknown + advice if self._is_previous else unknown)
             if not request.deadline_ms:
                 raise Refused("INVALID_ARGUMENT", "the call must have a deadline")
             policy = self.policy
@@ -170,9 +175,15 @@ class ServerStream:
         now = loop.time()
         expires = now + request.deadline_ms / 1000
         if priority := request.priority:
-            caller = self._usage, now + request.remaining_ms / 1000, priority, True
+            caller = (
+                self._usage,
+                now + request.remaining_ms / 1000,
+                priority,
+                True,
+                self._is_previous,
+            )
         else:
-            caller = self._usage, expires, NORMAL, False
+            caller = self._usage, expires, NORMAL, False, self._is_previous
         CALLER.set(tuple.__new__(Caller, caller))  # half the cost of the constructor
         queued = False
         try:

@@ -135,7 +135,7 @@ class LeaderLink(Link[Pending]):
     it is passed to `enqueue`. `TransactionLink` extends this class for transactions.
 
     Args:
-        method: The RPC method. A node that does not support it rejects the whole frame.
+        method: The RPC method of the frames.
     """
 
     def __init__(
@@ -488,7 +488,7 @@ class LeaderLink(Link[Pending]):
 
     def decode(self, batch: Sequence[Pending], body: bytes) -> Reply:
         """Decode the reply to a batch, or raise `BadFrame`."""
-        reply = decode_reply(body, self._epoch_count(batch) if _has_read_session(batch) else None)
+        reply = decode_reply(body, _epoch_count(batch) if _has_read_session(batch) else None)
         expected = len(batch) if reply.status is _ANSWERED else 0
         if len(reply.results) != expected:
             raise BadFrame(f"{len(reply.results)} results for {expected} operations")
@@ -496,8 +496,14 @@ class LeaderLink(Link[Pending]):
 
     def update_read_sessions(self, batch: Sequence[Pending], reply: Reply) -> None:
         """Update the read sessions with the states that their operations read or wrote."""
-        if reply.epochs:
-            self._record_epochs(batch, reply)
+        if not reply.epochs:
+            return
+        at = 0
+        for pending, result in zip(batch, reply.results, strict=True):
+            for shard in pending.epoch_shards():
+                if pending.read_session is not None and _reveals_state(result):
+                    pending.read_session.note(shard, reply.epochs[at], reply.applied)
+                at += 1
 
     def handle_attempt(self, batch: list[Pending], attempt: Attempt) -> None:
         """Act on the outcome of a frame, whether this link or a calling thread sent it."""
@@ -593,7 +599,7 @@ class LeaderLink(Link[Pending]):
 
     def _has_reads(self, batch: Sequence[Pending]) -> bool:
         """Return whether the batch contains reads, whose response may be large."""
-        return any(pending.op is None for pending in batch)
+        return any(pending.op is None and pending.priority != CONTROL for pending in batch)
 
     def _call(
         self, to: Address, method: str, frame: bytes, batch: Sequence[Pending], timeout: float
@@ -696,15 +702,6 @@ class LeaderLink(Link[Pending]):
             if not self._disk_full_batches:
                 self._failure = ""
 
-    def _epoch_count(self, batch: Sequence[Pending]) -> int:
-        """Return the number of shard epochs that the reply to this batch contains."""
-        return len(batch)
-
-    def _record_epochs(self, batch: Sequence[Pending], reply: Reply) -> None:
-        for pending, result, epoch in zip(batch, reply.results, reply.epochs, strict=True):
-            if pending.read_session is not None and reveals_state(result):
-                pending.read_session.note(pending.shard, epoch, reply.applied)
-
     def _retry_disk_full(self, batch: list[Pending]) -> None:
         self._disk_full_batches -= 1
         self._requeue(batch)
@@ -728,7 +725,7 @@ class LeaderLink(Link[Pending]):
             return
         if refusal.code == "UNIMPLEMENTED":
             for pending in batch:
-                self._callbacks.on_invalid(pending, refusal.message)
+                self._callbacks.on_invalid(pending, f"{to} needs an upgrade: {refusal.message}")
             return
         if error := from_rpc_refusal(refusal):
             for pending in batch:
@@ -786,6 +783,10 @@ def _has_read_session(batch: Sequence[Pending]) -> bool:
     return False
 
 
+def _epoch_count(batch: Sequence[Pending]) -> int:
+    return sum([len(pending.epoch_shards()) for pending in batch])
+
+
 def trace_parents(
     batch: Sequence[Pending], contexts: Mapping[Pending, str]
 ) -> Sequence[tuple[int, str]]:
@@ -795,10 +796,10 @@ def trace_parents(
 
 
 def _is_final(result: Result) -> bool:
-    return isinstance(result, TtlResult | TtlRow) or reveals_state(result)
+    return isinstance(result, TtlResult | TtlRow) or _reveals_state(result)
 
 
-def reveals_state(result: Result) -> bool:
+def _reveals_state(result: Result) -> bool:
     """Return whether a result reveals anything about the state that produced it."""
     return isinstance(result, Row) or (
         isinstance(result, Answer) and result.code in _STATE_REVEALING

@@ -14,9 +14,9 @@ their sessions (`ShardSessions`).
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import inf
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from labrpc.calls import CONTROL, NORMAL
 from shardctrler.types import ShardId
@@ -26,7 +26,19 @@ from shardkv.common.routing import Routing
 from shardkv.common.types import Answer, KeyVersion, SessionId
 from shardkv.errors import ONE_SHARD_RULE, NotOneShard
 from shardkv.protocol.command_codec import encode, encode_mutation
-from shardkv.protocol.commands import Batch, BatchWrite, IdempotencyKey, Op, OpenSession
+from shardkv.protocol.commands import (
+    Batch,
+    BatchWrite,
+    Commit,
+    Finish,
+    ForgetOutcomes,
+    IdempotencyKey,
+    IndexStep,
+    Op,
+    OpenSession,
+    Reserve,
+    ResolveOutcome,
+)
 from shardkv.protocol.kv import OPERATION_OVERHEAD_BYTES, Get
 
 NO_SHARD: Final = ShardId(-1)
@@ -57,6 +69,7 @@ class Pending:
         "in_flight",
         "key",
         "lock_conflicts",
+        "low_level",
         "maybe_sent",
         "op",
         "priority",
@@ -101,6 +114,7 @@ class Pending:
         self.attempt_timeout = 0.0  # The least timeout of its next frame. Grows on a slow link.
         self.disk_full_since = 0.0  # When a full disk first rejected it, or 0.
         self.lock_conflicts = 0  # How often it found its key locked by a transaction.
+        self.low_level = 0  # The group's feature level, if it was too low for the last attempt.
         self.tick = 0  # The `Deadlines` tick at which it times out.
         self.deadline = inf  # When its caller gives up, in loop time.
         self.timeout = inf  # The seconds that it had when the deadline was set.
@@ -115,6 +129,10 @@ class Pending:
         """Return the shard of the operation's keys. Raise `NotOneShard` if they span several."""
         assert self.key is not None, "an operation without a key must already have a shard"
         return routing(self.key)
+
+    def epoch_shards(self) -> Sequence[ShardId]:
+        """Return the shards whose epochs a reply carries for this operation."""
+        return (self.shard,)
 
     def parse_result(self, answer: Answer) -> Any:
         """Return the key's new version or, for a delete, that of its tombstone if it left one."""
@@ -176,6 +194,41 @@ class BatchPending(Pending):
         assert session is not None, "a write must have a sequence number"
         numbers = session.number, self.seq, session.floor
         return encode(Batch(self.shard, *numbers, self.writes, self.idempotency_key))
+
+
+Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep
+
+
+class ControlPending(Pending):
+    """A command that already has an ID or needs none, and is retried with identical bytes.
+
+    Its result is the group's `Answer`, even if that is a rejection.
+    """
+
+    __slots__ = ("body", "command")
+
+    def __init__(self, future: "asyncio.Future[Any]", command: Unnumbered) -> None:
+        super().__init__(future, b"")
+        self.priority = CONTROL
+        self.command = command
+        self.body = encode(command)
+        self.shard = command.shard
+        self.size += len(self.body)
+
+    @property
+    def maybe_applied(self) -> bool:
+        return self.maybe_sent or self.in_flight
+
+    def epoch_shards(self) -> Sequence[ShardId]:
+        if isinstance(self.command, Commit):
+            return [part.shard for part in self.command.parts]
+        return (self.shard,)
+
+    def parse_result(self, answer: Answer) -> Answer:
+        return answer
+
+    def to_wire(self) -> bytes:
+        return self.body
 
 
 class Deadlines:

@@ -216,7 +216,6 @@ class ReplicaLink(Link[ReadPending]):
                 for pending in batch:
                     self._callbacks.on_denied(pending, error)
                 return
-            # For example, an older node without this method.
             self._retry_elsewhere(to, batch, str(refusal))
         except (Unreachable, Unknown, BadFrame) as error:
             timeout = next_timeout(timeout, self._loop.time() - started, CALL_SECONDS)

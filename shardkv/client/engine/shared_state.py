@@ -1,9 +1,9 @@
 """The state that all request engines of one client share.
 
-A client has one engine (`Operations` or a subclass) for each RPC version, and more for two-phase
-commit. Each engine has its own queues and links, so that a plain write never waits for a node that
-needs upgrading. State that describes the client as a whole exists only once, and is kept here. The
-engines also share their sessions (`Operations._sessions_in`).
+A client has separate engines (`Operations` or a subclass) for plain operations, TTLs, transactions
+and two-phase commit. Each has its own queues and links, so that a backlog in one never delays the
+others. State that describes the client as a whole exists only once, and is kept here. The engines
+also share their sessions (`Operations.sibling_engine`).
 """
 
 import asyncio

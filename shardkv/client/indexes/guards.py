@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from typing import Final
 
-from shardkv.client.engine.many_rows import get_rows
+from shardkv.client.engine.row_reads import get_rows
 from shardkv.client.indexes.catalogs import IndexClient
 from shardkv.common.types import Row
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op

@@ -37,8 +37,8 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from shardkv.client.engine.group_calls import gather_all
-from shardkv.client.engine.many_rows import get_rows
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.engine.row_reads import get_rows
 from shardkv.client.indexes.catalogs import Catalog, IndexClient, list_rows, read_catalog
 from shardkv.client.indexes.guards import guard_of, guard_updates, may_contain, read_guards
 from shardkv.client.txn.transaction import Write

@@ -6,8 +6,8 @@ shards over a slow link. The client therefore sends each participating group a `
 checks contradict each other.
 
 - **W9.** A keepalive never prepares or locks anything. Its checks cannot pass in any state, so it
-  is harmless if it is lost, duplicated or delayed past the end of the transaction, and on a node
-  that does not know about keepalives. Only liveness depends on it.
+  is harmless if it is lost, duplicated or delayed past the end of the transaction. Only liveness
+  depends on it.
 - **W10.** Keepalives stop when the transaction ID is released, when the current step has used up
   its time, and when the caller times out or cancels. A dead or stuck client cannot keep keys
   locked.

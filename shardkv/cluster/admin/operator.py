@@ -378,8 +378,3 @@ def _describe_step(step: AnyStep) -> str:
             return f"group {gid}: removing learner {numbers}"
         case _:
             return str(step)
-
-
-def is_mismatch(error: RpcError) -> bool:
-    """Return whether a call was rejected because the cluster ID or protocol version differs."""
-    return isinstance(error, Refused) and "mismatch" in error.message

@@ -24,8 +24,8 @@ from typing import Final, TypeAlias
 
 from raft.host.background import Work, cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
-from shardkv.client.txn.transaction import ControlPending, Unnumbered
-from shardkv.client.txn.transaction_runner import ControlOperations
+from shardkv.client.engine.operation import ControlPending, Unnumbered
+from shardkv.client.engine.operations import Operations
 from shardkv.common.types import Answer, Code
 from shardkv.errors import ShardKVError
 from shardkv.group.server.group import GroupServer
@@ -55,15 +55,13 @@ class TransactionResolver:
     """Resolves a group's abandoned transactions while this replica is the leader.
 
     Args:
-        control_operations: Returns the node's client for resolution. It is a dedicated client,
-            because a shared one could be saturated by callers that wait for the locked keys.
+        engine: Returns the node's engine for resolution, which sends `KV_TXN`. It is a dedicated
+            one, because a shared one could be saturated by callers that wait for the locked keys.
     """
 
-    def __init__(
-        self, server: GroupServer, control_operations: Callable[[], ControlOperations]
-    ) -> None:
+    def __init__(self, server: GroupServer, engine: Callable[[], Operations]) -> None:
         self._server = server
-        self._control_operations = control_operations
+        self._engine = engine
         self._loop = asyncio.get_running_loop()
         self._in_flight: dict[_Pending, asyncio.Task[None]] = {}
         self._finishing_pieces = asyncio.Semaphore(CONCURRENT_PIECES_MAX)
@@ -201,9 +199,8 @@ class TransactionResolver:
 
     async def _send(self, command: Unnumbered) -> Answer | ShardKVError:
         operation = ControlPending(self._loop.create_future(), command)
-        self._control_operations().start(operation, REQUEST_SECONDS)
         try:
-            answer: Answer = await operation.future
+            answer: Answer = await self._engine().run(operation, REQUEST_SECONDS)
         except ShardKVError as error:
             return error
         return answer

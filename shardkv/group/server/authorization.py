@@ -68,10 +68,9 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.compact_lists import LIST_COMPACT, decode_compact
 from shardkv.protocol.export_pages import LIST_EXPORT
 from shardkv.protocol.files import is_chunk_key
-from shardkv.protocol.hinted_handoff import HINT, HINT_2, HintedOp, decode_hinted_request
+from shardkv.protocol.hinted_handoff import HINT, HintedOp, decode_hinted_request
 from shardkv.protocol.kv import (
-    KV,
-    LEVELS,
+    FRAME_METHODS,
     BadFrame,
     Denied,
     FailureReason,
@@ -104,8 +103,6 @@ from shardkv.protocol.usage import HOT, SCAN, HotRequest, ScanRequest
 
 T = TypeVar("T")
 
-FRAME_METHODS: Final = frozenset({KV, *LEVELS})
-"""The RPC methods that carry frames of operations."""
 SESSION_LOOKUPS_MAX: Final = 256
 """Maximum number of session owner lookups per frame. Operations in other sessions are retried."""
 _READS: Final = (HintedOp.GET, HintedOp.PEEK)
@@ -366,7 +363,7 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
         rejected = _denied_reads(caller, decode_read(body))
         filtered = [rejected.get(at, result) for at, result in enumerate(read.results)]
         return encode_read_reply(read._replace(results=tuple(filtered)))
-    if method not in (HINT, HINT_2) or decode_hinted_request(body, method).op in _READS:
+    if method != HINT or decode_hinted_request(body).op in _READS:
         _authorize_request(caller.permissions, method, body)
     return answer
 
@@ -393,8 +390,8 @@ def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) ->
             require_permission(permissions, needs.LIST, hot.prefix)
     elif method == QUEUE:
         require_permission(permissions, needs.LIST, decode_or_refuse(decode_queue, body).prefix)
-    elif method in (HINT, HINT_2):
-        decoded = decode_or_refuse(partial(decode_hinted_request, method=method), body)
+    elif method == HINT:
+        decoded = decode_or_refuse(decode_hinted_request, body)
         needed = needs.READ if decoded.op in _READS else needs.HINTED_WRITE
         require_permission(permissions, needed, decoded.key)
     else:  # an unknown method might access any key

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from shardkv.client.internals import internals_of
+from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.row_reads import read_row
 from shardkv.errors import ShardKVError
 from shardkv.file_errors import FileDamaged
 from shardkv.protocol.files import decode_record, record_key_of
-from shardkv.store.async_store import AsyncStore
 from shardkv.util.singleflight import SingleFlight
 
 LOOKUP_SECONDS: Final = 0.5
@@ -31,11 +31,11 @@ class ChunkOwners:
     """A node's cache of the file name for each chunk.
 
     Args:
-        clerk: Returns the client that reads the records.
+        engine: Returns the engine that reads the records.
     """
 
-    def __init__(self, clerk: Callable[[], AsyncStore]) -> None:
-        self._clerk = clerk
+    def __init__(self, engine: Callable[[], Operations]) -> None:
+        self._engine = engine
         self._cache: dict[bytes, bytes] = {}  # record key -> file name
         self._lookups: SingleFlight[bytes, bytes | None] = SingleFlight()
 
@@ -50,7 +50,7 @@ class ChunkOwners:
 
     async def _read_record(self, record: bytes) -> bytes | None:
         try:
-            value = (await internals_of(self._clerk()).read_row(record, LOOKUP_SECONDS)).value
+            value = (await read_row(self._engine(), record, LOOKUP_SECONDS)).value
             if value is None:
                 return NO_FILE
             name = decode_record(value).key

@@ -83,7 +83,7 @@ class GroupServer:
         replica: The Raft replica, with `rsm` already attached.
         machine: The state machine of `rsm`.
         feed: The source of new configurations.
-        routing: Maps keys to shards. It must match the routing of every clerk.
+        routing: Maps keys to shards. It must match the routing of every client.
         has_disk_space: Returns whether this node and a majority of the group's voters have enough
             free disk space for client writes. Deletes are accepted regardless.
         full_members: Returns the responsive members, including this one, that are low on space.
@@ -288,7 +288,7 @@ class GroupServer:
             assert isinstance(proposal, Proposal)
             refused = self.proposal_filter.check(proposal.command, has_disk_space=has_disk_space)
             if refused is None and not is_durable and not _opens_session(proposal):
-                refused = FailureReason.DISK_FULL  # Released clients know no more specific reason.
+                refused = FailureReason.DISK_FULL  # To a client, damaged files count as that.
             if refused is None and is_full and not unlocks_keys(proposal.command):
                 refused = FailureReason.BUSY
             if refused is None:
@@ -384,7 +384,7 @@ class GroupServer:
         Only a get that is alone in its frame may rely on a read lease, and thus on clocks. Several
         gets may be a transaction's snapshot (`shardkv/client/txn/snapshots.py`), and they share the
         cost of a ReadIndex round anyway. A get in a session does not use the lease either, which is
-        how `ClientInternals.read_row` avoids it in a frame that all versions understand.
+        how `ClientInternals.read_row` avoids it.
         """
         operations = frame.operations
         may_use_lease = self._uses_leases and len(operations) == 1 and not frame.wants_epochs

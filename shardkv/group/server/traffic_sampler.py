@@ -44,7 +44,7 @@ _WINDOW_SAMPLES: Final = 50
 _WINDOW_SECONDS: Final = 1.0
 """The interval is adjusted after this many samples or seconds, whichever comes first."""
 _RESCALE_SECONDS: Final = 30 * DECAY_SECONDS
-_REDIRECTS: Final = (Code.WRONG_GROUP, Code.NOT_READY, Code.SHARD_NOT_LOCAL)
+_REDIRECTS: Final = (Code.WRONG_GROUP, Code.NOT_READY, Code.SHARD_NOT_LOCAL, Code.DEFERRED)
 
 Sampled = Operation | KeyRead | bytes  # Bytes are the key of a read.
 

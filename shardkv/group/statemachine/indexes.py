@@ -216,14 +216,14 @@ class ShardIndexes:
         The latter is U1 in `shardkv/client/indexes/unique.py`.
         """
         if level >= MISFIT_LEVEL and (unfit := self._unfit(key, value)) is not None:
-            return Answer(Code.BAD_COMMAND, (len(unfit.prefix),))
+            return Answer(Code.UNIQUE_CHECK_NEEDED, (len(unfit.prefix),))
         covering = self.covering(key) if self.unique else ()
         indexes = [each for each in covering if each in self.unique and each.head not in verified]
         new = self.entries(indexes, key, value) if indexes else ()
         old = self.stored_entries(rows, indexes, key, rows.get(self._base + key)) if new else ()
         for index, entry in zip(indexes, new, strict=False):
             if entry not in old and not has_null(index.terms_in(entry)):
-                return Answer(Code.BAD_COMMAND, (len(index.prefix),))
+                return Answer(Code.UNIQUE_CHECK_NEEDED, (len(index.prefix),))
         return None
 
     def update(self, rows: Rows, key: bytes, row: bytes | None) -> None:

@@ -38,7 +38,8 @@ from shardkv.client.engine.deliveries import (
     OutcomeExpired,
     Superseded,
 )
-from shardkv.client.internals import internals_of
+from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.row_reads import read_row
 from shardkv.common.routing import Routing
 from shardkv.common.types import SessionId
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
@@ -58,7 +59,6 @@ from shardkv.protocol.hinted_handoff import (
     HintQueueStatus,
     is_covered,
 )
-from shardkv.store.async_store import AsyncStore
 
 log = logging.getLogger("shardkv.kept")
 
@@ -93,7 +93,7 @@ class HintedWriteQueue:
         prefixes: The prefixes of the keys that accept hinted writes.
         disk: A disk that fsyncs every write. The queue owns the rows that start with `APPLICATION`.
         deliveries: Sends writes to their groups. The queue closes it.
-        clerk: Reads keys of which this node has no replica. The queue closes it.
+        reads: Reads keys of which this node has no replica. The queue closes it.
         routing: Maps a key to its shard.
         wall_ms: The wall clock, used only to report the age of the queue.
         has_disk_space: Returns whether the disk has free space for client writes.
@@ -114,7 +114,7 @@ class HintedWriteQueue:
         *,
         disk: Disk,
         deliveries: Deliveries,
-        clerk: AsyncStore,
+        reads: Operations,
         replicas: Replicas,
         routing: Routing,
         rng: Random,
@@ -129,11 +129,11 @@ class HintedWriteQueue:
         self._covered = tuple(prefix.encode() for prefix in prefixes)
         self._disk = disk
         self._deliveries = deliveries
-        self._clerk = clerk
+        self._reads = reads
         self._replicas = replicas
         self._routing = routing
         self._rng = rng
-        self._view = NodeView(replicas, clerk, deliveries.network, routing)
+        self._view = NodeView(replicas, reads, routing)
         self._wall_ms = wall_ms
         self._has_disk_space = has_disk_space
         self._is_durable = is_durable
@@ -188,7 +188,7 @@ class HintedWriteQueue:
         self._warn()
         await cancel_and_wait(*self._background_tasks, *self._delivery_tasks.values())
         await self._deliveries.close()
-        await self._clerk.close()
+        await self._reads.close()
 
     def covers(self, key: bytes) -> bool:
         """Return whether this node accepts hinted writes to the key."""
@@ -541,7 +541,7 @@ class HintedWriteQueue:
 
     async def _resolve_conflict(self, key: bytes) -> KeyHints | None:
         """Make the head a sibling, unless the key already has the value that it would write."""
-        row = await internals_of(self._clerk).read_row(key)
+        row = await read_row(self._reads, key)
         hints = self._hints[key]
         if row.value != hints.head.value:
             return writes.after_conflict(hints, self._rng.randbytes(ID_BYTES))

@@ -7,18 +7,18 @@ remembers its recent writes.
 
 An ordinary read does not show who wrote a key or when it was deleted, so a client cannot tell from
 its result whether the node is behind the client's own write. A reader that sends a stamp therefore
-gets such a result only if a member of its key's group rejects the query, as 0.3.0 does.
+never gets such a result.
 """
 
 import asyncio
 from contextlib import suppress
 from typing import Final
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import RpcError
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait
-from shardkv.client.engine.group_calls import Network
-from shardkv.client.internals import internals_of
+from shardkv.client.engine.operations import Operations
+from shardkv.client.engine.row_reads import read_row, read_stale_row
 from shardkv.common.limits import MIB
 from shardkv.common.routing import Routing
 from shardkv.common.types import Row
@@ -27,7 +27,7 @@ from shardkv.node.hinted_handoff.replicas import KeyState, Replicas
 from shardkv.node.hinted_handoff.writes import Hint
 from shardkv.protocol.commands import NO_STAMP, BaseVersion, WriteStamp
 from shardkv.protocol.hinted_handoff import (
-    HINT_2,
+    HINT,
     HintedOp,
     HintedRequest,
     HintedStatus,
@@ -35,7 +35,6 @@ from shardkv.protocol.hinted_handoff import (
     encode_hinted_request,
 )
 from shardkv.protocol.kv import BadFrame
-from shardkv.store.async_store import AsyncStore
 
 REMOTE_READ_SECONDS: Final = 1.0
 """How long the node waits for another node's replica."""
@@ -52,16 +51,13 @@ class NodeView:
     """One node's view of keys, which does not require a quorum.
 
     Args:
-        clerk: Reads keys of which this node has no replica.
-        network: Finds the nodes that have one.
+        engine: Reads keys of which this node has no replica.
     """
 
-    def __init__(
-        self, replicas: Replicas, clerk: AsyncStore, network: Network, routing: Routing
-    ) -> None:
+    def __init__(self, replicas: Replicas, engine: Operations, routing: Routing) -> None:
         self._replicas = replicas
-        self._clerk = clerk
-        self._network = network
+        self._engine = engine
+        self._network = engine.network
         self._routing = routing
         self._recent: dict[bytes, KeyState] = {}  # oldest first
         self._recent_bytes = 0
@@ -100,7 +96,7 @@ class NodeView:
         found = await self.key_state(key, seconds, reader)
         if has_quorum and found is self._recent.get(key) and self._replicas.key_state(key) is None:
             with suppress(ShardKVError):  # the cached write is still a valid result
-                row = await internals_of(self._clerk).read_row(key, seconds)
+                row = await read_row(self._engine, key, seconds)
                 if found is self._recent.get(key) and row.version != found.base.version:
                     self._evict(key)
                     return found if reader.writer else _state_from_row(row)
@@ -121,14 +117,12 @@ class NodeView:
 
     async def _read_remote(self, key: bytes, seconds: float, reader: WriteStamp) -> KeyState:
         """Read a key from any node that has a replica of it."""
-        old_nodes: set[Address] = set()
         try:
             async with asyncio.timeout(seconds):
-                while (found := await self._peek_any(key, reader, old_nodes)) is None:
-                    # A 0.3.0 node serves only ordinary stale reads, which lack the horizon. This
-                    # read also refreshes the configuration if the shard has moved.
-                    row = await internals_of(self._clerk).read_stale_row(key)
-                    if old_nodes or not reader.writer:
+                while (found := await self._peek_any(key, reader)) is None:
+                    # This read also refreshes the configuration if the shard has moved.
+                    row = await read_stale_row(self._engine, key)
+                    if not reader.writer:
                         return _state_from_row(row)
                     await asyncio.sleep(HEDGE_SECONDS)
                 return found
@@ -137,14 +131,8 @@ class NodeView:
                 "this node has no replica of the key, and no other replica responded"
             ) from None
 
-    async def _peek_any(
-        self, key: bytes, reader: WriteStamp, old_nodes: set[Address]
-    ) -> KeyState | None:
-        """Query the members of the key's group, the leader first, and return the first result.
-
-        Args:
-            old_nodes: Receives the members that do not support the query.
-        """
+    async def _peek_any(self, key: bytes, reader: WriteStamp) -> KeyState | None:
+        """Query the members of the key's group, the leader first, and return the first result."""
         view = await self._network.view(False, True)
         if view is None:
             return None
@@ -153,7 +141,7 @@ class NodeView:
         members = sorted(self._network.members(view, gid), key=lambda member: member != leader)
         finished: asyncio.Queue[asyncio.Task[KeyState | None]] = asyncio.Queue()
         peeks = [
-            asyncio.create_task(self._peek(member, key, reader, HEDGE_SECONDS * rank, old_nodes))
+            asyncio.create_task(self._peek(member, key, reader, HEDGE_SECONDS * rank))
             for rank, member in enumerate(members)
         ]
         for peek in peeks:
@@ -167,18 +155,14 @@ class NodeView:
         return None
 
     async def _peek(
-        self, node: Address, key: bytes, reader: WriteStamp, delay: float, old_nodes: set[Address]
+        self, node: Address, key: bytes, reader: WriteStamp, delay: float
     ) -> KeyState | None:
         await asyncio.sleep(delay)
         peek = HintedRequest(HintedOp.PEEK, key, None, 1, stamp=reader)
-        request = encode_hinted_request(peek, HINT_2)
+        request = encode_hinted_request(peek)
         try:
-            body = await self._network.transport.call(node, HINT_2, request, timeout=PEEK_SECONDS)
-            reply = decode_hinted_reply(body, HINT_2)
-        except Refused as refusal:
-            if refusal.code != "UNAVAILABLE":  # the node is neither starting nor stopping
-                old_nodes.add(node)
-            return None
+            body = await self._network.transport.call(node, HINT, request, timeout=PEEK_SECONDS)
+            reply = decode_hinted_reply(body)
         except (RpcError, BadFrame):
             return None  # another member may respond
         if reply.status is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader

@@ -32,9 +32,6 @@ also a conflict.
 the ID is on disk before the node acknowledges or resends the write. If the session expires, the
 node retries with a new ID. If the first attempt was applied, the base no longer matches, so the
 worst outcome is a redundant sibling.
-
-**Below feature level 5**, during an upgrade from 0.3.0, a group can compare only versions. It
-ignores stamps and cannot detect that an absent key was created and deleted.
 """
 
 from dataclasses import dataclass, replace

@@ -85,16 +85,10 @@ ctrl.change          OPERATE  DEFERRED      audited
 ctrl.news            USER     DEFERRED
 ctrl.query           USER     DEFERRED
 ctrl.watch           USER     DEFERRED
-keep                 KEYS     DEFERRED
 keep.2               KEYS     DEFERRED
 keep.about           USER     DEFERRED
 kv                   KEYS     DEFERRED
-kv.2                 KEYS     DEFERRED
-kv.3                 KEYS     DEFERRED
-kv.4                 KEYS     DEFERRED
-kv.6                 KEYS     DEFERRED
 kv.8                 KEYS     DEFERRED
-kv.9                 KEYS     DEFERRED
 list                 KEYS     DEFERRED
 list.compact         KEYS     DEFERRED
 list.export          KEYS     DEFERRED

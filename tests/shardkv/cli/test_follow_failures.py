@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from fsspec.implementations.local import LocalFileOpener
 
-from labrpc.errors import Refused
+from labrpc.errors import HandshakeRejected, Refused
 from shardctrler.last_backup import last_point_time
 from shardkv.cluster.backup.history import follower, pruning, remote, series_writer
 from shardkv.cluster.backup.history.targets import LocalTarget
@@ -105,7 +105,7 @@ def test_only_a_permanent_refusal_ends_the_backup(cli, only, code, reason, statu
 
     async def refuse(to, method, body, *, timeout):
         if cli.now() > began + 1 and only in (None, method):
-            raise Refused(code, reason)
+            raise HandshakeRejected(reason) if "mismatch" in reason else Refused(code, reason)
         return await call(to, method, body, timeout=timeout)
 
     cli.scene.transport.call = cli.scene.controller._transport.call = refuse

@@ -35,7 +35,7 @@ from shardkv.errors import (
 )
 from shardkv.protocol.commands import Mutation, OpenSession
 from shardkv.protocol.kv import (
-    KV_4,
+    KV_TXN,
     FailureReason,
     Frame,
     Get,
@@ -541,7 +541,7 @@ class SlowLink(FakeStore):
         try:
             async with asyncio.timeout(timeout):
                 await self._travels(body)
-                if method == KV_4:
+                if method == KV_TXN:
                     answer = self._ttl_reply(to, body)
                 else:
                     answer = await super().call(to, method, body, timeout=timeout)
@@ -552,7 +552,7 @@ class SlowLink(FakeStore):
 
     def _ttl_reply(self, to: Address, body: bytes) -> bytes:
         """Answer `get_living` as if no key had a TTL."""
-        frame = decode_frame(body, KV_4)
+        frame = decode_frame(body, KV_TXN)
         keys = [each.key for each in frame.operations if isinstance(each, GetWithTtl)]
         reply = self.serve(to, frame._replace(operations=tuple(map(Get, keys))), None)
         rows = [TtlRow(*row, None) for row in reply.results if isinstance(row, Row)]

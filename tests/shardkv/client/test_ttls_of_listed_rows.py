@@ -7,10 +7,8 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
-from raft.types import GroupId
 from shardkv import aio
 from shardkv.protocol.export_pages import LIST_EXPORT, PermanentRow
-from shardkv.protocol.kv import KV_3
 from shardkv.protocol.lists import ListEntry
 from shardkv.transfer.row_export import with_ttls
 from simulator.cluster import SimCluster
@@ -88,26 +86,3 @@ def test_permanent_keys_are_exported_without_a_request_each(
             )
 
     asyncio.run(main())
-
-
-def test_export_from_a_cluster_without_ttl_support_reports_no_ttls() -> None:
-    """The old nodes do not support the TTL requests, but the export must still work."""
-
-    async def main() -> None:
-        cluster = SimCluster(RngStreams("old"), nodes=3, groups=1, nshards=4)
-        await cluster.start()
-        clerk, admin = cluster.client()
-        await admin.join([cluster.joining(GroupId(1))])
-
-        for node in cluster.nodes.values():
-            assert node.transport is not None
-            del node.transport._handlers[KV_3], node.transport._handlers[LIST_EXPORT]
-        keys = [b"%d" % number for number in range(20)]
-        for key in keys:
-            await clerk.put(key, "v")
-
-        rows = with_ttls(clerk, clerk._internals.list_for_export(b""))
-        assert {row.key: ttl async for row, ttl in rows} == dict.fromkeys(keys)
-        assert await clerk.remaining(b"1") is None
-
-    run(main(), seed="old")

@@ -19,7 +19,7 @@ from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.group.statemachine.transaction_table import decode_part
 from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.indexes import CATALOG, GUARD
-from shardkv.protocol.kv import KV_8, KV_9, BadFrame, decode_frame, encode_frame
+from shardkv.protocol.kv import KV_TXN, decode_frame, encode_frame
 from tests.formats.samples import FORMAT_8, FORMAT_9, WITH_RANGES
 
 STATE = [b"a", b"z", 2, b"d" * 16]
@@ -115,9 +115,7 @@ def variants(value: Any) -> Iterator[Any]:
 def test_the_longest_request_fits_in_a_frame_of_its_own_method() -> None:
     frame = encode_frame(1, 0, [msgpack.packb(request(HALF, HALF))])
 
-    assert len(decode_frame(frame, KV_9).operations) == 1
-    with pytest.raises(BadFrame, match=KV_9):
-        decode_frame(frame, KV_8)
+    assert len(decode_frame(frame, KV_TXN).operations) == 1
 
 
 SAMPLES = [msgpack.unpackb(encode(each)) for each in (*FORMAT_8.values(), *FORMAT_9.values())]

@@ -17,7 +17,7 @@ from shardkv.errors import (
     TransactionTooLong,
 )
 from shardkv.protocol.command_codec import decode, encode
-from shardkv.protocol.kv import KV_2, KV_3, KV_4, KV_6, BadFrame, decode_frame, encode_frame
+from shardkv.protocol.kv import KV_TXN, BadFrame, decode_frame, encode_frame
 
 CHECK = [1, b"k", None]
 WRITE = [1, b"k", b"v", None, None]
@@ -106,12 +106,7 @@ def test_newer_commands_require_a_newer_rpc_method() -> None:
     for fields in ALL:
         frame = encode_frame(GroupId(1), 1, [msgpack.packb(fields)])
 
-        assert len(decode_frame(frame, KV_3).operations) == 1
-        if fields is WITHIN:
-            decode_frame(frame, KV_2)
-        else:
-            with pytest.raises(BadFrame, match=r"must be sent with method kv\.3"):
-                decode_frame(frame, KV_2)
+        assert len(decode_frame(frame, KV_TXN).operations) == 1
         with pytest.raises(BadFrame, match="not a client command"):
             decode_frame(frame)
 
@@ -122,6 +117,4 @@ def test_format_6_round_trips_and_needs_its_own_method(fields: list[Any]) -> Non
     frame = encode_frame(GroupId(1), 0, [data])
 
     assert encode(decode(data)) == data
-    assert len(decode_frame(frame, KV_6).operations) == 1
-    with pytest.raises(BadFrame, match=KV_6):
-        decode_frame(frame, KV_4)
+    assert len(decode_frame(frame, KV_TXN).operations) == 1

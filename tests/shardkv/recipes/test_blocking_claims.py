@@ -23,7 +23,7 @@ from labrpc.errors import Refused
 from shardkv import Closed, Forked, InvalidArgument, LockLost, LockTimeout, Store
 from shardkv.client.engine import operation
 from shardkv.client.scope import current_scopes
-from shardkv.protocol.kv import KV, KV_3
+from shardkv.protocol.kv import KV, KV_TXN
 from shardkv.protocol.locks import QUEUE
 from shardkv.recipes import locks
 from tests.support.interleaving import before_every_line
@@ -45,7 +45,7 @@ class Requests:
     def __init__(self, node: ThreadedNode) -> None:
         self.reset()
         server = node.node._client_transport.server
-        for method in (KV, KV_3, QUEUE):
+        for method in (KV, KV_TXN, QUEUE):
             server.serve(method, partial(self._serve, method, server.handler(method)))
         self.address = node.given["client"]
 
@@ -121,7 +121,7 @@ def test_a_free_lock_takes_three_requests(client: Client, requests: Requests) ->
     tokens = list(map(use, [reused, reused, client.lock(wait=1)]))
 
     assert tokens == sorted(set(tokens))
-    assert sorted(requests.seen) == sorted([(KV_3, NORMAL), (QUEUE, NORMAL), (KV, CONTROL)] * 3)
+    assert sorted(requests.seen) == sorted([(KV_TXN, NORMAL), (QUEUE, NORMAL), (KV, CONTROL)] * 3)
     assert not client.claims()
 
 
@@ -130,9 +130,9 @@ def test_the_query_does_not_cost_another_round_trip(client: Client, requests: Re
         await until(lambda: (QUEUE, NORMAL) in requests.seen)
         return await serve()
 
-    requests.faults[KV_3].append(wait_for_query)
+    requests.faults[KV_TXN].append(wait_for_query)
     use(client.lock())
-    assert requests.seen.count((KV_3, NORMAL)) == 1
+    assert requests.seen.count((KV_TXN, NORMAL)) == 1
 
 
 def test_a_held_lock_has_its_value_and_rejects_its_own_thread(client: Client) -> None:
@@ -216,7 +216,7 @@ async def reply_late(serve: Serve) -> bytes:
 
 
 @pytest.mark.parametrize("fault", [lose_request, lose_reply, reply_late])
-@pytest.mark.parametrize("method", [KV_3, QUEUE, KV], ids=["put", "query", "delete"])
+@pytest.mark.parametrize("method", [KV_TXN, QUEUE, KV], ids=["put", "query", "delete"])
 def test_a_failed_request_leaves_one_claim(
     client: Client, requests: Requests, method: str, fault: Any
 ) -> None:
@@ -244,7 +244,7 @@ def test_a_slow_put_is_renewed_at_once(client: Client, requests: Requests, fract
         client.skip(fraction * 100)
         return await serve()
 
-    requests.faults[KV_3].append(delay)
+    requests.faults[KV_TXN].append(delay)
     with client.lock(ttl=100) as held:
         assert held.sure and client.tasks("_renew") == len(client.claims()) == 1
 
@@ -253,7 +253,7 @@ def test_a_put_with_an_unknown_outcome_is_withdrawn(
     client: Client, requests: Requests, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(locks, "QUERY_SECONDS", 0.1)
-    requests.faults[KV_3].extend([lose_reply] * 1000)
+    requests.faults[KV_TXN].extend([lose_reply] * 1000)
     with pytest.raises(LockTimeout, match="could not determine"):
         use(client.lock(wait=0.01))
     client.wait_until_released()
@@ -283,7 +283,7 @@ def test_an_interrupted_put_is_deleted_even_if_the_delete_overtakes_it(
 
     # A delete in the same session would make the shard reject the put.
     monkeypatch.setattr(operation.ShardSessions, "give_back", lambda *_: None)
-    requests.faults[KV_3].append(delay)
+    requests.faults[KV_TXN].append(delay)
     with ExitStack() as stack, pytest.raises(KeyboardInterrupt):
         before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
         stack.callback(signal.signal, signal.SIGUSR1, before)

@@ -30,7 +30,6 @@ from shardkv.client.txn.coordinator import (
     Locate,
     Pause,
     PrepareAll,
-    ProbeHome,
     QueryOutcome,
     Release,
     ReportResult,
@@ -354,8 +353,6 @@ class Client:
         match step:
             case Locate():
                 return {shard: world.shards[shard].group for shard in step.shards}
-            case ProbeHome():
-                return ""
             case AllocateId():
                 self.seq += 1
                 return AllocatedId(TransactionId(step.home, self.session, self.seq), 1)
@@ -478,8 +475,6 @@ def test_prepare_timeout_before_commit_fails_definitely() -> None:
         match step:
             case Locate():
                 reply = {ShardId(0): GroupId(1), ShardId(1): GroupId(2)}
-            case ProbeHome():
-                reply = ""
             case AllocateId(home):
                 reply = AllocatedId(TransactionId(home, SessionId(1), 1), 1)
             case PrepareAll():
@@ -502,8 +497,6 @@ def test_failed_check_is_reported_despite_unresponsive_shard(order: int) -> None
         match step:
             case Locate():
                 reply = {ShardId(number): GroupId(1 + number) for number in range(3)}
-            case ProbeHome():
-                reply = ""
             case AllocateId(home):
                 reply = AllocatedId(TransactionId(home, SessionId(1), 1), 1)
             case PrepareAll():

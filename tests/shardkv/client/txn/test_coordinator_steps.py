@@ -23,7 +23,6 @@ from shardkv.client.txn.coordinator import (
     Locate,
     Pause,
     PrepareAll,
-    ProbeHome,
     QueryOutcome,
     Release,
     ReportResult,
@@ -37,7 +36,6 @@ from shardkv.common.types import Answer, Code
 from shardkv.errors import (
     CheckFailed,
     NotANumber,
-    NotOneShard,
     OutcomeUnknown,
     PermissionDenied,
     Unavailable,
@@ -108,8 +106,6 @@ class Transaction:
         match step:
             case Locate():
                 return {shard: self.groups[shard] for shard in step.shards}
-            case ProbeHome():
-                return ""
             case AllocateId(home):
                 return AllocatedId(TransactionId(home, 1, len(self.all(AllocateId))), 1)
             case PrepareAll():
@@ -140,8 +136,8 @@ class Transaction:
 def test_a_transaction_prepares_other_groups_commits_finishes_and_forgets():
     txn = Transaction().run(durations={PrepareAll: 0.5})
 
-    assert txn.steps[:3] == [Locate((3, 2, 1, 0)), ProbeHome(HOME), AllocateId(HOME)]
-    prepare, decide = txn.steps[3:5]
+    assert txn.steps[:2] == [Locate((3, 2, 1, 0)), AllocateId(HOME)]
+    prepare, decide = txn.steps[2:4]
     assert (prepare.allocated, shards(prepare), prepare.seconds) == (FIRST, [1, 0], PREPARE_SECONDS)
     assert (decide.allocated, shards(decide), decide.others) == (FIRST, [3, 2], (0, 1))
     assert decide.seconds == TIMEOUT - 0.5
@@ -172,13 +168,12 @@ def test_the_outcome_is_kept_unless_every_participant_acknowledges_it():
     assert (txn.outcome, txn.all(ScheduleForget)) == (RESULT, [])
 
 
-@pytest.mark.parametrize("step", [ProbeHome, AllocateId])
-def test_nothing_is_locked_until_the_home_shard_has_responded(step):
-    denied = Transaction().run({step: [DENIED]})
-    retried = Transaction().run({step: [SILENCE]})
+def test_nothing_is_locked_until_the_home_shard_has_responded():
+    denied = Transaction().run({AllocateId: [DENIED]})
+    retried = Transaction().run({AllocateId: [SILENCE]})
 
-    assert (denied.kinds_after(step), denied.outcome) == ([ReportResult], DENIED)
-    assert (retried.kinds_after(step)[:2], retried.outcome) == ([Pause, Locate], RESULT)
+    assert (denied.kinds_after(AllocateId), denied.outcome) == ([ReportResult], DENIED)
+    assert (retried.kinds_after(AllocateId)[:2], retried.outcome) == ([Pause, Locate], RESULT)
 
 
 def test_any_failed_prepare_aborts_every_participant_without_a_commit():
@@ -289,7 +284,7 @@ def test_no_commit_is_sent_at_the_deadline():
 
 
 def test_the_backoff_grows_to_its_limit_and_ends_at_the_deadline():
-    txn = Transaction().run({ProbeHome: [SILENCE] * STEPS_MAX})
+    txn = Transaction().run({AllocateId: [SILENCE] * STEPS_MAX})
 
     pauses = [step.seconds for step in txn.all(Pause)]
     assert all(pause <= PAUSE_SECONDS_MIN * 2**at for at, pause in enumerate(pauses))
@@ -320,27 +315,6 @@ def test_an_unexpected_rejection_names_the_shard_that_sent_it():
 
     assert "shard 1" in str(small.outcome)
     assert f"shard {HOME}" in str(large.outcome)
-
-
-def test_without_two_phase_commit_the_error_names_the_first_key_in_another_group():
-    for writes, groups, operation, shard in (
-        (WRITES, (2, 1, 2, 1), 2, 0),
-        (WRITES, (2, 1, 2, 2), 1, 3),
-        (WRITES[:1], (2, 1, 2, 1), None, 0),
-    ):
-        txn = Transaction(CHECKS, writes, groups).run({ProbeHome: ["n2 is old"]}, {Pause: TIMEOUT})
-
-        error = txn.outcome
-        assert txn.kinds_after(ProbeHome) == [Pause, ReportResult]
-        assert type(error) is NotOneShard and "n2 is old" in str(error)
-        assert (error.operation, error.shard, error.first) == (operation, shard, 1)
-
-
-def test_missing_support_is_not_reported_as_a_usage_error_once_it_is_irrelevant():
-    one_group = Transaction(groups=(1, 1, 1, 1)).run({ProbeHome: ["n2 is old"]}, {Pause: TIMEOUT})
-    upgraded = Transaction().run({ProbeHome: ["n2 is old"]}, {PrepareAll: TIMEOUT})
-
-    assert type(one_group.outcome) is type(upgraded.outcome) is Unavailable
 
 
 def test_only_a_transaction_with_much_data_gets_extra_time_and_keepalives():

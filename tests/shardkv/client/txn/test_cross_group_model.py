@@ -22,7 +22,6 @@ from shardkv.client.txn.coordinator import (
     Decide,
     Locate,
     PrepareAll,
-    ProbeHome,
     QueryOutcome,
     Release,
 )
@@ -92,8 +91,7 @@ def test_replanning_settles_previous_transaction_id_first() -> None:
     steps = coordinator.run()
 
     assert next(steps) == Locate((S3, ShardId(0)))
-    assert steps.send({S3: GIDS[0], ShardId(0): GIDS[0]}) == ProbeHome(S3)
-    assert steps.send("") == AllocateId(S3)
+    assert steps.send({S3: GIDS[0], ShardId(0): GIDS[0]}) == AllocateId(S3)
     commit = steps.send(number)
     assert isinstance(commit, Decide) and len(commit.parts) == 2
     asks = steps.send(Answer(Code.SHARD_NOT_LOCAL, (0,)))

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from shardkv.client.engine.operation import Pending
+from shardkv.client.engine.operation import ControlPending, Pending
 from shardkv.client.txn import transaction_runner
-from shardkv.client.txn.transaction import ControlPending, FinishPending
+from shardkv.client.txn.transaction import FinishPending
 from shardkv.client.txn.transaction_runner import FORGET_SECONDS, ControlOperations
 from shardkv.common.transactions import Version
 from shardkv.common.types import Answer, Code, Put

@@ -79,7 +79,7 @@ class Leader:
         self.is_leader = is_leader
         self.on_role_change()
 
-    def start(self, pending, seconds):
+    async def run(self, pending, seconds):
         command, future = pending.command, pending.future
         self.sent.append((self.loop.time() - self.started, command))
         if (type(command), command.shard) in self.dropped:
@@ -89,6 +89,7 @@ class Leader:
             future.set_result(Answer(Code.BAD_COMMAND))
         else:
             future.set_result(self.owners[command.shard].apply(command))
+        return await future
 
     def apply(self, command):
         assert self.owners[command.shard].apply(command).code is Code.OK

@@ -82,8 +82,7 @@ RAW_SPANS = [
 """The last two start in a writable prefix, which must not authorize them."""
 NUMBERS = count(1)
 UNLEVELED = (kv.Get, c.Mutation, c.Batch, c.HintedWrite, c.DeleteRange, c.OpenSession)
-"""The operations that are sent with `kv.KV`. All others are sent with the newest method."""
-NEWEST_METHOD = max(kv.LEVELS, key=kv.LEVELS.get)
+"""The operations that are sent with `kv.KV`. All others are sent with `kv.KV_TXN`."""
 
 
 class Request(NamedTuple):
@@ -121,7 +120,7 @@ class Caller:
 
     async def frame(self, shard, operations, method=None):
         """Send operations in one frame, and return whether any was denied, and the reply."""
-        method = method or (kv.KV if type(operations[0]) in UNLEVELED else NEWEST_METHOD)
+        method = method or (kv.KV if type(operations[0]) in UNLEVELED else kv.KV_TXN)
         operations = [
             encode(each) if type(each) in get_args(c.Command) else each for each in operations
         ]
@@ -587,10 +586,10 @@ def feed(gid, shard, keys):
     )
 
 
-def hint(method, op, gid, shard, keys):
+def hint(op, gid, shard, keys):
     value = b"new" if op is hinted_handoff.HintedOp.PUT else None
     request = hinted_handoff.HintedRequest(op, keys.key, value, 1000)
-    return hinted_handoff.encode_hinted_request(request, method)
+    return hinted_handoff.encode_hinted_request(request)
 
 
 def read(is_stale, gid, shard, keys):
@@ -615,10 +614,10 @@ NATIVE = [
         for kind in (kv.Get, kv.GetTtl, kv.GetWithTtl)
     ],
     command(
-        kv.GetVersioned, READ, lambda _, key, __: kv.GetVersioned(key), method=kv.KV_9
+        kv.GetVersioned, READ, lambda _, key, __: kv.GetVersioned(key), method=kv.KV_TXN
     )._replace(name="GetVersioned"),
     command(c.Mutation, WRITE, partial(mutation, NATIVE_WRITES[2], None), method=kv.KV),
-    *[carried_write(c.Commit, NATIVE_WRITES[2], 0, method) for method in kv.LEVELS],
+    carried_write(c.Commit, NATIVE_WRITES[2], 0, kv.KV_TXN),
     *[
         command(c.Mutation, WRITE, partial(mutation, *each))
         for each in product(NATIVE_WRITES, (None, REQUEST))
@@ -676,11 +675,8 @@ NATIVE = [
     ),
     rpc(locks.QUEUE, READ, [each for each in PREFIXES if each.prefix], queue),
     *[
-        rpc(method, HINT_NEEDS[op.name], KEYS, partial(hint, method, op))
-        for method, op in product(
-            (hinted_handoff.HINT, hinted_handoff.HINT_2), hinted_handoff.HintedOp
-        )
-        if (method, op.name) != (hinted_handoff.HINT, "PEEK")
+        rpc(hinted_handoff.HINT, HINT_NEEDS[op.name], KEYS, partial(hint, op))
+        for op in hinted_handoff.HintedOp
     ],
 ]
 

@@ -95,8 +95,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
     )
     reading = {
         kv.KV: kv.encode_frame(gid, 0, [kv.Get(key)]),
-        kv.KV_3: kv.encode_frame(gid, 0, [kv.GetTtl(key)]),
-        kv.KV_4: kv.encode_frame(gid, 0, [kv.GetWithTtl(key)]),
+        kv.KV_TXN: kv.encode_frame(gid, 0, [kv.GetTtl(key), kv.GetWithTtl(key)]),
         reads.READ: reads.encode_read(read),
         lists.LIST: lists.encode_list(page),
         ranges.LIST_RANGE: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
@@ -114,25 +113,12 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         hinted_handoff.HINT: hinted_handoff.encode_hinted_request(
             hinted_handoff.HintedRequest(hinted_handoff.HintedOp.GET, key, None, 1000)
         ),
-        hinted_handoff.HINT_2: hinted_handoff.encode_hinted_request(
-            hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PEEK, key, None, 1),
-            hinted_handoff.HINT_2,
-        ),
     }
     writing = {
         kv.KV: kv.encode_frame(gid, 0, [encode(Mutation(Op.DELETE, 0, 9, 1, 1, key))]),
-        kv.KV_2: kv.encode_frame(gid, 0, [commit]),
-        kv.KV_3: kv.encode_frame(gid, 0, [encode(RenewTtls(0, ((key, 1),)))]),
-        kv.KV_4: kv.encode_frame(gid, 0, [commit]),
-        kv.KV_6: kv.encode_frame(gid, 0, [commit]),
-        kv.KV_8: kv.encode_frame(gid, 0, [commit]),
-        kv.KV_9: kv.encode_frame(gid, 0, [commit]),
+        kv.KV_TXN: kv.encode_frame(gid, 0, [commit, encode(RenewTtls(0, ((key, 1),)))]),
         hinted_handoff.HINT: hinted_handoff.encode_hinted_request(
             hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, key, b"1", 1000)
-        ),
-        hinted_handoff.HINT_2: hinted_handoff.encode_hinted_request(
-            hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, key, b"1", 1),
-            hinted_handoff.HINT_2,
         ),
     }
     return reading, writing

@@ -1,16 +1,39 @@
-"""Reads many keys concurrently, without a task for each."""
+"""Reads of rows on an engine, for the components that need no other part of a client."""
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.operation import Pending, consume_exception
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.client.engine.replica_link import ReadPending
+from shardkv.common.consistency import STALE_SECONDS_MAX, Consistency, reading
 from shardkv.common.types import Row
 from shardkv.errors import ShardKVError
+
+_ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
+
+
+async def read_row(engine: Operations, key: bytes, timeout: float | None = None) -> Row:
+    """Read a key, which may hold a file or a Redis collection.
+
+    This is the read on which the store's own decisions rest, so it never relies on a read lease,
+    and thus on clocks: a leader confirms every read in a session with a quorum.
+    """
+    pending = Pending(asyncio.get_running_loop().create_future(), encode_key(key))
+    pending.read_session = ReadSession()
+    row: Row = await engine.run(pending, timeout)
+    return row
+
+
+async def read_stale_row(engine: Operations, key: bytes, timeout: float | None = None) -> Row:
+    """Read a key as `read_row` does, but from any replica and of any age."""
+    future = asyncio.get_running_loop().create_future()
+    row: Row = await engine.run(ReadPending(future, encode_key(key), _ANY_AGE, None), timeout)
+    return row
 
 
 async def get_rows(
@@ -21,7 +44,7 @@ async def get_rows(
     session: ReadSession | None = None,
     accepts_files: bool = False,
 ) -> list[Row]:
-    """Return the rows of keys, or raise the error of the first that fails.
+    """Read keys without a task for each. Return their rows, or raise the first one's error.
 
     Args:
         session: The session of the reads. With one, they never rely on a read lease.

@@ -1,6 +1,5 @@
-"""Tests a Redis gateway of version 0.3.0 beside a current one, with a real Redis as the model."""
+"""Tests the collections that a gateway of 0.3.0 has stored, with a real Redis as the model."""
 
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,49 +8,45 @@ from typing import NamedTuple
 import pytest
 import redis
 
-from tests.support.processes import Cluster, environment, running
+from tests.support.cluster_operations import bootstrapped_by
+from tests.support.processes import Cluster
 from tests.support.redis_gateways import gateway
 from tests.support.redis_mirror import READ_ALL, Command, compare, connected, read_all, send
 from tests.support.redis_wire import real_server
 from tests.support.versions import RELEASE_0_3, version_of
 
 pytestmark = pytest.mark.release
-OLD_SWEEP = """
-import asyncio, sys
-sys.path.insert(0, sys.argv[1])
-from shardkv import aio
-from shardkv.redis.sweeping import sweep
-
-async def main():
-    async with aio.connect(sys.argv[2:]) as kv:
-        await sweep(kv, b"{")
-
-asyncio.run(main())
-"""
+LARGE = dict.fromkeys(READ_ALL, 3_400) | {"list": 8_000, "stream": 3_000}
+"""The number of items with which each kind of collection is near the size limit of 0.3.0."""
 
 
 class Servers(NamedTuple):
-    old: redis.Redis
     new: redis.Redis
     real: redis.Redis
     cluster: Cluster
-    old_program: tuple[str, ...]
-
-    def collect_old_garbage(self) -> None:
-        python, *_, directory = self.old_program
-        words = [python, "-c", OLD_SWEEP, directory, *self.cluster.endpoints]
-        subprocess.run(words, env=environment(), check=True, timeout=120)
 
 
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
-    old = version_of(RELEASE_0_3, tmp_path_factory.mktemp("old"))
+    program = version_of(RELEASE_0_3, tmp_path_factory.mktemp("old"))
     with ExitStack() as stack:
         port = stack.enter_context(real_server(tmp_path_factory.mktemp("real")))
-        cluster = stack.enter_context(running(tmp_path_factory.mktemp("upgrade"), groups=2))
-        urls = [stack.enter_context(each) for each in (gateway(cluster, old), gateway(cluster))]
-        urls.append(f"redis://127.0.0.1:{port}")
-        yield Servers(*[stack.enter_context(connected(url)) for url in urls], cluster, old)
+        real = stack.enter_context(connected(f"redis://127.0.0.1:{port}"))
+        directory = tmp_path_factory.mktemp("upgrade")
+        cluster = stack.enter_context(bootstrapped_by(Path(program[-1]), directory, groups=2))
+        with gateway(cluster, program) as url, connected(url) as old:
+            compare(old, real, add("list", "app/list", range(600)))
+            for kind in READ_ALL:
+                for key, count in ((f"large-{kind}", LARGE[kind]), (f"small-{kind}", 30)):
+                    compare(old, real, add(kind, key, range(count)))
+                    one_by_one(old, real, edit(kind, key, range(count)))
+        for name in cluster.nodes:
+            cluster.kill(name)
+        for name in cluster.nodes:
+            cluster.restart(name)
+        cluster.wait_until_healthy()
+        new = stack.enter_context(connected(stack.enter_context(gateway(cluster))))
+        yield Servers(new, real, cluster)
 
 
 def item(number: int) -> str:
@@ -121,13 +116,9 @@ def one_by_one(ours: redis.Redis, real: redis.Redis, commands: list[Command]) ->
 
 @pytest.mark.parametrize("kind", READ_ALL)
 def test_a_value_near_the_old_limit_is_read_and_grows(servers: Servers, kind: str) -> None:
-    old, new, real, *_ = servers
-    key, count = f"large-{kind}", {"list": 8_000, "stream": 3_000}.get(kind, 3_400)
-    compare(old, real, add(kind, key, range(count)))
-    one_by_one(old, real, edit(kind, key, range(count)))
-
+    new, real, _ = servers
+    key, count = f"large-{kind}", LARGE[kind]
     compare(new, real, read_all(kind, key))
-    compare(old, real, read_all(kind, key))  # Reading has converted nothing.
 
     one_by_one(new, real, add(kind, key, range(count, count + 1)))
     compare(new, real, read_all(kind, key))
@@ -137,64 +128,24 @@ def test_a_value_near_the_old_limit_is_read_and_grows(servers: Servers, kind: st
 
 
 @pytest.mark.parametrize("kind", READ_ALL)
-def test_both_versions_share_a_small_value(servers: Servers, kind: str) -> None:
-    old, new, real, *_ = servers
-    key = f"small-{kind}"
-    for start, writer, reader in ((0, new, old), (30, old, new), (60, new, old)):
-        numbers = range(start, start + 30)
-        one_by_one(writer, real, add(kind, key, numbers) + edit(kind, key, numbers))
-        compare(reader, real, read_all(kind, key))
-    compare(new, real, [("COPY", key, f"{key}-copy")])  # This stores the compacted form.
-    compare(old, real, read_all(kind, f"{key}-copy"))
-
-
-def test_the_old_version_refuses_converted_values_and_never_damages_them(servers: Servers) -> None:
-    old, new, real, *_ = servers
-    send(old, [("SET", "taken", "text")])
-    for kind in READ_ALL:
-        compare(old, real, add(kind, kind, range(300)))
-        compare(new, real, add(kind, kind, range(300, 600)) + edit(kind, kind, range(600)))
-        refused = [
-            read_all(kind, kind)[1],
-            *add(kind, kind, range(900, 901)),
-            ("APPEND", kind, "x"),
-            ("INCR", kind),
-            ("RENAME", kind, "free"),
-            ("RENAME", kind, "taken"),
-            ("COPY", kind, "free"),
-            ("MOVE", kind, 1),
-        ]
-        for command in refused:
-            with pytest.raises(redis.ResponseError):
-                old.execute_command(*command)
-        one_by_one(old, real, [("EXPIRE", kind, 9_000), ("EXPIRE", kind, 9_999, "GT")])
-        one_by_one(old, real, [("PERSIST", kind), ("EXISTS", kind, "free")])
-
-    servers.collect_old_garbage()
-    with gateway(servers.cluster) as url, connected(url) as uncached:
-        for kind in READ_ALL:
-            compare(uncached, real, read_all(kind, kind))
-
-    compare(old, real, [("DEL", *READ_ALL)])
-    compare(new, real, [("EXISTS", *READ_ALL)])
-    servers.collect_old_garbage()
-    for kind in READ_ALL:
-        assert servers.cluster.cli("list", f"{{{kind}}}/list/").out == b""
+def test_a_small_value_is_read_and_changed(servers: Servers, kind: str) -> None:
+    new, real, _ = servers
+    key, numbers = f"small-{kind}", range(30, 60)
+    compare(new, real, read_all(kind, key))
+    one_by_one(new, real, add(kind, key, numbers) + edit(kind, key, numbers))
+    compare(new, real, read_all(kind, key))
 
 
 def test_an_export_of_a_prefix_has_the_segments_of_both_versions(
     servers: Servers, tmp_path: Path
 ) -> None:
-    old, new, real, cluster, _ = servers
-    compare(old, real, add("list", "app/list", range(600)))
+    new, real, cluster = servers
     compare(new, real, add("zset", "app/zset", range(600)))
     assert cluster.cli("export", "app/", str(tmp_path)).status == 0
     send(new, [("DEL", "app/list", "app/zset")])
-    servers.collect_old_garbage()
 
     for prefix in ("", "copy/"):
         assert cluster.cli("import", str(tmp_path / "keys.jsonl"), "--prefix", prefix).status == 0
-        servers.collect_old_garbage()
         for kind in ("list", "zset"):
             found = send(new, read_all(kind, f"{prefix}app/{kind}"))
             assert found == send(real, read_all(kind, f"app/{kind}"))
