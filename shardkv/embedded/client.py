@@ -5,7 +5,7 @@ attempt as in a cluster client (`calling_thread.py`), on a connection that calls
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from sys import is_finalizing
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -24,7 +24,7 @@ from shardkv.common.consistency import LINEARIZABLE, Consistency, reading
 from shardkv.common.types import Row
 from shardkv.embedded.reads import EmbeddedReads
 from shardkv.errors import Closed, possibly_applied
-from shardkv.protocol.compact_lists import CompactPage, CompactRequest
+from shardkv.protocol.list_pages import ListReply, ListRequest
 from shardkv.store.async_store import AsyncStore
 from shardkv.store.calling_thread import Begin, CallingThread
 
@@ -145,11 +145,12 @@ class EmbeddedCalls(CallingThread):
                 raise
         raise possibly_applied("the store was closed")
 
-    def _read_pages(self, request: CompactRequest, seconds: float) -> CompactPage | None:
+    def _read_pages(self, requests: Sequence[ListRequest], seconds: float) -> ListReply | None:
         if is_finalizing():
             return None
         self._yield_gil()
-        return self._reads.read_page(request)  # An embedded store has one group.
+        (request,) = requests  # An embedded store has one group.
+        return self._reads.read_page(request)
 
     # On the event loop
 

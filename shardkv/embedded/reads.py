@@ -24,11 +24,11 @@ from raft.disk.state_rows import rows_prefix
 from raft.errors import Unavailable
 from raft.ports import Reader
 from shardkv.common.types import Row
-from shardkv.group.server.compact_lists import read_indexed
 from shardkv.group.server.group import GroupServer
+from shardkv.group.server.indexed_pages import read_indexed
 from shardkv.group.server.traffic_sampler import TrafficSampler
 from shardkv.group.statemachine.rows import RowDamaged
-from shardkv.protocol.compact_lists import CompactPage, CompactRequest
+from shardkv.protocol.list_pages import ListReply, ListRequest
 
 SAMPLE_SECONDS: Final = 0.1
 """The interval at which served gets are passed to the sampler, which is not thread-safe."""
@@ -70,7 +70,7 @@ class EmbeddedReads:
         self.served.append(key)
         return row
 
-    def read_page(self, request: CompactRequest) -> CompactPage | None:
+    def read_page(self, request: ListRequest) -> ListReply | None:
         """Like `read`, for a page that the key index can provide."""
         if self.server.key_expirer.is_behind():
             return None

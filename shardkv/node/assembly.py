@@ -71,6 +71,7 @@ from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
 from shardkv.store.async_store import AsyncStore
 from shardkv.upgrade.previous_release import kv as previous_kv
+from shardkv.upgrade.previous_release import listings as previous_listings
 
 if TYPE_CHECKING:
     from shardkv.node.hinted_handoff.queue import HintedWriteQueue
@@ -139,12 +140,13 @@ class GroupServices:
         self.service = StoreService(transport, services := services or NodeServices())
         previous_kv.serve(transport, self.service)
         self.reads = ReadService(transport, self.service, lambda: self.feed.view, self.config_page)
+        previous_listings.serve(transport, self.reads)
         self.replica_waits = ReplicaWaitService(transport, self.service, services.write_quorum)
         self.change_feed = ChangeFeedService(transport, self.service)
         self.queues = QueueService(transport, self.change_feed)
         self._batcher = Batcher(services.group_commit_min)
         self.shard_sizes = ShardSizes(self.service)
-        self.usage = UsageService(transport, self.service, self.shard_sizes)
+        self.usage = UsageService(transport, self.service)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
         files = ChunkOwners(lambda: internals_of(self._get_gc_clerk()).engine)
         self.authorizing = AuthorizingService(self.service, self.reads, owners, files)
@@ -337,6 +339,7 @@ class GroupServices:
             self._gc_clerk = AsyncStore(
                 self.transport, self.client, rng=self._rng, routing=self._routing
             )
+            previous_listings.adapt_client(self._gc_clerk)
         return self._gc_clerk
 
     async def _start_controller(self) -> None:

@@ -30,7 +30,14 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.common.limits import FRAME_OPERATIONS_MAX, INTEGER_MAX, KEY_BYTES_MAX, KIB, SLOTS
+from shardkv.common.limits import (
+    FRAME_OPERATIONS_MAX,
+    INTEGER_MAX,
+    KEY_BYTES_MAX,
+    KIB,
+    SLOTS,
+    VALUE_BYTES_MAX,
+)
 from shardkv.common.types import Answer
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.fields import (
@@ -41,11 +48,12 @@ from shardkv.protocol.fields import (
     integer,
     list_of,
     octets,
+    optional,
     string,
     uint,
 )
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
-from shardkv.protocol.lists import ListEntry, decode_listed
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.reads import ReadRejection, decode_refusal
 
 CHANGE_FEED: Final = "news"
@@ -164,10 +172,13 @@ def _decode_part(row: Any) -> ShardChanges:
     return ShardChanges(shards, refusal)
 
 
+_decode_row: Final = array(
+    ListEntry, blob("key", KEY_BYTES_MAX), uint("version"), optional(blob("value", VALUE_BYTES_MAX))
+)
 decode_feed_reply: Final = message(
     ChangeFeedReply, decode_status, uint("config number"), string("leader"), uint("index"),
     list_of("parts", _decode_part, 0, FRAME_OPERATIONS_MAX),
-    list_of("rows", decode_listed, 0, INTEGER_MAX),
+    list_of("rows", _decode_row, 0, INTEGER_MAX),
 )  # fmt: skip
 
 

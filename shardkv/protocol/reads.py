@@ -143,7 +143,7 @@ def _encode_result(result: Result) -> tuple[object, ...]:
     return encode_refusal(result)
 
 
-# Shared with lists (`shardkv/protocol/lists.py`)
+# Shared with lists (`shardkv/protocol/list_pages.py`)
 
 _CODES: Final = {int(code): code for code in Code}
 _FAILURE_REASONS: Final = {int(failure): failure for failure in ReadFailureReason}

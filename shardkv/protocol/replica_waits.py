@@ -8,7 +8,7 @@ voter      [node, match index, milliseconds since its last response, whether it 
 =========  ============================================================================
 
 The leader responds as soon as enough voters have the index, or else after `wait_ms`. The RPC
-changes nothing, so it needs no feature level. Versions up to 0.5.0 lack it.
+changes nothing, so it needs no feature level.
 """
 
 from typing import Final, NamedTuple

@@ -5,11 +5,6 @@ until its budget is spent, and returns totals but no values. It keeps no state b
 cursor is one key per shard, so any replica of the group that has the shard can continue the scan.
 
 `usage.hot` returns the traffic that one node has served recently (`server/traffic_sampler.py`).
-
-`usage.sizes` returns the last measured size of each shard that a node leads
-(`server/shard_sizes.py`).
-
-A node that predates these RPCs rejects them with `UNIMPLEMENTED`.
 """
 
 from typing import Final, NamedTuple
@@ -19,7 +14,6 @@ from shardkv.errors import InvalidArgument
 
 SCAN: Final = "usage.scan"
 HOT: Final = "usage.hot"
-SIZES: Final = "usage.sizes"
 
 LIMIT_DEFAULT: Final = 10
 LIMIT_MAX: Final = 100
@@ -82,19 +76,6 @@ class HotReply(NamedTuple):
     """Each active shard, with its read rate and its write rate."""
     read_keys: tuple[tuple[bytes, int], ...]
     written_keys: tuple[tuple[bytes, int], ...]
-
-
-class ShardBytes(NamedTuple):
-    """The size of one shard. See `ShardScanResult`."""
-
-    shard: int
-    size: int
-    file_size: int
-
-
-class SizesReply(NamedTuple):
-    shards: tuple[ShardBytes, ...]
-    """The shards that have been measured so far. The request starts a measurement of the others."""
 
 
 def check_selection(prefix: bytes, limit: int) -> None:

@@ -1,10 +1,10 @@
 """Blocking listings whose first page is fetched on the calling thread.
 
-The thread sends `list.compact` requests that cover all groups (`leader_pages.py`). A small listing
-ends with their responses. The event loop fetches any further pages (`listing.py`).
+The thread sends requests that cover all groups (`leader_pages.py`). A small listing
+ends with their responses. The event loop fetches any further pages (`client/scan.py`).
 
 Invariant: **the first page covers every shard exactly once, or is not used at all.** The requests
-divide the shards among the groups by one configuration, and a `CompactPage` covers exactly the
+divide the shards among the groups by one configuration, and a page without parts covers exactly the
 requested shards, even if that configuration is out of date. After any other outcome, the event loop
 starts the listing again, so retries, redirects and errors exist only there.
 
@@ -23,44 +23,41 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.blocking import LoopCaller, iterate_on_loop
 from shardkv.client.engine.arguments import check_session, positive_seconds, to_bytes
+from shardkv.client.engine.group_calls import CALL_SECONDS
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.listing import (
-    CALL_SECONDS,
-    ListPage,
-    PageBuilder,
-    ReadArguments,
-    bytes_wanted,
-    check_position,
-    rows_wanted,
-)
+from shardkv.client.listing import ListPage, PageBuilder, ReadArguments, check_position
+from shardkv.client.scan import bytes_wanted, rows_wanted
 from shardkv.client.selection import Selection, select
 from shardkv.common.consistency import LINEARIZABLE, Consistency, reading
 from shardkv.common.limits import PAGE_ROWS_MAX
 from shardkv.common.routing import pinned_shard
-from shardkv.protocol.compact_lists import (
-    CACHED_OPTIONS_MAX,
-    GROUPS_MAX,
-    CompactPage,
-    CompactRequest,
-    PageOptions,
-)
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.internal_keys import are_ordinary, form_of
-from shardkv.protocol.lists import LIST_ROWS_MAX, ListEntry
+from shardkv.protocol.list_pages import (
+    CACHED_OPTIONS_MAX,
+    LIST_ROWS_MAX,
+    ListReply,
+    ListRequest,
+    PageOptions,
+    entries_of,
+)
+from shardkv.protocol.lists import ListEntry
 from shardkv.store.async_store import AsyncStore
 from shardkv.store.leader_pages import PagesUnavailable, PrefixUnavailable
 
 PAUSE_SECONDS: Final = 1.0
 """After a wasted attempt, listings use the event loop for this long.
 
-Its cause may persist, as with an overloaded or older node, and would double the nodes' work. If the
+Its cause may persist, as with an overloaded node, and would double the nodes' work. If the
 cause is in the listed keys, only the listings of that prefix pause.
 """
 PAUSED_PREFIXES_MAX: Final = 256
+GROUPS_MAX: Final = 8
+"""Listings of more groups use the event loop, because each group may need its own connection."""
 
-FetchPages = Callable[[CompactRequest, float], CompactPage | None]
-"""Returns the merged page of a request's groups within a timeout, or None if it can send nothing.
+FetchPages = Callable[[Sequence[ListRequest], float], ListReply | None]
+"""Returns the merged page of some requests within a timeout, or None if it can send nothing.
 
 It raises `PagesUnavailable` if it sent the requests but cannot use the responses.
 """
@@ -79,12 +76,12 @@ class BlockingLists:
     Create it on the client's event loop.
     """
 
-    def __init__(self, clerk: AsyncStore, on_loop: LoopCaller, fetch: FetchPages) -> None:
+    def __init__(self, store: AsyncStore, on_loop: LoopCaller, fetch: FetchPages) -> None:
         self._on_loop = on_loop
         self._fetch = fetch
-        self._lists = clerk._internals.lists
-        self._cluster = clerk.session().cluster
-        engine = clerk._internals.engine
+        self._lists = store._internals.lists
+        self._cluster = store.session().cluster
+        engine = store._internals.engine
         self._view = engine.shared.view
         self._seconds = engine.resolve_timeout(None)
         self._loop_thread = get_ident()
@@ -198,19 +195,19 @@ class BlockingLists:
             return None
         pinned = pinned_shard(routing, prefix)
         groups = _page_options(view.config.number, view.config.shards, pinned, limit, values)
-        if len(groups) > GROUPS_MAX:  # Each group may need its own connection.
+        if len(groups) > GROUPS_MAX:
             return None
-        request = CompactRequest(groups[0], prefix, after, bounds, groups[1:])
+        requests = [ListRequest(options, prefix, after, bounds) for options in groups]
         # Half of the time is reserved for another member, as on the event loop.
-        page = self._fetch(request, min(CALL_SECONDS, seconds / 2))
+        page = self._fetch(requests, min(CALL_SECONDS, seconds / 2))
         if page is None:
             return None
         if prefix.startswith(ENTRY):  # A query asks for these rows, so none is left out.
-            return _FirstPage(page.entries(), page.more, has_forms=False)
+            return _FirstPage(entries_of(page), page.more, has_forms=False)
         has_forms = not are_ordinary(page.keys) and any(map(form_of, page.keys))
         if has_forms and any(key.startswith(HIDDEN) for key in page.keys):
             raise PrefixUnavailable  # Only the event loop skips the chunks of files.
-        return _FirstPage(page.entries(), page.more, has_forms)
+        return _FirstPage(entries_of(page), page.more, has_forms)
 
 
 @lru_cache(CACHED_OPTIONS_MAX)

@@ -15,16 +15,17 @@ from labrpc.transport import Address
 from raft.types import GroupId
 from shardkv.client.engine.leaders import LATE_SECONDS_MIN, Leaders
 from shardkv.common.types import LOCKED
-from shardkv.protocol.compact_lists import (
-    LIST_COMPACT,
-    CompactPage,
-    CompactRequest,
-    decode_compact_reply,
-    encode_compact,
+from shardkv.protocol.kv import BadFrame, Status
+from shardkv.protocol.list_pages import (
+    LIST,
+    ListReply,
+    ListRequest,
+    ShardPage,
+    covers_every_shard,
+    decode_list_reply,
+    encode_list,
     merge_pages,
 )
-from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import ListReply, ShardPage
 from shardkv.protocol.reads import ReadFailureReason, ReadRejection
 
 if TYPE_CHECKING:
@@ -60,10 +61,8 @@ class LeaderPages:
         self._is_replaced = is_replaced
         self._loop = asyncio.get_running_loop()
 
-    def fetch(self, request: CompactRequest, seconds: float) -> CompactPage | None:
+    def fetch(self, requests: Sequence[ListRequest], seconds: float) -> ListReply | None:
         """See `blocking_lists.FetchPages`."""
-        first, prefix, after, bounds, others = request
-        requests = [CompactRequest(options, prefix, after, bounds) for options in (first, *others)]
         connections: list[BlockingConnection] = []
         try:
             for each in requests:
@@ -85,27 +84,27 @@ class LeaderPages:
 
     def _exchange(
         self,
-        requests: Sequence[CompactRequest],
+        requests: Sequence[ListRequest],
         connections: "list[BlockingConnection]",
         seconds: float,
-    ) -> CompactPage:
+    ) -> ListReply:
         started = monotonic()
-        pages: list[CompactPage] = []
+        pages: list[ListReply] = []
         declined_for_keys = 0
         try:
             for at, request in enumerate(requests):
                 gid, leader = request.options.gid, Address(connections[at].address)
                 is_replaced = partial(self._is_replaced, gid, leader, started)
-                body = encode_compact(request)
-                connections[at].send_request(LIST_COMPACT, body, seconds, is_replaced)
+                body = encode_list(request)
+                connections[at].send_request(LIST, body, seconds, is_replaced)
             # Every response is read, because a connection with an unread one cannot be reused.
             for at, request in enumerate(requests):
                 gid, leader = request.options.gid, Address(connections[at].address)
                 try:
-                    reply = decode_compact_reply(connections[at].receive_reply())
+                    reply = decode_list_reply(connections[at].receive_reply())
                 except Refused:
                     continue  # The event loop will get the same error, and handle it.
-                if isinstance(reply, CompactPage):
+                if covers_every_shard(reply):
                     pages.append(reply)
                     if not reply.is_leader:
                         self._call_soon(self._leaders.forget, gid, leader)

@@ -16,9 +16,8 @@ from shardkv.client.stores import ExportSource, RowClassifier
 from shardkv.common.limits import KIB, MIB
 from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.file_errors import NoSuchFile, NotAFile
-from shardkv.protocol.export_pages import KnownTtlRow
 from shardkv.protocol.files import is_head
-from shardkv.protocol.lists import ListEntry
+from shardkv.protocol.lists import KnownTtlRow, ListEntry
 from shardkv.protocol.redis_collections import (
     CollectionSurvey,
     home_of_key,

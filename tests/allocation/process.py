@@ -54,7 +54,6 @@ class Process:
             (admin.STORAGE, admin.Empty, self._storage),
             (placement.CHECK_PEERS, placement.PeerCheck, self._check_peers),
             (usage.HOT, usage.HotRequest, self._hot_shards),
-            (usage.SIZES, admin.Empty, self._shard_sizes),
         ]
         for method, kind, handle in handlers:
             transport.serve(method, admin.rpc_handler(kind, _as_coroutine(handle)))
@@ -183,12 +182,6 @@ class Process:
     def _hot_shards(self, _: usage.HotRequest) -> usage.HotReply:
         rates = [(s, int(self._cluster.loads[s] * usage.RATE_SCALE), 0) for s in self._led_shards()]
         return usage.HotReply(tuple([rate for rate in rates if rate[1]]), (), ())
-
-    def _shard_sizes(self, _: admin.Empty) -> usage.SizesReply:
-        sizes = self._cluster.sizes
-        return usage.SizesReply(
-            tuple([usage.ShardBytes(s, sizes[s], 0) for s in self._led_shards()])
-        )
 
     def _check_peers(self, request: placement.PeerCheck) -> placement.PeerCheckResult:
         cluster = self._cluster

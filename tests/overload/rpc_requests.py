@@ -11,7 +11,7 @@ from labrpc.transport import Address
 from shardkv import KEEP, Put, Range, ShardKVError
 from shardkv.access.rpc_table import RPCS
 from shardkv.access.rules import AccessRule
-from shardkv.common.limits import PAGE_BYTES_MAX, RESERVED_RANGES_MAX
+from shardkv.common.limits import RESERVED_RANGES_MAX
 from shardkv.protocol import admin, ranges, usage
 from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 from shardkv.protocol.change_feed import (
@@ -23,42 +23,39 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Reserve, ReservedRange
-from shardkv.protocol.compact_lists import LIST_COMPACT
-from shardkv.protocol.export_pages import LIST_EXPORT
 from shardkv.protocol.hinted_handoff import (
     HINT,
     HintedOp,
     HintedRequest,
     encode_hinted_request,
 )
-from shardkv.protocol.kv import KV, KV_TXN, Get, encode_frame
-from shardkv.protocol.lists import LIST, LIST_ROWS_MAX, ListFrame, ShardCursor, encode_list
+from shardkv.protocol.kv import KV
+from shardkv.protocol.kv import KV_TXN
+from shardkv.protocol.kv import Get
+from shardkv.protocol.kv import encode_frame
+from shardkv.protocol.list_pages import LIST
+from shardkv.protocol.list_pages import Extra
+from shardkv.protocol.list_pages import encode_list
 from shardkv.protocol.locks import QUEUE, QueueRequest, encode_queue
 from shardkv.protocol.reads import READ, KeyRead, ReadFrame, encode_read
 from tests.overload import scene as data
 from tests.overload.scene import CLIENTS, SHARDS
-from tests.support.listing_replies import compact_request
+from tests.support.listing_replies import list_request
 
 KINDS = [name for name, rpc in RPCS.items() if rpc.permission is AccessRule.KEYS]
 KINDS += [f"{KV_TXN} {kind}" for kind in ("transaction", "ttl", "keep", "large")]
 KINDS += [f"{KV_TXN} {prefix}" for prefix in data.RANGES]
+KINDS += [f"{LIST} {variant}" for variant in ("small", "ttls", "reverse", "delimiter", "count")]
 LARGE = [key.encode() for key in data.LARGE]
 ALL_SHARDS = tuple(range(SHARDS))
 QUEUED = [b"{lock}/%04d" % number for number in range(900)]
 TIMEOUT_SECONDS = 30
 
 
-def page(scene, prefix=b"small/"):
-    cursors = tuple(ShardCursor(shard, None, NO_POSITION) for shard in ALL_SHARDS)
-    return ListFrame(scene.gid, 0, False, 0, prefix, True, LIST_ROWS_MAX, PAGE_BYTES_MAX, cursors)
-
-
-def range_frame(scene, **bounds):
-    return ranges.RangeFrame(page(scene), ranges.Bounds(**bounds))
-
-
-def ranged(**bounds):
-    return lambda scene, number: ranges.encode_range(range_frame(scene, **bounds))
+def page(prefix=b"small/", **fields):
+    return lambda scene, number: encode_list(
+        list_request(scene.gid, prefix, shards=ALL_SHARDS, **fields)
+    )
 
 
 def gets(scene, number):
@@ -104,13 +101,12 @@ REQUESTS = {
     KV_TXN: reserve,
     KV: gets,
     READ: reads,
-    LIST: lambda scene, number: encode_list(page(scene, b"large/")),
-    LIST_EXPORT: lambda scene, number: encode_list(page(scene)),
-    LIST_COMPACT: lambda scene, number: compact_request(range_frame(scene)),
-    ranges.LIST_RANGE: ranged(reverse=True),
-    ranges.LIST_LEVEL: ranged(delimiter=b"9"),
-    ranges.COUNT: ranged(),
-    ranges.COUNT_USER_KEYS: ranged(),
+    LIST: page(b"large/"),
+    f"{LIST} small": page(),
+    f"{LIST} ttls": page(extra=Extra.TTLS),
+    f"{LIST} reverse": page(bounds=ranges.Bounds(reverse=True)),
+    f"{LIST} delimiter": page(bounds=ranges.Bounds(delimiter=b"9")),
+    f"{LIST} count": page(extra=Extra.COUNT),
     CHANGE_FEED: poll,
     QUEUE: place_in_queue,
     HINT: hinted_get,
@@ -163,7 +159,7 @@ async def connect(kind, scene):
     transports = [network.transport(Address(f"flood{number}")) for number in range(CLIENTS + 1)]
 
     async def send(number):
-        method = annotate(kind, NORMAL, scene.loop.time() + TIMEOUT_SECONDS)
+        method = annotate(kind.split()[0], NORMAL, scene.loop.time() + TIMEOUT_SECONDS)
         body = REQUESTS[kind](scene, number)
         try:
             await transports[number].call(

@@ -34,7 +34,7 @@ INTERFACES = {
 }
 IN_THE_GATE = {
     *("http GET /kv", "http GET /count", "http POST /delete", "grpc Count", "grpc DeleteRange"),
-    *("rpc count.user", "rpc kv", "rpc news", "rpc keep", "redis keys", "redis mget"),
+    *("rpc list.page count", "rpc kv", "rpc news", "rpc keep", "redis keys", "redis mget"),
     *("http POST /txn large/", "grpc Transact large/", "rpc kv.8 small/"),
     *("index append", "index transaction"),
 }

@@ -15,8 +15,7 @@ from labrpc.grpc.client import blocking_pool
 from labrpc.grpc.client.blocking import BlockingConnection
 from shardkv import Delete, Put
 from shardkv.common.types import LOCKED
-from shardkv.protocol.kv import Status
-from shardkv.protocol.lists import ListReply, ShardPage, encode_list_reply
+from shardkv.protocol.list_pages import ListReply, ShardPage, encode_list_reply
 from shardkv.protocol.reads import ReadFailureReason, ReadRejection
 from shardkv.store import blocking_lists
 from shardkv.store.async_store import AsyncStore
@@ -131,9 +130,7 @@ def list_with_reply(kv, prefix, reply):
 def test_a_locked_key_or_a_full_reply_pauses_only_its_prefix(cluster, part):
     with shardkv.connect(cluster.endpoints) as kv:
         warm(kv, "none/")
-        list_with_reply(
-            kv, "paused/", ListReply(Status.ANSWERED, parts=(ShardPage(1, False), part))
-        )
+        list_with_reply(kv, "paused/", ListReply(parts=(ShardPage(1, False), part)))
         warm(kv, "none/")
         assert hand_offs(lambda: keys_of(kv, "paused/"))
 

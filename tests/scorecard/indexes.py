@@ -53,7 +53,7 @@ _SIMULATED = (
     ),
     (
         "IX8", "a listing returns an entry with an earlier state of its record", ("X13", "X15"),
-        Edit("shardkv.group.server.reads", "joined = join_record(",
+        Edit("shardkv.group.server.listing", "joined = join_record(",
              "row = vars(server).setdefault(row_key.hex(), row); joined = join_record("),
     ),
     (
@@ -213,7 +213,7 @@ _TESTED = (
     (
         "UL3", "`create_index` finds an index ready that is about to be suspended",
         LOSSES + "a_rebuild_that_finds_a_revived_holder_keeps_the_index",
-        Edit("shardkv.group.server.reads", "elif is_catalog and ", "elif False and "),
+        Edit("shardkv.group.server.listing", "elif is_catalog and ", "elif False and "),
     ),
     (
         "UL5", "a rebuild drops a suspended index that has a duplicate",

@@ -1,28 +1,23 @@
-"""Scorecard rows for compact listings and the key index."""
+"""Scorecard rows for listings and the key index."""
 
 from collections.abc import Iterator
 
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
-LISTS = "tests/simulation/test_compact_lists.py::test_"
-MESSAGES = "tests/shardkv/protocol/test_compact_list_messages.py::test_"
+LISTS = "tests/simulation/test_indexed_pages.py::test_"
+MESSAGES = "tests/shardkv/protocol/test_list_pages.py::test_"
 MODEL = (
     "tests/shardkv/group/server/test_key_index.py"
     "::test_results_equal_the_model_within_one_memory_limit[2]"
 )
-SERVER, INDEX = "shardkv.group.server.compact_lists", "shardkv.group.server.key_index.index"
+SERVER, INDEX = "shardkv.group.server.indexed_pages", "shardkv.group.server.key_index.index"
 
 _ROWS = (
     (
-        "CL1", "a compact listing has no read barrier",
+        "CL1", "a leader's listing has no read barrier",
         LISTS + "a_leader_without_a_quorum_does_not_list_from_its_index",
-        Edit(SERVER, "if await confirm_reads(servers):", "if True:"),
-    ),
-    (
-        "CL2", "a combined listing waits only for the barrier of its first group",
-        LISTS + "a_combined_request_needs_the_read_barrier_of_every_group",
-        Edit(SERVER, "confirm_reads(servers)", "confirm_reads(servers[:1])"),
+        Edit("shardkv.group.server.listing", "await server.rsm.read()", "pass"),
     ),
     (
         "CL3", "a page from the index covers a shard that is not served",
@@ -32,7 +27,7 @@ _ROWS = (
     (
         "CL4", "a merged page skips the rows that a group has not sent yet",
         MESSAGES + "a_merged_page_ends_where_a_group_has_more_rows",
-        Edit("shardkv.protocol.compact_lists", "min(map(keys.index, ends)) + 1", "len(keys)"),
+        Edit("shardkv.protocol.list_pages", "min(map(keys.index, ends)) + 1", "len(keys)"),
     ),
     (
         "KI1", "the key index ignores deletes", MODEL,

@@ -12,7 +12,7 @@ from raft.host.host import Host
 from raft.host.read_barriers import ReadBarriers
 from raft.host.staleness import Staleness
 from raft.types import Role
-from shardkv.client.listing import Scan
+from shardkv.client.scan import Scan
 from shardkv.group.server.reads import ReplicaReads
 from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.scenario import ScenarioConfig

@@ -16,8 +16,7 @@ from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import ReservedRange
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.internal_keys import FORMS, form_of
-from shardkv.protocol.lists import LIST
-from shardkv.protocol.ranges import LIST_RANGE, OTHERS_MAX
+from shardkv.protocol.list_pages import COUNT_ROWS_MAX, LIST
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis import segment_gc
 from shardkv.transfer.formats.rows import ImportOptions
@@ -210,16 +209,18 @@ async def test_common_prefixes_of_ordinary_keys_need_no_further_requests():
     prefixes = [b"{user:%02d}/" % number for number in range(50)]
     async with filled(is_empty=True) as world:
         await world.kv.put_many({prefix + b"name": "v" for prefix in prefixes})
-        del world.node.transport._handlers[LIST], world.node.transport._handlers[LIST_RANGE]
+        calls = world.cluster.network.counts.calls_by_method
+        before = calls[LIST]
 
         page = await world.kv.list_page(delimiter="/")
 
         assert page.rows == tuple((prefix, 0, None) for prefix in prefixes)
+        assert calls[LIST] - before == 4, "each group is asked before and after the hidden keys"
 
 
 @in_virtual_time
 async def test_more_lookalikes_than_fit_in_a_response_are_counted_and_listed():
-    keys = [b"{mine}/list/%b/%03d" % (ID, number) for number in range(2 * OTHERS_MAX + 1)]
+    keys = [b"{mine}/list/%b/%03d" % (ID, number) for number in range(2 * COUNT_ROWS_MAX + 1)]
     async with filled(is_empty=True) as world:
         await world.kv.put_many(dict.fromkeys(keys, "v"))
 
@@ -324,7 +325,7 @@ async def test_a_watch_reports_what_a_listing_shows(form, existing):
                 with pytest.raises(TimeoutError):
                     async with asyncio.timeout(0.1):
                         while True:
-                            changes += await watch.some(1000)
+                            changes += await watch.next_batch(1000)
                 assert sorted(change.key for change in changes) == keys.listed(), keys
 
         if not existing:  # In the order of their writers: a home never precedes its proof.
@@ -408,10 +409,10 @@ async def test_no_listing_report_or_watch_shows_a_row_of_an_index(tmp_path):
         assert {key for key, _ in hot.read_keys + hot.written_keys} <= {*INDEXED_KEYS}
         assert hot.written_keys
         await asyncio.sleep(2)
-        assert {change.key for change in await watch.some(1000)} == {*INDEXED_KEYS}
+        assert {change.key for change in await watch.next_batch(1000)} == {*INDEXED_KEYS}
         async with await kv.watch("", existing=True) as existing:
             await asyncio.sleep(2)
-            assert sorted(change.key for change in await existing.some(1000)) == INDEXED_KEYS
+            assert sorted(change.key for change in await existing.next_batch(1000)) == INDEXED_KEYS
         async with kv.cache(b"\xff") as cache:
             assert await cache.get(b"\xff") == b"v"
         lines = (await export(kv, b"", tmp_path / "export", None)).read_text().splitlines()

@@ -7,14 +7,12 @@ from typing import Any
 
 import pytest
 
-from labrpc.errors import Refused
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client import listing
+from shardkv.client import scan
 from shardkv.common.limits import KEY_BYTES_MAX
-from shardkv.errors import InvalidArgument, Unavailable
-from shardkv.group.server import ranges, read_service
-from shardkv.group.server.group import GroupServer
+from shardkv.errors import InvalidArgument
+from shardkv.group.server import listing, page_merges
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.store.async_store import AsyncStore
 from tests.support.seeds import some
@@ -95,11 +93,12 @@ async def check_one(clerk: AsyncStore, rng: Random, keys: set[bytes]) -> None:
 @pytest.fixture
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shrink every budget, so that a few hundred keys need many requests."""
-    monkeypatch.setattr(ranges, "COUNT_KEYS_MAX", 7)
-    monkeypatch.setattr(ranges, "SCAN_ROWS_MAX", 12)
-    monkeypatch.setattr(ranges, "SCAN_BYTES_MAX", 200)
-    monkeypatch.setattr(ranges, "SEEK_ROWS", 2)
-    monkeypatch.setattr(listing, "rows_wanted", lambda *_: 11)
+    monkeypatch.setattr(listing, "COUNT_KEYS_MAX", 7)
+    monkeypatch.setattr(page_merges, "SCAN_ROWS_MAX", 12)
+    monkeypatch.setattr(page_merges, "SCAN_BYTES_MAX", 200)
+    monkeypatch.setattr(listing, "SCAN_BYTES_MAX", 200)
+    monkeypatch.setattr(page_merges, "SEEK_ROWS", 2)
+    monkeypatch.setattr(scan, "rows_wanted", lambda *_: 11)
 
 
 @pytest.mark.slow
@@ -174,35 +173,5 @@ def test_expired_keys_disappear_from_ranges_and_counts() -> None:
         assert await clerk.count("t/") == 1
         level = clerk.list("t/", delimiter="/", reverse=True)
         assert [row.key async for row in level] == [b"t/lasting"]
-
-    run_scenario(scenario)
-
-
-def test_an_older_node_is_skipped_or_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    upgraded: list[GroupServer] = []
-
-    def unless_old(answer: Any) -> Any:
-        def answer_if_upgraded(server: Any, frame: Any, **more: Any) -> Any:
-            if (server[0] if isinstance(server, list) else server) not in upgraded:
-                raise Refused("UNIMPLEMENTED", "unknown method")
-            return answer(server, frame, **more)
-
-        return answer_if_upgraded
-
-    monkeypatch.setattr(read_service, "read_compact", unless_old(read_service.read_compact))
-    monkeypatch.setattr(read_service, "read_range", unless_old(ranges.read_range))
-    monkeypatch.setattr(read_service, "count_range", unless_old(ranges.count_range))
-
-    async def scenario(world: World) -> None:
-        clerk = world.clerk
-        assert [row.key async for row in clerk.list()] == [b"warm"]
-        assert await clerk.count(timeout=2) == 1, "a count falls back to a listing"
-        with pytest.raises(Unavailable, match="does not support ranges or counts"):
-            await clerk.count(end="a", timeout=2)
-        with pytest.raises(Unavailable, match="does not support ranges or counts"):
-            await clerk.list_page(end="a", timeout=2)
-        upgraded.append(next(s for s in world.cluster.servers(GroupId(1)) if not s.rsm.is_leader))
-        assert await clerk.count() == 1
-        assert (await clerk.list_page(end="a")).rows == ()
 
     run_scenario(scenario)

@@ -14,20 +14,14 @@ from shardctrler.types import ShardId
 from shardkv import InvalidArgument, PermissionDenied, Put, Unavailable
 from shardkv.cli.usage import hot_text, usage_text
 from shardkv.client import usage
-from shardkv.group.server import ranges, shard_sizes, size_scan
+from shardkv.group.server import listing, shard_sizes, size_scan
 from shardkv.protocol import admin
 from shardkv.protocol.files import HEAD, Head
-from shardkv.protocol.usage import HOT, SCAN, ScanOptions, ScanReply, ScanRequest
-from simulator.node import SimNode
+from shardkv.protocol.usage import SCAN, ScanOptions, ScanReply, ScanRequest
 from tests.support.http import World, series, with_world
 from tests.support.limited_users import SHARDS, AuthorizedCluster, shard_of, with_users
 from tests.support.seeds import some
 from tests.support.users import READER, WATCHER
-
-
-def make_older(node: SimNode) -> None:
-    assert node.transport is not None
-    del node.transport._handlers[SCAN], node.transport._handlers[HOT]
 
 
 async def repeat(operation: Callable[[], Awaitable[object]], rate: int, seconds: int) -> None:
@@ -132,7 +126,7 @@ def test_prefix_overflow_keeps_largest_and_reports_error_bound(
 @pytest.mark.parametrize("report", ["count", "usage"])
 def test_progress_rises_to_the_number_of_keys(report: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(size_scan, "STEP_ROWS_MAX", 5)
-    monkeypatch.setattr(ranges, "COUNT_KEYS_MAX", 5)
+    monkeypatch.setattr(listing, "COUNT_KEYS_MAX", 5)
 
     async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put_many({f"key/{n}": "v" for n in range(50)})
@@ -180,24 +174,6 @@ def test_key_names_need_permission_to_list_the_prefix() -> None:
                     await report(prefix)
         shards_only = await watcher.hot(limit=0)
         assert shards_only.shards and not shards_only.written_keys
-
-    with_users(scenario)
-
-
-def test_older_nodes_give_a_partial_result_or_a_clear_error() -> None:
-    async def scenario(world: AuthorizedCluster) -> None:
-        await world.ops.put("k", "v")
-        *older, last = world.cluster.nodes.values()
-        for node in older:
-            make_older(node)
-        assert (await world.ops.usage()).keys == 1
-        assert (await world.ops.hot()).missing == dict.fromkeys(
-            ["n1", "n2"], "runs an older version without usage reports"
-        )
-        make_older(last)
-        for report in (world.ops.usage, world.ops.hot):
-            with pytest.raises(Unavailable, match="older version"):
-                await report()
 
     with_users(scenario)
 

@@ -378,17 +378,6 @@ def test_reelected_leader_waits_for_a_voter_whose_progress_it_has_yet_to_learn()
     simulate(scenario)
 
 
-def test_write_succeeds_on_a_majority_while_nodes_run_an_older_version():
-    async def scenario(world):
-        for node in world.cluster.nodes.values():
-            del node.transport._handlers[WAIT_FOR_REPLICAS]
-
-        assert await world.timed(world.kv.put("k", VALUE, consistency="all")) < 0.05
-        assert await world.kv.wait_for_replicas(["k"]) == 2
-
-    simulate(scenario)
-
-
 @pytest.mark.parametrize("seed", some(range(40)))
 def test_strict_write_is_on_every_disk_under_random_faults_and_shard_moves(seed):
     """Whenever a write returns, all three voters of some group have it."""

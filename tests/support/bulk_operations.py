@@ -17,7 +17,6 @@ from shardkv.client.range_delete import selected_range
 from shardkv.client.scope import Fence, LockScope
 from shardkv.grpc_api.service import TypedAuthenticator
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.protocol.ranges import COUNT_USER_KEYS, LIST_LEVEL
 from shardkv.transfer.import_export import export_file
 from simulator.cluster import SimCluster
 from tests.support.exports import export_directory
@@ -47,8 +46,6 @@ async def filled(level=NEWEST_FORMAT, *, is_empty=False) -> AsyncIterator[Simple
     node, upgrade = cluster.nodes["n1"], None
     if level < NEWEST_FORMAT:
         upgrades = [run_as_older(each, level) for each in cluster.nodes.values()]
-        for each in cluster.nodes.values():
-            del each.transport._handlers[COUNT_USER_KEYS], each.transport._handlers[LIST_LEVEL]
 
         def upgrade():
             for each in upgrades:

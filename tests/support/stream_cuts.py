@@ -28,8 +28,7 @@ from shardkv.access.table import User, UserIndex, UserTable
 from shardkv.cli import siblings
 from shardkv.errors import Closed
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.protocol.compact_lists import LIST_COMPACT
-from shardkv.protocol.lists import LIST
+from shardkv.protocol.list_pages import LIST
 from shardkv.redis.gateway import Gateway, NoAuthStore
 from shardkv.store import blocking_store as sync
 from shardkv.store.async_store import AsyncStore
@@ -228,7 +227,7 @@ class _SteppedTransport:
         await self._trial.step()
         if self._trial.is_closed or self._trial.is_unreachable:
             raise Unreachable(f"cannot reach {to}")
-        if self._trial.is_listing_down and method in (LIST, LIST_COMPACT):
+        if self._trial.is_listing_down and method == LIST:
             raise Unreachable(f"{to} does not serve listings")
         response = await self._connections.call(to, method, body, timeout=timeout)
         await self._trial.step()

@@ -21,12 +21,13 @@ from labrpc.grpc import kv_pb2 as pb
 from shardkv import filesystem
 from shardkv.cli import files as cli_files
 from shardkv.cli.main import _invoke
-from shardkv.client import blocking, listing, range_delete, watches
+from shardkv.client import blocking, listing, range_delete, scan, watches
 from shardkv.cluster.backup import service as backup_service
 from shardkv.cluster.backup.create import BackupCreator
 from shardkv.errors import PermissionDenied
 from shardkv.frontend import range_deletes
-from shardkv.group.server import ranges, size_scan
+from shardkv.group.server import listing as served_listing
+from shardkv.group.server import size_scan
 from shardkv.grpc_api import files as grpc_files
 from shardkv.grpc_api import service as grpc_kv
 from shardkv.http import files as http_files
@@ -57,13 +58,13 @@ CHANGED = "the change after the listing"
 def use_small_pages(patch: pytest.MonkeyPatch) -> None:
     """Shrink every page, batch and chunk, so that a few keys take several steps."""
     use_tiny_segments(patch)
-    fetchers = (listing.PageFetcher, *listing.PageFetcher.__subclasses__())
     for module, name, value in (
         (listing, "PAGE_ROWS_MAX", 2),
         (blocking_lists, "LIST_ROWS_MAX", 2),
-        *((fetcher, "plain_rows_max", 2) for fetcher in fetchers),
+        (scan, "PAGE_ROWS_MAX", 2),
+        (scan, "LIST_ROWS_MAX", 2),
         (blocking, "ROWS_PER_FETCH", 3),
-        (ranges, "COUNT_KEYS_MAX", 2),
+        (served_listing, "COUNT_KEYS_MAX", 2),
         (size_scan, "STEP_ROWS_MAX", 2),
         (range_delete, "FIRST_STEP_KEYS", 1),
         (range_delete, "STEP_KEYS", 2),

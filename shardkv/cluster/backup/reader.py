@@ -27,11 +27,10 @@ from shardkv.group.statemachine.rows import (
     record_shard,
 )
 from shardkv.group.statemachine.ttl import TtlTable
-from shardkv.protocol.export_pages import KnownTtlRow
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.kv import TtlResult
-from shardkv.protocol.lists import ListEntry
+from shardkv.protocol.lists import KnownTtlRow, ListEntry
 from shardkv.protocol.redis_segments import is_head_of
 from shardkv.recipes.files import Files
 

@@ -65,8 +65,6 @@ from shardkv.protocol.commands import (
     Prepare,
     Reserve,
 )
-from shardkv.protocol.compact_lists import LIST_COMPACT, decode_compact
-from shardkv.protocol.export_pages import LIST_EXPORT
 from shardkv.protocol.files import is_chunk_key
 from shardkv.protocol.hinted_handoff import HINT, HintedOp, decode_hinted_request
 from shardkv.protocol.kv import (
@@ -84,9 +82,8 @@ from shardkv.protocol.kv import (
     decode_reply,
     encode_reply,
 )
-from shardkv.protocol.lists import LIST, decode_list
+from shardkv.protocol.list_pages import LIST, ListRequest, decode_list
 from shardkv.protocol.locks import QUEUE, decode_queue
-from shardkv.protocol.ranges import COUNT, COUNT_USER_KEYS, LIST_LEVEL, LIST_RANGE, decode_range
 from shardkv.protocol.reads import (
     READ,
     ReadFailureReason,
@@ -103,6 +100,8 @@ from shardkv.protocol.usage import HOT, SCAN, HotRequest, ScanRequest
 
 T = TypeVar("T")
 
+LIST_DECODERS: Final[dict[str, Callable[[bytes], ListRequest]]] = {LIST: decode_list}
+"""The request decoder of each RPC that lists keys. A node adds those of the previous release."""
 SESSION_LOOKUPS_MAX: Final = 256
 """Maximum number of session owner lookups per frame. Operations in other sessions are retried."""
 _READS: Final = (HintedOp.GET, HintedOp.PEEK)
@@ -370,13 +369,8 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
 
 def _authorize_request(permissions: KeyPermissions, method: str, body: bytes) -> None:
     """Raise `PermissionDenied` unless the user may access the request's prefix or key."""
-    if method in (LIST, LIST_EXPORT):
-        require_permission(permissions, needs.LIST, decode_or_refuse(decode_list, body).prefix)
-    elif method == LIST_COMPACT:
-        require_permission(permissions, needs.LIST, decode_or_refuse(decode_compact, body).prefix)
-    elif method in (LIST_RANGE, LIST_LEVEL, COUNT, COUNT_USER_KEYS):
-        page = decode_or_refuse(decode_range, body).page
-        require_permission(permissions, needs.LIST, page.prefix)
+    if decode := LIST_DECODERS.get(method):
+        require_permission(permissions, needs.LIST, decode_or_refuse(decode, body).prefix)
     elif method == CHANGE_FEED:
         request = decode_or_refuse(decode_feed_request, body)
         needed = needs.READ if request.is_exact else needs.LIST

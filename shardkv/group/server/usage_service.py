@@ -8,22 +8,18 @@ from raft.types import GroupId
 from shardkv.errors import InvalidArgument
 from shardkv.group.server.reads import ReplicaReads
 from shardkv.group.server.service import INVALID_ARGUMENT, StoreService
-from shardkv.group.server.shard_sizes import ShardSizes
 from shardkv.group.server.size_scan import scan_step
 from shardkv.group.server.traffic_sampler import Traffic
-from shardkv.protocol.admin import Empty, rpc_handler
+from shardkv.protocol.admin import rpc_handler
 from shardkv.protocol.usage import (
     HOT,
     RATE_SCALE,
     SCAN,
-    SIZES,
     STEP_SHARDS_MAX,
     HotReply,
     HotRequest,
     ScanReply,
     ScanRequest,
-    ShardBytes,
-    SizesReply,
     check_options,
     check_selection,
 )
@@ -32,12 +28,10 @@ from shardkv.protocol.usage import (
 class UsageService:
     """Serves the RPCs of `shardkv/protocol/usage.py`."""
 
-    def __init__(self, transport: Transport, service: StoreService, sizes: ShardSizes) -> None:
+    def __init__(self, transport: Transport, service: StoreService) -> None:
         self._service = service
-        self._sizes = sizes
         transport.serve(SCAN, rpc_handler(ScanRequest, self.scan))
         transport.serve(HOT, rpc_handler(HotRequest, self.hot))
-        transport.serve(SIZES, rpc_handler(Empty, self.sizes))
 
     async def scan(self, request: ScanRequest) -> ScanReply:
         """Run one step of a scan after a read barrier, on the leader or a follower."""
@@ -95,10 +89,6 @@ class UsageService:
             for shard in reads | writes
         ]
         return HotReply(tuple(shards), keys(sampler.reads), keys(sampler.writes))
-
-    async def sizes(self, _: Empty) -> SizesReply:
-        latest = sorted(self._sizes.latest().items())
-        return SizesReply(tuple([ShardBytes(at, one.size, one.file_size) for at, one in latest]))
 
 
 def _scaled(rate: float) -> int:

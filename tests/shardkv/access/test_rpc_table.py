@@ -78,8 +78,6 @@ backup.release       BACKUP   DEFERRED
 backup.retain        BACKUP   DEFERRED
 backup.settings      BACKUP   ANSWERED
 backup.still         BACKUP   DEFERRED
-count                KEYS     DEFERRED
-count.user           KEYS     DEFERRED
 ctrl.access          OPERATE  DEFERRED
 ctrl.change          OPERATE  DEFERRED      audited
 ctrl.news            USER     DEFERRED
@@ -89,11 +87,7 @@ keep.2               KEYS     DEFERRED
 keep.about           USER     DEFERRED
 kv                   KEYS     DEFERRED
 kv.8                 KEYS     DEFERRED
-list                 KEYS     DEFERRED
-list.compact         KEYS     DEFERRED
-list.export          KEYS     DEFERRED
-list.level           KEYS     DEFERRED
-list.range           KEYS     DEFERRED
+list.page            KEYS     DEFERRED
 news                 KEYS     DEFERRED
 peer.ping            OPERATE  DEFERRED
 queue                KEYS     DEFERRED
@@ -108,7 +102,6 @@ shard.pull           OPERATE  DEFERRED      nodes-only
 shard.settled        OPERATE  DEFERRED      nodes-only
 usage.hot            KEYS     DEFERRED
 usage.scan           KEYS     DEFERRED
-usage.sizes          OPERATE  DEFERRED
 verify.ask           OPERATE  DEFERRED
 verify.begin         OPERATE  DEFERRED
 verify.condemn       OPERATE  DEFERRED      audited

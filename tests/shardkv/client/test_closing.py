@@ -117,7 +117,7 @@ def test_closing_ends_a_waiting_loop_but_fails_the_initial_listing(closed):
         async with shardkv.aio.open(":memory:", shards=1) as kv:
             await kv.put_many({"a": "1", "b": "2"})
             watch = await kv.watch(existing=True)
-            assert len(await watch.some(1, until_listed=True)) == 1
+            assert len(await watch.initial_batch(1)) == 1
             idle = watch if closed == "watch" else kv
             waiting = asyncio.ensure_future(anext(quiet := await kv.watch("quiet/"), "ended"))
             await asyncio.sleep(0)
@@ -125,7 +125,6 @@ def test_closing_ends_a_waiting_loop_but_fails_the_initial_listing(closed):
             await quiet.aclose()
 
             assert await waiting == "ended"
-            assert await watch.some(1) == ()
             for call in (watch.initial_batch, watch.next_batch):
                 with pytest.raises(shardkv.Closed):
                     await call(1)

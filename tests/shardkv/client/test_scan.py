@@ -22,22 +22,23 @@ from shardctrler.types import (
 )
 from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.leaders import Leaders
-from shardkv.client.listing import ListOptions, Lists, PageFetcher, ReadArguments, Scan
+from shardkv.client.listing import ListOptions, ReadArguments
+from shardkv.client.scan import PageFetcher, Scan
 from shardkv.client.selection import select
+from shardkv.client.user_keys import UserLists
 from shardkv.common.consistency import reading
 from shardkv.common.limits import PAGE_BYTES_MAX
 from shardkv.common.routing import SlotRouting
 from shardkv.common.types import Answer, Code, KeyVersion
 from shardkv.errors import TooStale, Unavailable
-from shardkv.protocol.kv import Status
-from shardkv.protocol.lists import (
-    ListEntry,
-    ListFrame,
+from shardkv.protocol.list_pages import (
     ListReply,
+    ListRequest,
     ShardPage,
     decode_list,
     encode_list_reply,
 )
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.reads import ReadFailureReason, ReadRejection
 from tests.support.stores import group_info
 
@@ -94,19 +95,17 @@ class Store:
             raise Unreachable("no connection")
         return encode_list_reply(self._answer(to, decode_list(body)))
 
-    def _answer(self, to: str, frame: ListFrame) -> ListReply:
-        assert len(frame.cursors) <= self.starts_max
+    def _answer(self, to: str, request: ListRequest) -> ListReply:
+        frame = request.options
+        cursors = request.cursors or [request.after] * len(frame.shards)
+        assert len(cursors) <= self.starts_max
         room = self.rng.randint(1, self.shards_max) if self.varies else self.shards_max
         parts: list[ShardPage | Answer | ReadRejection] = []
         found: list[tuple[ListEntry, int]] = []
-        for at, start in enumerate(frame.cursors):
-            if start.shard == self.arriving:
+        for at, (shard, after) in enumerate(zip(frame.shards, cursors, strict=True)):
+            if shard == self.arriving:
                 self.asked_for_it.append(frame.gid)
-            if (
-                start.shard == self.arriving
-                and frame.gid == GIDS[0]
-                and self.view.config.number < 2
-            ):
+            if shard == self.arriving and frame.gid == GIDS[0] and self.view.config.number < 2:
                 parts.append(Answer(Code.NOT_READY, (1, GIDS[1])))
             elif to in self.refusals:
                 parts.append(self.refusals[to])
@@ -114,14 +113,14 @@ class Store:
                 parts.append(ReadRejection(ReadFailureReason.REPLY_FULL))
             else:
                 parts.append(ShardPage(1, False))
-                rows = self.rows[start.shard]
-                found += [(row, at) for row in rows if start.after is None or row.key > start.after]
+                rows = self.rows[shard]
+                found += [(row, at) for row in rows if after is None or row.key > after]
         found.sort()
         most = min(frame.rows_max, self.rows_max)
         for _, at in found[most:]:
             parts[at] = ShardPage(1, True)
-        page = tuple(row for row, _ in found[:most])
-        return ListReply(Status.ANSWERED, 1, 100, tuple(parts), page)
+        columns = zip(*[row for row, _ in found[:most]], strict=True)
+        return ListReply(False, False, *columns, applied=100, parts=parts)
 
     async def _view(self, refresh: bool, stale: bool) -> View:
         return self.view
@@ -290,7 +289,7 @@ def test_scan_times_out_if_all_members_are_down() -> None:
 def test_scan_request_respects_shards_per_frame_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.client.listing.FRAME_OPERATIONS_MAX", 2)
+    monkeypatch.setattr(PageFetcher, "shards_max", 2)
 
     async def scenario() -> None:
         store = Store(Random(6), 100)
@@ -303,7 +302,7 @@ def test_scan_request_respects_shards_per_frame_limit(
 def test_list_page_stops_at_byte_limit() -> None:
     async def scenario() -> None:
         store = Store(Random(7), 10, bytes(PAGE_BYTES_MAX // 3))
-        lists = Lists(store.network, SlotRouting(SHARDS), 5.0)
+        lists = UserLists(store.network, SlotRouting(SHARDS), 5.0)
         how = ReadArguments(values=True, consistency="linearizable", max_age=None)
         page = await lists.page(select(b""), after=None, token=None, limit=100, arguments=how)
         assert list(page.rows) == store.all[:2] and page.token is not None

@@ -8,8 +8,8 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv import aio
-from shardkv.protocol.export_pages import LIST_EXPORT, PermanentRow
 from shardkv.protocol.lists import ListEntry
+from shardkv.protocol.lists import PermanentRow
 from shardkv.transfer.row_export import with_ttls
 from simulator.cluster import SimCluster
 
@@ -48,16 +48,12 @@ def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("old_nodes", [False, True])
-def test_the_listing_marks_permanent_keys_if_the_nodes_support_it(old_nodes: bool) -> None:
+def test_the_listing_marks_permanent_keys() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("marks"), nodes=3, groups=2, nshards=4)
         await cluster.start()
         clerk, admin = cluster.client()
         await admin.join([cluster.joining(gid) for gid in cluster.gids])
-        for node in cluster.nodes.values() if old_nodes else ():
-            assert node.transport is not None
-            del node.transport._handlers[LIST_EXPORT]
         await clerk.put("plain", "v")
         await clerk.put_many(dict.fromkeys(["expiring", "overwritten", "persisted"], "v"), ttl=60)
         await clerk.put("overwritten", "v")
@@ -66,7 +62,7 @@ def test_the_listing_marks_permanent_keys_if_the_nodes_support_it(old_nodes: boo
 
         rows = [row async for row in clerk._internals.list_for_export(b"")]
         marked = [row.key for row in rows if isinstance(row, PermanentRow)]
-        assert marked == ([] if old_nodes else permanent)
+        assert marked == permanent
         exported = [each async for each in with_ttls(clerk, clerk._internals.list_for_export(b""))]
         assert [row for row, _ in exported] == rows
         assert [row.key for row, ttl in exported if ttl is None] == permanent

@@ -9,7 +9,8 @@ import pytest
 import shardkv
 from shardkv.client import change_feed as client_feed
 from shardkv.client import watch_state, watches
-from shardkv.client.listing import scan_visible
+from shardkv.client.engine.group_calls import CALL_SECONDS
+from shardkv.client.scan import scan_visible
 from shardkv.client.watches import Watch
 from shardkv.common.types import Put
 from shardkv.errors import Unavailable
@@ -60,7 +61,7 @@ async def test_a_watch_catches_up_with_writes_made_while_its_shard_moved(returns
         if returns:
             await node.move(0, 1)
         node.cluster.network.heal()
-        await asyncio.sleep(watches.WAIT_SECONDS + watches.CALL_SECONDS)
+        await asyncio.sleep(watches.WAIT_SECONDS + CALL_SECONDS)
 
         assert await drain(watch) == [(changed, b"new"), (deleted, None), (created, b"new")]
         later = sorted(node.keys(shard, 1)[0] for shard in range(3))

@@ -20,8 +20,8 @@ from shardkv.common.types import DONE, KEEP, Answer, Code, Put
 from shardkv.errors import OutcomeUnknown
 from shardkv.frontend.authorized_store import AuthorizedClerk
 from shardkv.group.statemachine.rows import owner_key
-from shardkv.protocol import change_feed, kv, lists, locks, reads
-from shardkv.protocol.causal_tokens import NO_POSITION
+from shardkv.protocol import change_feed, kv, list_pages, locks, reads
+from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     BatchWrite,
@@ -56,6 +56,7 @@ from shardkv.redis.data.pubsub_messages import channel_prefix, message_key_prefi
 from shardkv.store.async_store import AsyncStore
 from simulator.node import HINTS
 from tests.support.limited_users import SHARDS, AuthorizedCluster, key_in, shard_of, with_users
+from tests.support.listing_replies import list_request
 from tests.support.users import OPS, OTHER, READER, WATCHER, WRITER, user
 
 WEB = KeyPermissions("web", (b"web/", b"\xff", b"\0"), (b"web/", b"\xff", b"\0"))
@@ -285,12 +286,9 @@ def test_list_stays_within_its_prefix_for_any_cursor() -> None:
         await world.ops.put_many(dict.fromkeys(keys, "1"))
         gid, to = world.leader_of(0)
         for after, listed in ((None, keys[1:2]), (b"a", keys[1:2]), (b"x", [])):
-            starts = (lists.ShardCursor(0, after, NO_POSITION),)
-            asked = lists.encode_list(
-                lists.ListFrame(gid, 0, False, 0, b"web/", True, 9, 999, starts)
-            )
-            body = await world.connections(READER).call(to, lists.LIST, asked, timeout=5)
-            assert [row.key for row in lists.decode_list_reply(body).rows] == listed
+            asked = list_pages.encode_list(list_request(gid, b"web/", after=after))
+            body = await world.connections(READER).call(to, list_pages.LIST, asked, timeout=5)
+            assert list_pages.decode_list_reply(body).keys == listed
 
     with_users(scenario)
 
@@ -605,18 +603,16 @@ def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
         session = await session_of(world, WRITER, 0)
         server = world.cluster.nodes[to].assembly.groups[gid].server
         place = change_feed.WatchPosition(
-            (0,), lists.ShardPosition(server.machine.epoch(0), server.replica.applied)
+            (0,), ShardPosition(server.machine.epoch(0), server.replica.applied)
         )
-        page = lists.ListFrame(
-            gid, 0, False, 0, b"web/", True, 9, 999, (lists.ShardCursor(0, None, NO_POSITION),)
-        )
+        page = list_request(gid, b"web/")
         put = encode(Mutation(Op.PUT, 0, session, 1, 1, key, b"new"))
         asked = {
             kv.KV: kv.encode_frame(gid, 0, [kv.Get(key), put], wants_epochs=True),
             reads.READ: reads.encode_read(
                 reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NO_POSITION),))
             ),
-            lists.LIST: lists.encode_list(page),
+            list_pages.LIST: list_pages.encode_list(page),
             change_feed.CHANGE_FEED: change_feed.encode_feed_request(
                 change_feed.ChangeFeedRequest(gid, 0, 5000, b"web/", False, (place,))
             ),

@@ -3,7 +3,7 @@
 import pytest
 
 from shardkv.common.types import Code, SessionId
-from shardkv.group.server.compact_lists import _is_readable
+from shardkv.group.server.indexed_pages import _is_readable
 from shardkv.protocol.commands import (
     BatchWrite,
     Op,

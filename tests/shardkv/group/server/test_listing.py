@@ -13,20 +13,14 @@ from labrpc.sim.loop import run
 from raft.disk.leveldb import LevelDB
 from raft.disk.range_heads import RangeHead, heads
 from raft.ports import Disk
-from shardkv.client.listing import rows_wanted
-from shardkv.common.limits import KEY_BYTES_MAX, PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
+from shardkv.client.scan import rows_wanted
+from shardkv.common.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.common.types import KeyVersion
-from shardkv.group.server import reads as server_lists
-from shardkv.group.server.reads import SmallestKeys
+from shardkv.group.server import page_merges
+from shardkv.group.server.page_merges import SmallestKeys
 from shardkv.group.statemachine.rows import RowDamaged, encode_row
-from shardkv.protocol import lists as protocol_lists
-from shardkv.protocol.indexes import join_record
-from shardkv.protocol.kv import BadFrame, pack
-from shardkv.protocol.lists import (
-    LIST_ROWS_MAX,
-    ListEntry,
-    ShardPage,
-)
+from shardkv.protocol.list_pages import LIST_ROWS_MAX, ROW_OVERHEAD_BYTES, ShardPage
+from shardkv.protocol.lists import ListEntry
 from tests.support.listing_replies import list_reply
 from tests.support.stores import A, Group, configures, put
 
@@ -98,7 +92,7 @@ def test_page_of_large_values_is_complete_and_reads_little_more(seed: int, value
     assert [row.key for row in taken] == [row.key for row in store.all[: len(taken)]]
     if values:
         assert len(taken) > 80
-        assert server_lists.SCAN_BYTES_MAX - least._bytes_left < 2.5 * 400_000
+        assert page_merges.SCAN_BYTES_MAX - least._bytes_left < 2.5 * 400_000
     else:
         assert len(taken) == 600
 
@@ -119,9 +113,7 @@ def test_page_respects_the_byte_limit_but_has_at_least_one_row() -> None:
     store = Store(keys(rng, 50), rng, value_bytes=100)
 
     some = store.least(50).take_page(50, 500, values=True)
-    size = sum(
-        len(row.key) + protocol_lists.ROW_OVERHEAD_BYTES + len(row.value or b"") for row in some
-    )
+    size = sum(len(row.key) + ROW_OVERHEAD_BYTES + len(row.value or b"") for row in some)
 
     assert list(some) == store.all[: len(some)]
     assert 1 < len(some) < 50
@@ -131,7 +123,7 @@ def test_page_respects_the_byte_limit_but_has_at_least_one_row() -> None:
 
 def test_scan_budget_leaves_shards_with_large_rows_unread(monkeypatch: pytest.MonkeyPatch) -> None:
     """An unread shard is reported as such, because its next row may be the smallest of all."""
-    monkeypatch.setattr(server_lists, "SCAN_BYTES_MAX", 1000)
+    monkeypatch.setattr(page_merges, "SCAN_BYTES_MAX", 1000)
     store = Store([], Random(3))
     for shard in range(SHARDS):
         rows = [(b"%ckey/%d" % (shard, n), encode_row(1, bytes(400))) for n in range(3)]
@@ -151,7 +143,7 @@ def test_small_scan_budget_skips_no_rows(monkeypatch: pytest.MonkeyPatch, seed: 
     """The client resumes each shard that was read after the page's last key, so a skipped row would
     never be listed. The page makes no claim about unread shards."""
     rng = Random(seed)
-    monkeypatch.setattr(server_lists, "SCAN_BYTES_MAX", rng.randrange(1, 3000))
+    monkeypatch.setattr(page_merges, "SCAN_BYTES_MAX", rng.randrange(1, 3000))
     store = Store(keys(rng, 200), rng, value_bytes=100)
 
     least = store.least(30)
@@ -170,21 +162,14 @@ def test_server_caps_page_rows_and_bytes() -> None:
     for seq in range(1, LIST_ROWS_MAX + 2):
         group.apply(put(session, seq, b"k%05d" % seq, b"v", floor=seq))
     reply = list_reply(group)
-    assert len(reply.rows) == LIST_ROWS_MAX and reply.parts == (ShardPage(3, True),)
-    older = list_reply(group, rows_max=PAGE_ROWS_MAX)  # An older client cannot decode more.
-    assert len(older.rows) == PAGE_ROWS_MAX
+    assert len(reply.keys) == LIST_ROWS_MAX and reply.parts == (ShardPage(3, True),)
 
     size = VALUE_BYTES_MAX
     for seq in range(LIST_ROWS_MAX + 2, LIST_ROWS_MAX + 2 + PAGE_BYTES_MAX // size + 1):
         group.apply(put(session, seq, b"large%05d" % seq, bytes(size), floor=seq))
     reply = list_reply(group, prefix=b"large")
-    assert 0 < sum(len(row.value or b"") for row in reply.rows) <= PAGE_BYTES_MAX
+    assert 0 < sum(map(len, reply.values)) <= PAGE_BYTES_MAX
     assert reply.parts == (ShardPage(3, True),)
-
-
-def test_empty_page_that_reports_more_is_rejected() -> None:
-    with pytest.raises(BadFrame, match="an empty page must not"):
-        protocol_lists.decode_list_reply(pack([1, 0, 7, 100, [[200, 4, True]], []]))
 
 
 @pytest.mark.parametrize(
@@ -258,7 +243,7 @@ def test_simulated_disk_heads_match_range_scans() -> None:
     run(scenario())
 
 
-# Uneven shards, damaged rows and malformed pages
+# Uneven shards and damaged rows
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -273,9 +258,7 @@ def test_page_is_the_longest_run_of_smallest_rows_that_fits(seed: int) -> None:
         store.shards[key] = shard
         store.disk.write([(b"%c" % shard + key, encode_row(7, value))])
     rows_max, bytes_max = rng.choice([1, 9, 120, 300, 400]), rng.choice([2000, 20_000, MANY])
-    sizes = [
-        len(r.key) + protocol_lists.ROW_OVERHEAD_BYTES + len(r.value or b"") for r in store.all
-    ]
+    sizes = [len(r.key) + ROW_OVERHEAD_BYTES + len(r.value or b"") for r in store.all]
     count = min(rows_max, sum(total <= bytes_max for total in accumulate(sizes)))
     least = store.least(rows_max)
 
@@ -290,26 +273,3 @@ def test_damaged_row_fails_the_page(row: bytes) -> None:
 
     with pytest.raises(RowDamaged):
         store.least(50).take_page(50, MANY, values=False)
-
-
-LONGEST_RECORD = join_record(bytes(KEY_BYTES_MAX), bytes(VALUE_BYTES_MAX))
-"""The longest value in a listing, which is that of an index entry."""
-
-
-@pytest.mark.parametrize("at", range(3))
-@pytest.mark.parametrize(
-    "row",
-    [
-        ["k", 1, b"v"], [bytes(KEY_BYTES_MAX + 1), 1, b"v"], [None, 1, b"v"], [b"k", -1, b"v"],
-        [b"k", 2**63, b"v"], [b"k", True, b"v"], [b"k", 1.0, b"v"], [b"k", 1, "v"], [b"k", 1, 0],
-        [b"k", 1, LONGEST_RECORD + b"!"], [b"k", 1], [b"k", 1, b"v", 0], b"kv1", None,
-    ],
-    ids=lambda row: repr(row)[:20],
-)  # fmt: skip
-def test_one_malformed_row_among_valid_ones_is_rejected(row: object, at: int) -> None:
-    rows: list[object] = [[b"a", 1, b"v"], [b"z", 2, LONGEST_RECORD]]
-    assert len(protocol_lists.decode_list_reply(pack([1, 0, 7, 100, [], rows])).rows) == 2
-    rows.insert(at, row)
-
-    with pytest.raises(BadFrame):
-        protocol_lists.decode_list_reply(pack([1, 0, 7, 100, [], rows]))

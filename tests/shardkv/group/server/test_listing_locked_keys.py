@@ -6,7 +6,6 @@ import pytest
 
 from shardctrler.types import ShardId
 from shardkv.common.types import LOCKED, Code, SessionId
-from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.commands import (
     BatchWrite,
     Finish,
@@ -15,7 +14,7 @@ from shardkv.protocol.commands import (
     RaiseFeatureLevel,
     TransactionId,
 )
-from shardkv.protocol.lists import ShardCursor, ShardPage
+from shardkv.protocol.list_pages import ShardPage
 from tests.support.listing_replies import list_reply
 from tests.support.stores import S0, S1, S2, S3, A, Group, configures, put
 
@@ -45,9 +44,9 @@ def test_page_ends_before_the_first_write_locked_key(seed: int) -> None:
     after: dict[ShardId, bytes | None] = dict.fromkeys(sessions)
     listed: dict[ShardId, list[bytes]] = {shard: [] for shard in sessions}
     while after:
-        starts = tuple(ShardCursor(shard, key, NO_POSITION) for shard, key in after.items())
-        reply = list_reply(group, cursors=starts, rows_max=rng.choice((1, 4, 1000)))
-        keys = [row.key for row in reply.rows]
+        cursors = {"shards": tuple(after), "cursors": tuple(after.values())}
+        reply = list_reply(group, **cursors, rows_max=rng.choice((1, 4, 1000)))
+        keys = list(reply.keys)
         assert keys == sorted(keys)
         assert not locked.keys() & set(keys), "the value of a locked key is still undecided"
         for shard, part in zip(list(after), reply.parts, strict=True):

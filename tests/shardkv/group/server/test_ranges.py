@@ -6,20 +6,14 @@ from typing import Any
 
 import pytest
 
-from shardkv.common.types import LOCKED, KeyVersion
-from shardkv.group.server import ranges
-from shardkv.group.server.ranges import EntryMerge, count_range, read_range
+from shardkv.common.types import LOCKED
+from shardkv.group.server import listing, page_merges
+from shardkv.group.server.listing import count_keys, scan_page
+from shardkv.group.server.page_merges import EntryMerge
 from shardkv.group.statemachine.rows import encode_row
-from shardkv.protocol.causal_tokens import NO_POSITION
-from shardkv.protocol.kv import BadFrame, Status
-from shardkv.protocol.lists import ListEntry, ListFrame, ListReply, ShardCursor, ShardPage
-from shardkv.protocol.ranges import (
-    Bounds,
-    CountReply,
-    RangeFrame,
-    decode_count_reply,
-    encode_count_reply,
-)
+from shardkv.protocol.list_pages import ListRequest, ShardPage
+from shardkv.protocol.ranges import Bounds
+from tests.support.listing_replies import list_request
 from tests.support.stores import S0, A, Group, configures, put
 
 
@@ -48,7 +42,7 @@ def test_a_large_subtree_is_skipped_by_a_seek(reverse: bool) -> None:
     names = [row.key for row in merge.take_page(10, 10**6, values=False)]
     assert names == sorted([b"a", b"b/", b"c"], reverse=reverse)
     assert merge.has_more(0) is False
-    assert reader.rows_read <= 3 + ranges.SEEK_ROWS
+    assert reader.rows_read <= 3 + page_merges.SEEK_ROWS
 
 
 def test_a_page_ends_when_its_scan_budget_is_used() -> None:
@@ -56,7 +50,7 @@ def test_a_page_ends_when_its_scan_budget_is_used() -> None:
     merge = EntryMerge(reader, [(b"0", b"1")], Bounds(delimiter=b"/"), skip=1)
     assert 0 < len(merge.take_page(1000, 10**6, values=False)) < 1000
     assert merge.has_more(0) is True
-    assert reader.rows_read <= ranges.SCAN_ROWS_MAX + ranges.SEEK_ROWS
+    assert reader.rows_read <= page_merges.SCAN_ROWS_MAX + page_merges.SEEK_ROWS
 
 
 def replica_with(*keys: bytes) -> Any:
@@ -75,45 +69,35 @@ def replica_with(*keys: bytes) -> Any:
     )
 
 
-def frame(bounds: Bounds, after: bytes | None = None, prefix: bytes = b"") -> RangeFrame:
-    cursors = (ShardCursor(S0, after, NO_POSITION),)
-    return RangeFrame(ListFrame(A, 1, True, 1000, prefix, False, 100, 10**6, cursors), bounds)
+def frame(bounds: Bounds, after: bytes | None = None, prefix: bytes = b"") -> ListRequest:
+    return list_request(A, prefix, after=after, bounds=bounds)
 
 
 def test_reverse_pages_and_counts_stop_before_a_locked_key() -> None:
     server = replica_with(b"a", b"b", b"d", b"f", b"g")
     server.machine.shards[S0].txns.write_locks = {b"c": None, b"e": None}
     backward = Bounds(reverse=True)
-    page = read_range(server, frame(backward))
-    assert [row.key for row in page.rows] == [b"g", b"f"] and page.parts == (ShardPage(3, True),)
-    assert read_range(server, frame(backward, b"f")).parts == (LOCKED,)
+    page = scan_page(server, frame(backward))
+    assert list(page.keys) == [b"g", b"f"] and page.parts == (ShardPage(3, True),)
+    assert scan_page(server, frame(backward, b"f")).parts == (LOCKED,)
 
-    step = count_range(server, frame(Bounds()))
-    assert (step.keys, step.page.rows[0].key, step.page.parts) == (2, b"b", (ShardPage(3, True),))
-    step = count_range(server, frame(Bounds(), b"b"))
-    assert (step.keys, step.page.parts) == (0, (LOCKED,))
-    assert count_range(server, frame(Bounds(start=b"f"))).keys == 2
+    step = count_keys(server, frame(Bounds()))
+    assert (step.counted, step.cursor, step.parts) == (2, b"b", (ShardPage(3, True),))
+    step = count_keys(server, frame(Bounds(), b"b"))
+    assert (step.counted, step.parts) == (0, (LOCKED,))
+    assert count_keys(server, frame(Bounds(start=b"f"))).counted == 2
 
 
 def test_one_step_of_a_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "COUNT_KEYS_MAX", 2)
-    step = count_range(replica_with(b"a", b"b", b"c"), frame(Bounds()))
-    assert (step.keys, step.page.parts) == (2, (ShardPage(3, True),))
-    assert decode_count_reply(encode_count_reply(step)) == step
+    monkeypatch.setattr(listing, "COUNT_KEYS_MAX", 2)
+    step = count_keys(replica_with(b"a", b"b", b"c"), frame(Bounds()))
+    assert (step.counted, step.parts) == (2, (ShardPage(3, True),))
 
 
 @pytest.mark.parametrize("reverse", [False, True])
 def test_bounds_and_cursors_never_reach_outside_the_prefix(reverse: bool) -> None:
     server = replica_with(b"a", b"web/1", b"z")
     wide = Bounds(b"", b"\xff", reverse)
-    page = read_range(server, frame(wide, b"zz" if reverse else b"", b"web/"))
-    assert [row.key for row in page.rows] == [b"web/1"]
-    assert count_range(server, frame(Bounds(b"", b"\xff"), b"", b"web/")).keys == 1
-
-
-@pytest.mark.parametrize(("more", "rows"), [(True, 0), (False, 1)])
-def test_a_count_has_a_cursor_exactly_if_a_shard_is_unfinished(more: bool, rows: int) -> None:
-    cursor = (ListEntry(b"a", KeyVersion(1)),) * rows
-    page = ListReply(Status.ANSWERED, 1, 1, (ShardPage(3, more),), cursor)
-    with pytest.raises(BadFrame, match="one cursor"):
-        decode_count_reply(encode_count_reply(CountReply(page, 1)))
+    page = scan_page(server, frame(wide, b"zz" if reverse else b"", b"web/"))
+    assert list(page.keys) == [b"web/1"]
+    assert count_keys(server, frame(Bounds(b"", b"\xff"), b"", b"web/")).counted == 1

@@ -20,17 +20,6 @@ from shardkv.group.server.incoming_shards import IncomingShardWaiters
 from shardkv.group.server.reads import ReplicaReads
 from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
 from shardkv.protocol.kv import BadFrame, Status, pack
-from shardkv.protocol.lists import (
-    ListEntry,
-    ListFrame,
-    ListReply,
-    ShardCursor,
-    ShardPage,
-    decode_list,
-    decode_list_reply,
-    encode_list,
-    encode_list_reply,
-)
 from shardkv.protocol.reads import (
     AGE_MS_MAX,
     UNKNOWN_AGE_MS,
@@ -70,23 +59,7 @@ def test_read_request_and_reply_round_trip() -> None:
     assert decode_read_reply(encode_read_reply(reply)) == reply
 
 
-def test_list_request_and_reply_round_trip() -> None:
-    starts = (ShardCursor(S, None, NO_POSITION), ShardCursor(ShardId(4), b"k", ShardPosition(2, 9)))
-    frame = ListFrame(G, 7, False, 0, b"pre", True, 100, 65536, starts)
-    assert decode_list(encode_list(frame)) == frame
-
-    rows = (ListEntry(b"k", KeyVersion(3), b"v"), ListEntry(b"l", KeyVersion(1)))
-    parts = (
-        ShardPage(4, True),
-        ReadRejection(ReadFailureReason.BEHIND, 5),
-        Answer(Code.WRONG_GROUP, (9,)),
-    )
-    reply = ListReply(Status.ANSWERED, 7, 1000, parts, rows)
-    assert decode_list_reply(encode_list_reply(reply)) == reply
-
-
 QUESTION = [b"k", 0, 0]
-START = [3, None, 0, 0]
 
 
 @pytest.mark.parametrize(
@@ -111,32 +84,6 @@ START = [3, None, 0, 0]
 def test_malformed_read_request_is_rejected(fields: list[Any]) -> None:
     with pytest.raises(BadFrame):
         decode_read(pack([1, *fields]))
-
-
-@pytest.mark.parametrize(
-    "changed",
-    [
-        pytest.param({2: 1}, id="stale is no flag"),
-        pytest.param({4: b"p" * (KEY_BYTES_MAX + 1)}, id="a long prefix"),
-        pytest.param({5: 1}, id="values is no flag"),
-        pytest.param({6: 0}, id="no rows"),
-        pytest.param({7: 0}, id="no bytes"),
-        pytest.param({8: []}, id="no shard"),
-        pytest.param({8: [START] * (FRAME_OPERATIONS_MAX + 1)}, id="too many shards"),
-        pytest.param({8: [[3, b"k" * (KEY_BYTES_MAX + 1), 0, 0]]}, id="a long key to go on after"),
-        pytest.param({8: [[16384, None, 0, 0]]}, id="a shard above all"),
-        pytest.param({8: [[3, "k", 0, 0]]}, id="a key of text"),
-    ],
-)
-def test_malformed_list_request_is_rejected(changed: dict[int, Any]) -> None:
-    fields: list[Any] = [G, 7, False, 0, b"", True, 100, 100, [START]]
-    decode_list(pack([1, *fields]))
-
-    for at, value in changed.items():
-        fields[at] = value
-
-    with pytest.raises(BadFrame):
-        decode_list(pack([1, *fields]))
 
 
 @pytest.mark.parametrize(

@@ -12,14 +12,13 @@ import pytest
 
 from raft.disk.leveldb import DATA_OPTIONS
 from raft.errors import UnreadableValue
-from shardkv.group.server import ranges, size_scan
-from shardkv.protocol.causal_tokens import NO_POSITION
+from shardkv.group.server import listing, size_scan
 from shardkv.protocol.files import HEAD, INLINE_BYTES_MAX, Head
-from shardkv.protocol.lists import ListFrame, ShardCursor
-from shardkv.protocol.ranges import WHOLE_PREFIX, CountReply, RangeFrame
+from shardkv.protocol.list_pages import ListReply
 from shardkv.protocol.redis_segments import INFIX
 from shardkv.protocol.usage import ScanOptions, ScanReply
 from tests.support.batch_files import batch_files, database, flip_bit
+from tests.support.listing_replies import list_request
 from tests.support.stores import S0, A, Group, configures, put
 
 PLAIN = {b"doc/%03d" % number: Random(number).randbytes(4000) for number in range(100)}
@@ -69,33 +68,30 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return lengths
 
 
-def count_steps(server: Any) -> Iterator[CountReply]:
+def count_steps(server: Any) -> Iterator[ListReply]:
     after = None
     while True:
-        cursors = (ShardCursor(S0, after, NO_POSITION),)
-        page = ListFrame(A, 1, True, 1000, b"", False, 100, 10**6, cursors)
-        step = ranges.count_range(server, RangeFrame(page, WHOLE_PREFIX), user_keys=True)
+        step = listing.count_keys(server, list_request(A, after=after))
         yield step
-        if not step.page.rows:
+        if (after := step.cursor) is None:
             return
-        after = step.page.rows[0].key
 
 
 def scan(server: Any) -> ScanReply:
     return size_scan.scan_step(server, ScanOptions(b"", b"/", 1, 100), [(S0, b"")])
 
 
-def test_a_count_reads_only_the_value_of_each_cursor(
+def test_a_count_reads_no_value_of_an_ordinary_key(
     tmp_path: Path, reads: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ranges, "COUNT_KEYS_MAX", 40)
+    monkeypatch.setattr(listing, "COUNT_KEYS_MAX", 40)
 
     def check(memory: Any, disk: Any) -> None:
         reads.clear()
         steps = list(count_steps(disk))
         assert steps == list(count_steps(memory))
-        assert [step.keys for step in steps] == [40, 40, 21]
-        assert len(reads) == 2
+        assert [step.counted for step in steps] == [40, 40, 21]
+        assert not reads
 
     compare(tmp_path, PLAIN | {b"large": bytes(200_000)}, check)
 
@@ -103,7 +99,7 @@ def test_a_count_reads_only_the_value_of_each_cursor(
 def test_the_values_that_a_count_must_examine_are_charged_to_its_step(
     tmp_path: Path, reads: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ranges, "SCAN_BYTES_MAX", 50_000)
+    monkeypatch.setattr(listing, "SCAN_BYTES_MAX", 50_000)
 
     def check(_: Any, disk: Any) -> None:
         keys, others = 0, []
@@ -111,8 +107,8 @@ def test_the_values_that_a_count_must_examine_are_charged_to_its_step(
         for step in count_steps(disk):
             assert sum(reads) < 60_000
             reads.clear()
-            keys += step.keys
-            others += [row.key for row in step.others]
+            keys += step.counted
+            others += step.keys
         assert (keys, others) == (len(PLAIN), list(SEGMENT_LIKE))
 
     compare(tmp_path, PLAIN | SEGMENT_LIKE, check)

@@ -32,11 +32,9 @@ from shardkv.http.routes import ROUTES
 from shardkv.protocol import (
     admin,
     change_feed,
-    compact_lists,
-    export_pages,
     hinted_handoff,
     kv,
-    lists,
+    list_pages,
     locks,
     ranges,
     reads,
@@ -50,7 +48,7 @@ from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
 from tests.support.http import JSON
 from tests.support.internal_rows import raw_rows
 from tests.support.limited_users import SHARDS, shard_of
-from tests.support.listing_replies import compact_request
+from tests.support.listing_replies import list_request
 from tests.support.permission_matrix import (
     BOUNDED_PREFIXES,
     FILE,
@@ -567,14 +565,11 @@ def rpc(method, need, selections, build):
     return Request(method, need, selections, send)
 
 
-def page(gid, shard, keys):
-    cursors = (lists.ShardCursor(shard, None, NO_POSITION),)
-    return lists.ListFrame(gid, 0, False, 0, keys.prefix, True, 99, 99_999, cursors)
-
-
-def range_page(gid, shard, keys):
+def page(extra, gid, shard, keys):
     bounds = ranges.Bounds(getattr(keys, "start", b""), getattr(keys, "end", None))
-    return ranges.encode_range(ranges.RangeFrame(page(gid, shard, keys), bounds))
+    return list_pages.encode_list(
+        list_request(gid, keys.prefix, shards=(shard,), bounds=bounds, extra=extra)
+    )
 
 
 def feed(gid, shard, keys):
@@ -652,19 +647,9 @@ NATIVE = [
     ],
     *[rpc(reads.READ, READ, KEYS, partial(read, is_stale)) for is_stale in (False, True)],
     *[
-        rpc(method, READ, PREFIXES, lambda *selected: lists.encode_list(page(*selected)))
-        for method in (lists.LIST, export_pages.LIST_EXPORT)
+        rpc(list_pages.LIST, READ, PREFIXES + BOUNDED_PREFIXES, partial(page, extra))
+        for extra in list_pages.Extra
     ],
-    *[
-        rpc(method, READ, PREFIXES + BOUNDED_PREFIXES, range_page)
-        for method in (ranges.LIST_RANGE, ranges.LIST_LEVEL, ranges.COUNT, ranges.COUNT_USER_KEYS)
-    ],
-    rpc(
-        compact_lists.LIST_COMPACT,
-        READ,
-        PREFIXES + BOUNDED_PREFIXES,
-        lambda *selected: compact_request(ranges.decode_range(range_page(*selected))),
-    ),
     rpc(change_feed.CHANGE_FEED, READ, KEYS + PREFIXES, feed),
     rpc(usage.SCAN, READ, PREFIXES, scan),
     rpc(

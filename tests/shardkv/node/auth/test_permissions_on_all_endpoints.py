@@ -34,13 +34,10 @@ from shardkv.process.node import Node
 from shardkv.protocol import (
     admin,
     change_feed,
-    compact_lists,
-    export_pages,
     hinted_handoff,
     kv,
-    lists,
+    list_pages,
     locks,
-    ranges,
     reads,
     usage,
 )
@@ -49,9 +46,10 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Participant, RenewTtls
 from shardkv.settings import sources
 from shardkv.store.async_store import AsyncStore
+from shardkv.upgrade.previous_release import listings as previous_listings
 from tests.support.http import JSON, World, with_world
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
-from tests.support.listing_replies import compact_request
+from tests.support.listing_replies import list_request
 from tests.support.ports import free_base_port
 from tests.support.seeds import some
 from tests.support.users import NOBODY, OPS, READER, TABLE, WRITER, bearer, user
@@ -79,16 +77,13 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
         finally:
             await node.stop(hand_over=False)
 
-    assert asyncio.run(served()) == {*METHODS}
+    assert asyncio.run(served()) == {*METHODS, *previous_listings.ALIASES}
 
 
 def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
     """Return, for each method with keys, a request that reads this key of shard 0 and one that
     writes it."""
     commit = encode(Commit(0, 9, 1, 1, (Participant(0, (), (BatchWrite(Op.PUT, key, b"1"),)),)))
-    page = lists.ListFrame(
-        gid, 0, False, 0, key, True, 9, 999, (lists.ShardCursor(0, None, NO_POSITION),)
-    )
     read = reads.ReadFrame(gid, 0, False, 0, (reads.KeyRead(key, NO_POSITION),))
     watch = change_feed.ChangeFeedRequest(
         gid, 0, 0, key, True, (change_feed.WatchPosition((0,), None),)
@@ -97,13 +92,7 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
         kv.KV: kv.encode_frame(gid, 0, [kv.Get(key)]),
         kv.KV_TXN: kv.encode_frame(gid, 0, [kv.GetTtl(key), kv.GetWithTtl(key)]),
         reads.READ: reads.encode_read(read),
-        lists.LIST: lists.encode_list(page),
-        ranges.LIST_RANGE: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
-        ranges.LIST_LEVEL: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds(key))),
-        compact_lists.LIST_COMPACT: compact_request(ranges.RangeFrame(page, ranges.Bounds())),
-        export_pages.LIST_EXPORT: lists.encode_list(page),
-        ranges.COUNT: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
-        ranges.COUNT_USER_KEYS: ranges.encode_range(ranges.RangeFrame(page, ranges.Bounds())),
+        list_pages.LIST: list_pages.encode_list(list_request(gid, key)),
         change_feed.CHANGE_FEED: change_feed.encode_feed_request(watch),
         usage.SCAN: admin.encode(
             usage.ScanRequest(gid, 0, usage.ScanOptions(key, b"/", 1, 9), ((0, b""),))

@@ -1,8 +1,4 @@
-"""Serves `list.compact` requests (`shardkv/protocol/compact_lists.py`).
-
-A small page takes its keys from the key index, which saves a seek in every shard. Any other page is
-scanned, as for `list.range`. Both wait for the same read barrier (`reads.py`), and then read within
-one iteration of the event loop.
+"""Small pages of a listing, read through the key index, which saves a seek in every shard.
 
 Invariant: **a page from the index has the rows that a scan would return up to its last key.** The
 index has every key of the served shards, so it is used only if all requested shards are served and
@@ -16,84 +12,35 @@ from typing import Final
 from shardctrler.types import ShardId
 from shardkv.common.limits import PAGE_BYTES_MAX
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.ranges import read_range
-from shardkv.group.server.reads import (
-    SCAN_BYTES_MAX,
-    UNCONFIRMED,
-    check_shards,
-    confirm_reads,
-    reject_shards,
-    wait_for_shards,
-)
+from shardkv.group.server.page_merges import SCAN_BYTES_MAX
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.group.statemachine.rows import row_version
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.protocol.compact_lists import (
-    CompactPage,
-    CompactRequest,
-    encode_compact_page,
-    merge_pages,
-)
 from shardkv.protocol.indexes import CATALOG, ENTRY, head_of, join_record
-from shardkv.protocol.lists import ROW_OVERHEAD_BYTES, ListReply, ShardPage, encode_list_reply
+from shardkv.protocol.list_pages import ROW_OVERHEAD_BYTES, ListReply, ListRequest
 from shardkv.protocol.ranges import WHOLE_PREFIX, prefix_end
 
 INDEXED_ROWS_MAX: Final = 200
 """A larger page is scanned, because a scan reads each further row faster than a lookup does."""
 
 
-async def wait_for_groups(servers: list[GroupServer], request: CompactRequest) -> ListReply | None:
-    """Like `wait_until_listable`, given this node's replica of each group in the request."""
-    first = request.options
-    if first.stale:  # Such a request has only one group.
-        servers[0].refresh_config(first.config_number)
-        return await wait_for_shards(servers[0], first.shards, True, first.age_ms_max, ())
-    groups = [first, *request.others]
-    for at, server in enumerate(servers):
-        server.refresh_config(groups[at].config_number)
-        check_shards(server, groups[at].shards)
-        if server.incoming:
-            await server.incoming.wait(groups[at].shards)
-    if await confirm_reads(servers):
-        return None
-    return reject_shards(servers[0], first.shards, UNCONFIRMED)
+def is_indexable(request: ListRequest) -> bool:
+    """Return whether a request asks for nothing that only a scan provides."""
+    return not (request.extra or request.cursors or request.positions or request.bounds.delimiter)
 
 
-def read_compact(servers: list[GroupServer], request: CompactRequest) -> bytes:
-    """Return the encoded response from the applied states of the groups."""
-    groups = [request.options, *request.others]
-    if any(server.rsm.stop_reason is not None for server in servers):
-        return encode_list_reply(reject_shards(servers[0], groups[0].shards, UNCONFIRMED))
-    pages: list[CompactPage] = []
-    for at, server in enumerate(servers):
-        if at > 0:
-            request = CompactRequest(groups[at], request.prefix, request.after, request.bounds)
-        indexed = read_indexed(server, request, server.replica.store.reader.get)
-        page = _scan(server, request) if indexed is None else indexed
-        if isinstance(page, ListReply):
-            return encode_list_reply(page)
-        pages.append(page)
-    return encode_compact_page(merge_pages(pages, request.bounds.reverse))
+def record_scan(server: GroupServer, request: ListRequest, page: ListReply) -> None:
+    """Record a miss of the index if a listing without a small limit has turned out to be small.
 
-
-def _scan(server: GroupServer, request: CompactRequest) -> CompactPage | ListReply:
-    reply = read_range(server, request.expand())
-    more = False
-    for part in reply.parts:
-        if not isinstance(part, ShardPage):
-            return reply
-        more = more or part.more
-    is_small = request.after is None and not more and len(reply.rows) <= INDEXED_ROWS_MAX
+    Only then is it known that an index would help, so `read_indexed` has recorded none.
+    """
+    is_small = request.after is None and not page.more and len(page.keys) <= INDEXED_ROWS_MAX
     if is_small and request.options.rows_max > INDEXED_ROWS_MAX:
-        # Only now is it known that an index would help, so `read_indexed` has recorded no miss.
         start, end = _key_range(request)
         server.key_index.keys(start, end, request.bounds.reverse, INDEXED_ROWS_MAX + 1)
-    keys, versions, values = zip(*reply.rows, strict=True) if reply.rows else ((), (), ())
-    wanted = values if request.options.values else None
-    return CompactPage(more, server.rsm.is_leader, keys, versions, wanted)
 
 
-def _key_range(request: CompactRequest) -> tuple[bytes, bytes | None]:
+def _key_range(request: ListRequest) -> tuple[bytes, bytes | None]:
     start, end = request.prefix, prefix_end(request.prefix)
     if request.after is None and request.bounds == WHOLE_PREFIX:
         return start, end
@@ -103,9 +50,9 @@ def _key_range(request: CompactRequest) -> tuple[bytes, bytes | None]:
 
 
 def read_indexed(
-    server: GroupServer, request: CompactRequest, get: Callable[[bytes], bytes | None]
-) -> CompactPage | None:
-    """Return a page of the applied state, or None if it must be scanned.
+    server: GroupServer, request: ListRequest, get: Callable[[bytes], bytes | None]
+) -> ListReply | None:
+    """Return the page of an indexable request, or None if it must be scanned.
 
     Another thread may call this under the rules in `shardkv/embedded/reads.py`.
 
@@ -155,7 +102,7 @@ def read_indexed(
         values.append(row[VERSION_BYTES:])
     count = len(versions)
     wanted = values if options.values else None
-    return CompactPage(count < len(keys), server.rsm.is_leader, keys[:count], versions, wanted)
+    return ListReply(count < len(keys), server.rsm.is_leader, keys[:count], versions, wanted)
 
 
 def _are_listable(machine: StoreMachine, shards: Sequence[ShardId], head: bytes) -> bool:

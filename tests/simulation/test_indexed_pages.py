@@ -1,4 +1,4 @@
-"""Compact listings on a simulated cluster. `test_ranges.py` compares their results with a model."""
+"""Small pages on a simulated cluster. `test_ranges.py` compares their results with a model."""
 
 import asyncio
 from collections import Counter
@@ -8,18 +8,9 @@ from random import Random
 import pytest
 
 from shardkv import OutcomeUnknown, Put, Unavailable
-from shardkv.client.compact_pages import OLDER_NODE_SECONDS
-from shardkv.group.server.compact_lists import INDEXED_ROWS_MAX, read_indexed
-from shardkv.group.server.ranges import read_range
-from shardkv.protocol.compact_lists import (
-    LIST_COMPACT,
-    CompactPage,
-    CompactRequest,
-    PageOptions,
-    decode_compact_reply,
-    encode_compact,
-)
-from shardkv.protocol.lists import LIST, ShardPage
+from shardkv.group.server.indexed_pages import INDEXED_ROWS_MAX, read_indexed
+from shardkv.group.server.listing import scan_page
+from shardkv.protocol.list_pages import LIST, ListRequest, PageOptions, ShardPage, entries_of
 from shardkv.protocol.ranges import Bounds
 from tests.support.seeds import some
 from tests.support.weaker_reads import run_scenario
@@ -42,20 +33,20 @@ def random_request(rng, server):
     )
     bounds = Bounds(word(rng), rng.choice([None, word(rng)]), rng.random() < 0.5)
     after = rng.choice([None, word(rng)])
-    return CompactRequest(options, word(rng)[:1], after, rng.choice([Bounds(), bounds]))
+    return ListRequest(options, word(rng)[:1], after, rng.choice([Bounds(), bounds]))
 
 
 def compare_with_a_scan(server, request):
     """Check the page from the index, and return its kind."""
     page = read_indexed(server, request, server.replica.store.reader.get)
     unlimited = request.options._replace(rows_max=2000, bytes_max=10**6)
-    scan = read_range(server, request._replace(options=unlimited).expand())
+    scan = scan_page(server, request._replace(options=unlimited))
     is_complete = all(isinstance(part, ShardPage) and not part.more for part in scan.parts)
     if page is None:
         return "scanned" if is_complete else "locked or moved"
     assert is_complete, request
     assert page.more <= len(page.keys) <= request.options.rows_max
-    assert page.entries() == (scan.rows[: len(page.keys)] if page.more else scan.rows), request
+    assert entries_of(page) == entries_of(scan)[: len(page.keys) if page.more else None], request
     return "partial" if page.more else "complete"
 
 
@@ -93,7 +84,7 @@ def record_listings(world, monkeypatch):
     call = transport.call
 
     def recording(to, method, body, **options):
-        if method.startswith(LIST):
+        if method == LIST:
             sent.append((method, to, asyncio.get_running_loop().time()))
         return call(to, method, body, **options)
 
@@ -113,24 +104,9 @@ def test_a_listing_finds_the_leaders_and_asks_each_once_in_parallel(monkeypatch)
             assert await keys_of(world) == [b"warm"]
 
         leaders = [world.node(gid, leads=True).address for gid in (1, 2, 3)]
-        assert sorted(sent) == [(LIST_COMPACT, leader, sent[0][2]) for leader in sorted(leaders)]
+        assert sorted(sent) == [(LIST, leader, sent[0][2]) for leader in sorted(leaders)]
 
     run_scenario(scenario, groups=3)
-
-
-def test_an_older_node_is_remembered_until_it_may_have_been_upgraded(monkeypatch):
-    async def scenario(world):
-        handlers = world.node(1, leads=True).transport._handlers
-        handler = handlers.pop(LIST_COMPACT)
-        sent = record_listings(world, monkeypatch)
-        assert await keys_of(world) == await keys_of(world) == [b"warm"]
-        handlers[LIST_COMPACT] = handler
-        await asyncio.sleep(OLDER_NODE_SECONDS)
-        assert await keys_of(world) == [b"warm"]
-
-        assert [method for method, _, _ in sent] == [LIST_COMPACT, LIST, LIST, LIST_COMPACT]
-
-    run_scenario(scenario)
 
 
 @pytest.mark.smoke
@@ -153,50 +129,9 @@ def test_the_index_does_not_answer_for_a_shard_of_another_group():
         server = world.node(1, leads=True).assembly.service.groups[1]
         await world.until(lambda: server.key_index.keys(b"w", b"x", False, 9) is not None)
         options = PageOptions(1, 0, False, 0, False, 8, 100, tuple(range(server.machine.nshards)))
-        request = CompactRequest(options, b"w", None, Bounds())
+        request = ListRequest(options, b"w", None, Bounds())
 
         assert compare_with_a_scan(server, request) == "locked or moved"
-
-    run_scenario(scenario, groups=2)
-
-
-async def list_combined(world, node, gids):
-    """Send one request for the prefix `w` in these groups, and return its decoded response."""
-    config = world.clerk._internals.config
-    groups = []
-    for gid in gids:
-        shards = tuple(shard for shard, owner in enumerate(config.shards) if owner == gid)
-        groups.append(PageOptions(gid, config.number, False, 0, True, 100, 10**6, shards))
-    request = CompactRequest(groups[0], b"w", None, Bounds(), tuple(groups[1:]))
-    transport = world.clerk._internals.engine.network.transport
-    body = await transport.call(node.address, LIST_COMPACT, encode_compact(request), timeout=5)
-    return decode_compact_reply(body)
-
-
-def test_a_combined_request_to_any_node_sees_every_acknowledged_write():
-    async def scenario(world):
-        rng, model = Random(1), {b"warm": b""}
-        for step in range(60):
-            key = b"w%d" % rng.randrange(20)
-            model[key] = b"%d" % step
-            await world.clerk.put(key, model[key])
-            node = rng.choice(list(world.cluster.nodes.values()))
-            page = await list_combined(world, node, rng.sample([1, 2, 3], 3))
-            assert [(row.key, row.value) for row in page.entries()] == sorted(model.items())
-
-    run_scenario(scenario, groups=3)
-
-
-@pytest.mark.smoke
-def test_a_combined_request_needs_the_read_barrier_of_every_group():
-    async def scenario(world):
-        node = world.node(1, leads=True)
-        assert isinstance(await list_combined(world, node, [1, 2]), CompactPage)
-        reads = node.assembly.service.groups[2].replica.reads
-        reads.in_flight[b"a round that gets no response"], reads._expire_at = [], float("inf")
-
-        assert isinstance(await list_combined(world, node, [1]), CompactPage)
-        assert not isinstance(await list_combined(world, node, [1, 2]), CompactPage)
 
     run_scenario(scenario, groups=2)
 
