@@ -42,13 +42,9 @@ from shardkv.node.assembly import GroupServices
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
 from shardkv.node.maintenance import Maintenance
 from shardkv.protocol.admin import (
-    STORAGE,
-    Empty,
     NodeStatus,
-    NodeStorage,
-    Utilization,
-    rpc_handler,
 )
+from shardkv.protocol.heartbeats import Utilization
 from shardkv.protocol.placement import Volume
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
 from simulator.key_index_checker import SIMULATED_LIMITS, KeyIndexChecker
@@ -387,11 +383,6 @@ class SimNode:
         assert self.host is not None and self.assembly is not None and self.transport is not None
         admin = AdminService(lambda: self._node_status(boot), boot, self.host, self.assembly, rng)
         admin.serve(self.transport)
-        self.transport.serve(STORAGE, rpc_handler(Empty, self._storage))
-
-    async def _storage(self, _: Empty) -> NodeStorage:
-        rows = self._data_disk.range(b"", b"\xff" * 9)
-        return NodeStorage(0, 0, sum(len(key) + len(value) for key, value in rows), 0)
 
     def _is_new(self, host: Host) -> bool:
         self._new = self._new and not host.replicas

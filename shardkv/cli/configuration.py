@@ -38,7 +38,7 @@ from shardkv.cluster.admin.registration import wait_until_registered
 from shardkv.diagnosis.replication import desired_replication
 from shardkv.diagnosis.survey import call_all
 from shardkv.protocol.admin import leader_of
-from shardkv.protocol.monitoring import PROGRESS, SET_MOVE_BUDGET, NodeProgress, SetMoveBudget
+from shardkv.protocol.monitoring import REPORT, SET_MOVE_BUDGET, NodeReport, SetMoveBudget
 from shardkv.util.text import group_name, plural, quoted
 
 
@@ -391,21 +391,21 @@ def move_budget(request: Request, percent: int | None, dry_run: bool) -> None:
     """
     change = () if percent is None or dry_run else SetMoveBudget(percent)
 
-    async def work() -> dict[str, NodeProgress | RpcError]:
+    async def work() -> dict[str, NodeReport | RpcError]:
         async with connect_cluster(request, "ctl") as conn:
             if percent is not None:
                 conn.require_operator()
             found = await conn.survey()
             nodes = {status.client: node for node, status in found.seen.items() if status}
-            method = SET_MOVE_BUDGET if change else PROGRESS
+            method = SET_MOVE_BUDGET if change else REPORT
             replies = await call_all(
-                conn.transport, list(nodes), method, NodeProgress, request.timeout, change
+                conn.transport, list(nodes), method, NodeReport, request.timeout, change
             )
             return {nodes[at]: reply for at, reply in replies.items()} | dict(found.silent)
 
     budgets, errors = {}, []
     for node, reply in run(work(), write=bool(change)).items():
-        if isinstance(reply, NodeProgress):
+        if isinstance(reply, NodeReport):
             budgets[node] = reply.moves.budget_percent
         else:
             is_old = isinstance(reply, Refused) and reply.code == "UNIMPLEMENTED"

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from labrpc.transport import Transport
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
 from shardkv.cli.connection import connect_cluster, connect_controller
@@ -22,13 +21,11 @@ from shardkv.cli.failures import refused
 from shardkv.cli.request import Request, cluster_options, print_json, run
 from shardkv.cluster.admin.replication_factor import spare_node_advice
 from shardkv.common.routing import SlotRouting
-from shardkv.diagnosis.balance import balance_json, fetch_balance, format_peaks, notes_not_in
-from shardkv.diagnosis.controller_reports import fetch_report
+from shardkv.diagnosis.balance import balance_json, format_peaks, notes_not_in
+from shardkv.diagnosis.reports import fetch_health_report
 from shardkv.diagnosis.shard_availability import describe_unserved
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import (
-    HEALTH,
-    BalanceReport,
     HealthReport,
     MemberStatus,
     NodeHealth,
@@ -449,14 +446,6 @@ UNSERVED: Final = ("unserved", "leaderless", "unknown")
 CONFIG_SECONDS: Final = 3.0
 
 
-async def fetch_health_report(transport: Transport, seen: Statuses) -> HealthReport | None:
-    """Fetch the controller leader's view of node health.
-
-    Returns None if the controller has no leader or the leader does not respond.
-    """
-    return await fetch_report(transport, seen, HEALTH, HealthReport, HEALTH_SECONDS)
-
-
 @click.command(
     epilog="""\b
 Examples:
@@ -477,30 +466,27 @@ def plan(request: Request) -> None:
     Exits with status 1 if the controller has no leader, in which case self-healing is paused.
     """
 
-    async def work() -> tuple[Survey, HealthReport | None, BalanceReport | None, list[str]]:
+    async def work() -> tuple[Survey, HealthReport | None, list[str]]:
         async with connect_cluster(request, "ctl") as conn:
             for _ in range(PLAN_ATTEMPTS):
                 found = await conn.survey()
-                report, balance = await asyncio.gather(
-                    fetch_health_report(conn.transport, found.seen),
-                    fetch_balance(conn.transport, found.seen),
-                )
+                report = await fetch_health_report(conn.transport, found.seen)
                 if report is not None or leader_of(CONTROLLER, found.seen) is None:
                     break
                 await asyncio.sleep(HEALTH_SECONDS)
             faults = await describe_unserved(conn.transport, found.config, found.seen)
-            return found, report, balance, list(faults.values())
+            return found, report, list(faults.values())
 
-    found, report, balance, faults = run(work())
+    found, report, faults = run(work())
     if report is None:
         raise refused(explain_missing_plan(found))
     if request.as_json:
-        print_json({**health_json(report), "not_served": faults, "balance": balance_json(balance)})
+        print_json({**health_json(report), "not_served": faults, "balance": balance_json(report)})
     else:
         idle = spare_node_advice(
             found.view, [status for status in found.seen.values() if status is not None]
         )
-        lines = [*faults, *plan_lines(report, balance), *([idle] if idle else [])]
+        lines = [*faults, *plan_lines(report), *([idle] if idle else [])]
         sys.stdout.write("\n".join(lines) + "\n")
 
 
@@ -599,11 +585,11 @@ def disk_problems(node: NodeHealth) -> tuple[str, ...]:
     return full if node.is_disk_fast else (*full, "disk slow")
 
 
-def plan_lines(report: HealthReport, balance: BalanceReport | None) -> list[str]:
+def plan_lines(report: HealthReport) -> list[str]:
     """Format the next step and its obstacles, the balance, the nodes and the recent steps."""
     lines = [f"next: {report.step or 'nothing'}"]
     lines += [f"  {line}" for line in report.why]
-    if balance is not None:
+    if (balance := report.balance) is not None:
         lines.append(format_peaks(balance))
         if report.heal:  # Otherwise the plan has already said that everything is disabled.
             lines += [f"  {note}" for note in notes_not_in(balance, (report.step, *report.why))]

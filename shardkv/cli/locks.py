@@ -142,14 +142,19 @@ def lock(
 async def _list_locks(request: Request) -> None:
     """Print the locks whose claims the group leaders have seen."""
     from shardkv.cli.connection import connect_cluster
+    from shardkv.cli.failures import refused
     from shardkv.diagnosis.survey import call_all
-    from shardkv.protocol.locks import LOCKS, Locks
+    from shardkv.protocol.monitoring import DETAILS, DetailsRequest, NodeDetails
 
     async with connect_cluster(request, "lock") as conn:
         conn.require_operator()
         clients = [one.client for one in (await conn.survey()).seen.values() if one is not None]
-        replies = (await call_all(conn.transport, clients, LOCKS, Locks)).values()
-    answers = [one for one in replies if isinstance(one, Locks)]
+        with_locks = DetailsRequest(locks=1)
+        replies = await call_all(conn.transport, clients, DETAILS, NodeDetails, request=with_locks)
+    details = [one for one in replies.values() if isinstance(one, NodeDetails)]
+    answers = [one.locks for one in details if one.locks is not None]
+    if len(answers) < len(details):
+        raise refused("the locks cannot be listed until every node has been upgraded")
     found = sorted(lock for one in answers for lock in one.listed)
     for lock in found:
         if request.as_json:

@@ -67,7 +67,7 @@ def known_locations(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
         return ()
     return tuple(
         location._replace(directory=display_path(location.directory))
-        for location in locations_in_cluster_file(file).nodes
+        for location in locations_in_cluster_file(file)
     )
 
 

@@ -46,8 +46,6 @@ from shardkv.common.limits import MOVE_BUDGET_PERCENT
 from shardkv.diagnosis.balance import (
     activity_json,
     balance_json,
-    fetch_activity,
-    fetch_balance,
     format_peaks,
     notes_not_in,
 )
@@ -68,26 +66,33 @@ from shardkv.diagnosis.shard_availability import (
     unserved_shards,
 )
 from shardkv.diagnosis.shares import migration_json, node_shares, share_json
+from shardkv.diagnosis.survey import addresses_of, call_nodes
 from shardkv.diagnosis.write_quorum import write_quorum_mismatches
 from shardkv.http.cluster import hinted_writes_json, placement_of, storage_json
 from shardkv.protocol.admin import (
-    LOAD,
-    STORAGE,
     BalanceReport,
-    NodeLoad,
     NodeStatus,
     NodeStorage,
     ReplicaStatus,
     ShardStatus,
 )
-from shardkv.protocol.alarms import ALARMS, Alarms
 from shardkv.protocol.backup import SETTINGS, NodeSettings
-from shardkv.protocol.events import EVENTS, Events
 from shardkv.protocol.hinted_handoff import HintQueueStatus
-from shardkv.protocol.locks import LOCKS, Locks
-from shardkv.protocol.monitoring import DISK, Activity, NodeDisk
+from shardkv.protocol.locks import Locks
+from shardkv.protocol.monitoring import (
+    DETAILS,
+    REPORT,
+    DetailsRequest,
+    NodeDetails,
+    NodeDisk,
+    NodeReport,
+    ReportRequest,
+)
 from shardkv.protocol.self_check import SelfCheck, has_data_file_problems
-from shardkv.util.text import duration_text, plural, shown
+from shardkv.util.text import duration_text
+from shardkv.util.text import plural
+from shardkv.util.text import shown
+from shardkv.upgrade.previous_release.monitoring import upgrade_warnings
 
 _CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
 
@@ -131,7 +136,9 @@ async def show_events(request: Request, *, watch: bool) -> None:
         while True:
             logs = await _fetch_event_logs(conn)
             if not logs and not printed:
-                raise refused("the responding nodes run an older version that has no event log")
+                raise refused(
+                    "no node returned its event log; it may be starting or not yet upgraded"
+                )
             fresh = [
                 [event for event in log if event["number"] > last.get(node, 0)]
                 for node, log in logs.items()
@@ -147,8 +154,10 @@ async def show_events(request: Request, *, watch: bool) -> None:
 
 
 async def _fetch_event_logs(conn: ClusterConnection) -> dict[str, list[dict[str, Any]]]:
-    logs = await ask_responding(conn, await conn.survey(), EVENTS, Events)
-    return {address: list(map(json.loads, log.documents)) for address, log in logs.items()}
+    nodes, request = addresses_of((await conn.survey()).seen), ReportRequest(events=1)
+    reports = await call_nodes(conn.transport, nodes, REPORT, NodeReport, request=request)
+    logs = {node: one.events for node, one in reports.items() if one.events is not None}
+    return {node: list(map(json.loads, log)) for node, log in logs.items()}
 
 
 def merge_event_logs(logs: Iterable[Sequence[dict[str, Any]]]) -> list[dict[str, Any]]:
@@ -305,40 +314,27 @@ async def _watch(request: Request) -> list[str]:
 async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
     """Query the status of all nodes, and read one key from every group."""
     found = await conn.survey()
-    hint_queues, balance, activity, disks, settings = await asyncio.gather(
+    nodes, request = addresses_of(found.seen), DetailsRequest(locks=1)
+    observed, hint_queues, settings, details = await asyncio.gather(
+        observe(conn.transport, found, parts=ReportRequest(storage=1)),
         hinted_writes_by_node(conn, found),
-        fetch_balance(conn.transport, found.seen),
-        fetch_activity(conn.transport, found.seen),
-        ask_responding(conn, found, DISK, NodeDisk),
         ask_responding(conn, found, SETTINGS, NodeSettings),
+        call_nodes(conn.transport, nodes, DETAILS, NodeDetails, request=request),
     )
-    observed, node_loads, alarms, locks, stored = await asyncio.gather(
-        observe(conn.transport, found),
-        ask_responding(conn, found, LOAD, NodeLoad),
-        ask_responding(conn, found, ALARMS, Alarms),
-        ask_responding(conn, found, LOCKS, Locks),
-        ask_responding(conn, found, STORAGE, NodeStorage),
-    )
-    messages = [text for one in alarms.values() for text in one.messages]
-    checked = {
-        one.client for one in found.seen.values() if one and one.node in observed.self_checks
-    }
+    unchecked = [one for node, one in details.items() if node not in observed.self_checks]
     warnings = [
         *observed.warnings,
         *(text for queue in hint_queues.values() for text in queue.warnings),
-        *(text for at, one in alarms.items() if at not in checked for text in one.warnings),
+        *(text for one in unchecked for text in one.warnings),
         *write_quorum_mismatches(found, settings),
         *prefix_mismatches(hint_queues),
+        *upgrade_warnings(observed.progress),
     ]
+    alarms = [text for one in details.values() for text in one.alarms]
     return StatusView(
-        observed._replace(alarms=messages, warnings=warnings),
-        list(node_loads.values()),
-        locks=list(locks.values()),
-        stored=stored,
+        observed._replace(alarms=alarms, warnings=warnings),
+        locks=[one.locks for one in details.values() if one.locks is not None],
         hint_queues=hint_queues,
-        balance=balance,
-        activity=activity,
-        disks=disks,
         at=datetime.now().astimezone(),
     )
 
@@ -348,36 +344,24 @@ class StatusView:
 
     Args:
         observed: The nodes' statuses and the other evidence of their health.
-        node_loads: The nodes' request counters.
         locks: The locks in the groups that each node leads.
-        stored: Storage statistics, by client address.
         hint_queues: Undelivered hinted writes, by node name.
-        balance: The controller leader's balance report, or None if there is none.
-        activity: The controller leader's repair and rebalancing steps, or None if unknown.
-        disks: Disk usage, by client address.
         at: The current time.
     """
 
     def __init__(
         self,
         observed: Observation,
-        node_loads: Sequence[NodeLoad],
         *,
         locks: Sequence[Locks] = (),
-        stored: Mapping[str, NodeStorage] = MappingProxyType({}),
         hint_queues: Mapping[str, HintQueueStatus] = MappingProxyType({}),
-        balance: BalanceReport | None = None,
-        activity: Activity | None = None,
-        disks: Mapping[str, NodeDisk] = MappingProxyType({}),
         at: datetime,
     ) -> None:
         found, report = observed.survey, observed.report
         self.observed, self.findings = observed, diagnose(observed)
-        self.activity, self.disks = activity, disks
         self.shares = node_shares(found.view, found.seen)
         self.migration = migration_json(found.view, found.seen, observed.progress)
         self.report = report
-        self.balance = balance
         self.at = at
         self.nodes = [status for status in found.seen.values() if status is not None]
         self.hint_queues = hint_queues
@@ -386,9 +370,8 @@ class StatusView:
         self.spare = spare_node_advice(found.view, self.nodes)
         self.view = found.view
         self.states = {} if found.view is None else states_in(found.view.directory)
-        self.totals = totals(node_loads)
+        self.totals = totals(one.load for one in observed.progress.values() if one.load)
         self.locks = locks
-        self.stored = stored
         self.clients = found.clients
         self.silent = {name: str(error) for name, error in found.silent.items()}
         self.liveness_by_node = node_liveness(
@@ -432,12 +415,8 @@ class StatusView:
                     "client": node.client,
                     "peer": node.peer,
                     "http": node.http,
-                    **storage_json(self.stored.get(node.client)),
-                    **share_json(
-                        self.shares.get(node.node),
-                        self.disks.get(node.client),
-                        self.observed.progress.get(node.node),
-                    ),
+                    **storage_json(self.observed.progress.get(node.node)),
+                    **share_json(self.shares.get(node.node), self.observed.progress.get(node.node)),
                     "kept": hinted_writes_json(self.hint_queues.get(node.node)),
                     **_credentials_json(self.observed.self_checks.get(node.node)),
                 }
@@ -455,8 +434,8 @@ class StatusView:
             "served": dict(zip(("shards", "of"), self._served_counts(), strict=True)),
             "locks": dict(zip(("held", "waiting"), self._lock_counts(), strict=True)),
             "healing": health_json(self.report) if self.report is not None else None,
-            "balance": balance_json(self.balance),
-            "activity": activity_json(self.activity),
+            "balance": balance_json(self.report),
+            "activity": activity_json(self.report),
             "migration": self.migration,
             "groups": [self._group_json(gid) for gid in self.gids],
         }
@@ -519,8 +498,8 @@ class StatusView:
             f"{format_health(self.liveness_by_node)}; {served} of {shards} shards served",
             format_requests(self.totals, len(self.liveness_by_node)),
         ]
-        if self.balance is not None:
-            lines.append(self._balance_line(self.balance))
+        if self.report is not None and self.report.balance is not None:
+            lines.append(_balance_line(self.report.balance, self.report.planned_steps))
         if (locks := self._lock_counts()) != (0, 0):
             held, waiting = _pluralize(locks[0], "lock"), _pluralize(locks[1], "client")
             lines.append(f"{held} held, {waiting} waiting")
@@ -539,12 +518,10 @@ class StatusView:
 
     def _activity_lines(self) -> list[str]:
         """Return the steps that are in progress or planned, and the progress and pace of moves."""
-        if self.activity is not None:
-            lines = [f"repair: {line}" for line in self.activity.repairs]
-            lines += [f"rebalancing: {line}" for line in self.activity.rebalancing]
-        else:  # An older leader does not tell them apart.
-            steps = self.report.planned_steps if self.report is not None else ()
-            lines = [f"healing: {line}" for line in steps]
+        lines = []
+        if self.report is not None and (summary := self.report.summary) is not None:
+            lines += [f"repair: {line}" for line in summary.repairs]
+            lines += [f"rebalancing: {line}" for line in summary.rebalancing]
         if (migration := self.migration) is not None:
             shards = _pluralize(migration["shards"], "shard")
             seconds = migration["seconds_left"]
@@ -555,12 +532,6 @@ class StatusView:
             each = ", ".join(f"{node} {percent}%" for node, percent in budgets.items())
             lines.append(f"move budget (default {MOVE_BUDGET_PERCENT}%): {each}")
         return lines
-
-    def _balance_line(self, balance: BalanceReport) -> str:
-        """Return the peaks, and the first note that is not among the planned steps."""
-        notes = notes_not_in(balance, self.report.planned_steps if self.report is not None else ())
-        more = [f"{len(notes) - 1} more in `shardkv ctl plan`"] if len(notes) > 1 else []
-        return "; ".join([format_peaks(balance), *notes[:1], *more])
 
     def _lock_counts(self) -> tuple[int, int]:
         """Return the number of held locks and the number of waiting clients."""
@@ -593,7 +564,7 @@ class StatusView:
                 Text(node.client),  # Prevent Rich from parsing [fd00::1]:7400 as markup.
                 str(node.pid),
                 duration_text(node.uptime_ms // 1000),
-                *_format_storage(self.stored.get(node.client)),
+                *_format_storage(self.observed.progress.get(node.node, NodeReport()).storage),
                 " ".join(leads),
                 *([node.version] if len(versions) > 1 else []),
             )
@@ -610,9 +581,8 @@ class StatusView:
 
     def _share_table(self) -> Table:
         table = _table("\nshares", ("node", "shards", "share", "disk used"))
-        disks = {node.node: self.disks.get(node.client) for node in self.nodes}
         for name, share in self.shares.items():
-            disk = disks.get(name)
+            disk = self.observed.progress.get(name, NodeReport()).space
             table.add_row(
                 Text(name),
                 str(share.shards),
@@ -672,6 +642,13 @@ class StatusView:
             if member.node not in running
         ]
         return words
+
+
+def _balance_line(balance: BalanceReport, planned_steps: Sequence[str]) -> str:
+    """Return the peaks, and the first note that is not among the planned steps."""
+    notes = notes_not_in(balance, planned_steps)
+    more = [f"{len(notes) - 1} more in `shardkv ctl plan`"] if len(notes) > 1 else []
+    return "; ".join([format_peaks(balance), *notes[:1], *more])
 
 
 def _table(title: str, columns: Sequence[str]) -> Table:

@@ -30,17 +30,17 @@ from shardkv.cli.connection import (
     connect_controller,
     fetch_statuses,
 )
-from shardkv.cli.explain import fetch_health_report
 from shardkv.cli.failures import Failure
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, print_json, run
 from shardkv.cluster.healing.cluster_view import Health
 from shardkv.diagnosis.ask_nodes import fetch_newest_view
+from shardkv.diagnosis.reports import fetch_health_report
 from shardkv.diagnosis.shard_availability import SERVED
 from shardkv.diagnosis.survey import call_all
 from shardkv.http.cluster import Sample, cluster_document
-from shardkv.protocol.admin import LOAD, NodeLoad, NodeStatus
-from shardkv.protocol.monitoring import PROGRESS, NodeProgress
+from shardkv.protocol.admin import NodeStatus
+from shardkv.protocol.monitoring import REPORT, NodeReport
 from shardkv.util.text import byte_size
 
 _HEAD_LINES: Final = 4
@@ -372,15 +372,14 @@ class _Poller:
     async def _poll(self) -> Sample:
         """Query all nodes concurrently. An unresponsive node delays this by at most 1 second."""
         addresses = list(self._clients.values() or self._connection.addresses)
-        seen, node_loads, progress, view = await asyncio.gather(
+        seen, reports, view = await asyncio.gather(
             fetch_statuses(self._connection.transport, addresses),
-            call_all(self._connection.transport, addresses, LOAD, NodeLoad),
-            call_all(self._connection.transport, addresses, PROGRESS, NodeProgress),
+            call_all(self._connection.transport, addresses, REPORT, NodeReport),
             self._fetch_view(),
         )
         self._view = view or self._view
         answered = {
-            status.node: (status, node_loads[address])
+            status.node: (status, reports[address])
             for address, status in seen.items()
             if isinstance(status, NodeStatus)
         }
@@ -397,18 +396,12 @@ class _Poller:
         self._last_seen |= dict.fromkeys(answered, at)
         names = sorted(self._clients, key=lambda name: (len(name), name))
         known = {name: answered[name][0] if name in answered else None for name in names}
-        loads = {name: load for name, (_, load) in answered.items() if isinstance(load, NodeLoad)}
         return Sample(
             at,
             known,
-            {name: loads.get(name) for name in names},
+            {name: one for name, (_, one) in answered.items() if isinstance(one, NodeReport)},
             dict(self._last_seen),
             await fetch_health_report(self._connection.transport, known),
-            progress={
-                name: one
-                for name, to in self._clients.items()
-                if isinstance(one := progress.get(to), NodeProgress)
-            },
         )
 
     async def _fetch_view(self) -> View | None:

@@ -1,52 +1,33 @@
-"""Fetch and format the controller leader's report on how even the cluster is."""
+"""Format the controller leader's report on how even the cluster is."""
 
 from collections.abc import Sequence
 from typing import Any, Final
 
-from labrpc.transport import Transport
-from shardkv.diagnosis.ask_nodes import CALL_SECONDS
-from shardkv.diagnosis.controller_reports import fetch_report
-from shardkv.protocol.admin import BALANCE, BalanceReport, Peak, ReasonKind, Statuses
-from shardkv.protocol.monitoring import ACTIVITY, Activity
+from shardkv.protocol.admin import BalanceReport, HealthReport, Peak
 
 NEXT_STEP: Final = "next step: "
 """The prefix of the note that describes a step which is due."""
 
 
-async def fetch_balance(
-    transport: Transport, seen: Statuses, seconds: float = CALL_SECONDS
-) -> BalanceReport | None:
-    """Return the report, or None if the controller has no leader that provides one.
-
-    A leader of an older release rejects the request immediately.
-    """
-    return await fetch_report(transport, seen, BALANCE, BalanceReport, seconds)
-
-
-async def fetch_activity(
-    transport: Transport, seen: Statuses, seconds: float = CALL_SECONDS
-) -> Activity | None:
-    """Like `fetch_balance`, for the report that tells repairs from rebalancing."""
-    return await fetch_report(transport, seen, ACTIVITY, Activity, seconds)
-
-
-def activity_json(activity: Activity | None) -> dict[str, Any] | None:
-    """Convert a report to JSON."""
-    return activity and {
-        "state": activity.state,
-        "repairs": list(activity.repairs),
-        "rebalancing": list(activity.rebalancing),
+def activity_json(report: HealthReport | None) -> dict[str, Any] | None:
+    """Return the healer's repairs and rebalancing steps as JSON, or None if they are unknown."""
+    if report is None or report.summary is None or report.balance is None:
+        return None
+    return {
+        "state": report.balance.state,
+        "repairs": list(report.summary.repairs),
+        "rebalancing": list(report.summary.rebalancing),
     }
 
 
-def balance_json(report: BalanceReport | None) -> dict[str, Any] | None:
-    """Convert a report to JSON."""
-    return report and {
-        "enabled": bool(report.enabled),
-        "peaks": {
-            peak.kind: {"node": peak.node, "ratio": peak.ratio / 1000} for peak in report.peaks
-        },
-        "notes": list(report.notes),
+def balance_json(report: HealthReport | None) -> dict[str, Any] | None:
+    """Return how even the cluster is as JSON, or None if that is unknown."""
+    if report is None or (balance := report.balance) is None:
+        return None
+    return {
+        "enabled": balance.state != "disabled",
+        "peaks": {one.kind: {"node": one.node, "ratio": one.ratio / 1000} for one in balance.peaks},
+        "notes": list(balance.notes),
     }
 
 
@@ -62,10 +43,5 @@ def _format_peak(peak: Peak) -> str:
 
 def notes_not_in(report: BalanceReport, shown: Sequence[str]) -> list[str]:
     """Return the notes that the given lines of the self-healing plan do not already contain."""
-    known = set(map(_without_timing, shown))
-    return [note for note in report.notes if _without_timing(note) not in known]
-
-
-def _without_timing(line: str) -> str:
-    """Remove a step's countdown, which can advance between the requests for the two reports."""
-    return ReasonKind.PLANNED_STEP.fields_of(line).get("step", line.removeprefix(NEXT_STEP))
+    known = {*shown, *[NEXT_STEP + line for line in shown]}
+    return [note for note in report.notes if note not in known]

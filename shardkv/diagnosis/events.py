@@ -57,13 +57,13 @@ class EventLog:
     and membership events are therefore recorded only when the state changes.
 
     Args:
-        kept: The events saved before the node restarted.
+        saved: The events saved before the node restarted.
     """
 
     def __init__(
-        self, events_max: int = EVENTS_MAX, kept: Iterable[Mapping[str, Any]] = ()
+        self, events_max: int = EVENTS_MAX, saved: Iterable[Mapping[str, Any]] = ()
     ) -> None:
-        self._documents: deque[dict[str, Any]] = deque(map(dict, kept), maxlen=events_max)
+        self._documents: deque[dict[str, Any]] = deque(map(dict, saved), maxlen=events_max)
         self.last: int = self._documents[-1]["number"] if self._documents else 0
         self._keys_max = 4 * events_max
         self._keys: dict[Key, None] = {}  # oldest first
@@ -155,8 +155,7 @@ def local_events(
     Args:
         before: The previous state of each replica, by group ID.
     """
-    # Wire format: `shardkv status` merges the logs of all nodes by the texts of these events, and a
-    # restarted node compares them with the texts that it stored.
+    # The texts of these events identify them in stored logs and across nodes, so they must stay.
     events = []
     for replica in replicas:
         was = before.get(replica.gid)
@@ -196,7 +195,6 @@ def disk_event(node: str, what: str, *key: int) -> Event:
 
 def joined_event(node: str, *key: int) -> Event:
     """Return the event for a node that has registered with the controller."""
-    # Released programs know this event as "seen".
     return _node_event(node, "seen", "has joined the cluster", *key)
 
 

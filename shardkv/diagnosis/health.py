@@ -40,9 +40,9 @@ from shardkv.protocol.admin import (
     leader_of,
     leaders_of,
 )
-from shardkv.protocol.monitoring import DEBT_CAUSES, NodeProgress
+from shardkv.protocol.monitoring import DEBT_CAUSES, NodeReport
 from shardkv.protocol.self_check import SelfCheck, has_data_file_problems
-from shardkv.util.text import group_name, shown
+from shardkv.util.text import shown
 
 STALL_SECONDS: Final = 10.0
 """How long an entry may wait to be applied, and how far a follower may be behind its leader."""
@@ -52,8 +52,6 @@ RECOVERY_SECONDS: Final = 5.0
 """A finding disappears within this time after the replicas have reconnected and caught up."""
 LAG_ENTRIES_MAX: Final = 5_000
 """A replica with more committed entries left to apply is still catching up."""
-IDLE_AGE_SECONDS: Final = 1.3
-"""The part of a follower's age that `age_ms` leaves out, at the default heartbeat interval."""
 
 
 class Severity(StrEnum):
@@ -111,16 +109,15 @@ class Confirmation(NamedTuple):
     """The evidence gathered since an earlier observation."""
 
     before: Statuses
-    seconds: float  # the time between the two observations
     probed: Mapping[str, Collection[int]]
-    """The groups whose replica passed `Replica.probe`, for each node that supports probes."""
+    """The groups whose replica passed `Replica.probe`, by node."""
 
 
 class Observation(NamedTuple):
     """What a caller knows about the cluster. Only the survey is required."""
 
     survey: Survey
-    progress: Mapping[str, NodeProgress] = {}  # by node; versions up to 0.6.0 report none
+    progress: Mapping[str, NodeReport] = {}  # by node
     report: HealthReport | None = None
     unserved: Mapping[int, str] = {}  # see `describe_unserved`
     broken_links: Sequence[tuple[str, str]] = ()  # the target is "" if the source did not reply
@@ -129,7 +126,7 @@ class Observation(NamedTuple):
     confirmation: Confirmation | None = None
     synced: Collection[int] | None = None
     """Set only if a node observes just itself: its groups that have caught up since it started."""
-    self_checks: Mapping[str, SelfCheck] = {}  # by node; versions up to 0.7.0 report none
+    self_checks: Mapping[str, SelfCheck] = {}  # by node
 
 
 def texts(findings: Iterable[Finding], *severities: Severity) -> list[str]:
@@ -157,7 +154,9 @@ def diagnose(observed: Observation) -> list[Finding]:
             text = f"{source} did not report which nodes it can reach"
         found.append(Finding(Kind.LINK_BROKEN, PENDING, text, to or source))
     found += _node_warnings(observed)
-    warnings = (*(report.at_risk if report is not None else ()), *observed.warnings)
+    warnings = list(observed.warnings)
+    if report is not None:  # Without a summary, any of the healer's reasons may matter.
+        warnings[:0] = report.why if report.summary is None else report.summary.at_risk
     found += [Finding(Kind.ALARM, ERROR, text) for text in observed.alarms]
     found += [Finding(Kind.ALARM, WARNING, text) for text in warnings]
     return found
@@ -195,7 +194,7 @@ def _node(status: NodeStatus, observed: Observation) -> Iterator[Finding]:
         text = "no configuration has been received yet"
         text += f" by {node}" if observed.synced is None else ""
         yield Finding(Kind.NO_CONFIGURATION, PENDING, text, node)
-    for sibling in observed.progress.get(node, NodeProgress()).siblings:
+    for sibling in observed.progress.get(node, NodeReport()).siblings:
         if sibling not in observed.survey.seen:
             yield Finding(Kind.NODE_STARTING, PENDING, f"{sibling} has not registered yet", sibling)
     polled = observed.report.nodes if observed.report is not None else ()
@@ -212,13 +211,13 @@ def _node(status: NodeStatus, observed: Observation) -> Iterator[Finding]:
     elif health is not None and not health.has_disk_space:
         text = f"{node} is short of disk space for the data that it receives"
         yield Finding(Kind.DISK_FULL, ERROR if status.replicas else WARNING, text, node)
-    yield from _performance(node, observed.progress.get(node, NodeProgress()), health)
+    yield from _performance(node, observed.progress.get(node, NodeReport()), health)
     if health is not None and health.health != "alive":
         text = f"the controller's leader gets no response from {node}"
         yield Finding(Kind.LINK_BROKEN, WARNING, text, node)
 
 
-def _performance(node: str, progress: NodeProgress, health: NodeHealth | None) -> Iterator[Finding]:
+def _performance(node: str, progress: NodeReport, health: NodeHealth | None) -> Iterator[Finding]:
     """Report why a node is slow.
 
     These are only warnings. The node still serves, and taking it out of service would put its load
@@ -261,7 +260,7 @@ def _rehearsal(node: str, observed: Observation) -> Iterator[Finding]:
         if is_local or ((target := seen.get(to)) is not None and target.state == "running"):
             text = f"{node} cannot open a new connection to the {port} port of {to}: {reason}"
             # An overloaded node may only have been too slow, which is a reason to wait.
-            ends = [observed.progress.get(one, NodeProgress()) for one in (node, to)]
+            ends = [observed.progress.get(one, NodeReport()) for one in (node, to)]
             usual = PENDING if any(one.is_shedding for one in ends) else ERROR
             yield Finding(Kind.CANNOT_RESTART, severity(usual, node, to), text, node)
     if check.rehearsal.is_restoring:
@@ -338,9 +337,7 @@ def _is_confirmed(node: str, replica: ReplicaStatus, since: Confirmation) -> boo
     leader = leader_of(replica.gid, since.before)
     if leader is None or replica.applied < leader[1].last:
         return False
-    if node in since.probed:
-        return replica.gid in since.probed[node]
-    return replica.age_ms / 1000 + IDLE_AGE_SECONDS <= since.seconds
+    return replica.gid in since.probed.get(node, ())
 
 
 def _groups(observed: Observation) -> Iterator[Finding]:
@@ -399,6 +396,7 @@ def _replication(observed: Observation) -> Iterator[Finding]:
     nodes = view.directory.nodes
     in_service = {str(n) for n in nodes if not state_of(view.directory, n).refuses_replicas}
     statuses = list(filter(None, observed.survey.seen.values()))
+    summary = observed.report and observed.report.summary
     for gid, voters in voter_counts(view, statuses).items():
         factor = factors.of(gid)
         if text := under_replication_warning(gid, voters, factor, len(nodes)):
@@ -407,8 +405,9 @@ def _replication(observed: Observation) -> Iterator[Finding]:
             can_grow = factor and len(hosts) >= min(factor, voters + 1 + voters % 2)
             severity = ERROR if can_grow and observed.synced is None else WARNING
             yield Finding(Kind.UNDER_REPLICATED, severity, text, group=gid)
-        for text in observed.report.blocked_repairs(group_name(gid)) if observed.report else ():
-            yield Finding(Kind.REPAIR_BLOCKED, ERROR, text, group=gid)
+        for blocked, text in summary.blocked if summary else ():
+            if blocked == gid:
+                yield Finding(Kind.REPAIR_BLOCKED, ERROR, text, group=gid)
 
 
 def _local_replicas(

@@ -10,7 +10,10 @@ from typing import Final, NamedTuple
 from shardctrler.types import NO_GROUP, ShardConfig
 from shardkv.diagnosis.events import Event, unique_event
 from shardkv.protocol.admin import ReplicaStatus, ShardStatus, Statuses, leader_of
-from shardkv.util.text import byte_size, duration_text, plural
+from shardkv.util.text import byte_size
+from shardkv.util.text import duration_text
+from shardkv.util.text import plural
+from shardkv.protocol.monitoring import SentBytes
 
 STALLED_SECONDS: Final = 60.0
 """A migration is reported as stalled if none of its transfers has advanced for this long."""
@@ -31,13 +34,6 @@ class ShardMove(NamedTuple):
     shard: int
     source: int
     destination: int
-
-
-class SentBytes(NamedTuple):
-    """The shard data that the source groups' nodes have sent for one configuration."""
-
-    size: int
-    is_complete: bool  # False if a node has restarted, is unresponsive or does not count
 
 
 def moves_of(config: ShardConfig) -> tuple[ShardMove, ...]:

@@ -1,7 +1,7 @@
 """Find out in the background which nodes are down while a client's operations are stalled.
 
 An operation must fail promptly at its deadline, which is too late to start querying nodes. The
-clerk therefore reports trouble early. If operations are still waiting after a grace period that is
+client therefore reports trouble early. If operations are still waiting after a grace period that is
 longer than an election, the nodes are surveyed, and the result is included in the errors of the
 operations that time out. All operations share one survey, and none runs while operations succeed.
 """
@@ -26,7 +26,7 @@ BACKOFF_SECONDS_MAX: Final = 10.0
 
 
 class Diagnosis:
-    """A clerk's diagnosis of an outage.
+    """A client's diagnosis of an outage.
 
     Args:
         nodes: Returns the addresses to query.

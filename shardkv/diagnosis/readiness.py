@@ -27,7 +27,7 @@ from shardctrler.types import View
 from shardkv.diagnosis.health import ERROR, PENDING, Finding, Kind, Observation, diagnose, texts
 from shardkv.diagnosis.survey import Survey
 from shardkv.protocol.admin import NodeStatus
-from shardkv.protocol.monitoring import NodeProgress
+from shardkv.protocol.monitoring import NodeReport
 from shardkv.protocol.self_check import SelfCheck
 
 
@@ -35,7 +35,7 @@ def local_findings(
     status: NodeStatus,
     view: View | None = None,
     synced: Collection[int] = (),
-    progress: NodeProgress | None = None,
+    progress: NodeReport | None = None,
     check: SelfCheck | None = None,
     warnings: Sequence[str] = (),
 ) -> list[Finding]:
@@ -50,7 +50,7 @@ def local_findings(
     own = Survey({status.node: status}, {}, view, ())
     observed = Observation(
         own,
-        {status.node: progress or NodeProgress()},
+        {status.node: progress or NodeReport()},
         warnings=warnings,
         synced=synced,
         self_checks={status.node: check or SelfCheck()},
@@ -62,7 +62,7 @@ def reasons_not_ready(
     status: NodeStatus,
     view: View | None = None,
     synced: Collection[int] = (),
-    progress: NodeProgress | None = None,
+    progress: NodeReport | None = None,
 ) -> list[str]:
     """Return the reasons why the node is not ready, or an empty list if it is."""
     return texts(local_findings(status, view, synced, progress), ERROR, PENDING)

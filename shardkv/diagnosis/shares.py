@@ -8,7 +8,7 @@ from shardctrler.node_states import NodeState, state_of
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.migration_events import ShardMove, moves_of, newest_replica, unfinished_moves
 from shardkv.protocol.admin import ShardStatus, Statuses
-from shardkv.protocol.monitoring import NodeDisk, NodeProgress
+from shardkv.protocol.monitoring import NodeReport
 
 
 class Share(NamedTuple):
@@ -51,21 +51,20 @@ def node_shares(view: View | None, seen: Statuses) -> dict[str, Share]:
     }
 
 
-def share_json(
-    share: Share | None, disk: NodeDisk | None, progress: NodeProgress | None
-) -> dict[str, Any]:
+def share_json(share: Share | None, report: NodeReport | None) -> dict[str, Any]:
     """Return a node's share, disk usage and move budget, with nulls for what is unknown."""
+    disk = None if report is None else report.space
     return {
         "shards": share and share.shards,
         "share": None if share is None or share.ratio is None else round(share.ratio, 2),
         "disk_used_percent": disk and disk.used_percent,
         "disk_total_bytes": disk and disk.total_bytes,
-        "move_budget_percent": progress and progress.moves.budget_percent,
+        "move_budget_percent": report and report.moves.budget_percent,
     }
 
 
 def migration_json(
-    view: View | None, seen: Statuses, progress: Mapping[str, NodeProgress]
+    view: View | None, seen: Statuses, progress: Mapping[str, NodeReport]
 ) -> dict[str, Any] | None:
     """Return the progress of the newest configuration's migration, or None if it has finished."""
     if view is None:
@@ -94,7 +93,7 @@ def migration_json(
 
 
 def _seconds_left(
-    unfinished: Mapping[ShardMove, ShardStatus | None], progress: Mapping[str, NodeProgress]
+    unfinished: Mapping[ShardMove, ShardStatus | None], progress: Mapping[str, NodeReport]
 ) -> int | None:
     """Estimate how long the slowest destination needs, or return None without evidence for each.
 

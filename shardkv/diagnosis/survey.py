@@ -18,7 +18,8 @@ from shardkv.diagnosis.ask_nodes import call_node, fetch_newest_view
 from shardkv.diagnosis.quorum_loss import Outage, describe_outages, find_outages
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NO_USER_TABLE, BadAdmin, NodeStatus, Statuses
-from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocation, NodeLocations
+from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.monitoring import DETAILS, NodeDetails
 
 STATUS_SECONDS: Final = 1.0
 """The timeout after which a node that has not returned its status counts as unresponsive."""
@@ -90,11 +91,11 @@ async def survey(
     )
     up = [status.client for status in answers.values() if isinstance(status, NodeStatus)]
     replies, view = await asyncio.gather(
-        call_all(transport, up, DATA_DIRECTORIES, NodeLocations),
+        call_all(transport, up, DETAILS, NodeDetails),
         fetch_newest_view(transport, [Address(at) for at in up]),
     )
     for found in replies.values():
-        for location in found.nodes if isinstance(found, NodeLocations) else ():
+        for location in found.locations if isinstance(found, NodeDetails) else ():
             if location.client not in known or not known[location.client].directory:
                 known[location.client] = location  # Otherwise keep the more complete entry.
     if view is not None and (registered := view.directory.nodes):
@@ -187,8 +188,26 @@ async def call_all(
             return await call_node(transport, address, method, kind, request, seconds=seconds)
         except RpcError as error:
             return error
-        except BadAdmin as error:  # The node runs another version.
+        except BadAdmin as error:
             return Unknown(str(error))
 
     found = await asyncio.gather(*(ask(address) for address in addresses))
     return dict(zip(addresses, found, strict=True))
+
+
+async def call_nodes(
+    transport: Transport,
+    nodes: Mapping[str, str],
+    method: str,
+    kind: type[T],
+    seconds: float = STATUS_SECONDS,
+    request: tuple[Any, ...] = (),
+) -> dict[str, T]:
+    """Call the nodes, given with their addresses, and return the successful replies by node."""
+    replies = await call_all(transport, list(nodes.values()), method, kind, seconds, request)
+    return {node: reply for node, at in nodes.items() if isinstance(reply := replies[at], kind)}
+
+
+def addresses_of(seen: Statuses) -> dict[str, str]:
+    """Return the client address of each node that has responded."""
+    return {node: status.client for node, status in seen.items() if status is not None}

@@ -4,7 +4,7 @@ This module performs no I/O.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -18,11 +18,9 @@ from shardkv.diagnosis.shard_availability import describe_missing
 from shardkv.diagnosis.shares import migration_json, node_shares, share_json
 from shardkv.diagnosis.survey import Survey, members_of
 from shardkv.protocol.admin import (
-    BalanceReport,
     HealthReport,
     NodeLoad,
     NodeStatus,
-    NodeStorage,
     ReplicaStatus,
     Statuses,
     leader_of,
@@ -30,7 +28,7 @@ from shardkv.protocol.admin import (
 )
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
-from shardkv.protocol.monitoring import Activity, NodeDisk, NodeProgress
+from shardkv.protocol.monitoring import NodeReport
 from shardkv.protocol.self_check import SelfCheck
 
 SERVING = "serving"
@@ -47,17 +45,15 @@ class Sample(NamedTuple):
 
     at: float  # Monotonic time in seconds.
     seen: Statuses
-    loads: Mapping[str, NodeLoad | None]
+    reports: Mapping[str, NodeReport]
     last_seen: Mapping[str, float]  # The monotonic time of each node's last response.
     health: HealthReport | None = None  # From the controller's leader; None if it did not respond.
-    storage: Mapping[str, NodeStorage | None] = MappingProxyType({})
-    kept: Mapping[str, HintQueueStatus | None] = MappingProxyType({})
-    balance: BalanceReport | None = None  # Also from the controller's leader.
-    activity: Activity | None = None  # Also from the controller's leader.
-    disks: Mapping[str, NodeDisk | None] = MappingProxyType({})
-    progress: Mapping[str, NodeProgress] = MappingProxyType({})
+    hint_queues: Mapping[str, HintQueueStatus] = MappingProxyType({})
     nodes_with_alarms: tuple[str, ...] = ()  # The alarms can name keys, so only operators see them.
     self_checks: Mapping[str, SelfCheck] = MappingProxyType({})
+
+    def load(self, node: str) -> NodeLoad | None:
+        return self.reports[node].load if node in self.reports else None
 
 
 def cluster_document(
@@ -84,7 +80,7 @@ def cluster_document(
     shares = node_shares(view, now.seen)
     nodes = [
         _node_json(name, view, before, now)
-        | share_json(shares.get(name), now.disks.get(name), now.progress.get(name))
+        | share_json(shares.get(name), now.reports.get(name))
         | _performance_json(name, findings)
         for name in now.seen
     ]
@@ -108,9 +104,9 @@ def cluster_document(
         "warnings": [one.text for one in findings if one.kind is Kind.ALARM],
         "findings": [one._asdict() for one in findings],
         "healing": list(now.health.planned_steps) if now.health is not None else [],
-        "balance": balance_json(now.balance),
-        "activity": activity_json(now.activity),
-        "migration": migration_json(view, now.seen, now.progress),
+        "balance": balance_json(now.health),
+        "activity": activity_json(now.health),
+        "migration": migration_json(view, now.seen, now.reports),
         "nodes": nodes,
         "groups": groups,
         "shards": _shards_json(view, now),
@@ -118,7 +114,7 @@ def cluster_document(
             name: round(sum(node[name] or 0 for node in nodes), 1)
             for name in ("reads_per_second", "writes_per_second", "rejected_per_second")
         }
-        | _latencies([pair for name in now.seen if (pair := _load_pair(name, before, now))]),
+        | latencies([pair for name in now.seen if (pair := _load_pair(name, before, now))]),
     }
 
 
@@ -128,9 +124,9 @@ def _findings(found: Survey, before: Sample | None, now: Sample) -> list[Finding
         # A migrating shard is briefly unserved, so report only what both samples show.
         old, new = (describe_missing(found.config, one.seen) for one in (before, now))
         unserved = {gid: text for gid, text in new.items() if old.get(gid) == text}
-    warnings = [line for queue in now.kept.values() if queue is not None for line in queue.warnings]
+    warnings = [line for queue in now.hint_queues.values() for line in queue.warnings]
     alarms = [f"{node} has raised an alarm; run `shardkv status`" for node in now.nodes_with_alarms]
-    observed = Observation(found, now.progress, now.health, unserved, self_checks=now.self_checks)
+    observed = Observation(found, now.reports, now.health, unserved, self_checks=now.self_checks)
     return diagnose(observed._replace(alarms=alarms, warnings=warnings))
 
 
@@ -140,19 +136,19 @@ def _node_json(name: str, view: View | None, before: Sample | None, now: Sample)
     document: dict[str, Any] = {
         "node": name,
         "state": "silent" if status is None else status.state,
-        "placement": placement_of(view, name, now.kept.get(name)),
+        "placement": placement_of(view, name, now.hint_queues.get(name)),
         "last_seen_seconds": None if seen_at is None else round(now.at - seen_at, 1),
         "version": status and status.version,
         "client": status and status.client,
         "http": status and (status.http or None),
         "uptime_seconds": status and status.uptime_ms // 1000,
         "leads": [r.gid for r in status.replicas if r.leads] if status is not None else [],
-        "kept": hinted_writes_json(now.kept.get(name)),
+        "kept": hinted_writes_json(now.hint_queues.get(name)),
     }
     return (
         document
         | _health_json(name, now.health)
-        | storage_json(now.storage.get(name))
+        | storage_json(now.reports.get(name))
         | _rates(name, before, now)
     )
 
@@ -169,8 +165,9 @@ def placement_of(view: View | None, node: str, hints: HintQueueStatus | None) ->
     return NodeState.DRAINING.label if is_needed else label
 
 
-def storage_json(stored: NodeStorage | None) -> dict[str, Any]:
+def storage_json(report: NodeReport | None) -> dict[str, Any]:
     """Return a node's storage sizes and cache hit rate, or nulls if they are unknown."""
+    stored = None if report is None else report.storage
     return {
         "data_bytes": stored and stored.data_bytes,
         "log_bytes": stored and stored.log_bytes,
@@ -213,8 +210,8 @@ def _performance_json(name: str, findings: Iterable[Finding]) -> dict[str, bool]
 
 def _load_pair(name: str, before: Sample | None, now: Sample) -> tuple[NodeLoad, NodeLoad] | None:
     """Return a node's counters in both samples, or None if one is missing or it restarted."""
-    new = now.loads.get(name)
-    old = before.loads.get(name) if before is not None else None
+    new = now.load(name)
+    old = before.load(name) if before is not None else None
     if before is None or old is None or new is None:
         return None
     return (old, new) if old.boot == new.boot and now.at > before.at else None
@@ -222,7 +219,7 @@ def _load_pair(name: str, before: Sample | None, now: Sample) -> tuple[NodeLoad,
 
 def _rates(name: str, before: Sample | None, now: Sample) -> dict[str, Any]:
     """Return a node's rates since the earlier sample, or nulls if they are unknown."""
-    new = now.loads.get(name)
+    new = now.load(name)
     rates: dict[str, Any] = {"waiting": new.waiting if new is not None else None}
     span = _load_pair(name, before, now)
     for counter in ("reads", "writes", "rejected"):
@@ -232,15 +229,15 @@ def _rates(name: str, before: Sample | None, now: Sample) -> dict[str, Any]:
                 (getattr(span[1], counter) - getattr(span[0], counter)) / (now.at - before.at), 1
             )
         rates[f"{counter}_per_second"] = rate
-    return rates | _latencies([span] if span is not None else [])
+    return rates | latencies([span] if span is not None else [])
 
 
-def _latencies(spans: list[tuple[NodeLoad, NodeLoad]]) -> dict[str, Any]:
+def latencies(spans: Sequence[tuple[NodeLoad, NodeLoad]]) -> dict[str, Any]:
     """Return operation and fsync latency percentiles across nodes, between two samples."""
     found: dict[str, Any] = {}
     for name, kind in _HISTOGRAMS.items():
         pairs = [(getattr(old, kind), getattr(new, kind)) for old, new in spans]
-        # A node that runs another version, or was still starting, may have different buckets.
+        # A node that keeps no such histogram has no buckets.
         comparable = [(old, new) for old, new in pairs if len(old) == len(new) == BUCKETS]
         before = tuple(sum(old[n] for old, _ in comparable) for n in range(BUCKETS))
         now = tuple(sum(new[n] for _, new in comparable) for n in range(BUCKETS))

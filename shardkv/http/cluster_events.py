@@ -11,38 +11,26 @@ or not a client is connected.
 import asyncio
 import logging
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Any, Final, NamedTuple
 
 from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task, wait_shielded
-from shardctrler.types import CONTROLLER, View
-from shardkv.diagnosis.ask_nodes import try_call
-from shardkv.diagnosis.balance import fetch_activity, fetch_balance
+from shardctrler.types import View
 from shardkv.diagnosis.events import EventLog
+from shardkv.diagnosis.reports import fetch_health_report, fetch_node_reports
 from shardkv.diagnosis.self_checks import peek_self_checks
+from shardkv.diagnosis.survey import call_nodes
 from shardkv.errors import Unavailable
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS, encode_json
-from shardkv.protocol import admin
-from shardkv.protocol.admin import (
-    HEALTH,
-    LOAD,
-    STORAGE,
-    HealthReport,
-    NodeLoad,
-    NodeStatus,
-    NodeStorage,
-    leader_of,
-)
-from shardkv.protocol.alarms import ALARMS, Alarms
+from shardkv.protocol.admin import STATUS, NodeLoad, NodeStatus
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
-from shardkv.protocol.monitoring import DISK, PROGRESS, NodeDisk, NodeProgress
+from shardkv.protocol.monitoring import DETAILS, NodeDetails, ReportRequest
 
 log = logging.getLogger("shardkv.http.watching")
 
-T = TypeVar("T", bound=tuple[Any, ...])
 
 POLL_SECONDS: Final = 1.0
 FAST_POLL_SECONDS: Final = 0.25
@@ -65,21 +53,10 @@ class MonitorContext(NamedTuple):
     node: str
     status: Callable[[], NodeStatus]
     load: Callable[[], NodeLoad]
-    storage: Callable[[], Awaitable[NodeStorage]]
     view: Callable[[], View | None]
     transport: Transport
     events: EventLog
     locations: Callable[[], Iterable[NodeLocation]] = tuple
-    hint_status: Callable[[], HintQueueStatus | None] = lambda: None
-
-
-class NodeReport(NamedTuple):
-    """A node's replies to one poll. A field is None if its RPC got no reply."""
-
-    status: NodeStatus | None
-    load: NodeLoad | None
-    storage: NodeStorage | None
-    hint_status: HintQueueStatus | None
 
 
 class ClusterMonitor:
@@ -189,54 +166,37 @@ class ClusterMonitor:
 
     async def _collect_sample(self) -> None:
         context, view = self._context, self._context.view()
-        client_addresses = (
+        transport, own = context.transport, context.status()
+        others = (
             {location.node: location.client for location in context.locations()}
             if view is None
-            else {str(node): addresses.client for node, addresses in view.directory.nodes.items()}
+            else view.directory.client_addresses()
         )
-        others = {
-            name: address for name, address in client_addresses.items() if name != context.node
-        }
-        reports, health, stored, disks, progress, alarms = await asyncio.gather(
-            asyncio.gather(*(self._poll_node(to) for to in others.values())),
-            self._fetch_health(client_addresses),
-            context.storage(),
-            self._fetch_all(client_addresses, DISK, NodeDisk),
-            self._fetch_all(client_addresses, PROGRESS, NodeProgress),
-            self._fetch_all(client_addresses, ALARMS, Alarms),
+        others.pop(context.node, None)
+        nodes = {**others, context.node: own.client}
+        statuses, (reports, _), hint_queues, details = await asyncio.gather(
+            call_nodes(transport, others, STATUS, NodeStatus, RPC_SECONDS),
+            fetch_node_reports(transport, nodes, ReportRequest(storage=1), RPC_SECONDS),
+            call_nodes(transport, nodes, HINT_STATUS, HintQueueStatus, RPC_SECONDS),
+            call_nodes(transport, nodes, DETAILS, NodeDetails, RPC_SECONDS),
         )
         now = self._loop.time()
-        seen: dict[str, NodeStatus | None] = {context.node: context.status()}
-        loads: dict[str, NodeLoad | None] = {context.node: context.load()}
-        storage: dict[str, NodeStorage | None] = {context.node: stored}
-        hint_queues = {context.node: context.hint_status()}
-        for name, reply in zip(others, reports, strict=True):
-            seen[name], loads[name], storage[name], hint_queues[name] = reply
-            if (status := seen[name]) is not None and status.node != name:
-                # Another node has taken over the address, so this node counts as unresponsive.
-                seen[name] = loads[name] = storage[name] = hint_queues[name] = None
-        names = sorted(seen)
-        for name in names:
-            if seen[name] is not None:
-                self._last_seen[name] = now
-        balance, activity, self_checks = await asyncio.gather(
-            fetch_balance(context.transport, seen, RPC_SECONDS),
-            fetch_activity(context.transport, seen, RPC_SECONDS),
-            peek_self_checks(context.transport, seen, RPC_SECONDS),
+        # A node whose address another node has taken over counts as unresponsive.
+        up = {name: one for name, one in statuses.items() if one.node == name} | {context.node: own}
+        seen = {name: up.get(name) for name in sorted(nodes)}
+        self._last_seen |= dict.fromkeys(up, now)
+        health, self_checks = await asyncio.gather(
+            fetch_health_report(transport, seen, RPC_SECONDS),
+            peek_self_checks(transport, seen, RPC_SECONDS),
         )
         sample = Sample(
             now,
-            {name: seen[name] for name in names},
-            {name: loads[name] for name in names},
+            seen,
+            {name: report for name, report in reports.items() if name in up},
             {name: at for name, at in self._last_seen.items() if name in seen},
             health,
-            storage,
-            hint_queues,
-            balance,
-            activity,
-            {name: disk for name, disk in disks.items() if seen[name] is not None},
-            {name: one for name, one in progress.items() if one is not None},
-            tuple(name for name, one in alarms.items() if one is not None and one.messages),
+            {name: queue for name, queue in hint_queues.items() if name in up},
+            tuple(name for name, one in details.items() if one.alarms),
             self_checks,
         )
         self._sample = sample
@@ -263,40 +223,10 @@ class ClusterMonitor:
             self._recent_samples.popleft()
         return self._recent_samples[0] if self._recent_samples else None
 
-    async def _fetch_health(self, client_addresses: Mapping[str, str]) -> HealthReport | None:
-        """Return the health report of the controller's leader, or None if it is unavailable."""
-        found = leader_of(CONTROLLER, self._sample.seen) if self._sample is not None else None
-        to = client_addresses.get(found[0]) if found is not None else None
-        if to is None:
-            return None
-        transport = self._context.transport
-        report = await try_call(transport, to, HEALTH, HealthReport, seconds=RPC_SECONDS)
-        return report if report is not None and report.leads else None
-
-    async def _fetch_all(
-        self, addresses: Mapping[str, str], method: str, kind: type[T]
-    ) -> dict[str, T | None]:
-        transport = self._context.transport
-        calls = [
-            try_call(transport, to, method, kind, seconds=RPC_SECONDS) for to in addresses.values()
-        ]
-        return dict(zip(addresses, await asyncio.gather(*calls), strict=True))
-
     def _notify(self) -> None:
         changed, self._changed = self._changed, self._loop.create_future()
         if not changed.done():
             changed.set_result(None)
-
-    async def _poll_node(self, to: str) -> NodeReport:
-        transport = self._context.transport
-        return NodeReport(
-            *await asyncio.gather(
-                try_call(transport, to, admin.STATUS, NodeStatus, seconds=RPC_SECONDS),
-                try_call(transport, to, LOAD, NodeLoad, seconds=RPC_SECONDS),
-                try_call(transport, to, STORAGE, NodeStorage, seconds=RPC_SECONDS),
-                try_call(transport, to, HINT_STATUS, HintQueueStatus, seconds=RPC_SECONDS),
-            )
-        )
 
 
 def _encode_event(kind: str, data: bytes, number: int | None = None) -> bytes:

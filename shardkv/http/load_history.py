@@ -1,23 +1,23 @@
 """Recent load history of the cluster, so that a newly opened web UI can draw its charts.
 
 Each node samples its own counters every 5 seconds, without any RPCs. On request, the history is
-fetched from all nodes and summed for each time step. A node that does not respond, or whose version
-lacks this RPC, is left out of the sums. Steps are aligned to the wall clock so that they cover the
-same period on all nodes. A wrong clock shifts only that node's contribution.
+fetched from all nodes and summed for each time step. A node that does not respond is left out of
+the sums. Steps are aligned to the wall clock so that they cover the same period on all nodes. A
+wrong clock shifts only that node's contribution.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from raft.host.background import cancel_and_wait, start_supervised_task
-from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.diagnosis.survey import call_nodes
+from shardkv.http.cluster import latencies
 from shardkv.http.cluster_events import MonitorContext
-from shardkv.protocol import admin
-from shardkv.protocol.admin import NodeLoad, percentile_ms
-from shardkv.protocol.load_history import LOAD_HISTORY, LoadSample, LoadSamples
+from shardkv.protocol.admin import NodeLoad
+from shardkv.protocol.monitoring import REPORT, LoadSample, NodeReport, ReportRequest
 
 STEP_SECONDS: Final = 5
 STEPS_MAX: Final = 60
@@ -39,10 +39,6 @@ class LoadHistory:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        async def answer(_: bytes) -> bytes:
-            return admin.encode(self.local_samples())
-
-        self._context.transport.serve(LOAD_HISTORY, answer)
         self._task = start_supervised_task(
             self._run, "the node has stopped recording its load history"
         )
@@ -50,28 +46,21 @@ class LoadHistory:
     async def close(self) -> None:
         await cancel_and_wait(self._task)
 
-    def local_samples(self) -> LoadSamples:
+    def local_samples(self) -> tuple[LoadSample, ...]:
         step = self._current_step()
-        return LoadSamples(
-            tuple(
-                [
-                    LoadSample(step - at, load)
-                    for at, load in self._samples
-                    if 0 <= step - at <= STEPS_MAX
-                ]
-            )
-        )
+        samples = [LoadSample(step - at, load) for at, load in self._samples]
+        return tuple([sample for sample in samples if 0 <= sample.ago <= STEPS_MAX])
 
     async def document(self) -> dict[str, Any]:
         """Return the cluster-wide rates and latencies for each time step."""
-        answers = await asyncio.gather(*(self._fetch_samples(to) for to in self._other_addresses()))
-        known = [self.local_samples(), *(answer for answer in answers if answer is not None)]
+        context, view = self._context, self._context.view()
+        others = {} if view is None else view.directory.client_addresses()
+        others.pop(context.node, None)
+        reports = await call_nodes(
+            context.transport, others, REPORT, NodeReport, RPC_SECONDS, ReportRequest(history=1)
+        )
+        known = [self.local_samples(), *(report.history for report in reports.values())]
         return {"step_seconds": STEP_SECONDS, "samples": merge_samples(known, self._current_step())}
-
-    def _other_addresses(self) -> list[str]:
-        view = self._context.view()
-        nodes = {} if view is None else view.directory.nodes
-        return [at.client for name, at in nodes.items() if str(name) != self._context.node]
 
     def _current_step(self) -> int:
         return int(self._wall_clock()) // STEP_SECONDS
@@ -81,19 +70,13 @@ class LoadHistory:
             self._samples.append((self._current_step(), self._context.load()))
             await asyncio.sleep(STEP_SECONDS - self._wall_clock() % STEP_SECONDS)
 
-    async def _fetch_samples(self, to: str) -> LoadSamples | None:
-        # A missing reply leaves a gap in the chart. The web UI shows unresponsive nodes elsewhere.
-        return await try_call(
-            self._context.transport, to, LOAD_HISTORY, LoadSamples, seconds=RPC_SECONDS
-        )
 
-
-def merge_samples(known: Sequence[LoadSamples], step: int) -> list[dict[str, Any]]:
+def merge_samples(known: Sequence[Sequence[LoadSample]], step: int) -> list[dict[str, Any]]:
     """Merge the samples of all nodes into one series, oldest first.
 
     A step is omitted if no node has samples for both its start and its end.
     """
-    by_step = [{one.ago: one.load for one in history.samples} for history in known]
+    by_step = [{one.ago: one.load for one in history} for history in known]
     found = []
     for ago in range(STEPS_MAX - 1, -1, -1):
         spans = [
@@ -107,26 +90,10 @@ def merge_samples(known: Sequence[LoadSamples], step: int) -> list[dict[str, Any
     return found
 
 
-_COUNTERS: Final = ("reads", "writes", "rejected")
-_HISTOGRAMS: Final[Mapping[str, str]] = {"read_ms": "read_buckets", "write_ms": "write_buckets"}
-
-
 def _rates(spans: Sequence[tuple[NodeLoad, NodeLoad]]) -> dict[str, Any]:
     rates: dict[str, Any] = {}
-    for name in _COUNTERS:
+    for name in ("reads", "writes", "rejected"):
         total = sum(getattr(new, name) - getattr(old, name) for old, new in spans)
         rates[f"{name}_per_second"] = round(total / STEP_SECONDS, 1)
-    for name, kind in _HISTOGRAMS.items():
-        pairs = [(getattr(old, kind), getattr(new, kind)) for old, new in spans]
-        comparable = [
-            (old, new) for old, new in pairs if old and len(old) == len(new) == len(pairs[0][1])
-        ]
-        before = tuple(
-            [sum(column) for column in zip(*(old for old, _ in comparable), strict=True)]
-        )
-        now = tuple([sum(column) for column in zip(*(new for _, new in comparable), strict=True)])
-        rates[name] = {
-            "p50": percentile_ms(before, now, 0.5),
-            "p99": percentile_ms(before, now, 0.99),
-        }
-    return rates
+    percentiles = latencies(spans)
+    return rates | {name: percentiles[name] for name in ("read_ms", "write_ms")}

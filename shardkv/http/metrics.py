@@ -24,7 +24,7 @@ from raft.host.host import Host
 from raft.types import NO_REPLICA
 from shardctrler.last_backup import last_backup_time, last_point_time
 from shardctrler.node_states import NodeState
-from shardkv.cluster.healing.balance_report import STATES, rebalancing_state
+from shardkv.cluster.healing.summaries import STATES
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.health import ERROR, PENDING, Finding, Kind, texts
@@ -449,12 +449,11 @@ def _balance_metrics(report: BalanceReport | None) -> Iterator[Family]:
         "leader. `shardkv ctl plan` shows the reason.",
         labels=("state",),
     )
-    if report is not None and report.leads:
+    if report is not None:
         for peak in report.peaks:
             peaks.add_metric((peak.kind, peak.node), peak.ratio / 1000)
-        current = rebalancing_state(report)
         for state in STATES:
-            states.add_metric((state,), int(state == current))
+            states.add_metric((state,), int(state == report.state))
     yield peaks
     yield states
 

@@ -101,12 +101,10 @@ class RunningNode(NamedTuple):
             start.node,
             start.status,
             start.load,
-            start.storage,
             lambda: self.view,
             start.transport,
             EventLog() if recorder is None else recorder.events,
             start.locations,
-            self.hint_status,
         )
 
     def hint_status(self) -> HintQueueStatus | None:

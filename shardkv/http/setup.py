@@ -39,6 +39,7 @@ from shardkv.http.transactions import TransactionHandlers
 from shardkv.http.ttl_keys import TtlHandlers
 from shardkv.http.usage import UsageHandlers
 from shardkv.node.auth.logins import CredentialVerifier
+from shardkv.protocol.monitoring import LoadSample
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.values import host_of, is_loopback
 
@@ -174,6 +175,10 @@ class NodeHttp:
         self._monitor.start()
         self._history = LoadHistory(context, self._wall_clock)
         self._history.start()
+
+    def load_samples(self) -> tuple[LoadSample, ...]:
+        """Return the load history of this node alone."""
+        return () if self._history is None else self._history.local_samples()
 
     async def close(self) -> None:
         await self._watches.close()

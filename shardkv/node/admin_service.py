@@ -7,7 +7,7 @@ command therefore has no effect on a node that has restarted since, possibly wit
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from random import Random
 from typing import Final, Protocol
 
@@ -45,8 +45,6 @@ from shardkv.protocol.admin import (
     Empty,
     GroupCreated,
     MemberChangeStarted,
-    MembershipQuery,
-    MembershipStatus,
     MemberStatus,
     NodeStatus,
     ReplicaStatus,
@@ -57,12 +55,13 @@ from shardkv.protocol.admin import (
 from shardkv.protocol.fields import GID_MAX
 from shardkv.protocol.monitoring import (
     PROBE,
-    PROGRESS,
+    REPORT,
     SET_MOVE_BUDGET,
     DebtReport,
     Moves,
-    NodeProgress,
+    NodeReport,
     Probed,
+    ReportRequest,
     SetMoveBudget,
 )
 
@@ -71,6 +70,8 @@ log = logging.getLogger("shardkv.admin_service")
 COMMIT_SECONDS: Final = 4.0
 """How long to wait for a membership change to commit before telling the caller to check again."""
 POLL_SECONDS: Final = 0.005
+
+AddStatistics = Callable[[NodeReport, ReportRequest], Awaitable[NodeReport]]
 
 
 class Groups(Protocol):
@@ -118,7 +119,8 @@ class AdminService:
         details: Returns the node's status without its replicas, which this service adds.
         boot: Identifies this incarnation of the node.
         rng: Generates UUIDs and incarnation numbers. It must be unpredictable and never repeat.
-        siblings: See `NodeProgress.siblings`.
+        siblings: See `NodeReport.siblings`.
+        add_statistics: Completes a report with what only the node's process knows.
     """
 
     def __init__(
@@ -129,6 +131,7 @@ class AdminService:
         groups: Groups,
         rng: Random,
         siblings: Sequence[str] = (),
+        add_statistics: AddStatistics | None = None,
     ) -> None:
         self._details = details
         self._boot = boot
@@ -136,21 +139,19 @@ class AdminService:
         self._groups = groups
         self._rng = rng
         self._siblings = tuple(siblings)
+        self._add_statistics = add_statistics
         self._creating = asyncio.Lock()
 
     def serve(self, transport: Transport) -> None:
         """Register the RPC handlers on `transport`."""
         transport.serve(admin.STATUS, rpc_handler(Empty, self.status))
-        transport.serve(PROGRESS, rpc_handler(Empty, self._progress))
+        transport.serve(REPORT, rpc_handler(ReportRequest, self._report))
         transport.serve(SET_MOVE_BUDGET, rpc_handler(SetMoveBudget, self._set_move_budget))
         transport.serve(PROBE, rpc_handler(Empty, self._probe))
         transport.serve(admin.CREATE_GROUP, rpc_handler(CreateGroup, self.create_group))
         transport.serve(admin.CREATE_REPLICA, rpc_handler(CreateReplica, self.create_replica))
         transport.serve(admin.CHANGE_MEMBERS, rpc_handler(ChangeMembers, self.change_members))
         transport.serve(admin.TRANSFER, rpc_handler(TransferLeadership, self.transfer_leadership))
-        transport.serve(
-            admin.MEMBERSHIP_STATUS, rpc_handler(MembershipQuery, self.membership_status)
-        )
 
     async def status(self, _: Empty) -> NodeStatus:
         """Return the node's status from local state only."""
@@ -163,15 +164,16 @@ class AdminService:
         )
         return self._details()._replace(replicas=replicas)
 
-    async def _progress(self, _: Empty) -> NodeProgress:
-        progress = node_progress(self._host, self._groups.service)
-        return progress._replace(siblings=self._siblings, moves=self._groups.moves())
+    async def _report(self, request: ReportRequest) -> NodeReport:
+        report = node_progress(self._host, self._groups.service)
+        report = report._replace(siblings=self._siblings, moves=self._groups.moves())
+        return await self._add_statistics(report, request) if self._add_statistics else report
 
-    async def _set_move_budget(self, request: SetMoveBudget) -> NodeProgress:
+    async def _set_move_budget(self, request: SetMoveBudget) -> NodeReport:
         if not 1 <= request.percent <= 100:
             raise Refused("INVALID_ARGUMENT", "the move budget must be from 1 to 100 percent")
         self._groups.set_move_budget(request.percent)
-        return await self._progress(Empty())
+        return await self._report(ReportRequest())
 
     async def _probe(self, _: Empty) -> Probed:
         async def probe(replica: Replica) -> int | None:
@@ -362,14 +364,6 @@ class AdminService:
             await asyncio.sleep(POLL_SECONDS)
         return Ack()
 
-    async def membership_status(self, request: MembershipQuery) -> MembershipStatus:
-        """Return a replica's status in the committed membership.
-
-        "removed" is permanent, because replica IDs are never reused.
-        """
-        replica = self._require_replica(request.gid, request.uuid)
-        return MembershipStatus(membership_of(ReplicaId(request.replica), replica))
-
     def _check_boot_id(self, boot: int) -> None:
         if boot != self._boot:
             raise Refused(
@@ -416,7 +410,7 @@ class AdminService:
         )
 
 
-def node_progress(host: Host, service: StoreService | None = None) -> NodeProgress:
+def node_progress(host: Host, service: StoreService | None = None) -> NodeReport:
     """Return the evidence for the health diagnosis that `NodeStatus` lacks.
 
     Args:
@@ -424,25 +418,13 @@ def node_progress(host: Host, service: StoreService | None = None) -> NodeProgre
     """
     led = [replica for replica in host.replicas.values() if replica.is_leader]
     waits = [(replica.gid, int(1000 * replica.measure_log_wait())) for replica in led]
-    return NodeProgress(
+    return NodeReport(
         int(host.has_disk_space()),
         tuple(waits),
         disk=disk_speed(host),
         is_shedding=int(service is not None and service.metrics.admission.is_shedding),
         pacing=DebtReport() if service is None else service.pacer.reason,
     )
-
-
-def membership_of(id: ReplicaId, replica: Replica) -> str:
-    """Return the `MembershipStatus` value for `id` in `replica`'s committed membership.
-
-    Only a committed membership counts, because an uncommitted addition or removal may be rolled
-    back.
-    """
-    membership = replica.core.log.membership_at(replica.core.commit)
-    if id in members(membership):
-        return "member"
-    return "removed" if id < membership.next_id else "unknown"
 
 
 def _member_statuses(members: Iterable[Member]) -> tuple[MemberStatus, ...]:

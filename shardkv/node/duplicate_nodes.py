@@ -25,14 +25,13 @@ from labrpc.transport import Transport
 from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.types import NodeId
-from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.diagnosis.survey import call_all
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeStatus
 
 log = logging.getLogger("shardkv.namesakes")
 
-RPC_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.5
 LOG_INTERVAL_SECONDS: Final = 30.0
 """Interval at which the error is logged again while a duplicate keeps running."""
@@ -42,12 +41,9 @@ async def find_duplicate(
     transport: Transport, node: str, boot: int, addresses: Iterable[str]
 ) -> NodeStatus | None:
     """Return the status of another process with this node's name at one of `addresses`, or None."""
-    requests = [
-        try_call(transport, address, admin.STATUS, NodeStatus, seconds=RPC_SECONDS)
-        for address in addresses
-    ]
-    for status in await asyncio.gather(*requests):
-        if status is not None and status.node == node and status.boot != boot:
+    replies = await call_all(transport, list(addresses), admin.STATUS, NodeStatus)
+    for status in replies.values():
+        if isinstance(status, NodeStatus) and status.node == node and status.boot != boot:
             return status
     return None
 

@@ -20,12 +20,12 @@ with `/readyz`, and unlike `/readyz`, it has to be updated explicitly.
 """
 
 import asyncio
-import logging
+import itertools
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from labrpc.errors import Refused, RpcError
-from labrpc.transport import Address, Transport
+from labrpc.errors import Refused
+from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
@@ -39,7 +39,6 @@ from shardkv.diagnosis.events import (
     LocalGroupView,
     back_event,
     disk_event,
-    encode_event,
     forgotten_event,
     joined_event,
     local_events,
@@ -49,32 +48,17 @@ from shardkv.diagnosis.events import (
 from shardkv.diagnosis.health import LAG_ENTRIES_MAX, STALL_SECONDS
 from shardkv.diagnosis.survey import Survey, survey
 from shardkv.group.server.config_feed import ConfigFeed
-from shardkv.node.event_outbox import RETAIN_SECONDS, EventOutbox, from_message
+from shardkv.node.event_outbox import RETAIN_SECONDS, EventOutbox, from_message, send_events
 from shardkv.node.migration_monitor import MigrationMonitor
-from shardkv.protocol import admin
-from shardkv.protocol.admin import Ack, Empty, rpc_handler
+from shardkv.protocol.admin import Ack, rpc_handler
 from shardkv.protocol.data_directories import NodeLocation
-from shardkv.protocol.events import (
-    EVENTS,
-    RECENT_EVENTS,
-    SENT_BYTES,
-    SHARE_EVENTS,
-    Events,
-    NodeEvent,
-    RecentEvents,
-    SentBytesReply,
-    SentBytesRequest,
-    SharedEvents,
-)
-
-log = logging.getLogger("shardkv.noticing")
+from shardkv.protocol.events import SHARE_EVENTS, SharedEvents
 
 POLL_SECONDS: Final = 1.0
 UNRESPONSIVE_SECONDS: Final = 3.0
 """How long a node must be unresponsive before it is reported. It may only be restarting."""
 HEALTH_POLL_SECONDS: Final = 10.0
 """Interval at which the nodes are polled while a group has no leader."""
-SEND_TIMEOUT_SECONDS: Final = 1.0
 LEADERLESS_SECONDS: Final = 2.0
 """How long a node tries to tell the others that a group has no leader.
 
@@ -103,8 +87,6 @@ class RecorderContext(NamedTuple):
     """Formats the time that was the given number of seconds ago."""
     boot: int
     """A random ID of this process."""
-    sent_bytes: Mapping[int, int]
-    """The bytes of shard data that this process has sent, by configuration number."""
     locations: Callable[[], Iterable[NodeLocation]] = tuple
 
 
@@ -136,6 +118,7 @@ class EventRecorder:
         self._local: dict[int, LocalGroupView] = {}
         self._condition: tuple[object, ...] = ()
         self._node_conditions: dict[str, NodeCondition] = {}
+        self._keys = itertools.count()
         self._leaderless_since: float | None = None
         self._requested_at = float("-inf")
         self._last_saved = events.last
@@ -152,19 +135,8 @@ class EventRecorder:
         self._tasks: list[asyncio.Task[None]] = []
 
     def serve(self) -> None:
-        """Register the RPCs that receive events from other nodes and list them."""
-
-        async def receive_events(recent: RecentEvents) -> Ack:
-            self._record_events(recent.events)
-            return Ack()
-
-        async def events(_: Empty) -> Events:
-            return Events(tuple(map(encode_event, self.events.after(0))))
-
-        self._context.transport.serve(RECENT_EVENTS, rpc_handler(RecentEvents, receive_events))
-        self._context.transport.serve(EVENTS, rpc_handler(Empty, events))
+        """Register the RPC that receives events from other nodes."""
         self._context.transport.serve(SHARE_EVENTS, rpc_handler(SharedEvents, self._handle_shared))
-        self._context.transport.serve(SENT_BYTES, rpc_handler(SentBytesRequest, self._handle_sent))
 
     def start(self) -> None:
         self._tasks = [
@@ -204,11 +176,6 @@ class EventRecorder:
             ago = min(ago_ms / 1000, 2 * RETAIN_SECONDS)
             self.events.add([event], self._context.format_time(ago))
         return Ack()
-
-    async def _handle_sent(self, request: SentBytesRequest) -> SentBytesReply:
-        first = self._context.feed.first_view
-        is_complete = first is not None and first.config.number < request.config
-        return SentBytesReply(self._context.sent_bytes.get(request.config, 0), int(is_complete))
 
     def _peers(self) -> dict[str, str]:
         view = self._context.feed.view
@@ -296,7 +263,8 @@ class EventRecorder:
         if not nodes:
             self._node_conditions.clear()  # report all nodes again after regaining leadership
             return
-        node_events: list[NodeEvent] = []
+        events: list[tuple[Event, float]] = []
+        key = self._next_key()
         for node in nodes:
             if 0 < node.silent_seconds < UNRESPONSIVE_SECONDS:
                 continue
@@ -307,29 +275,18 @@ class EventRecorder:
             if condition.silent and before is not None:
                 condition = before._replace(silent=True)
             self._node_conditions[node.node] = condition
-            node_events += _health_events(node, before, condition)
-        view = self._context.feed.view
-        if not node_events or view is None:
-            return
-        self._record_events(node_events)
-        body = admin.encode(RecentEvents(tuple(node_events)))
-        others = [
-            at.client for name, at in view.directory.nodes.items() if name != self._context.node
-        ]
-        await asyncio.gather(*(self._send_events(Address(to), body) for to in others if to))
-
-    async def _send_events(self, to: Address, body: bytes) -> None:
-        try:
-            await self._context.transport.call(
-                to, RECENT_EVENTS, body, timeout=SEND_TIMEOUT_SECONDS
+            events += _health_events(node, before, condition, key)
+        for event, ago in events:
+            self.events.add([event], self._context.format_time(ago))
+        if events:  # They are not retried, because a late one could undo a newer leader's report.
+            transport = self._context.transport
+            await asyncio.gather(
+                *(send_events(transport, to, events) for to in self._peers().values())
             )
-        except RpcError as error:  # the node is down or runs an older version
-            log.debug("failed to send events to %s: %s", to, error)
 
-    def _record_events(self, node_events: Iterable[NodeEvent]) -> None:
-        for node_event in node_events:
-            event = _to_event(node_event, self.events.last)
-            self.events.add([event], self._context.format_time(node_event.ago_ms / 1000))
+    def _next_key(self) -> tuple[int, int]:
+        """Return a key that tells a change in a node's health from its earlier occurrences."""
+        return self._context.boot, next(self._keys)
 
     # Events without a controller
 
@@ -345,9 +302,9 @@ class EventRecorder:
         if self._leaderless_since is None:
             return  # all groups have a leader again
         self.survey = found
-        for name, status in found.seen.items():
-            what = "silent" if status is None else "back"
-            self._record_events([NodeEvent(name, what, 0)])
+        key = self._next_key()
+        events = [(back_event if up else silent_event)(n, *key) for n, up in found.seen.items()]
+        self.events.add(events, self._context.format_time(0.0))
 
 
 def _local_group_view(replica: Replica, before: LocalGroupView | None) -> LocalGroupView:
@@ -369,36 +326,21 @@ def _local_group_view(replica: Replica, before: LocalGroupView | None) -> LocalG
 
 
 def _health_events(
-    node: NodeView, before: NodeCondition | None, now: NodeCondition
-) -> list[NodeEvent]:
-    """Return the events for a change in a node's health.
+    node: NodeView, before: NodeCondition | None, now: NodeCondition, key: Sequence[int]
+) -> list[tuple[Event, float]]:
+    """Return the events for a change in a node's health, each with its age in seconds.
 
     A node that was not observed before is reported in full, because the previous leader may not
     have reported everything.
     """
     found = []
     if before is None or before.silent != now.silent:
-        ago = int(node.silent_seconds * 1000)
-        found.append(NodeEvent(node.node, "silent" if now.silent else "back", ago))
+        event = (silent_event if now.silent else back_event)(node.node, *key)
+        found.append((event, node.silent_seconds))
     if now.silent:
         return found  # assume that its disk is unchanged
     if before is None or before.full != now.full:
-        found.append(NodeEvent(node.node, "full" if now.full else "roomy", 0))
+        found.append((disk_event(node.node, "full" if now.full else "roomy", *key), 0.0))
     if before is None or before.slow != now.slow:
-        found.append(NodeEvent(node.node, "slow" if now.slow else "quick", 0))
+        found.append((disk_event(node.node, "slow" if now.slow else "quick", *key), 0.0))
     return found
-
-
-def _to_event(node_event: NodeEvent, number: int) -> Event:
-    """Convert a node notification to an event.
-
-    Args:
-        number: The number of the last event, which distinguishes repeated occurrences.
-    """
-    match node_event.kind:
-        case "silent":
-            return silent_event(node_event.node, number)
-        case "full" | "roomy" | "slow" | "quick":
-            return disk_event(node_event.node, node_event.kind, number)
-        case _:
-            return back_event(node_event.node, number)

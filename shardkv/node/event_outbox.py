@@ -7,7 +7,7 @@ node that is down or starting gets its events later, with their original times.
 import asyncio
 import json
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -66,13 +66,16 @@ class EventOutbox:
         if not entries:
             return
         now = self._loop.time()
-        request = SharedEvents(tuple([_to_message(e.event, now - e.at) for e in entries]))
-        reply = await try_call(
-            self._transport, to, SHARE_EVENTS, Ack, request, seconds=CALL_SECONDS
-        )
-        if reply is not None:
+        if await send_events(self._transport, to, [(e.event, now - e.at) for e in entries]):
             for entry in entries:
                 entry.waiting.discard(node)
+
+
+async def send_events(transport: Transport, to: str, events: Iterable[tuple[Event, float]]) -> bool:
+    """Send events, each with its age in seconds, and return whether they were acknowledged."""
+    request = SharedEvents(tuple([_to_message(*pair) for pair in events]))
+    reply = await try_call(transport, to, SHARE_EVENTS, Ack, request, seconds=CALL_SECONDS)
+    return reply is not None
 
 
 def _to_message(event: Event, ago: float) -> SharedEvent:

@@ -19,7 +19,8 @@ from shardkv.cluster.verify.service import VerifyService
 from shardkv.group.statemachine.rows import ABSENT_RECORD
 from shardkv.node.assembly import GroupServices
 from shardkv.node.replica_removal import ReplicaRemoval
-from shardkv.protocol.placement import GroupSize
+from shardkv.protocol.heartbeats import GroupSize
+from shardkv.upgrade.previous_release import monitoring as previous_release
 
 
 class Maintenance:
@@ -70,6 +71,7 @@ class Maintenance:
             controller=assembly.client,
             policy=policy,
         )
+        previous_release.serve_healing(transport, host, self.healer.heartbeat)
         self.replica_removal = ReplicaRemoval(
             host, assembly.feed, transport, retire, self._is_unused
         )

@@ -5,18 +5,18 @@ the controller's leader polls, and only the nodes of the groups whose shards are
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from labrpc.transport import Transport
 from raft.types import GroupId
 from shardctrler.types import RETIRED, ConfigNumber, View
-from shardkv.diagnosis.ask_nodes import CALL_SECONDS, try_call
 from shardkv.diagnosis.events import Event, EventLog
-from shardkv.diagnosis.migration_events import Migration, SentBytes
+from shardkv.diagnosis.migration_events import Migration
+from shardkv.diagnosis.survey import call_nodes
 from shardkv.group.server.config_feed import ConfigFeed
-from shardkv.protocol.admin import STATUS, NodeStatus, Statuses
-from shardkv.protocol.events import SENT_BYTES, SentBytesReply, SentBytesRequest
+from shardkv.protocol.admin import STATUS, NodeStatus
+from shardkv.protocol.monitoring import DETAILS, DetailsRequest, NodeDetails, SentBytes
 
 POLL_SECONDS: Final = 1.0
 PENDING_MAX: Final = 64
@@ -77,7 +77,10 @@ class MigrationMonitor:
 
     async def _poll(self, view: View) -> None:
         gids = {gid for one in self._pending for gid in (*one.sources, *one.destinations)}
-        seen = await self._fetch_statuses(view, gids)
+        addresses = _member_addresses(view, gids)
+        seen = dict.fromkeys(addresses) | await call_nodes(
+            self._transport, addresses, STATUS, NodeStatus
+        )
         now = self._loop.time()
         abandoned = [gid for gid, group in view.directory.groups.items() if group.uuid == RETIRED]
         for migration in list(self._pending):
@@ -92,30 +95,19 @@ class MigrationMonitor:
                 self._record(event)
             self._pending.remove(migration)
 
-    async def _fetch_statuses(self, view: View, gids: Iterable[int]) -> Statuses:
-        addresses = _member_addresses(view, gids)
-        replies = await asyncio.gather(
-            *[
-                try_call(self._transport, to, STATUS, NodeStatus, seconds=CALL_SECONDS)
-                for to in addresses.values()
-            ]
-        )
-        return dict(zip(addresses, replies, strict=True))
-
     async def _count_bytes(self, view: View, migration: Migration) -> SentBytes:
-        request = SentBytesRequest(migration.number)
-        replies = await asyncio.gather(
-            *[
-                try_call(
-                    self._transport, to, SENT_BYTES, SentBytesReply, request, seconds=CALL_SECONDS
-                )
-                for to in _member_addresses(view, migration.sources).values()
-            ]
-        )
-        return SentBytes(
-            sum(reply.size for reply in replies if reply is not None),
-            all(reply is not None and reply.is_complete for reply in replies),
-        )
+        sources = _member_addresses(view, migration.sources)
+        request = DetailsRequest(config=migration.number)
+        replies = await call_nodes(self._transport, sources, DETAILS, NodeDetails, request=request)
+        sent = [reply.sent for reply in replies.values() if reply.sent is not None]
+        is_complete = len(sent) == len(sources) and all(one.is_complete for one in sent)
+        return SentBytes(sum(one.size for one in sent), int(is_complete))
+
+
+def sent_bytes(feed: ConfigFeed, by_config: Mapping[int, int], config: int) -> SentBytes:
+    """Return what this process has sent for a configuration, which may be older than it is."""
+    is_complete = feed.first_view is not None and feed.first_view.config.number < config
+    return SentBytes(by_config.get(config, 0), int(is_complete))
 
 
 def _member_addresses(view: View, gids: Iterable[int]) -> dict[str, str]:

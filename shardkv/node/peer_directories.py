@@ -12,7 +12,7 @@ from raft.errors import DataUnusable
 from shardkv.common.endpoints import RecordedEndpoints
 from shardkv.datadir import cluster_file, node_directory
 from shardkv.datadir.node_directory import NODES_FILE as NODES_FILE
-from shardkv.protocol.data_directories import NodeLocation, NodeLocations
+from shardkv.protocol.data_directories import NodeLocation
 from shardkv.settings.table import ConfigError
 
 
@@ -28,14 +28,12 @@ def endpoints_of_nodes(addresses: Iterable[str], nodes: Collection[Path]) -> Rec
     return RecordedEndpoints.of(addresses, clusters, ", ".join(names))
 
 
-def locations_in_cluster_file(file: cluster_file.ClusterFile) -> NodeLocations:
+def locations_in_cluster_file(file: cluster_file.ClusterFile) -> tuple[NodeLocation, ...]:
     """Return the node locations listed in a cluster file."""
-    return NodeLocations(
-        tuple(NodeLocation(node, at.client, at.data) for node, at in file.nodes.items())
-    )
+    return tuple(NodeLocation(node, at.client, at.data) for node, at in file.nodes.items())
 
 
-def known_locations(directory: Path, own: NodeLocation, cluster: bytes) -> NodeLocations:
+def known_locations(directory: Path, own: NodeLocation, cluster: bytes) -> tuple[NodeLocation, ...]:
     """Return the node locations known to the node in `directory`.
 
     The directory may have been moved or copied, so the neighboring cluster file is used only if it
@@ -44,11 +42,11 @@ def known_locations(directory: Path, own: NodeLocation, cluster: bytes) -> NodeL
     try:
         file = cluster_file.read(directory.parent / cluster_file.NAME)
     except ConfigError:  # Only a cluster of `up` has the file, and `up` reports its errors.
-        return NodeLocations((own,))
+        return (own,)
     listed = file.nodes.get(own.node)
     if file.cluster == cluster.hex() and listed is not None and Path(listed.data) == directory:
         return locations_in_cluster_file(file)
-    return NodeLocations((own,))
+    return (own,)
 
 
 class PeerDirectories:
@@ -61,7 +59,7 @@ class PeerDirectories:
     def known(self) -> tuple[NodeLocation, ...]:
         """Return the known nodes. `directory` is "" if it is unknown."""
         if self._known is None:  # read lazily, because a healthy cluster never needs it
-            self._known = known_locations(*self._given).nodes
+            self._known = known_locations(*self._given)
         names = {location.node for location in self._known}
         return (*self._known, *(one for one in self._registered() if one.node not in names))
 

@@ -1,7 +1,7 @@
 """Reject every request for a new replica on a cordoned, draining or drained node.
 
-Planners choose targets from states that may be stale, and tools of older releases do not know the
-states at all. The nodes therefore check again, with a linearizable read from the controller.
+Planners choose targets from states that may be stale. The nodes therefore check again, with a
+linearizable read from the controller.
 
 Invariant: if a drain has recorded its node as draining and then sees no member on that node, no
 replica is created there until the node is uncordoned.
@@ -10,8 +10,7 @@ A replica is added in three steps: the group commits a learner, the target node 
 and the target creates the replica. If that read precedes the drain's record, so does the learner,
 and the drain sees it. Otherwise the target rejects the request, and a learner without a replica
 never votes. The group's leader makes the same check before it adds the learner. That check alone
-would leave a gap, but it rejects the usual case without any effect, and it covers targets that run
-an older release.
+would leave a gap, but it rejects the usual case without any effect.
 
 A new group has no log before its first replica exists.
 `shardkv.cluster.admin.configuration.join_groups` closes that gap by reading the states again before

@@ -3,13 +3,12 @@
 A removed replica normally learns of its removal from the leader (`RaftStatus.is_removed`: the
 removal is committed in its own log). One that was down at the time is still a voter according to
 its own log, and would request votes forever without success. A replica without a leader therefore
-asks the cluster's nodes whether it is still a member.
+asks the cluster's nodes for their status.
 
-Invariant: a replica that its group still needs is never deleted. A node responds only from its
-*committed* membership, and reports "removed" only if the replica ID was assigned and no longer
-belongs to a member. IDs are never reused, so that response stays true forever, whichever node sent
-it and however long it was delayed. A deleted replica leaves a tombstone, so the node never accepts
-that ID again.
+Invariant: a replica that its group still needs is never deleted. Only a *committed* membership
+of the same group counts, and only if it has assigned the replica's ID and no longer lists it. IDs
+are never reused, so that stays true forever, whichever node reported it and however long the report
+was delayed. A deleted replica leaves a tombstone, so the node never accepts that ID again.
 
 The replica of a discarded group is deleted too (`shardkv/cluster/healing/unjoined_groups.py`). The
 controller's record proves that the group has never owned a shard, and the replica must confirm it.
@@ -34,9 +33,9 @@ from raft.host.replica import Replica
 from raft.types import GroupId
 from shardctrler.growth import is_discarded
 from shardkv.cluster.verify.replica_eviction import can_still_commit
-from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.diagnosis.survey import call_all
 from shardkv.group.server.config_feed import ConfigFeed
-from shardkv.protocol.admin import MEMBERSHIP_STATUS, MembershipQuery, MembershipStatus
+from shardkv.protocol.admin import STATUS, NodeStatus, ReplicaStatus
 
 log = logging.getLogger("shardkv.departing")
 
@@ -47,7 +46,6 @@ leader stops notifying it.
 """
 LEADERLESS_SECONDS: Final = 3.0
 """Time without a leader after which a replica checks its membership, and the retry interval."""
-RPC_SECONDS: Final = 1.0
 
 
 class ReplicaRemoval:
@@ -150,12 +148,13 @@ class ReplicaRemoval:
             return False
         nodes = self._feed.view.directory.nodes
         others = [found.client for node, found in nodes.items() if node != self._host.node]
-        request = MembershipQuery(gid, replica.record.uuid, replica.id)
-        answers = await asyncio.gather(*(self._query(to, request) for to in others if to))
-        return "removed" in answers
+        replies = await call_all(self._transport, [*filter(None, others)], STATUS, NodeStatus)
+        peers = [one.replica(gid) for one in replies.values() if isinstance(one, NodeStatus)]
+        return any(proves_removal(peer, replica.uuid, replica.id) for peer in peers if peer)
 
-    async def _query(self, to: str, request: MembershipQuery) -> str:
-        found = await try_call(
-            self._transport, to, MEMBERSHIP_STATUS, MembershipStatus, request, seconds=RPC_SECONDS
-        )
-        return "unknown" if found is None else found.status
+
+def proves_removal(peer: ReplicaStatus, uuid: bytes, id: int) -> bool:
+    """Return whether a peer's status shows that replica `id` has left the group `uuid` for good."""
+    members = [one.replica for one in (*peer.voters, *peer.outgoing, *peer.learners)]
+    is_committed = peer.membership_at <= peer.commit
+    return peer.uuid == uuid and is_committed and id < peer.next_id and id not in members

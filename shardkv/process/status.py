@@ -1,21 +1,24 @@
 """Report a node's status, load, storage use and warnings over RPC and HTTP.
 
-Every report is available as soon as the ports are open. Components that have not started yet
-contribute zeros or empty lists.
+Components that have not started yet contribute zeros or empty lists.
 """
 
+import asyncio
 import os
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from labrpc.transport import Transport
+from raft.host.background import start_background_task
 from shardkv import __version__
 from shardkv.access.tokens import secret_fingerprint
 from shardkv.cluster.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
+from shardkv.diagnosis.events import encode_event
 from shardkv.group.server.request_metrics import node_load
+from shardkv.node.migration_monitor import sent_bytes
 from shardkv.node.peer_directories import PeerDirectories
 from shardkv.node.rehearser import Rehearser
 from shardkv.process.components import Components, ProcessState
@@ -23,15 +26,19 @@ from shardkv.process.node_auth import NodeAuth
 from shardkv.protocol import access as access_protocol
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
-from shardkv.protocol.admin import LOAD, STORAGE, NodeLoad, NodeStatus, NodeStorage
-from shardkv.protocol.alarms import ALARMS, Alarms
-from shardkv.protocol.data_directories import DATA_DIRECTORIES, NodeLocations
-from shardkv.protocol.locks import LOCKS, Locks, summarize_locks
-from shardkv.protocol.monitoring import DISK, NodeDisk
+from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
+from shardkv.protocol.locks import summarize_locks
+from shardkv.protocol.monitoring import (
+    DETAILS,
+    DetailsRequest,
+    NodeDetails,
+    NodeDisk,
+    NodeReport,
+    ReportRequest,
+)
 from shardkv.protocol.self_check import (
     DATA_FILES,
     SELF_CHECK,
-    SELF_CHECK_DETAILS,
     Problem,
     SelfCheck,
     SelfCheckRequest,
@@ -47,6 +54,8 @@ if TYPE_CHECKING:
 
 DETAIL_CHARACTERS_MAX: Final = 1000
 PROBLEMS_MAX: Final = 8
+STORAGE_SECONDS: Final = 0.5
+"""How long a report waits for the databases' sizes. It must be sent even if the disk hangs."""
 REPAIRED_FILES: Final = (
     "data files were damaged and repaired; `shardkv status` shows an operator which"
 )
@@ -73,6 +82,8 @@ class StatusReporter:
     database_sizes: DatabaseSizes
     peer_directories: PeerDirectories
     port_warnings: Callable[[], tuple[str, ...]]
+    _measuring: asyncio.Task[None] | None = field(default=None, init=False)
+    _storage: NodeStorage | None = field(default=None, init=False)
 
     def serve(self, transport: Transport) -> None:
         """Register the RPCs that return reports.
@@ -80,23 +91,12 @@ class StatusReporter:
         `AdminService` replaces the handler of `admin.status` once the replicas are running.
         """
 
-        async def storage(_: bytes) -> bytes:
-            return admin.encode(await self.storage())
-
         async def self_check(request: SelfCheckRequest) -> SelfCheck:
             is_current = self.state.phase == "running" and await self.rehearser.refresh(request)
             return self.self_check(False)._replace(is_current=int(is_current))
 
         transport.serve(SELF_CHECK, admin.rpc_handler(SelfCheckRequest, self_check))
-        transport.serve(SELF_CHECK_DETAILS, _handler(lambda: self.self_check(True)))
-        transport.serve(LOAD, _handler(self.load))
-        transport.serve(STORAGE, storage)
-        transport.serve(DISK, _handler(self._disk))
-        transport.serve(
-            DATA_DIRECTORIES, _handler(lambda: NodeLocations(self.peer_directories.known()))
-        )
-        transport.serve(ALARMS, _handler(self._alarms))
-        transport.serve(LOCKS, _handler(self._held_locks))
+        transport.serve(DETAILS, admin.rpc_handler(DetailsRequest, self.details))
         backup_settings = backups.NodeSettings(
             tuple(settings_for_backup(self.settings.config).items())
         )
@@ -160,9 +160,39 @@ class StatusReporter:
         reads = (disk.buffer_reads, disk.table_reads) if disk is not None else (0, 0)
         return NodeStorage(*reads, data_bytes, log_bytes)
 
-    def _disk(self) -> NodeDisk:
+    async def add_statistics(self, report: NodeReport, request: ReportRequest) -> NodeReport:
+        """Complete a report of `AdminService`."""
+        http, recorder = self.components.http, self.components.event_recorder
+        if request.storage:
+            if self._measuring is None or self._measuring.done():
+                self._measuring = start_background_task(
+                    self._measure(), "the databases were not measured"
+                )
+            await asyncio.wait([self._measuring], timeout=STORAGE_SECONDS)
+            report = report._replace(storage=self._storage)
+        if request.history and http is not None:
+            report = report._replace(history=http.load_samples())
+        if request.events and recorder is not None:
+            report = report._replace(events=tuple(map(encode_event, recorder.events.after(0))))
         space = self.disk_space.space
-        return NodeDisk(space.free, space.total)
+        return report._replace(load=self.load(), space=NodeDisk(space.free, space.total))
+
+    async def _measure(self) -> None:
+        self._storage = await self.storage()
+
+    async def details(self, request: DetailsRequest) -> NodeDetails:
+        """Return what only operators may see."""
+        warnings = [f"{self.settings.config.node}: {text}" for text in self._connection_warnings()]
+        locations = self.peer_directories.known()
+        details = NodeDetails(self._alarms(True), tuple(warnings), locations, self.self_check(True))
+        replicas = self.components.replicas
+        if request.locks:
+            groups = replicas.assembly.locks().values() if replicas is not None else ()
+            details = details._replace(locks=summarize_locks(groups))
+        if request.config and replicas is not None:
+            feed, by_config = replicas.assembly.feed, replicas.assembly.service.sent_bytes_by_config
+            details = details._replace(sent=sent_bytes(feed, by_config, request.config))
+        return details
 
     def auth_metrics(self) -> "AccessStats":
         """Return the authentication and audit metrics for the HTTP server."""
@@ -212,34 +242,27 @@ class StatusReporter:
         )
 
     def cluster_warnings(self, show_keys: bool) -> tuple[str, ...]:
-        """Return the evidence for `/health` that `status` gets from `ALARMS` and from the healer.
+        """Return the evidence for `/health` that `status` gets from `DETAILS` and from the healer.
 
         Args:
             show_keys: Whether the caller is allowed to see the names of all keys.
         """
         background = self.components.background
         at_risk = background.maintenance.healer.warnings() if background is not None else ()
-        return (*self._alarms(show_keys).messages, *at_risk)
+        return (*self._alarms(show_keys), *at_risk)
 
     def _connection_warnings(self) -> tuple[str, ...]:
         refused = (NODE_AUTH_REQUIRED,) if self.auth.access.is_refused else ()
         return (*refused, *self.port_warnings())
 
-    def _alarms(self, show_keys: bool = True) -> Alarms:
+    def _alarms(self, show_keys: bool) -> tuple[str, ...]:
         """Return warnings about diverged replicas, duplicate nodes and stuck transactions."""
         background, replicas = self.components.background, self.components.replicas
         diverged = background.scrubber.warnings if background is not None else ()
         duplicates = background.duplicate_detector.warnings if background is not None else ()
         groups = replicas.assembly.groups.values() if replicas is not None else ()
         stuck = [text for group in groups for text in group.resolver.problems(list_keys=show_keys)]
-        warnings = (f"{self.settings.config.node}: {text}" for text in self._connection_warnings())
-        return Alarms((*diverged, *duplicates, *stuck), tuple(warnings))
-
-    def _held_locks(self) -> Locks:
-        """Return the locks of the groups that this node leads."""
-        replicas = self.components.replicas
-        groups = replicas.assembly.locks().values() if replicas is not None else ()
-        return summarize_locks(groups)
+        return (*diverged, *duplicates, *stuck)
 
     def _auth_status(self) -> access_protocol.AccessStatus:
         return access_protocol.AccessStatus(

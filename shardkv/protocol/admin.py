@@ -4,26 +4,13 @@ Each body is a msgpack array of the format number and the message. The message i
 element per field, in the order of the classes below. The decoder uses these classes to check the
 type and range of every field.
 
-A request must have exactly the fields of its class (`decode`). A reply may have more or fewer
-(`decode_reply`), so a reply class can gain trailing fields that have defaults. Versions up to 0.4.0
-reject such replies; while they are supported, a new field still needs a new RPC.
-
-**Liveness checks** (`NodeHeartbeat`) are polled instead of pushed. The controller's leader calls
-every registered node once per second, so no other node needs to know the leader, and a single clock
-measures how long a node has been unresponsive. The reply also carries everything that self-healing
-needs for its decisions, about 100 bytes for each group that the node leads, so an idle cluster
-needs no other queries. The cost is 0.5 ms of CPU time per node per second, half of it on the
-leader.
-
-The alternatives are inadequate. Configuration watches arrive every 2 seconds anyway, but they carry
-no group state and clients send them too. Raft heartbeats reach only nodes that share a group.
-`admin.status` lists every shard, which takes 1 ms to decode.
+A message can gain trailing fields that have defaults, and a sender may omit them. The receiver of a
+reply ignores the fields that it does not know (`decode_reply`), but a request with such a field is
+rejected (`decode`). A part of a reply that is missing decodes as None, which means "unknown".
 """
 
-import re
 import types
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from enum import Enum
+from collections.abc import Awaitable, Callable, Mapping
 from functools import cache, partial
 from typing import (
     Any,
@@ -48,7 +35,6 @@ CREATE_GROUP: Final = "admin.create_group"
 CREATE_REPLICA: Final = "admin.create_replica"
 CHANGE_MEMBERS: Final = "admin.change_members"
 TRANSFER: Final = "admin.transfer"
-MEMBERSHIP_STATUS: Final = "admin.standing"
 
 INTEGER_MAX: Final = 2**63 - 1
 TEXT_CHARACTERS_MAX: Final = 4096
@@ -209,20 +195,6 @@ class TransferLeadership(NamedTuple):
     replica: int
 
 
-class MembershipQuery(NamedTuple):
-    """Query whether a replica is still a member, according to the receiver's committed state."""
-
-    gid: int
-    uuid: bytes
-    replica: int
-
-
-class MembershipStatus(NamedTuple):
-    """A replica's committed membership status: "member", "removed" (permanently) or "unknown"."""
-
-    status: str
-
-
 class Ack(NamedTuple):
     """Reply that the request has been applied durably."""
 
@@ -244,7 +216,7 @@ def encode(message: tuple[Any, ...]) -> bytes:
 
 
 def decode(kind: type[T], data: bytes) -> T:
-    """Decode a request, which must have exactly the fields of `kind`.
+    """Decode a request, which must not have more fields than `kind`.
 
     A node must not execute a request after ignoring a field that restricts it.
 
@@ -256,10 +228,9 @@ def decode(kind: type[T], data: bytes) -> T:
 
 
 def decode_reply(kind: type[T], data: bytes) -> T:
-    """Decode a reply, which may come from an older or a newer version.
+    """Decode a reply, and ignore the trailing fields that this release does not know.
 
-    Unknown trailing fields are ignored, and missing trailing fields take their defaults. This also
-    applies to nested messages, but not to plain tuples.
+    This also applies to nested messages, but not to plain tuples.
 
     Raises:
         BadAdmin: The data is not msgpack, has another format, lacks a field that has no default,
@@ -285,7 +256,7 @@ Reader: TypeAlias = Callable[[Any], Any]
 
 @cache
 def _reader(kind: Any, path: str, is_reply: bool) -> Reader:
-    """Return the reader for an int, str, bytes, NamedTuple or tuple; its errors name `path`.
+    """Return the reader for a field of type `kind`; its errors name `path`.
 
     Readers are cached by type and path. The self-healing node decodes every node's report on all
     its groups once per second, and inspecting the types and building the names each time would cost
@@ -297,18 +268,23 @@ def _reader(kind: Any, path: str, is_reply: bool) -> Reader:
         return partial(_read_text, path)
     if kind is bytes:
         return partial(_read_bytes, path)
+    if isinstance(kind, types.UnionType):  # `X | None`
+        return partial(_read_optional, _reader(get_args(kind)[0], path, is_reply))
     if isinstance(kind, types.GenericAlias) and get_origin(kind) is tuple:
         inner = get_args(kind)
         if len(inner) == 2 and inner[1] is Ellipsis:
             return partial(_read_items, path, _reader(inner[0], f"{path}[]", is_reply))
         readers = [_reader(one, path, is_reply) for one in inner]
-        return partial(_read_fields, path, tuple, "items", readers)
+        return partial(_read_fields, path, lambda *items: items, readers, len(inner), len(inner))
     hints = get_type_hints(kind).items()
     readers = [_reader(type_, f"{path}.{name}", is_reply) for name, type_ in hints]
-    if is_reply:
-        required = len(readers) - len(kind._field_defaults)
-        return partial(_read_reply_fields, path, kind, required, readers)
-    return partial(_read_fields, path, kind._make, "fields", readers)
+    fewest = len(readers) - len(kind._field_defaults)
+    most = ITEMS_MAX if is_reply else len(readers)
+    return partial(_read_fields, path, kind, readers, fewest, most)
+
+
+def _read_optional(read: Reader, value: Any) -> Any:
+    return None if value is None else read(value)
 
 
 def _read_integer(path: str, value: Any) -> int:
@@ -336,23 +312,14 @@ def _read_items(path: str, read: Reader, value: Any) -> tuple[Any, ...]:
 
 
 def _read_fields(
-    path: str, make: Callable[[list[Any]], Any], what: str, readers: list[Reader], value: Any
+    path: str, make: Callable[..., Any], readers: list[Reader], fewest: int, most: int, value: Any
 ) -> Any:
-    if type(value) is not list or len(value) > ITEMS_MAX:
+    if type(value) is not list:
         raise BadAdmin(f"{path} must be an array")
-    if len(value) != len(readers):
-        raise BadAdmin(f"{path} must have {len(readers)} {what}")
-    return make([read(item) for read, item in zip(readers, value, strict=True)])
-
-
-def _read_reply_fields(
-    path: str, kind: Callable[..., Any], required: int, readers: list[Reader], value: Any
-) -> Any:
-    if type(value) is not list or len(value) > ITEMS_MAX:
-        raise BadAdmin(f"{path} must be an array")
-    if len(value) < required:
-        raise BadAdmin(f"{path} must have at least {required} fields")
-    return kind(*[read(item) for read, item in zip(readers, value, strict=False)])
+    if not fewest <= len(value) <= most:
+        limit = f"at least {fewest}" if len(value) < fewest else f"at most {most}"
+        raise BadAdmin(f"{path} must have {limit} fields")
+    return make(*[read(item) for read, item in zip(readers, value, strict=False)])
 
 
 Statuses: TypeAlias = Mapping[str, NodeStatus | None]
@@ -400,11 +367,8 @@ def rpc_handler(
     return handler
 
 
-LOAD: Final = "admin.load"
-
-
 class NodeLoad(NamedTuple):
-    """A node's load counters, as returned by `admin.load`.
+    """A node's load counters.
 
     All counters except `waiting` increase monotonically during the lifetime of the process.
     """
@@ -425,10 +389,6 @@ class NodeLoad(NamedTuple):
     @property
     def operations(self) -> int:
         return self.reads + self.writes
-
-
-STORAGE: Final = "admin.storage"
-"""A separate RPC because `NodeLoad` cannot gain fields. Older nodes do not implement it."""
 
 
 class NodeStorage(NamedTuple):
@@ -468,98 +428,8 @@ def percentile_ms(before: tuple[int, ...], now: tuple[int, ...], share: float) -
     return BOUNDS_US[-1] / 1000
 
 
-BEAT: Final = "admin.beat"
-BEAT_2: Final = "admin.beat2"
-"""Like `BEAT`, plus the node's load and location. Older nodes lack it and are sent `BEAT`."""
 HEALTH: Final = "admin.health"
-# Wire format: clients search the controller leader's report for them (`blocked_repairs`).
-BLOCKED_MARKERS: Final = (
-    " cannot replace ",
-    " cannot get more ",
-    " cannot be repaired ",
-    " cannot receive ",
-)
-SILENT_NODES: Final = "admin.silent"
-"""The RPC that reports unresponsive nodes to a node that may take over the monitoring."""
-
-
-class Follower(NamedTuple):
-    """A member of a group, as seen by its leader."""
-
-    node: str
-    lag: int  # entries that it has not acknowledged
-    silent_ms: int  # time since its last response
-
-
-class LedGroup(NamedTuple):
-    """The state of a group, reported by the replica that believes it is the leader."""
-
-    gid: int
-    uuid: bytes
-    term: int
-    voters: tuple[MemberStatus, ...]
-    outgoing: tuple[MemberStatus, ...]
-    learners: tuple[MemberStatus, ...]
-    promote: tuple[int, ...]
-    leaving: tuple[int, ...]
-    next_id: int
-    settled: int  # 1 if the membership is committed and no leadership transfer is in progress
-    moving: int  # 1 if shards are migrating to or from the group
-    followers: tuple[Follower, ...]
-
-
-class NodeHeartbeat(NamedTuple):
-    """A node's reply to a liveness check."""
-
-    node: str
-    boot: int  # random ID that changes whenever the process starts
-    running: int  # 0 if it is stopping; 2 if it has just restarted and should not lead yet
-    has_disk_space: int  # 0 if its free disk space is below the watermark
-    is_disk_fast: int  # 0 if its disk was recently much slower than a peer's
-    replicas: tuple[tuple[int, int], ...]  # (gid, replica ID) of each running replica
-    led: tuple[LedGroup, ...]
-
-
-class GroupUtilization(NamedTuple):
-    """The load that a group puts on the node that leads it."""
-
-    gid: int
-    busy: int  # the group's share of `Utilization.busy`, in proportion to its operations
-
-
-class Utilization(NamedTuple):
-    """A node's utilization over the last few seconds, in thousandths.
-
-    A node's capacity is that of one event loop, however many cores its machine has.
-    """
-
-    busy: int  # time in which the event loop had work
-    waited: int  # the part of `busy` that was spent waiting for a CPU core
-    machine: str  # an ID shared by exactly the nodes on one machine; "" if unknown
-    groups: tuple[GroupUtilization, ...]
-
-
-class FullHeartbeat(NamedTuple):
-    """The reply to `BEAT_2`."""
-
-    beat: NodeHeartbeat
-    work: Utilization
-    new: int  # 1 if the node has never held a replica
-    location: str  # failure domains from largest to smallest, separated by "/"; "" if not set
-    disk_used: int  # disk usage in thousandths
-
-
-class UnresponsiveNode(NamedTuple):
-    """A node that does not respond."""
-
-    node: str
-    silent_ms: int
-
-
-class UnresponsiveNodes(NamedTuple):
-    """The request of `SILENT_NODES`. The reply is `Empty`."""
-
-    nodes: tuple[UnresponsiveNode, ...]
+"""The RPC that returns a `HealthReport`."""
 
 
 class NodeHealth(NamedTuple):
@@ -574,10 +444,6 @@ class NodeHealth(NamedTuple):
     replicas: int  # number of groups whose leaders list it as a member
 
 
-BALANCE: Final = "admin.balance"
-"""The RPC that returns a `BalanceReport`. Versions up to 0.4.0 lack it."""
-
-
 class Peak(NamedTuple):
     """The node with the largest share of the shards, the load or the data."""
 
@@ -587,45 +453,21 @@ class Peak(NamedTuple):
 
 
 class BalanceReport(NamedTuple):
-    """The reply to `BALANCE`."""
+    """How even the cluster is, and what rebalancing does about it."""
 
-    leads: int  # 0 if this node is not the controller's leader; ignore the other fields then
-    enabled: int  # 0 if automatic scale-out or self-healing is disabled
+    state: str  # one of `shardkv.cluster.healing.summaries.STATES`
     peaks: tuple[Peak, ...]  # "load" and "data" are present only while they are being measured
     notes: tuple[str, ...]  # the next step and its reason, or why no step can help
 
 
-class ReasonKind(Enum):
-    """The kinds of the planner's reasons that programs act on, each with its sentence.
+class PlanSummary(NamedTuple):
+    """The healer's reasons and steps, sorted by what they mean, so that no reader parses them."""
 
-    Wire format: reports carry only sentences, because versions up to 0.4.0 reject further fields.
-    Older readers search them for " s it will " and " stops if ", so these fragments must stay. In
-    the other direction, `fields_of` reads the sentences of every release. Nothing else parses them.
-    """
-
-    PLANNED_STEP = "in {seconds} s it will {step}"
-    AT_RISK = "{group} stops if {domain} is lost: {cause}"  # although it could be spread out
-
-    def fields_of(self, reason: "Reason | str") -> Mapping[str, str]:
-        """Return the fields of a reason or received sentence, or none if it has another kind."""
-        if isinstance(reason, Reason):
-            return reason.fields if reason.kind is self else {}
-        found = re.fullmatch(self.value.replace("{", "(?P<").replace("}", ">.*?)"), reason, re.S)
-        return found.groupdict() if found else {}
-
-    def among(self, reasons: Iterable["Reason | str"]) -> tuple[str, ...]:
-        """Return the sentences of the reasons that have this kind."""
-        return tuple([str(reason) for reason in reasons if self.fields_of(reason)])
-
-
-class Reason(NamedTuple):
-    """A finding of the planner, which `str` renders. One that only people read is a plain `str`."""
-
-    kind: ReasonKind
-    fields: Mapping[str, str]
-
-    def __str__(self) -> str:
-        return self.kind.value.format_map(self.fields)
+    announced: tuple[str, ...] = ()  # the steps that will follow unless the situation changes
+    at_risk: tuple[str, ...] = ()  # the groups that the loss of a failure domain needlessly stops
+    blocked: tuple[tuple[int, str], ...] = ()  # (gid, why the group cannot get a replica or shard)
+    repairs: tuple[str, ...] = ()  # the repairs that are in progress or due
+    rebalancing: tuple[str, ...] = ()  # the other steps that are in progress, due or announced
 
 
 class HealthReport(NamedTuple):
@@ -639,18 +481,10 @@ class HealthReport(NamedTuple):
     step: str  # a description of the next step; "" if there is none
     why: tuple[str, ...]  # the current problems, and what the healer is waiting for
     done: tuple[str, ...]  # the most recent steps, oldest first
+    summary: PlanSummary | None = None
+    balance: BalanceReport | None = None
 
     @property
     def planned_steps(self) -> tuple[str, ...]:
         """The next step, and the steps that will follow unless the situation changes."""
-        return (*filter(None, [self.step]), *ReasonKind.PLANNED_STEP.among(self.why))
-
-    @property
-    def at_risk(self) -> tuple[str, ...]:
-        """One sentence for each group that the loss of one failure domain would needlessly stop."""
-        return ReasonKind.AT_RISK.among(self.why)
-
-    def blocked_repairs(self, group: str) -> list[str]:
-        """Return the reasons why the group with this `group_name` cannot get a replica or shard."""
-        starts = tuple([group + marker for marker in BLOCKED_MARKERS])
-        return [line for line in self.why if line.startswith(starts)]
+        return (*filter(None, [self.step]), *(self.summary.announced if self.summary else ()))

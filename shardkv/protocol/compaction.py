@@ -1,7 +1,7 @@
 """The `admin.compact` RPC, which makes a node free the disk space of deleted data now.
 
 The request is `admin.Empty`. The node replies with `Compacted` when it has finished, and it
-finishes even if the caller stops waiting. Older nodes reject the RPC as UNIMPLEMENTED.
+finishes even if the caller stops waiting.
 """
 
 from typing import Final, NamedTuple

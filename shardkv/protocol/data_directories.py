@@ -1,16 +1,11 @@
-"""The `admin.homes` RPC, which reports the data directory of each node.
+"""The data directory of a node.
 
 When a node is down, the others are queried for its directory, which gives the command that restarts
 it. `shardkv/node/peer_directories.py` explains how they learn it.
-
-The request is empty and the reply is `NodeLocations`. Older nodes reject the RPC, and callers
-continue without it.
 """
 
 import shlex
-from typing import Final, NamedTuple
-
-DATA_DIRECTORIES: Final = "admin.homes"
+from typing import NamedTuple
 
 
 class NodeLocation(NamedTuple):
@@ -24,9 +19,3 @@ class NodeLocation(NamedTuple):
     def command(self) -> str:
         """The shell command that starts the node."""
         return shlex.join(["shardkv", "node", "--data", self.directory])
-
-
-class NodeLocations(NamedTuple):
-    """The known data directories of the cluster's nodes."""
-
-    nodes: tuple[NodeLocation, ...]

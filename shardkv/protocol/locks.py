@@ -27,7 +27,6 @@ from shardkv.protocol.fields import blob, group_id, integer, uint
 from shardkv.protocol.internal_keys import CLAIM as CLAIM
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
 
-LOCKS: Final = "admin.locks"
 LISTED_LOCKS_MAX: Final = 500
 """Maximum number of locks listed in one response."""
 

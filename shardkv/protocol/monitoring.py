@@ -1,19 +1,21 @@
-"""Reports for `shardkv status` and the web UI, encoded as in `shardkv.protocol.admin`.
-
-Only `SET_MOVE_BUDGET` and `REPORT_DEBT` have requests that are not empty. Version 0.6.0 has only
-`ACTIVITY` and `DISK`, older versions have none of these RPCs, and callers continue without them.
-"""
+"""A node's reports for `shardkv status` and the web UI, encoded as in `shardkv.protocol.admin`."""
 
 from typing import Final, NamedTuple
 
-ACTIVITY: Final = "admin.activity"
-DISK: Final = "admin.disk"
-PROGRESS: Final = "admin.progress"
+from shardkv.protocol.admin import NodeLoad, NodeStorage
+from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.locks import Locks
+from shardkv.protocol.self_check import SelfCheck
+
+REPORT: Final = "admin.progress"
+"""Returns a `NodeReport`, which any user may see."""
+DETAILS: Final = "admin.troubles"
+"""Returns `NodeDetails`, which can reveal keys and paths, and so are restricted to operators."""
 PROBE: Final = "admin.probe"
 REPORT_DEBT: Final = "admin.debt"
 SET_MOVE_BUDGET: Final = "admin.move_budget"
 SIBLINGS_VARIABLE: Final = "_SHARDKV_SIBLINGS"
-"""The environment variable in which a supervisor passes `NodeProgress.siblings` to its nodes."""
+"""The environment variable in which a supervisor passes `NodeReport.siblings` to its nodes."""
 
 
 class SetMoveBudget(NamedTuple):
@@ -51,7 +53,7 @@ DEBT_CAUSES: Final = {
 class DiskSpeed(NamedTuple):
     """A node's measurements of its disk, as defined in `raft/host/disk_monitor.py`."""
 
-    is_reported: int = 0  # 0 from versions up to 0.7.0
+    is_reported: int = 0  # 1 in every reply
     slow_ms: int = 0  # a lower bound on the latency of a sync if the disk is slow; otherwise 0
     latency_ms: int = 0  # a pessimistic estimate of the latency of the next sync
     wait_ms: int = 0  # how long the current sync or backpressure has lasted
@@ -61,8 +63,34 @@ class DiskSpeed(NamedTuple):
     severe_debt_ms: int = 0  # for how long that debt has been severe
 
 
-class NodeProgress(NamedTuple):
-    """The reply to `PROGRESS` and `SET_MOVE_BUDGET`."""
+class NodeDisk(NamedTuple):
+    """The file system that holds a node's data directory."""
+
+    free_bytes: int
+    total_bytes: int
+
+    @property
+    def used_percent(self) -> float:
+        return round(100 - 100 * self.free_bytes / self.total_bytes, 1) if self.total_bytes else 0.0
+
+
+class LoadSample(NamedTuple):
+    """A node's load counters at the end of one sampling interval."""
+
+    ago: int  # age in sampling intervals
+    load: NodeLoad
+
+
+class ReportRequest(NamedTuple):
+    """The costly parts of a `NodeReport`. Each is left out unless its field is 1."""
+
+    storage: int = 0
+    history: int = 0
+    events: int = 0
+
+
+class NodeReport(NamedTuple):
+    """The reply to `REPORT` and `SET_MOVE_BUDGET`: evidence of a node's health, and statistics."""
 
     has_disk_space: int = 1
     waiting_ms: tuple[tuple[int, int], ...] = ()  # (gid, `Replica.measure_log_wait`) per led group
@@ -71,29 +99,39 @@ class NodeProgress(NamedTuple):
     disk: DiskSpeed = DiskSpeed()
     is_shedding: int = 0  # 1 if the node has shed load within the last few seconds
     pacing: DebtReport = DebtReport()  # the debt for which it has just delayed writes, if any
+    load: NodeLoad | None = None
+    space: NodeDisk | None = None
+    storage: NodeStorage | None = None
+    history: tuple[LoadSample, ...] = ()  # oldest first
+    events: tuple[str, ...] | None = None  # the event log, with each event as a JSON document
+
+
+class DetailsRequest(NamedTuple):
+    """The optional parts of `NodeDetails`."""
+
+    locks: int = 0  # 1 to list the locks
+    config: int = 0  # the configuration for whose migration `sent` is wanted, if any
+
+
+class SentBytes(NamedTuple):
+    """The bytes of shard data that were sent for the migration of one configuration."""
+
+    size: int
+    is_complete: int  # 0 if some are not counted, as after a restart
+
+
+class NodeDetails(NamedTuple):
+    """The reply to `DETAILS`."""
+
+    alarms: tuple[str, ...] = ()  # about divergent replicas, duplicate nodes and stuck transactions
+    warnings: tuple[str, ...] = ()  # that leave the cluster healthy, such as a connection limit
+    locations: tuple[NodeLocation, ...] = ()  # the known data directories of the cluster's nodes
+    self_check: SelfCheck | None = None  # the latest one, with its details
+    locks: Locks | None = None
+    sent: SentBytes | None = None
 
 
 class Probed(NamedTuple):
     """The reply to `PROBE`: the groups whose replica on this node passed `Replica.probe`."""
 
     groups: tuple[int, ...]
-
-
-class Activity(NamedTuple):
-    """The reply to `ACTIVITY`: the healer's steps that are in progress, due or announced."""
-
-    leads: int  # 0 if this node is not the controller's leader; ignore the other fields then
-    state: str  # of rebalancing; see `shardkv.cluster.healing.balance_report.STATES`
-    repairs: tuple[str, ...]
-    rebalancing: tuple[str, ...]
-
-
-class NodeDisk(NamedTuple):
-    """The reply to `DISK`: the file system that holds a node's data directory."""
-
-    free_bytes: int
-    total_bytes: int
-
-    @property
-    def used_percent(self) -> float:
-        return round(100 - 100 * self.free_bytes / self.total_bytes, 1) if self.total_bytes else 0.0

@@ -1,14 +1,10 @@
-"""Messages with which the healer checks a step's preconditions. Versions up to 0.5.0 lack them.
+"""Messages with which the healer checks a step's preconditions.
 
 They are encoded like the messages in `admin.py`.
 """
 
 from typing import Final, NamedTuple
 
-from shardkv.protocol.admin import FullHeartbeat
-
-BEAT_3: Final = "admin.beat3"
-"""Like `admin.beat2`, plus the capacity of the node's disk and the size of its shards."""
 CHECK_PEERS: Final = "admin.check_peers"
 """Ask a node which other nodes it can reach at their registered addresses."""
 CHECK_DRAIN_MOVE: Final = "admin.check_drain_move"
@@ -24,22 +20,6 @@ class Volume(NamedTuple):
     free_bytes: int
     total_bytes: int
     reserved_bytes: int  # the free space that the node needs to accept client writes
-
-
-class GroupSize(NamedTuple):
-    """The estimated size on disk of a group's replica."""
-
-    gid: int
-    shard_bytes: tuple[tuple[int, int], ...]  # (shard, bytes), including migrating shards
-
-
-class StorageHeartbeat(NamedTuple):
-    """The reply to `BEAT_3`."""
-
-    full: FullHeartbeat
-    volume: Volume
-    sizes: tuple[GroupSize, ...]  # one for each data group that the node leads
-    unused: tuple[int, ...]  # the unjoined groups whose local replica has never held a shard
 
 
 class PeerCheck(NamedTuple):
@@ -66,6 +46,7 @@ class DrainMoveResult(NamedTuple):
     """The reply to `CHECK_DRAIN_MOVE`."""
 
     objection: str  # "" if the healer has none, or has not observed the replica
+    is_about_spread: int = 0  # 1 if it concerns only failure domains, which other moves can change
 
 
 class Pong(NamedTuple):

@@ -1,13 +1,8 @@
-"""What a node has found out about itself, encoded as in `shardkv.protocol.admin`.
-
-Versions up to 0.7.0 lack both RPCs, and callers continue without the report.
-"""
+"""What a node has found out about itself, encoded as in `shardkv.protocol.admin`."""
 
 from typing import Final, NamedTuple
 
 SELF_CHECK: Final = "admin.self_check"
-SELF_CHECK_DETAILS: Final = "admin.self_check_details"
-"""Returns the latest report with its details, which can quote paths. The request is empty."""
 DATA_FILES: Final = "data files"
 """The subject of a problem with the files of the databases."""
 
@@ -56,11 +51,11 @@ def has_data_file_problems(rehearsal: Rehearsal) -> bool:
 
 
 class SelfCheck(NamedTuple):
-    """The reply to both RPCs."""
+    """A node's latest rehearsal and its warnings."""
 
     rehearsal: Rehearsal = Rehearsal()
     is_current: int = 1  # 0 if the requested rehearsal has not finished
     warnings: tuple[str, ...] = ()
     certificate_expiry: int = 0  # Unix time, including the CA's certificate; 0 without TLS
     accepts_two_secrets: int = 0
-    has_details: int = 0  # 1 if `SELF_CHECK_DETAILS` would return more
+    has_details: int = 0  # 1 if `NodeDetails.self_check` has more, such as paths

@@ -71,7 +71,6 @@ class StepChecker:
         self.violations: list[Violation] = []
         self.has_lasting_reason = True
         self.commands: list[str] = []
-        self.upgraded_at: dict[str, float] = {}
 
     def fail(self, rule: str, details: str) -> None:
         self.violations.append(Violation(rule, details))
@@ -149,8 +148,7 @@ class StepChecker:
     def check_exit(self, node: Node) -> None:
         """Check a node that exits because its disk is full."""
         self._probe("a node exits on a full disk")
-        has_old_nodes = any(one.is_old for one in self._cluster.nodes.values()) or self.upgraded_at
-        if not node.disk.was_filled and not has_old_nodes:
+        if not node.disk.was_filled:
             self.fail(EXIT, f"{node.name} exits, and no other program has written to its disk")
 
     @property
@@ -164,11 +162,6 @@ class StepChecker:
     def _disturb(self, nodes: Iterable[str]) -> None:
         for name in nodes:
             self._cluster.nodes[name].disk.disturbed_at = self._cluster.now
-
-    def _is_new_release(self, name: str) -> bool:
-        """Return whether the healer can have asked a node for its peers and its disk."""
-        upgraded_at = self.upgraded_at.get(name, -inf)
-        return not self._cluster.nodes[name].is_old and upgraded_at < self._known_until
 
     def _check_tolerance(
         self, what: str, before: list[str], after: list[str], lost: Collection[str] = ()
@@ -185,8 +178,7 @@ class StepChecker:
         for source, to in permutations(future, 2):
             since = self._cluster.blocked_since(source, to)
             is_involved = source in added or to in added
-            is_testable = self._is_new_release(source) and self._is_new_release(to)
-            if is_involved and is_testable and since < self._known_until:
+            if is_involved and since < self._known_until:
                 self.fail(PEERS, f"{what}, but {source} cannot connect to {to}")
 
     def _bytes_needed(self, group: Group, configs: list[ShardConfig]) -> int:
@@ -203,8 +195,7 @@ class StepChecker:
         needed = _usage(cluster, {g: self._bytes_needed(g, cluster.configs) for g in self._live()})
         for disk, replicas in Counter(disks).items():
             left = disk.total - disk.other - needed[disk] - replicas * size
-            is_reported = all(self._is_new_release(name) for name in cluster.nodes)
-            if left < disk.reserved and is_reported and disk.disturbed_at < self._known_until:
+            if left < disk.reserved and disk.disturbed_at < self._known_until:
                 self.fail(
                     SPACE, f"{what}, which leaves {left / disk.total:.0%} of {disk.name} free"
                 )

@@ -21,7 +21,7 @@ _ADVICE: Final = re.compile(
     r"`shardkv (ctl (?!plan|recover plan)[^`]+)`"
     r"|\b(add (?:a node|nodes|\d+ (?:more )?nodes?))"
     r"|(?<!enough )\b(free (?:some|disk) space|enlarge)"
-    r"|\b(peer address|finish the upgrade)"
+    r"|\b(peer address)"
 )
 
 

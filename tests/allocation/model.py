@@ -83,7 +83,6 @@ class Node:
     disk: Disk
     zone: str
     cpu_quota: float
-    is_old: bool  # It runs 0.5.0, which lacks the RPCs in `protocol/placement.py`.
     is_up: bool = False
     changed_at: float = -inf  # when it last started or stopped
     is_silent: bool = False  # While it is down, calls time out instead of failing at once.
@@ -355,7 +354,7 @@ class Cluster:
         disk = replica.node.disk
         headroom = catch_up_guard.catch_up_headroom(disk.total, replica.received + max(0, size))
         fits = max(0, int((disk.free - headroom) / (1 + TEMPORARY_SHARE)))
-        if replica.node.is_old or size <= fits:
+        if size <= fits:
             replica.stopped_at = inf
         else:
             size, replica.stopped_at = fits, min(replica.stopped_at, self.now)
@@ -366,7 +365,7 @@ class Cluster:
         """Return how much of `wanted` a group pulls before its budget stops it."""
         if group.budget.number != group.config:
             group.budget = ImportBudget(group.config)
-        disks = {r.node.name: r.node.disk for r in self._up_to_date(group) if not r.node.is_old}
+        disks = {r.node.name: r.node.disk for r in self._up_to_date(group)}
         free, budget, pulled = {disk: disk.free for disk in disks.values()}, group.budget, 0
         while pulled < wanted:
             if not budget.bytes_left:

@@ -8,13 +8,12 @@ from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.transport import Address, CallHandler, Transport
 from shardctrler.protocol import CHANGE
 from shardkv.protocol import admin, placement
+from shardkv.protocol.heartbeats import HEARTBEAT
 from tests.allocation.model import Cluster
 
 OPERATOR: Final = "operator"
 """The caller of every `ctl` command. Any other caller is the healer of the node of that name."""
 LATENCY_SECONDS: Final = 0.02, 0.1
-HEARTBEATS: Final = frozenset({admin.BEAT, admin.BEAT_2, placement.BEAT_3})
-NEW_METHODS: Final = frozenset({placement.BEAT_3, placement.CHECK_PEERS})
 STEP_METHODS: Final = (
     placement.CHECK_PEERS,
     admin.CREATE_GROUP,
@@ -58,7 +57,7 @@ class Endpoint:
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         network, cluster = self._network, self._network.cluster
-        if method in HEARTBEATS:
+        if method == HEARTBEAT:
             network.polled_at[self._name] = self._clock()
         deadline, node = self._clock() + timeout, cluster.nodes[to]
         await asyncio.sleep(cluster.rng.uniform(*LATENCY_SECONDS))
@@ -70,7 +69,7 @@ class Endpoint:
         if not node.is_up and not node.is_silent:
             raise Unreachable(f"{to} refused the connection")
         if server := network.endpoints.get(to):
-            if method not in server._handlers or (node.is_old and method in NEW_METHODS):
+            if method not in server._handlers:
                 raise Refused("UNIMPLEMENTED", f"unknown method {method}")
             network.caller = self._name
             reply = await server._handlers[method](body)

@@ -13,7 +13,6 @@ _ADVICE: Final = (
     "add a node",
     "check the peer address",
     "free disk space",
-    "finish the upgrade",
 )
 
 REQUIRED: Final = frozenset(

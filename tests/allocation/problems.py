@@ -65,9 +65,7 @@ def _half_created_groups(cluster: Cluster) -> Iterator[Problem]:
     for node in cluster.nodes.values():
         for gid, replica in node.replicas.items():
             if node.is_up and replica.group not in serving:
-                is_manual = not auto_grow_enabled(cluster.view.directory) or any(
-                    other.is_old and gid in other.replicas for other in cluster.nodes.values()
-                )
+                is_manual = not auto_grow_enabled(cluster.view.directory)
                 yield Problem(f"{node.name} holds the half-created group {gid}", is_manual)
 
 
@@ -150,12 +148,11 @@ def _imbalance(cluster: Cluster, is_uniform: bool) -> Iterator[Problem]:
         and all(_is_ample(cluster, node) for node in active)
         and all(cluster.are_linked(one.name, other.name) for one in active for other in active)
     )
-    is_upgrading = any(node.is_old for node in active)
     if nothing_prevents and peak > PEAK_MAX:
-        yield Problem(f"a node has {peak:.2f} times its share of the shards", is_upgrading)
+        yield Problem(f"a node has {peak:.2f} times its share of the shards", False)
     for node in active:
         if node.name not in held:
-            has_obstacle = is_upgrading or not nothing_prevents
+            has_obstacle = not nothing_prevents
             yield Problem(f"{node.name} holds no shard", has_obstacle, is_harmless=True)
 
 

@@ -25,7 +25,7 @@ from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
 from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.diagnosis.readiness import reasons_not_ready
-from shardkv.protocol import admin, placement, usage
+from shardkv.protocol import admin, heartbeats, placement, usage
 from tests.allocation.checks import StepChecker
 from tests.allocation.model import Cluster, Group, Node, Replica, peer_address
 from tests.allocation.network import Network
@@ -51,7 +51,6 @@ class Process:
             (admin.CREATE_REPLICA, admin.CreateReplica, self._create_replica),
             (admin.CHANGE_MEMBERS, admin.ChangeMembers, self._change_members),
             (admin.TRANSFER, admin.TransferLeadership, self._transfer),
-            (admin.STORAGE, admin.Empty, self._storage),
             (placement.CHECK_PEERS, placement.PeerCheck, self._check_peers),
             (usage.HOT, usage.HotRequest, self._hot_shards),
         ]
@@ -92,7 +91,9 @@ class Process:
         capacity = OPERATIONS_PER_CORE * node.cpu_quota
         loads = {g.gid: sum([cluster.loads[s] for s in g.shards]) for g in self._led_groups()}
         scale = 1000 / max(capacity, sum(loads.values()))
-        shares = [admin.GroupUtilization(gid, int(load * scale)) for gid, load in loads.items()]
+        shares = [
+            heartbeats.GroupUtilization(gid, int(load * scale)) for gid, load in loads.items()
+        ]
         busy = sum([share.busy for share in shares])
         waited = int(busy * max(0.0, 1 - node.cpu_quota))
         unused = [
@@ -105,7 +106,7 @@ class Process:
         return LocalNodeState(
             node.boot,
             has_disk_space=not disk.is_low and cluster.now - stopped_at < REPORT_SECONDS,
-            work=admin.Utilization(busy, waited, f"machine-of-{disk.name}", tuple(shares)),
+            work=heartbeats.Utilization(busy, waited, f"machine-of-{disk.name}", tuple(shares)),
             backoff_over=node.boot == 1 or cluster.now - node.changed_at > RESTART_BACKOFF_SECONDS,
             new=node.is_new,
             location=node.zone,
@@ -114,10 +115,10 @@ class Process:
             unused=tuple(unused),
         )
 
-    def _group_size(self, group: Group) -> placement.GroupSize:
+    def _group_size(self, group: Group) -> heartbeats.GroupSize:
         sizes = {shard: self._cluster.sizes[shard] for shard in group.shards} | group.incoming
         sizes = {shard: int(size * self._cluster.estimate) for shard, size in sizes.items()}
-        return placement.GroupSize(group.gid, tuple(sorted(sizes.items())))
+        return heartbeats.GroupSize(group.gid, tuple(sorted(sizes.items())))
 
     def _led_groups(self) -> list[Group]:
         return [one.group for one in self._node.replicas.values() if one.group.leader is self._node]
@@ -131,7 +132,7 @@ class Process:
         return admin.NodeStatus(
             node=node.name,
             cluster=bytes(16),
-            version="0.5.0" if node.is_old else "0.6.0",
+            version="sim",
             pid=1,
             boot=node.boot,
             uptime_ms=int(1000 * (cluster.now - node.changed_at)),
@@ -173,9 +174,6 @@ class Process:
             age_ms=int(min(1000 * age, admin.AGE_MS_MAX)),
         )
 
-    def _storage(self, _: admin.Empty) -> admin.NodeStorage:
-        return admin.NodeStorage(0, 0, sum([one.stored for one in self._node.replicas.values()]), 0)
-
     def _led_shards(self) -> list[int]:
         return sorted([shard for group in self._led_groups() for shard in group.shards])
 
@@ -188,9 +186,7 @@ class Process:
         unreachable = [
             name
             for name in request.nodes
-            if not cluster.nodes[name].is_up
-            or cluster.nodes[name].is_old
-            or cluster.blocked_since(self._node.name, name) < inf
+            if not cluster.nodes[name].is_up or cluster.blocked_since(self._node.name, name) < inf
         ]
         return placement.PeerCheckResult(tuple(unreachable))
 

@@ -165,7 +165,8 @@ class _Runner:
         if leader is None or not leader.is_up:
             return []
         healer = self._world.processes[leader.name].healer
-        return list(dict.fromkeys([*healer.health_report().why, *healer.balance_report().notes]))
+        report = healer.health_report()
+        return list(dict.fromkeys([*report.why, *(report.balance.notes if report.balance else ())]))
 
     def _is_busy(self) -> bool:
         """Return whether a fault or command is in progress, or the healer announces a step."""
@@ -294,10 +295,6 @@ class _Runner:
             world.probes.add("advice is followed: check the peer address")
             for node in named:
                 world.unblock(node.name)
-        elif action == "finish the upgrade":
-            world.probes.add("advice is followed: finish the upgrade")
-            for node in cluster.nodes.values():
-                world.upgrade(node)
         else:
             world.probes.add("advice is followed: free disk space")
             for disk in dict.fromkeys(node.disk for node in named or full):

@@ -32,7 +32,6 @@ class NodeSpec(NamedTuple):
     zone: str = ""
     cpu_quota: float = 1.0
     shares_disk: bool = False
-    is_old: bool = False
     fault: str = ""
 
 
@@ -110,7 +109,8 @@ def generate(seed: int) -> Scenario:
     count = rng.choice([1, 2, 3, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 6, 6, rng.randint(7, NODES_MAX)])
     factor = rng.choice([1, 2, 3, 3, 3, 3, 3, 5])
     zones = rng.choice([0, 0, 0, 2, 3, 3, 4])
-    is_uneven, is_upgrading = rng.random() < 0.5, rng.random() < 0.1
+    is_uneven = rng.random() < 0.5
+    rng.random()  # Without this draw, the recorded seeds would select other scenarios.
     drawn = 0
 
     def node(*, joins: bool) -> NodeSpec:
@@ -120,7 +120,6 @@ def generate(seed: int) -> Scenario:
         spec = NodeSpec(
             zone="abcd"[zone] if zones else "",
             cpu_quota=rng.choice([0.25, 0.5, 1.0, 1.0, 1.0]),
-            is_old=is_upgrading and rng.random() < 0.5,
         )
         if is_uneven:
             spec = spec._replace(

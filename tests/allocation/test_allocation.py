@@ -102,7 +102,7 @@ def test_a_seed_always_gives_the_same_trace() -> None:
 def test_tolerance_counts_the_failures_that_a_group_survives(
     zones: str, down: int, expected: Tolerance
 ) -> None:
-    voters = [Node("", Disk("", 1, 0), zone, 1.0, is_old=False) for zone in zones]
+    voters = [Node("", Disk("", 1, 0), zone, 1.0) for zone in zones]
 
     assert tolerance(voters, voters[:down]) == expected
 

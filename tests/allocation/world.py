@@ -153,7 +153,7 @@ class World:
         if spec.shares_disk and cluster.nodes:
             previous = list(cluster.nodes.values())[-1]
             disk, zone = previous.disk, previous.zone
-        node = cluster.nodes[name] = Node(name, disk, zone, spec.cpu_quota, spec.is_old)
+        node = cluster.nodes[name] = Node(name, disk, zone, spec.cpu_quota)
         self.start(node)
         return node
 
@@ -186,12 +186,6 @@ class World:
             node.is_silent = self.rng.random() < 0.3
             self.tasks.append(self.processes.pop(node.name).stop())
 
-    def upgrade(self, node: Node) -> None:
-        if node.is_old:
-            self.say(f"{node.name} is upgraded")
-            node.is_old, self.checker.upgraded_at[node.name] = False, self.cluster.now
-            self.checker.has_lasting_reason = True
-
     def supervise(self) -> None:
         """Stop the nodes whose disks are full, and restart them when there is space again."""
         for node in self.cluster.nodes.values():
@@ -201,8 +195,6 @@ class World:
                 node.awaits_space = True
             elif node.awaits_space and node.disk.free > node.disk.total / 100:
                 self.restart(node)
-        if self.cluster.controller.leader is not None:
-            self.upgrade(self.cluster.controller.leader)  # The healer of 0.5.0 cannot run here.
 
     def enlarge(self, disk: Disk) -> None:
         self.say(f"the operator enlarges {disk.name}")
@@ -348,7 +340,6 @@ class World:
         facts = [
             f"{disk.name} of {disk.total // MIB} MiB is {1 - disk.free / disk.total:.0%} full",
             *[f"zone {node.zone}"] * bool(node.zone),
-            *["0.5.0"] * node.is_old,
             *["down"] * (not node.is_up),
         ]
         return f"{node.name}: {', '.join(facts)}"

@@ -257,7 +257,6 @@ FORMAT_9: dict[str, store.Command] = {
 }  # fmt: skip
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 HINTED_REPLY = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")
-BALANCE = admin.BalanceReport(1, 1, (admin.Peak("load", "n2", 1520),), ("shards are migrating",))
 SIZES = usage.SizesReply((usage.ShardBytes(3, 70_000, 2**33),))
 ABOUT = hinted_handoff.HintQueueStatus("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
 
@@ -850,9 +849,6 @@ def _on_disk() -> dict[str, Sample]:
         "wire: what a node keeps": (
             admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.HintQueueStatus, raw),
             ABOUT,
-        ),
-        "wire: balance report": (
-            admin.encode(BALANCE), lambda raw: admin.decode_reply(admin.BalanceReport, raw), BALANCE
         ),
         "wire: shard sizes": (
             admin.encode(SIZES), lambda raw: admin.decode_reply(usage.SizesReply, raw), SIZES

@@ -148,7 +148,8 @@ def in_zones(*zones: str) -> list[NodeView]:
 
 
 def report(view: ClusterView) -> HealthReport:
-    return HealthReport(1, 1, 0, 0, (), "", plan(view, HealPolicy()).reasons, ())
+    found = plan(view, HealPolicy())
+    return HealthReport(1, 1, 0, 0, (), "", found.reasons, (), found.summary)
 
 
 MEMBERS = [node(f"n{at}", 0.0, (1, at)) for at in (1, 2, 3)]
@@ -178,7 +179,7 @@ def test_the_marker_of_a_group_at_risk() -> None:
     found = report(cluster(*in_zones("a", "a", "b", "c"), group(1)))
     marked = tuple(line for line in found.why if " stops if " in line)
 
-    assert len(marked) == 1 and found.at_risk == marked
+    assert len(marked) == 1 and found.summary.at_risk == marked
 
 
 @pytest.mark.parametrize(("gid", "name"), [(0, "the controller's group"), (7, "group 7")])

@@ -16,7 +16,7 @@ from shardkv import aio
 from shardkv.datadir import node_directory
 from shardkv.diagnosis.survey import call_all
 from shardkv.group.statemachine.rows import DATA, DATA_KEY_BYTES, GENERATIONS, parse_prefix
-from shardkv.protocol.alarms import ALARMS, Alarms
+from shardkv.protocol.monitoring import DETAILS, NodeDetails
 from tests.support.processes import Cluster, run, running, wait_for
 
 SETTINGS = {"SHARDKV_RAFT_LOG_BYTES_MAX": "65536", "SHARDKV_HEAL": "false"}
@@ -59,9 +59,9 @@ def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: 
             assert json.loads(status.out)["differences"] == []
             transport = GrpcTransport(cluster.cluster, "test")
             clients = [node.client for node in cluster.nodes.values()]
-            found = await call_all(transport, clients, ALARMS, Alarms)
+            found = await call_all(transport, clients, DETAILS, NodeDetails)
             await transport.close()
-            assert list(found.values()) == [Alarms(())] * 3, "each node must report its findings"
+            assert [one.alarms for one in found.values()] == [()] * 3
 
             cluster.send("n2", signal.SIGTERM)
             await asyncio.to_thread(cluster.wait_ended, "n2")

@@ -98,9 +98,8 @@ _ROWS = (
     ),
     (
         "N15", "a replica is reported as removed before its removal is committed",
-        "shardkv/node/test_admin_service.py::test_membership_status_uses_only_committed_entries",
-        Edit("shardkv.node.admin_service", "= replica.core.log.membership_at(replica.core.commit)",
-             "= replica.core.membership"),
+        "shardkv/node/test_admin_service.py::test_only_a_committed_membership_proves_a_removal",
+        Edit("shardkv.node.replica_removal", " and is_committed and ", " and "),
     ),
     (
         "N16", "a new replica is deleted in place of its removed predecessor",

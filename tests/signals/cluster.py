@@ -53,7 +53,7 @@ class Node(SimNode):
         healer = self.healer
         context = RecorderContext(
             self.name, host, assembly.feed, nodes=lambda: healer.nodes, transport=transport,
-            format_time=lambda _: "2000-01-01T00:00:00Z", boot=self.starts, sent_bytes={},
+            format_time=lambda _: "2000-01-01T00:00:00Z", boot=self.starts,
         )  # fmt: skip
         self._recorder = EventRecorder(
             context, EventLog(), check_readiness=lambda: asyncio.sleep(0)

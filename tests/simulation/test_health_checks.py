@@ -6,7 +6,6 @@ from functools import partial
 
 import pytest
 
-from labrpc.errors import Refused
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
@@ -17,8 +16,6 @@ from shardkv.diagnosis.health import DETECTION_SECONDS, RECOVERY_SECONDS, Kind, 
 from shardkv.diagnosis.health_checks import observe, wait_until_healthy
 from shardkv.diagnosis.survey import survey
 from shardkv.errors import Unfinished
-from shardkv.protocol.monitoring import PROBE, PROGRESS
-from shardkv.protocol.placement import CHECK_PEERS, PING
 from simulator.cluster import SimCluster
 
 
@@ -49,16 +46,6 @@ class World:
     async def kinds(self) -> set[Kind]:
         return {one.kind for one in diagnose(await observe(self.transport, await self.survey()))}
 
-    def downgrade(self, *nodes) -> None:
-        """Remove the RPCs that 0.5.0 lacks."""
-
-        async def unknown(_: bytes) -> bytes:
-            raise Refused("UNIMPLEMENTED", "unknown method")
-
-        for node in nodes:
-            for method in (PROBE, PROGRESS, CHECK_PEERS, PING):
-                node.transport.serve(method, unknown)
-
 
 def run_scenario(scenario: Callable[[World], Awaitable[None]], replicas: int = 3) -> None:
     async def main() -> None:
@@ -72,15 +59,10 @@ def run_scenario(scenario: Callable[[World], Awaitable[None]], replicas: int = 3
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("source", "target", "is_old"),
-    [(0, 1, False), (1, 0, False), (1, 2, False), (0, 1, True), (1, 0, True)],
-)
-def test_wait_notices_a_one_way_cut_at_once(source: int, target: int, is_old: bool) -> None:
+@pytest.mark.parametrize(("source", "target"), [(0, 1), (1, 0), (1, 2)])
+def test_wait_notices_a_one_way_cut_at_once(source: int, target: int) -> None:
     async def scenario(world: World) -> None:
         nodes = [world.leader, *world.followers]
-        if is_old:
-            world.downgrade(nodes[1])
         world.cluster.network.cut(nodes[source].address, nodes[target].address)
         with pytest.raises(Unfinished, match=nodes[1].name):
             await world.wait(4)

@@ -11,7 +11,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardkv.cluster.healing.cluster_view import HealPolicy
-from shardkv.protocol.admin import GroupUtilization, Utilization
+from shardkv.protocol.heartbeats import GroupUtilization, Utilization
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from tests.support.seeds import some

@@ -18,7 +18,7 @@ from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.diagnosis.health_checks import observe
 from shardkv.diagnosis.survey import survey
 from shardkv.group.migration.progress import RATE_SECONDS, STALL_SECONDS
-from shardkv.protocol.monitoring import SET_MOVE_BUDGET, NodeProgress, SetMoveBudget
+from shardkv.protocol.monitoring import SET_MOVE_BUDGET, NodeReport, SetMoveBudget
 from tests.support.paced_moves import (
     NEW,
     OLD,
@@ -67,14 +67,14 @@ class Operator:
         for node in self.world.cluster.nodes.values():
             request = SetMoveBudget(percent)
             await call_node(
-                self._transport, node.address, SET_MOVE_BUDGET, NodeProgress, request, seconds=1
+                self._transport, node.address, SET_MOVE_BUDGET, NodeReport, request, seconds=1
             )
 
     async def migration(self) -> Any:
         """Return the `migration` of `status --json`."""
         found = await survey(self._transport, self.world.cluster.controllers)
         observed = await observe(self._transport, found)
-        return StatusView(observed, [], at=datetime(2026, 1, 1, tzinfo=UTC)).as_json()["migration"]
+        return StatusView(observed, at=datetime(2026, 1, 1, tzinfo=UTC)).as_json()["migration"]
 
     async def follow(self) -> list[tuple[int | None, float]]:
         """Return each second's estimate with the real remaining time, until the migration ends."""

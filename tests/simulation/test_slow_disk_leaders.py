@@ -9,8 +9,7 @@ import pytest
 
 from labrpc.sim.network import HEALTHY
 from raft.core.messages import TimeoutNow
-from shardkv.protocol.admin import GroupUtilization, Utilization, encode
-from shardkv.protocol.monitoring import PROGRESS, NodeProgress
+from shardkv.protocol.heartbeats import GroupUtilization, Utilization
 from simulator.cluster import SimCluster, SimNode
 from tests.support.busy_loop import stretch_iterations
 from tests.support.healing_cluster import (
@@ -255,20 +254,6 @@ def test_a_hung_leader_with_healthy_followers_hands_over_after_two_election_time
         moved = until(lambda: cluster.leader(1) not in (None, n1), 2.6, "the handover")
 
         await asyncio.gather(stall_log(n1, 4), moved)
-
-    run(scenario)
-
-
-def test_followers_that_do_not_report_on_their_disks_are_not_taken_for_fast() -> None:
-    async def progress_of_version_0_7(_: bytes) -> bytes:
-        return encode(NodeProgress()[:4])
-
-    async def scenario(cluster, n1, *followers) -> None:
-        for node in followers:
-            node.transport.serve(PROGRESS, progress_of_version_0_7)
-        set_disks(cluster, 0.3, 0.3, 0.3)
-
-        await assert_no_election(n1, 15)
 
     run(scenario)
 

@@ -25,7 +25,8 @@ def holders(cluster: SimCluster, gid: GroupId) -> set[str]:
 
 
 def notes(cluster: SimCluster) -> str:
-    return " ".join(healer(cluster).balance_report().notes)
+    report = healer(cluster).balance_report()
+    return " ".join(report.notes if report else ())
 
 
 async def unready(cluster: SimCluster, name: str) -> list[str]:

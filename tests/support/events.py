@@ -7,6 +7,9 @@ from typing import Any
 from shardkv.cli.status import merge_event_logs
 from shardkv.diagnosis.events import EventLog
 from shardkv.node.event_log import EventRecorder, RecorderContext
+from shardkv.node.migration_monitor import sent_bytes
+from shardkv.protocol.admin import rpc_handler
+from shardkv.protocol.monitoring import DETAILS, DetailsRequest, NodeDetails
 from simulator.cluster import SimCluster, SimNode
 
 
@@ -22,12 +25,16 @@ def start_recorder(node: SimNode, events: EventLog) -> EventRecorder:
         transport=node.transport,
         format_time=lambda ago: datetime.fromtimestamp(loop.time() - ago, UTC).isoformat(),
         boot=node.starts,
-        sent_bytes=node.assembly.service.sent_bytes_by_config,
     )
 
     async def check_readiness() -> None:
         """Simulated nodes have no gRPC health check to update."""
 
+    async def details(request: DetailsRequest) -> NodeDetails:
+        by_config = node.assembly.service.sent_bytes_by_config
+        return NodeDetails(sent=sent_bytes(context.feed, by_config, request.config))
+
+    node.transport.serve(DETAILS, rpc_handler(DetailsRequest, details))
     recorder = EventRecorder(context, events, check_readiness=check_readiness)
     if healer is not None:
         healer.decisions = recorder.decisions
@@ -54,7 +61,7 @@ class Recorders:
     async def start(self, name: str) -> None:
         node = self._cluster.nodes[name]
         await node.start()
-        self._recorders[name] = start_recorder(node, EventLog(kept=self.log(name)))
+        self._recorders[name] = start_recorder(node, EventLog(saved=self.log(name)))
 
     async def close(self) -> None:
         await asyncio.gather(*(recorder.close() for recorder in self._recorders.values()))

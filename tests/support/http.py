@@ -27,7 +27,8 @@ from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.event_log import EventRecorder
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol import admin
-from shardkv.protocol.admin import LOAD, STORAGE, NodeStatus, NodeStorage
+from shardkv.protocol.admin import NodeStatus, NodeStorage
+from shardkv.protocol.monitoring import REPORT, NodeReport, ReportRequest
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import CLUSTER, SimCluster, SimNode
 from tests.support.events import start_recorder
@@ -250,18 +251,12 @@ class SimFront:
         self.node = node
         self.state = "running"
         boot = node.host._boot
-        self._admin = AdminService(self.details, boot, node.host, node.assembly, Random(2))
+        self._admin = AdminService(
+            self.details, boot, node.host, node.assembly, Random(2), (), self._add_statistics
+        )
         if node._cluster.heal is None:
             self._admin.serve(node.transport)
-
-        async def load(_: bytes) -> bytes:
-            return admin.encode(self.load())
-
-        async def storage(_: bytes) -> bytes:
-            return admin.encode(await self.storage())
-
-        node.transport.serve(LOAD, load)
-        node.transport.serve(STORAGE, storage)
+        node.transport.serve(REPORT, admin.rpc_handler(ReportRequest, self._admin._report))
         starting = StartingNode(
             node=str(node.name),
             directory=directory,
@@ -296,6 +291,11 @@ class SimFront:
     @clerk.setter
     def clerk(self, clerk: AsyncStore | None) -> None:
         self.front.node = None if clerk is None else self._runs._replace(clerk=clerk)
+
+    async def _add_statistics(self, report: NodeReport, request: ReportRequest) -> NodeReport:
+        history = self.front.load_samples() if request.history else ()
+        storage = await self.storage() if request.storage else None
+        return report._replace(load=self.load(), storage=storage, history=history)
 
     async def storage(self) -> NodeStorage:
         return NodeStorage(memory_reads=3, table_reads=1, data_bytes=2000, log_bytes=100)

@@ -19,8 +19,9 @@ from shardkv.group.server.move_budget import PAUSE_SECONDS_MAX
 from shardkv.group.server.service import StoreService
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.phases import Phase
-from shardkv.protocol.admin import Empty, FullHeartbeat, NodeHeartbeat, Utilization, rpc_handler
-from shardkv.protocol.placement import BEAT_3, StorageHeartbeat, Volume
+from shardkv.protocol.admin import Empty, rpc_handler
+from shardkv.protocol.heartbeats import HEARTBEAT, Heartbeat, PackedHeartbeat
+from shardkv.protocol.placement import Volume
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
@@ -137,12 +138,11 @@ def set_low_space(world: World, nodes: Sequence[str], is_low: bool) -> None:
 def report_free_bytes(cluster: SimCluster, node: str, free: int) -> None:
     """Let a node without self-healing answer heartbeats with this much free space."""
 
-    async def answer(_: Empty) -> StorageHeartbeat:
-        full = FullHeartbeat(
-            NodeHeartbeat(node, 1, 1, 0, 1, (), ()), Utilization(0, 0, "", ()), 0, "", 990
-        )
-        return StorageHeartbeat(full, Volume("", free, 100 * free, 5 * free), (), ())
+    async def answer(_: Empty) -> PackedHeartbeat:
+        return Heartbeat(
+            node, has_disk_space=0, volume=Volume("", free, 100 * free, 5 * free)
+        ).pack()
 
     transport = cluster.nodes[node].transport
     assert transport is not None
-    transport.serve(BEAT_3, rpc_handler(Empty, answer))
+    transport.serve(HEARTBEAT, rpc_handler(Empty, answer))

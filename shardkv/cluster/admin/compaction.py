@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from labrpc.errors import Refused, RpcError, Unknown
+from labrpc.errors import RpcError, Unknown
 from labrpc.transport import Transport
 from shardkv.cluster.admin.operator import UnknownNode
 from shardkv.diagnosis.ask_nodes import call_node
@@ -50,8 +50,6 @@ async def compact_nodes(
 
 
 def _describe_error(error: Exception) -> str:
-    if isinstance(error, Refused) and error.code == "UNIMPLEMENTED":
-        return "the node cannot compact on request; upgrade it to 0.4.0 or later"
     if isinstance(error, Unknown):
         return f"no result ({error}); the node continues to compact if it is still running"
     return str(error)

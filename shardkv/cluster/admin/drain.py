@@ -1,8 +1,8 @@
 """Drain nodes: record them as draining, move their replicas away, and record them as drained.
 
 Self-healing continues a drain whose command has died. The command also moves replicas itself, so
-that it works while self-healing is disabled or runs on a node of an older release. `drain_steps.py`
-decides each step, and the healer checks each target against its preconditions.
+that it works while self-healing is disabled. `drain_steps.py` decides each step, and the healer
+checks each target against its preconditions.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from shardkv.cluster.admin.drain_steps import (
     planned_moves,
     still_draining_advice,
 )
-from shardkv.cluster.admin.fault_tolerance import MORE_EXPOSED, exposure_warnings
+from shardkv.cluster.admin.fault_tolerance import exposure_warnings
 from shardkv.cluster.admin.operator import (
     PAUSE_SECONDS,
     ChangeAborted,
@@ -159,7 +159,7 @@ class Drain:
             await asyncio.sleep(WAIT_SECONDS)
 
     async def _is_rejected(self, move: MemberChange, seen: Statuses, is_next: bool = True) -> bool:
-        """Ask the healer about a move, and note its objection. An older version has none.
+        """Ask the healer about a move, and note its objection.
 
         The healer knows only the current voters, so it cannot assess the spread of a later move.
         """
@@ -171,7 +171,7 @@ class Drain:
             self._transport, self._operator.nodes[leader[0]], CHECK_DRAIN_MOVE, DrainMoveResult,
             DrainMove(move.gid, source, target), seconds=CHECK_SECONDS,
         )  # fmt: skip
-        if result and result.objection and (is_next or MORE_EXPOSED not in result.objection):
+        if result and result.objection and (is_next or not result.is_about_spread):
             self._objections[move.gid, target] = result.objection
         return (move.gid, target) in self._objections
 
@@ -266,7 +266,7 @@ class Drain:
             states_in(directory) | states_after_migration(directory, emptied),
             {CONTROLLER: [], **recorded},
             {node: place_of(beat.location, beat.work.machine) for node, beat in beats.items()},
-            full=[node for node, beat in beats.items() if not beat.beat.has_disk_space],
+            full=[node for node, beat in beats.items() if not beat.has_disk_space],
             dead=dead,
             objections=dict(self._objections),
         )

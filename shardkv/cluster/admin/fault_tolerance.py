@@ -10,7 +10,6 @@ from shardkv.cluster.admin.replica_moves import MemberChange, title
 from shardkv.cluster.admin.replica_placement import DEPTH_MAX, Place
 from shardkv.protocol.admin import Statuses, leader_of
 
-# Wire format: `ctl drain` searches the healer's objections for it.
 MORE_EXPOSED: Final = "would be more exposed to the loss of a failure domain"
 
 

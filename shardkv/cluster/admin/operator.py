@@ -12,7 +12,6 @@ from typing import Final, TypeVar
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
-from shardctrler.types import CONTROLLER
 from shardkv.cluster.admin.bootstrap import (
     AddMembers,
     BootstrapGroup,
@@ -29,32 +28,28 @@ from shardkv.cluster.admin.replica_moves import (
     RejectChange,
     ReplicaMoveStep,
 )
-from shardkv.diagnosis.ask_nodes import call_node, try_call
+from shardkv.diagnosis.ask_nodes import call_node
+from shardkv.diagnosis.reports import fetch_health_report
+from shardkv.diagnosis.survey import STATUS_SECONDS, call_nodes
 from shardkv.errors import ShardKVError, Unfinished
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
-    BEAT_2,
-    HEALTH,
     Ack,
     ChangeMembers,
     CreateGroup,
     CreateReplica,
-    Empty,
-    FullHeartbeat,
     GroupCreated,
-    HealthReport,
     MemberChangeStarted,
     NodeStatus,
     Statuses,
     TransferLeadership,
     leader_of,
 )
+from shardkv.protocol.heartbeats import HEARTBEAT, Heartbeat, PackedHeartbeat
 from shardkv.util.text import quoted
 
 log = logging.getLogger("shardkv.operating")
 
-STATUS_SECONDS: Final = 1.0
-"""The timeout after which a node that has not returned its status counts as unresponsive."""
 STEP_SECONDS: Final = 5.0
 PAUSE_SECONDS: Final = 0.05
 REPORT_SECONDS: Final = 1.0
@@ -135,43 +130,24 @@ class Operator:
 
     async def observe(self, seconds: float = STATUS_SECONDS) -> Statuses:
         """Fetch the status of every node that responds within `seconds`."""
-        calls = [self._fetch_status(node, to, seconds) for node, to in self.nodes.items()]
-        answers = await asyncio.gather(*calls)
-        self._seen = dict(zip(self.nodes, answers, strict=True))
+        found = await call_nodes(self._transport, self.nodes, admin.STATUS, NodeStatus, seconds)
+        # A node whose address another node has taken over counts as unresponsive.
+        own = {n: status for n, status in found.items() if n in (status.node, self.nodes[n])}
+        self._seen = {node: own.get(node) for node in self.nodes}
         return self._seen
 
-    async def fetch_heartbeats(self) -> dict[str, FullHeartbeat]:
+    async def fetch_heartbeats(self) -> dict[str, Heartbeat]:
         """Fetch the location and free space of the nodes that responded to the last `observe`."""
-        names = [name for name, status in self._seen.items() if status is not None]
-        answers = await asyncio.gather(*[self._fetch_heartbeat(name) for name in names])
-        return {name: full for name, full in zip(names, answers, strict=True) if full is not None}
+        nodes = {name: self.nodes[name] for name, status in self._seen.items() if status}
+        replies = await call_nodes(self._transport, nodes, HEARTBEAT, PackedHeartbeat)
+        return {name: reply.unpack() for name, reply in replies.items()}
 
     async def dead_nodes(self) -> frozenset[str]:
         """Return the nodes that missed the last `observe` and that the healer reports as dead."""
         silent = [name for name, status in self._seen.items() if status is None]
-        found = leader_of(CONTROLLER, self._seen)
-        if not silent or found is None:
-            return frozenset()
-        to = self.nodes[found[0]]
-        report = await try_call(self._transport, to, HEALTH, HealthReport, seconds=STATUS_SECONDS)
+        report = await fetch_health_report(self._transport, self._seen) if silent else None
         nodes = report.nodes if report is not None else ()
         return frozenset(one.node for one in nodes if one.health == "dead" and one.node in silent)
-
-    async def _fetch_heartbeat(self, node: str) -> FullHeartbeat | None:
-        return await try_call(
-            self._transport, self.nodes[node], BEAT_2, FullHeartbeat, seconds=STATUS_SECONDS
-        )
-
-    async def _fetch_status(self, node: str, to: str, seconds: float) -> NodeStatus | None:
-        try:
-            status = await self._call(to, admin.STATUS, Empty(), NodeStatus, seconds)
-        except (RpcError, admin.BadAdmin) as error:
-            log.debug("no status from %s: %s", to, error)
-            return None
-        if status.node == node or node == to:
-            return status
-        log.debug("node %s now has the address of node %s (%s)", status.node, node, to)
-        return None
 
     async def bootstrap_groups(
         self,
@@ -354,14 +330,9 @@ class Operator:
         return found[1].uuid
 
     async def _call(
-        self,
-        to: str,
-        method: str,
-        request: tuple[object, ...],
-        answer: type[Answer],
-        timeout: float = STEP_SECONDS,
+        self, to: str, method: str, request: tuple[object, ...], answer: type[Answer]
     ) -> Answer:
-        return await call_node(self._transport, to, method, answer, request, seconds=timeout)
+        return await call_node(self._transport, to, method, answer, request, seconds=STEP_SECONDS)
 
 
 def _describe_step(step: AnyStep) -> str:

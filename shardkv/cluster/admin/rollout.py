@@ -92,9 +92,9 @@ def _describe_held_data(node: str, found: Observation) -> str:
 def nodes_started_first(target: StatefulSet, seen: Statuses) -> list[str]:
     """Return the known nodes that are down and that the rollout starts before it stops any pod."""
     ordinals = {node: at for node in seen if (at := target.ordinal(node)) is not None}
-    kept = {node: at for node, at in ordinals.items() if at < target.pods}
-    highest = max((at for node, at in kept.items() if seen[node] is not None), default=-1)
-    return [node for node, at in kept.items() if at > highest]
+    staying = {node: at for node, at in ordinals.items() if at < target.pods}
+    highest = max((at for node, at in staying.items() if seen[node] is not None), default=-1)
+    return [node for node, at in staying.items() if at > highest]
 
 
 def rollout_findings(target: StatefulSet, observed: health.Observation) -> list[Finding]:

@@ -10,8 +10,9 @@ from labrpc.transport import Address, Transport
 from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.client import ControllerClient
 from shardctrler.types import View
-from shardkv.cluster.admin.operator import STATUS_SECONDS, Operator
+from shardkv.cluster.admin.operator import Operator
 from shardkv.diagnosis.ask_nodes import call_node
+from shardkv.diagnosis.survey import STATUS_SECONDS
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Statuses
 from shardkv.protocol.backup import (

@@ -7,7 +7,7 @@ it.
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, NamedTuple, TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from shardctrler.node_states import NodeState
 from shardkv.cluster.admin.replica_placement import (
@@ -15,18 +15,16 @@ from shardkv.cluster.admin.replica_placement import (
 )
 from shardkv.cluster.healing.shard_placement import NO_MEASUREMENTS, Measurements
 from shardkv.protocol.admin import MemberStatus
+from shardkv.protocol.heartbeats import EMPTY_VOLUME
 from shardkv.protocol.placement import Volume
 
 Link: TypeAlias = tuple[str, str]
 """A connection from the first node to the second (`peer_links.py`)."""
 
-EMPTY_VOLUME: Final = Volume("", 1 << 40, 1 << 40, 0)
-
 
 class Health(Enum):
-    """The health of a node as seen by the controller's leader."""
+    """The health of a node as seen by the controller's leader. Reports carry the values."""
 
-    # Wire format: the CLI and the web UI compare these values.
     ALIVE = "alive"
     SUSPECT = "suspect"
     DEAD = "dead"
@@ -95,12 +93,12 @@ class NodeView(NamedTuple):
     running: bool = True  # False while it is starting or stopping
     backoff_over: bool = True  # False during the backoff after a restart
     avoided: bool = False  # creating a replica on it failed recently
-    busy: float | None = None  # event loop utilization; None if not reported
+    busy: float = 0.0  # event loop utilization
     waited: float = 0.0  # the part of `busy` spent waiting for a CPU core
     is_slow: bool = False  # a leadership that the healer gave it has recently saturated it
     machine: str = ""  # the machine ID; "" if unknown
     place: Place = ()
-    volume: Volume | None = EMPTY_VOLUME  # None if its version does not report one
+    volume: Volume = EMPTY_VOLUME  # valid only while it is running
     full_seconds: float = 0.0  # how long it has lacked disk space without losing a replica
     state: NodeState = NodeState.ACTIVE
     is_new: bool = False  # it has never held a replica

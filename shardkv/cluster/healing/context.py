@@ -22,7 +22,7 @@ from shardkv.cluster.healing.cluster_view import (
     node_health,
 )
 from shardkv.cluster.healing.step_types import HealingStep, describe
-from shardkv.protocol.admin import Reason, ReasonKind
+from shardkv.util.text import group_name
 
 Step = TypeVar("Step", bound=HealingStep)
 
@@ -32,6 +32,8 @@ class PlanningContext:
 
     Attributes:
         reasons: One reason for each problem that the rules have found so far.
+        announced, at_risk, blocked: The reasons that programs act on; see `PlanSummary`.
+        awaits_replicas: Whether an uneven layout is only waiting for replicas to catch up.
     """
 
     def __init__(self, view: ClusterView, policy: HealPolicy) -> None:
@@ -41,9 +43,12 @@ class PlanningContext:
         self.groups: Mapping[int, GroupView] = {group.gid: group for group in view.groups}
         self.health = {node.node: node_health(node, view, policy) for node in view.nodes}
         self.leader_counts = leader_counts(view)
-        # Wire format: `shardkv explain` matches the group or node name that a line starts with, and
-        # node names as whole words anywhere in a line.
-        self.reasons: list[Reason | str] = []
+        # `ctl explain` lists a reason under the group that it starts with and the nodes in it.
+        self.reasons: list[str] = []
+        self.announced: list[str] = []
+        self.at_risk: list[str] = []
+        self.blocked: list[tuple[int, str]] = []
+        self.awaits_replicas = False
         # Computed once per poll. Doing it per group would cost O(groups x nodes) every second.
         self.live_nodes = [
             node.node for node in view.nodes if node.running and self.is_alive(node.node)
@@ -77,11 +82,6 @@ class PlanningContext:
 
     def is_running(self, node: str) -> bool:
         return self.is_alive(node) and self.nodes[node].running
-
-    def is_outdated(self, node: str) -> bool:
-        """Return whether a node's version can neither report its capacity nor test its links."""
-        seen = self.nodes.get(node)
-        return seen is not None and seen.running and seen.volume is None
 
     def has_disk_space(self, node: str) -> bool:
         return node not in self.nodes or self.nodes[node].has_disk_space
@@ -253,7 +253,7 @@ class PlanningContext:
     def without_location(self) -> list[str]:
         """Return the live nodes that report no `location` although others do.
 
-        A settings change or an upgrade is then rolling out, and distances cannot be compared.
+        A settings change is then rolling out, and distances cannot be compared.
         """
         missing = [node for node in self.live_nodes if not self.has_location(node)]
         return missing if len(missing) < len(self.live_nodes) else []
@@ -262,6 +262,11 @@ class PlanningContext:
         """Return the step if no time is left to wait, and otherwise announce it."""
         if seconds <= 0:
             return step
-        fields = {"seconds": f"{seconds:.0f}", "step": describe(step)}
-        self.reasons.append(Reason(ReasonKind.PLANNED_STEP, fields))
+        self.announced.append(f"in {seconds:.0f} s it will {describe(step)}")
+        self.reasons.append(self.announced[-1])
         return None
+
+    def report_blocked(self, gid: int, why: str) -> None:
+        """Report that a group cannot get a replica or a shard. `why` continues the group's name."""
+        self.reasons.append(f"{group_name(gid)} {why}")
+        self.blocked.append((gid, self.reasons[-1]))

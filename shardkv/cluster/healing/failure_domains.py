@@ -65,7 +65,7 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
         voter_places = {member.node: context.place(member.node) for member in group.voters}
         current = closeness(voter_places.values())
         if not all(voter_places.values()):
-            continue  # A node runs an older version that does not even report its machine.
+            continue  # A voter's place is unknown.
         best = closeness(context.best_spread(len(voter_places)))
         if (
             current <= best

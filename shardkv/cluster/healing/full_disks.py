@@ -21,11 +21,9 @@ def next_relief_step(context: PlanningContext, group: GroupView) -> MoveReplica 
     """Return a step that moves a replica of the group off a full disk."""
     blocking = [m.node for m in group.voters if blocks_migration(group, context.nodes.get(m.node))]
     if blocking:
-        who = with_verb(blocking, "is", "are")
-        context.reasons.append(
-            f"{group_name(group.gid)} cannot receive its shards: {who} short of disk space; free "
-            "disk space or enlarge the disks"
-        )
+        why = f"{with_verb(blocking, 'is', 'are')} short of disk space"
+        advice = "free disk space or enlarge the disks"
+        context.report_blocked(group.gid, f"cannot receive its shards: {why}; {advice}")
     full = [m for m in group.voters if m.node in blocking or not context.has_disk_space(m.node)]
     if not full or group.gid == CONTROLLER or group.changing or group.is_unjoined:
         return None

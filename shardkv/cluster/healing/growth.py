@@ -26,7 +26,6 @@ Invariants:
 from collections.abc import Sequence
 from functools import partial
 from itertools import count, islice
-from typing import Final
 
 from shardctrler.node_states import NodeState
 from shardctrler.types import CONTROLLER
@@ -55,8 +54,6 @@ from shardkv.cluster.healing.shard_placement import (
 )
 from shardkv.cluster.healing.step_types import CreateGroups, MoveReplica, MoveShards
 from shardkv.util.text import group_name, plural, with_verb
-
-CATCHING_UP: Final = "replicas move only when all of them have caught up"
 
 
 def next_growth_step(context: PlanningContext) -> CreateGroups | MoveReplica | MoveShards | None:
@@ -220,7 +217,7 @@ def _report_layout(
     else:
         return
     reasons: dict[str, str] = {}
-    for node, reason in rejected:
+    for node, reason, _ in rejected:
         reasons.setdefault(node, reason)
     causes = [*islice(dict.fromkeys(reasons.values()), 3)]
     usable = [node for node in usable_nodes(context) if node not in reasons]
@@ -251,7 +248,8 @@ def _layout_limit(context: PlanningContext, growth: GrowthView) -> str:
     usable = usable_nodes(context)
     closed = [node for node, _ in layout.places if node not in usable]
     if not _are_caught_up(context, growth):
-        return CATCHING_UP
+        context.awaits_replicas = True
+        return "replicas move only when all of them have caught up"
     if growth.shards <= len(growth.joined):
         return f"{growth.shards} shards are too few for more groups"
     if cordoned := [node for node in closed if context.state(node) is NodeState.CORDONED]:

@@ -1,14 +1,14 @@
 """The self-healing control loop, which runs on the leader of the controller group.
 
 Every node runs a `Healer`, but all except one only check once a second whether they lead group 0.
-The leader polls every registered node for a heartbeat (`protocol/admin.py` explains the cost),
+The leader polls every registered node for a heartbeat (`protocol/heartbeats.py` has the cost),
 builds a `ClusterView` from the responses and calls `planner.plan`. It executes at most one step per
 poll.
 
 Invariants:
 
 - *A node's downtime survives a leader change.* Otherwise no node would ever be declared dead while
-  leaders change often. The leader periodically tells the other nodes how long each node has been
+  leaders change often. Each poll therefore tells the other nodes how long each node has been
   unresponsive. A successor continues from that value if it is recent and the node does not respond
   to the successor either; the time between the two leaders does not count. All other observations
   are discarded with the leadership. If a poll is late because this process was paused, the count
@@ -29,7 +29,7 @@ Invariants:
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -42,8 +42,6 @@ from shardctrler.node_states import NodeState, is_migrated, record_of, set_state
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.cluster.admin.cordons import states_after_migration
 from shardkv.cluster.healing import planner
-from shardkv.cluster.healing.activity import activity_report
-from shardkv.cluster.healing.balance_report import balance_report
 from shardkv.cluster.healing.cluster_view import (
     ClusterView,
     HealPolicy,
@@ -56,14 +54,7 @@ from shardkv.cluster.healing.context import PlanningContext
 from shardkv.cluster.healing.decision_events import DecisionEvents
 from shardkv.cluster.healing.draining import proposed_drain_move
 from shardkv.cluster.healing.growth import serving_groups
-from shardkv.cluster.healing.heartbeats import (
-    BEAT_SECONDS,
-    Heartbeat,
-    LocalNodeState,
-    fetch_heartbeat,
-    serve_heartbeats,
-    storage_heartbeat,
-)
+from shardkv.cluster.healing.heartbeats import LocalNodeState, fetch_heartbeat, make_heartbeat
 from shardkv.cluster.healing.observations import ClusterObserver
 from shardkv.cluster.healing.overflows import Overflows
 from shardkv.cluster.healing.peer_links import CHECK_SECONDS, LinkBroken, PeerLinks
@@ -78,21 +69,17 @@ from shardkv.cluster.healing.step_types import (
     gids_of,
 )
 from shardkv.cluster.healing.steps import execute_step
-from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.cluster.healing.summaries import balance_report, plan_summary
 from shardkv.errors import ShardKVError
 from shardkv.protocol.admin import (
-    BALANCE,
     HEALTH,
-    SILENT_NODES,
     BalanceReport,
     Empty,
     HealthReport,
     NodeHealth,
-    UnresponsiveNode,
-    UnresponsiveNodes,
     rpc_handler,
 )
-from shardkv.protocol.monitoring import ACTIVITY, Activity
+from shardkv.protocol.heartbeats import HEARTBEAT, Heartbeat, HeartbeatRequest, PackedHeartbeat
 from shardkv.protocol.placement import CHECK_DRAIN_MOVE, DrainMove, DrainMoveResult
 
 log = logging.getLogger("shardkv.healing")
@@ -103,8 +90,6 @@ LATE_SECONDS: Final = 3.0
 STEP_SECONDS_MAX: Final = 15.0
 """An upper bound on the duration of a step. A longer step means this process was paused."""
 STEP_HISTORY_MAX: Final = 20
-REPORT_SECONDS: Final = 5.0
-"""How often the leader reports unresponsive nodes to the others, while there are any."""
 INHERIT_SECONDS: Final = 30.0
 """The maximum age of an inherited report. After that, the node may have been back in between."""
 RECORD_AFTER_SECONDS: Final = 3.0
@@ -157,15 +142,12 @@ class Healer:
         self._links = PeerLinks(transport)
         self._step_history: deque[str] = deque(maxlen=STEP_HISTORY_MAX)
         self._task: asyncio.Task[None] | None = None
-        self._reported_at = float("-inf")  # when this node last sent or received a report
-        self._reported = UnresponsiveNodes(())
-        """The last report received, kept until this node starts polling."""
-        serve_heartbeats(transport, host, own, moving)
+        self._inherited = HeartbeatRequest()
+        """The last report of unresponsive nodes, retained until this node starts polling."""
+        self._inherited_at = float("-inf")
+        transport.serve(HEARTBEAT, rpc_handler(HeartbeatRequest, self._handle_heartbeat))
         transport.serve(HEALTH, rpc_handler(Empty, self._handle_health))
-        transport.serve(BALANCE, rpc_handler(Empty, self._handle_balance))
-        transport.serve(ACTIVITY, rpc_handler(Empty, self._handle_activity))
         transport.serve(CHECK_DRAIN_MOVE, rpc_handler(DrainMove, self._handle_drain_move))
-        transport.serve(SILENT_NODES, rpc_handler(UnresponsiveNodes, self._handle_silent_nodes))
 
     def start(self) -> None:
         self._task = start_supervised_task(self._run, "self-healing has stopped on this node")
@@ -198,11 +180,16 @@ class Healer:
         observer = self._observer
         if observer is None or now - observer.polled_at > LATE_SECONDS:
             observer = self._observer = ClusterObserver(now, self._overflows)
-            if now - self._reported_at <= INHERIT_SECONDS:
-                for silent in self._reported.nodes:
-                    observer.silent_since[silent.node] = now - silent.silent_ms / 1000
-            self._reported, self._reported_at = UnresponsiveNodes(()), float("-inf")
-        answers = await asyncio.gather(*(self._poll_node(*node) for node in clients.items()))
+            if now - self._inherited_at <= INHERIT_SECONDS:
+                for node, silent_ms in self._inherited.silent_ms:
+                    observer.silent_since[node] = now - silent_ms / 1000
+            self._inherited_at = float("-inf")
+        silent = [
+            (node, int(1000 * (now - since)))
+            for node, since in observer.silent_since.items()
+            if node in clients and now - since >= self._policy.suspect_seconds
+        ]
+        answers = await asyncio.gather(*(self._poll_node(*at, silent) for at in clients.items()))
         began, now = now, loop.time()
         observer.polled_at = now
         if not self.leads or now - began > LATE_SECONDS:
@@ -210,21 +197,20 @@ class Healer:
             self._observer = None
             return
         replies = dict(zip(clients, answers, strict=True))
-        for led in [led for found in answers if found is not None for led in found.beat.led]:
+        for led in [led for beat in answers if beat is not None for led in beat.led]:
             for member in (*led.voters, *led.outgoing, *led.learners):
                 # The node may have died before it could register.
                 replies.setdefault(member.node, None)
         emptied = [
-            found.beat.node
-            for found in answers
-            if found is not None and found.full and not (found.full.new or found.beat.replicas)
+            beat.node
+            for beat in answers
+            if beat and beat.running and not (beat.new or beat.replicas)
         ]
         inferred = states_after_migration(directory, emptied)
         states = states_in(directory) | inferred
         seen = observer.view(replies, view, states, self._links.broken, self._policy, now)
         self._cluster_view = replace(seen, measurements=self._samples.observe(seen.owners, now))
         self._balance = None
-        await self._send_silent_nodes(clients, replies, now)
         plan = self._plan = planner.plan(self._cluster_view, self._policy)
         if now - observer.started_at >= RECORD_AFTER_SECONDS:
             await self._record_states(view, inferred)
@@ -315,37 +301,22 @@ class Healer:
             if updates.get(node) is state:
                 log.info("node %s is now %s", node, state.label)
 
-    async def _send_silent_nodes(
-        self, clients: Mapping[str, str], beats: Mapping[str, Heartbeat | None], now: float
-    ) -> None:
-        """Report to the responding nodes how long the others have been unresponsive."""
-        silent = [
-            UnresponsiveNode(node.node, int(node.silent_seconds * 1000))
-            for node in self._cluster_view.nodes
-            if node.silent_seconds >= self._policy.suspect_seconds
-        ]
-        if not silent or now - self._reported_at < REPORT_SECONDS:
-            return
-        self._reported_at = now
-        alive = [node for node, beat in beats.items() if beat is not None and node in clients]
-        others = [clients[node] for node in alive if node != self._host.node]
-        report = UnresponsiveNodes(tuple(silent))
-        await asyncio.gather(
-            *[
-                try_call(self._transport, to, SILENT_NODES, Empty, report, seconds=BEAT_SECONDS)
-                for to in others
-            ]
-        )
-
-    async def _handle_silent_nodes(self, report: UnresponsiveNodes) -> Empty:
-        if not self.leads:
-            self._reported, self._reported_at = report, asyncio.get_running_loop().time()
-        return Empty()
-
-    async def _poll_node(self, node: str, client: str) -> Heartbeat | None:
+    async def _poll_node(
+        self, node: str, client: str, silent: Sequence[tuple[str, int]]
+    ) -> Heartbeat | None:
         if node == self._host.node:
-            return Heartbeat.of(storage_heartbeat(self._host, self._own(), self._moving))
-        return await fetch_heartbeat(self._transport, node, client)
+            return self.heartbeat()
+        request = HeartbeatRequest(tuple(silent)) if silent else ()
+        return await fetch_heartbeat(self._transport, node, client, request)
+
+    def heartbeat(self) -> Heartbeat:
+        """Return this node's own heartbeat."""
+        return make_heartbeat(self._host, self._own(), self._moving)
+
+    async def _handle_heartbeat(self, request: HeartbeatRequest) -> PackedHeartbeat:
+        if request.silent_ms and not self.leads:
+            self._inherited, self._inherited_at = request, asyncio.get_running_loop().time()
+        return self.heartbeat().pack()
 
     async def _handle_drain_move(self, move: DrainMove) -> DrainMoveResult:
         """Apply the preconditions to a target that `ctl drain` has chosen."""
@@ -354,7 +325,9 @@ class Healer:
         if self._observer is None or view is None or proposed is None:
             return DrainMoveResult("")
         if found := objections(*proposed):
-            return DrainMoveResult(found[0].reason)
+            # An objection that no other move can resolve comes first.
+            first = min(found, key=lambda objection: objection.is_about_spread)
+            return DrainMoveResult(first.reason, int(first.is_about_spread))
         try:
             await self._links.require(required_links(*proposed), view.directory.client_addresses())
         except LinkBroken as error:
@@ -374,21 +347,15 @@ class Healer:
 
     def warnings(self) -> tuple[str, ...]:
         """Return the warnings for the active healer's `/health` endpoint."""
-        return self.health_report().at_risk
+        return self._plan.summary.at_risk if self.nodes else ()
 
     async def _handle_health(self, _: Empty) -> HealthReport:
         return self.health_report()
 
-    async def _handle_balance(self, _: Empty) -> BalanceReport:
-        return self.balance_report()
-
-    async def _handle_activity(self, _: Empty) -> Activity:
-        return activity_report(self._cluster_view, self._plan, self.balance_report())
-
-    def balance_report(self) -> BalanceReport:
-        """Return how even the cluster is. The report is empty unless this healer is active."""
+    def balance_report(self) -> BalanceReport | None:
+        """Return how even the cluster is, or None unless this healer is active."""
         if self._observer is None or not self.leads:
-            return BalanceReport(0, 0, (), ())
+            return None
         if self._balance is None:  # This repeats much of the planning, so do it once per poll.
             self._balance = balance_report(self._cluster_view, self._policy)
         return self._balance
@@ -425,4 +392,6 @@ class Healer:
             describe(self._plan.step) if self._plan.step is not None else "",
             self._plan.reasons,
             tuple(self._step_history),
+            plan_summary(seen, self._plan),
+            self.balance_report(),
         )

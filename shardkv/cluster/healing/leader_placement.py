@@ -51,7 +51,7 @@ CONTENDED: Final = 0.1
 class LoopLoad(NamedTuple):
     """The event loop utilization of a live node, as fractions of time."""
 
-    busy: float | None  # None if the node's version does not report it
+    busy: float
     waited: float = 0.0  # time spent waiting for a CPU core or a shared CPU quota
     machine: str = ""  # "" if unknown
     is_eligible: bool = True  # eligible to lead: its disk is neither full nor slow
@@ -88,26 +88,13 @@ def next_leader_transfers(
     copysets: dict[frozenset[str], list[LedGroup]] = {}
     for group in groups:
         copysets.setdefault(group.nodes, []).append(group)
-    known = [copyset for copyset in copysets.values() if _busy(copyset[0].nodes, loops) is not None]
     transfer = _relieving_transfer(groups, loops)
     if transfer is not None:
         return transfer
-    for copyset in known:
+    for copyset in copysets.values():
         if (transfers := _consolidating_transfers(copyset, loops)) is not None:
             return transfers
-    return _spreading_transfers(known, loops)
-
-
-def _busy(nodes: frozenset[str], loops: Mapping[str, LoopLoad]) -> float | None:
-    """Return the combined load of the live nodes, or None if one of them does not report it."""
-    total = 0.0
-    for node in nodes:
-        loop = loops.get(node)
-        if loop is not None:
-            if loop.busy is None:
-                return None
-            total += loop.busy
-    return total
+    return _spreading_transfers(list(copysets.values()), loops)
 
 
 def _relieving_transfer(
@@ -117,11 +104,11 @@ def _relieving_transfer(
     best: tuple[float, LeaderTransfers] | None = None
     for group in groups:
         loop = loops.get(group.leader)
-        if loop is None or loop.busy is None or loop.busy < SATURATED or not group.work:
+        if loop is None or loop.busy < SATURATED or not group.work:
             continue
         for node in sorted(group.successors):
             other = loops[node]
-            if other.busy is None or (_share_cores(loop, other) and loop.waited >= CONTENDED):
+            if _share_cores(loop, other) and loop.waited >= CONTENDED:
                 continue
             gain = loop.busy - max(loop.busy - group.work, other.busy + group.work)
             if gain >= GAIN and (best is None or gain > best[0]):
@@ -144,8 +131,7 @@ def _consolidating_transfers(
 
     The controller group moves last, because the active healer moves with it.
     """
-    busy = _busy(copyset[0].nodes, loops)
-    if busy is None or busy > TARGET_UTILIZATION:
+    if sum(loops[node].busy for node in copyset[0].nodes if node in loops) > TARGET_UTILIZATION:
         return None
     leads = Counter(group.leader for group in copyset if _is_eligible(group.leader, loops))
     if not leads:
@@ -192,11 +178,9 @@ def _candidates(copyset: Sequence[LedGroup], loops: Mapping[str, LoopLoad]) -> I
     """Yield the nodes that could lead a whole copyset's groups within `TARGET_UTILIZATION`."""
     work = sum(group.work for group in copyset)
     for node in sorted(copyset[0].successors):
-        busy = loops[node].busy
         if (
-            busy is not None
-            and not loops[node].is_slow
-            and busy + work <= TARGET_UTILIZATION
+            not loops[node].is_slow
+            and loops[node].busy + work <= TARGET_UTILIZATION
             and all(node in group.successors for group in copyset)
         ):
             yield node

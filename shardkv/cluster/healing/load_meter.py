@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from labrpc.system.cpu_quotas import CpuQuotas, QuotaUsage
 from labrpc.system.resources import scheduler_seconds
 from shardkv.cluster.healing.leader_placement import SATURATED
-from shardkv.protocol.admin import GroupUtilization, Utilization
+from shardkv.protocol.heartbeats import GroupUtilization, Utilization
 
 WINDOW_SECONDS: Final = 10.0
 """The maximum window over which utilization is averaged."""

@@ -27,7 +27,7 @@ from shardkv.cluster.healing.cluster_view import (
 )
 from shardkv.cluster.healing.context import PlanningContext
 from shardkv.cluster.healing.growth import usable_nodes
-from shardkv.cluster.healing.heartbeats import BEAT_SECONDS, Heartbeat
+from shardkv.cluster.healing.heartbeats import BEAT_SECONDS
 from shardkv.cluster.healing.leader_placement import SATURATED
 from shardkv.cluster.healing.overflows import Overflows
 from shardkv.cluster.healing.step_types import (
@@ -44,7 +44,8 @@ from shardkv.cluster.healing.step_types import (
 )
 from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.diagnosis.replication import desired_replication
-from shardkv.protocol.admin import LedGroup, MemberStatus
+from shardkv.protocol.admin import MemberStatus
+from shardkv.protocol.heartbeats import Heartbeat, LedGroup
 
 CONTACT_SECONDS: Final = 2.0
 """A replica is in contact with its leader if it has responded within this time."""
@@ -127,7 +128,7 @@ class ClusterObserver:
         for name, found in replies.items():
             if found is None:
                 self.silent_since.setdefault(name, now - BEAT_SECONDS)
-            elif found.beat.running:
+            elif found.running:
                 self.silent_since.pop(name, None)
             # Otherwise the node is starting. Its timer keeps running, because a node that never
             # finishes starting is no better than an unresponsive one.
@@ -185,7 +186,7 @@ class ClusterObserver:
 
     def _note_relief(self, source: NodeView | None, now: float) -> None:
         """Mark a node as slow if it is saturated so soon after it was given a leadership."""
-        if source is None or (source.busy or 0.0) < SATURATED:
+        if source is None or source.busy < SATURATED:
             return
         if now - self._given_at.pop(source.node, -inf) < RELIEF_SECONDS:
             seconds = self._slow_seconds.get(source.node, SLOW_SECONDS / 2) * 2
@@ -202,22 +203,21 @@ class ClusterObserver:
         known = {int(gid): bytes(record.uuid) for gid, record in cluster.directory.groups.items()}
         leaders: dict[int, tuple[str, LedGroup]] = {}
         for name, found in responses.items():
-            for led in found.beat.led:
+            for led in found.led:
                 if known.get(led.gid, led.uuid) != led.uuid:
                     continue  # This leader belongs to a superseded incarnation of the group.
                 best = leaders.get(led.gid)
                 # The leader with the highest term wins.
                 if best is None or led.term > best[1].term:
                     leaders[led.gid] = (name, led)
-        held = {n: frozenset(one.beat.replicas) for n, one in responses.items() if one.beat.running}
+        held = {n: frozenset(one.replicas) for n, one in responses.items() if one.running}
         seen = {gid for replicas in held.values() for gid, _ in replicas}.union(leaders)
         self._unjoined_since = {
             gid: self._unjoined_since.get(gid, now)
             for gid in seen.union(self._unjoined_since) - {CONTROLLER, *known}
         }
         for name, replicas in held.items():  # A node that goes silent keeps its last report.
-            if (storage := responses[name].storage) is not None:
-                self._used[name] = {gid for gid, _ in replicas}.difference(storage.unused)
+            self._used[name] = {gid for gid, _ in replicas}.difference(responses[name].unused)
         factors, groups = desired_replication(cluster.directory), []
         vacated_since = now - policy.manual_transfer_seconds
         existing = [gid for gid in known if known[gid] != RETIRED]
@@ -273,36 +273,31 @@ class ClusterObserver:
             self._conditions[name] = value, now
         return now - self._conditions[name][1]
 
-    def _node_view(self, node: str, reply: Heartbeat | None, now: float) -> NodeView:
-        if reply is None:
+    def _node_view(self, node: str, beat: Heartbeat | None, now: float) -> NodeView:
+        if beat is None:
             silent = now - self.silent_since[node]
             return NodeView(node, silent, running=False, place=self._places.get(node, ()))
-        found, full, storage = reply
-        seen = NodeView(
+        if beat.running:  # A node that is starting reports nothing.
+            self._places[node] = place_of(beat.location, beat.work.machine)
+        return NodeView(
             node,
             0.0,
-            found.replicas,
-            has_disk_space=bool(found.has_disk_space),
-            is_disk_fast=bool(found.is_disk_fast),
-            running=bool(found.running),
-            backoff_over=found.running != 2,
-            avoided=now - self.avoided_at.get(node, float("-inf")) < AVOID_SECONDS,
-            volume=None if storage is None else storage.volume,
-            full_seconds=self._duration(
-                f"full/{node}", (found.has_disk_space, len(found.replicas)), now
-            ),
-        )
-        if full is None:
-            return seen
-        work = full.work
-        self._places[node] = place_of(full.location, work.machine)
-        return seen._replace(
-            busy=work.busy / 1000,
-            waited=work.waited / 1000,
+            beat.replicas,
+            has_disk_space=bool(beat.has_disk_space),
+            is_disk_fast=bool(beat.is_disk_fast),
+            running=bool(beat.running),
+            backoff_over=beat.running != 2,
+            avoided=now - self.avoided_at.get(node, -inf) < AVOID_SECONDS,
+            busy=beat.work.busy / 1000,
+            waited=beat.work.waited / 1000,
             is_slow=now < self._slow_until.get(node, -inf),
-            machine=work.machine,
-            place=self._places[node],
-            is_new=bool(full.new),
+            machine=beat.work.machine,
+            place=self._places.get(node, ()),
+            volume=beat.volume,
+            full_seconds=self._duration(
+                f"full/{node}", (beat.has_disk_space, len(beat.replicas)), now
+            ),
+            is_new=bool(beat.new),
         )
 
     def _group_view(
@@ -425,9 +420,8 @@ def _growth_view(view: View) -> GrowthView | None:
 
 
 def _with_load_and_size(group: GroupView, leader: Heartbeat, config: ShardConfig) -> GroupView:
-    if leader.full is not None:
-        group = group._replace(work=dict(leader.full.work.groups).get(group.gid, 0) / 1000)
-    if leader.storage is None or (sizes := dict(leader.storage.sizes).get(group.gid)) is None:
+    group = group._replace(work=dict(leader.work.groups).get(group.gid, 0) / 1000)
+    if (sizes := dict(leader.sizes).get(group.gid)) is None:
         return group
     # A group that has not applied the configuration yet does not know that shards are coming.
     lacks_shards = not dict(sizes).keys() >= set(config.shards_of(GroupId(group.gid)))

@@ -18,8 +18,9 @@ MORE_SPACE_FACTOR: Final = 1.25
 
 def blocks_migration(group: GroupView, node: NodeView | None) -> bool:
     """Return whether a group's incoming shards are stalled, and a node lacks the space for them."""
-    volume = node.volume if node and group.stalled_seconds >= STALLED_SECONDS else None
-    return volume is not None and spare_bytes(volume) <= 0
+    if node is None or not node.running or group.stalled_seconds < STALLED_SECONDS:
+        return False
+    return spare_bytes(node.volume) <= 0
 
 
 class _Overflow(NamedTuple):
@@ -42,7 +43,7 @@ class Overflows:
         held = {m.node: m.replica for m in group.members if m.replica not in group.wiped}
         found = []
         for name, node in nodes.items() if group.leader and group.gid != CONTROLLER else ():
-            if not node.running or node.volume is None:
+            if not node.running:
                 continue
             key, free = (group.gid, name), node.volume.free_bytes
             last = self._failed.get(key)

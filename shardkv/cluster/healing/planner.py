@@ -33,19 +33,15 @@ from shardkv.cluster.healing.cluster_view import ClusterView, HealPolicy
 from shardkv.cluster.healing.context import PlanningContext
 from shardkv.cluster.healing.preconditions import objections
 from shardkv.cluster.healing.step_types import HealingStep, describe
-from shardkv.protocol.admin import Reason
+from shardkv.protocol.admin import PlanSummary
 
 
 class Plan(NamedTuple):
     """The next step, if any, and one reason for each problem that the planner found."""
 
     step: HealingStep | None
-    findings: tuple[Reason | str, ...]
-
-    @property
-    def reasons(self) -> tuple[str, ...]:
-        """The findings as sentences."""
-        return tuple(map(str, self.findings))
+    reasons: tuple[str, ...]
+    summary: PlanSummary = PlanSummary()
 
 
 def plan(view: ClusterView, policy: HealPolicy) -> Plan:
@@ -83,4 +79,5 @@ def plan(view: ClusterView, policy: HealPolicy) -> Plan:
         would = "there is nothing to do" if step is None else f"otherwise it would {describe(step)}"
         context.reasons.append(f"self-healing is disabled (heal: false); {would}")
         step = None
-    return Plan(step, tuple(context.reasons))
+    summary = PlanSummary(tuple(context.announced), tuple(context.at_risk), tuple(context.blocked))
+    return Plan(step, tuple(context.reasons), summary)

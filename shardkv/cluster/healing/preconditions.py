@@ -13,9 +13,6 @@ drains, growth and moves by load or size all pass the same checks:
    executes a step (`peer_links.py`). A link that has failed rejects every step that needs it, until
    it passes again.
 4. *A new group has a lasting reason* (`group_count.py`), because it is never removed.
-
-Nodes of versions up to 0.5.0 can prove neither 2 nor 3. Optional steps wait until those nodes are
-upgraded, and the other steps skip what cannot be checked.
 """
 
 from collections import Counter
@@ -71,6 +68,7 @@ class FailedPrecondition(NamedTuple):
 
     node: str  # the node to leave out of the next proposal; "" if that would not help
     reason: str  # what is wrong, and what an operator can do about it
+    is_about_spread: bool = False  # it concerns only failure domains
 
 
 class Proposal(NamedTuple, Generic[Step]):
@@ -118,8 +116,7 @@ def objections(context: PlanningContext, step: HealingStep) -> list[FailedPrecon
 def required_links(context: PlanningContext, step: HealingStep) -> frozenset[Link]:
     """Return the links that must pass a test before the step is executed."""
     effect = _effect_of(context, step)
-    links = () if effect is None else effect.links
-    return frozenset([link for link in links if not any(map(context.is_outdated, link))])
+    return frozenset() if effect is None else effect.links
 
 
 def tolerance_of(context: PlanningContext, nodes: Sequence[str], voters: int) -> FaultTolerance:
@@ -291,8 +288,6 @@ def _links_between(nodes: Sequence[str], others: Sequence[str]) -> frozenset[Lin
 def _check_nodes(context: PlanningContext, effect: _Effect) -> Iterator[FailedPrecondition]:
     if not effect.is_optional:
         return
-    for node in sorted(filter(context.is_outdated, {node for node, _ in effect.links})):
-        yield FailedPrecondition(node, f"{node} runs an older version; finish the upgrade")
     for node in sorted(effect.targets):
         if (state := context.state(node)).refuses_replicas:
             advice = f"run `shardkv ctl uncordon {node}` when that is no longer needed"
@@ -305,7 +300,9 @@ def _check_fault_tolerance(effect: _Effect) -> Iterator[FailedPrecondition]:
             yield FailedPrecondition(blamed, f"{subject} would have fewer replicas")
         elif not after.covers(before):
             advice = "add a node in another domain"
-            yield FailedPrecondition(blamed, f"{subject} {MORE_EXPOSED}; {advice}")
+            yield FailedPrecondition(
+                blamed, f"{subject} {MORE_EXPOSED}; {advice}", is_about_spread=True
+            )
 
 
 def _check_drain(context: PlanningContext, step: HealingStep) -> Iterator[FailedPrecondition]:
@@ -316,12 +313,12 @@ def _check_drain(context: PlanningContext, step: HealingStep) -> Iterator[Failed
         places = {node: context.place(node) for node in (*voters, step.to)}
         reason = drain_objection(step.gid, voters, step.source, step.to, places)
         if reason and not context.is_dead(step.source) and step.replica not in group.wiped:
-            yield FailedPrecondition(step.to, reason)
+            yield FailedPrecondition(step.to, reason, is_about_spread=True)
 
 
 def _check_space(context: PlanningContext, effect: _Effect) -> Iterator[FailedPrecondition]:
     """Check each volume, since several nodes may share one."""
-    volumes = {n.node: n.volume for n in context.view.nodes if n.running and n.volume is not None}
+    volumes = {n.node: n.volume for n in context.view.nodes if n.running}
 
     def by_volume(amounts: Mapping[str, int]) -> Counter[str]:
         totals = Counter[str]()

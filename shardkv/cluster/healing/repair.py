@@ -108,8 +108,9 @@ def replace_lost_replica(context: PlanningContext, group: GroupView) -> ReplaceR
         if context.is_alive(member.node) and member.replica not in group.wiped
     ]
     if 2 * len(alive) <= len(group.voters):
-        context.reasons.append(
-            f"{name} cannot be repaired yet: a membership change requires a quorum of live voters"
+        context.report_blocked(
+            group.gid,
+            "cannot be repaired yet: a membership change requires a quorum of live voters",
         )
         return None
     if context.is_at_repair_limit(name):
@@ -123,10 +124,8 @@ def replace_lost_replica(context: PlanningContext, group: GroupView) -> ReplaceR
             why = f"{objections[0].reason}, or"
         elif not context.has_disk_space(dead.node):
             why = f"its disk is full; free disk space on {dead.node}, or"
-        context.reasons.append(
-            f"{name} cannot replace its replica on {dead.node}: {why} "
-            f"{context.target_advice(group)}"
-        )
+        advice = f"{why} {context.target_advice(group)}"
+        context.report_blocked(group.gid, f"cannot replace its replica on {dead.node}: {advice}")
     return None
 
 
@@ -172,7 +171,7 @@ def add_voters(context: PlanningContext, group: GroupView) -> AddVoters | None:
     name = group_name(group.gid)
     step, objections = first_allowed(context, partial(_additions, context, group))
     if step is None and objections:
-        context.reasons.append(f"{name} cannot get more replicas: {objections[0].reason}")
+        context.report_blocked(group.gid, f"cannot get more replicas: {objections[0].reason}")
     return None if step is None or context.is_at_repair_limit(name) else step
 
 

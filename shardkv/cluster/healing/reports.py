@@ -6,7 +6,6 @@ from shardkv.cluster.healing.cluster_view import GroupView, Health, NodeView, gr
 from shardkv.cluster.healing.context import PlanningContext
 from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.diagnosis.replication import describe_shortfall
-from shardkv.protocol.admin import Reason, ReasonKind
 from shardkv.util.text import group_name, plural
 
 
@@ -75,7 +74,8 @@ def report_colocated(context: PlanningContext, group: GroupView) -> None:
         return  # With fewer replicas, their number is the real problem.
     if risk := context.avoidable_risk([member.node for member in group.voters]):
         where, nodes = risk
-        shared = f"{' and '.join(nodes)} share that failure domain"
-        cause = f"{shared}, but the replicas could be spread out"
-        fields = {"group": group_name(group.gid), "domain": where, "cause": cause}
-        context.reasons.append(Reason(ReasonKind.AT_RISK, fields))
+        context.at_risk.append(
+            f"{group_name(group.gid)} stops if {where} is lost: {' and '.join(nodes)} share that "
+            "failure domain, but the replicas could be spread out"
+        )
+        context.reasons.append(context.at_risk[-1])

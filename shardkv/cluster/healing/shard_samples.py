@@ -114,6 +114,6 @@ def size_sample(view: ClusterView, groups: Sequence[GroupSpec]) -> Weights | Non
     """Return the sizes from the leaders' heartbeats, or None if they are incomplete or small."""
     reporting = {group.gid for group in view.groups if group.shard_bytes}
     if not reporting.issuperset(view.owners):
-        return None  # A group that an older version leads would appear to be empty.
+        return None  # A group without a leader would appear to be empty.
     fullest = max(node_totals(view.owners, groups, view.shard_bytes).values(), default=0)
     return view.shard_bytes if fullest >= BYTES_MIN else None

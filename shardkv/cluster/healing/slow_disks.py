@@ -19,8 +19,8 @@ Invariants:
    leader that alone cannot reduce its debt hands over after `STUCK_DEBT_MS`, because pacing keeps
    it from stalling but slows down its groups.
 
-A peer that does not report on its disk counts neither as better nor as stalling, which leaves only
-Raft's own rules. None of this affects safety, because a leader may hand over at any time.
+A peer that does not respond counts neither as better nor as stalling, which leaves only Raft's
+own rules. None of this affects safety, because a leader may hand over at any time.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ from raft.types import NO_REPLICA
 from shardctrler.types import View
 from shardkv.cluster.admin.cordons import out_of_service
 from shardkv.diagnosis.ask_nodes import try_call
-from shardkv.protocol.monitoring import PROGRESS, DiskSpeed, NodeProgress
+from shardkv.protocol.monitoring import REPORT, DiskSpeed, NodeReport
 
 log = logging.getLogger("shardkv.healing")
 
@@ -162,10 +162,8 @@ class SlowDiskHandover:
 
     async def _ask(self, address: str) -> Peer | None:
         asked_at = self._clock()
-        reply = await try_call(
-            self._transport, address, PROGRESS, NodeProgress, seconds=CALL_SECONDS
-        )
-        if reply is None or not reply.disk.is_reported:
+        reply = await try_call(self._transport, address, REPORT, NodeReport, seconds=CALL_SECONDS)
+        if reply is None:
             return None
         round_trip_ms = round(1000 * (self._clock() - asked_at))
         return Peer(reply.disk, round_trip_ms, bool(reply.has_disk_space))

@@ -1,8 +1,8 @@
 """Keep the recorded node states consistent with where the replicas are, without I/O.
 
 Operators decide which nodes are out of service. Self-healing only records the consequences: a drain
-has finished, a drained node was given a replica by nodes of an older release, or an implicitly
-drained node is in use again.
+has finished, a drained node is a member of a group after all, or an implicitly drained node is in
+use again.
 """
 
 from shardctrler.node_states import NodeState

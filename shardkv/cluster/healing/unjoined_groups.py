@@ -32,7 +32,6 @@ def next_discard_step(context: PlanningContext) -> DiscardGroups | None:
 
 def _discard_when_due(context: PlanningContext, group: GroupView) -> DiscardGroups | None:
     policy, is_automatic = context.policy, context.view.growth is not None
-    holders = [node for node in context.view.nodes if group.gid in dict(node.replicas)]
     obstacle = _obstacle(context, group)
     name = group_name(group.gid)
     if group.may_hold_data:
@@ -47,12 +46,6 @@ def _discard_when_due(context: PlanningContext, group: GroupView) -> DiscardGrou
         context.reasons.append(
             f"{name} was created but has no shards yet; run `shardkv ctl join "
             f"{group.gid}={nodes}{' --few-copies' if is_few else ''}`"
-        )
-        return None
-    if outdated := [node.node for node in holders if context.is_outdated(node.node)]:
-        context.reasons.append(
-            f"{name} was never completed, and cannot be discarded while "
-            f"{with_verb(outdated, 'runs', 'run')} an older version; finish the upgrade"
         )
         return None
     # An operator who is creating the group gets time to finish, and more if scaling manually.

@@ -22,7 +22,8 @@ from shardkv.node.admin_service import AdminService
 from shardkv.node.open_files import connection_limits
 from shardkv.protocol import backup
 from shardkv.protocol.admin import STATUS, Empty, NodeStatus, rpc_handler
-from shardkv.protocol.locks import LOCKS, Locks, summarize_locks
+from shardkv.protocol.locks import summarize_locks
+from shardkv.protocol.monitoring import DETAILS, DetailsRequest, NodeDetails
 
 
 @asynccontextmanager
@@ -73,11 +74,13 @@ def _serve_reports(node: EmbeddedNode) -> None:
     async def settings(_: Empty) -> backup.NodeSettings:
         return backup.NodeSettings(())
 
-    async def locks(_: Empty) -> Locks:
-        return summarize_locks(assembly.locks().values())
+    async def locks(request: DetailsRequest) -> NodeDetails:
+        return NodeDetails(
+            locks=summarize_locks(assembly.locks().values()) if request.locks else None
+        )
 
     admin = AdminService(details, boot, assembly.host, assembly, SystemRandom())
     transport.serve(STATUS, rpc_handler(Empty, admin.status))
     transport.serve(backup.SETTINGS, rpc_handler(Empty, settings))
-    transport.serve(LOCKS, rpc_handler(Empty, locks))
+    transport.serve(DETAILS, rpc_handler(DetailsRequest, locks))
     serve_completions(transport, assembly.client, time.time)

@@ -17,7 +17,8 @@ from labrpc.transport import Transport
 from shardkv.common.limits import MIB
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.group.migration.peers import RPC_SECONDS
-from shardkv.protocol.placement import BEAT_3, StorageHeartbeat, Volume
+from shardkv.protocol.heartbeats import HEARTBEAT, PackedHeartbeat
+from shardkv.protocol.placement import Volume
 
 FREE_BYTES_MIN: Final = 1024 * MIB
 """The free space that a full member must confirm.
@@ -86,7 +87,7 @@ async def fetch_volumes(transport: Transport, addresses: Sequence[str]) -> dict[
     """Return the volume of each node that responds."""
     beats = await asyncio.gather(
         *[
-            try_call(transport, to, BEAT_3, StorageHeartbeat, seconds=RPC_SECONDS)
+            try_call(transport, to, HEARTBEAT, PackedHeartbeat, seconds=RPC_SECONDS)
             for to in addresses
         ]
     )

@@ -33,7 +33,7 @@ SAMPLE_SECONDS: Final = 0.25
 """The minimum interval over which client operations are counted."""
 PAUSE_SECONDS_MAX: Final = 0.5
 """The longest pause. A source pauses before it responds, so this must stay below the timeout of a
-pull, including that of older versions.
+pull.
 """
 CONTENDED_SECONDS: Final = 2.0
 """How long a move counts as being in progress after its last chunk."""

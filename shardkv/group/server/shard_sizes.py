@@ -1,7 +1,7 @@
 """The sizes of the shards that a node leads, measured in the background.
 
-The metrics use these exact counts, and so does shard placement while version 0.5.0 leads the
-controller. Later versions place shards by the estimates of `shardkv/node/stored_sizes.py`.
+The metrics use these exact counts. Shard placement uses the estimates of
+`shardkv/node/stored_sizes.py`.
 
 A query returns the latest measurements and starts the next pass if one is due. A node that gets no
 queries therefore never scans, and frequent queries cause no additional work.

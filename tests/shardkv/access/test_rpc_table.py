@@ -19,7 +19,8 @@ from shardkv.access.rpc_table import (
 from shardkv.datadir import node_directory
 from shardkv.node.auth.rpc_authorizer import RestrictedCalls
 from shardkv.process.node import Node
-from shardkv.protocol.events import EVENTS, RECENT_EVENTS
+from shardkv.protocol.events import SHARE_EVENTS
+from shardkv.protocol.monitoring import REPORT
 from shardkv.settings import sources
 from tests.support.ports import free_base_port
 from tests.support.users import WATCHER
@@ -30,10 +31,6 @@ access.table         OPERATE  ANSWERED
 access.usage         OPERATE  ANSWERED
 access.version       USER     ANSWERED
 access.who           OPEN     ANSWERED
-admin.activity       USER     DEFERRED
-admin.balance        USER     DEFERRED
-admin.beat           OPERATE  DEFERRED
-admin.beat2          OPERATE  DEFERRED
 admin.beat3          OPERATE  DEFERRED
 admin.change_members OPERATE  DEFERRED      audited
 admin.check_drain_move OPERATE DEFERRED
@@ -43,26 +40,14 @@ admin.compact        OPERATE  DEFERRED      audited
 admin.create_group   OPERATE  DEFERRED      audited
 admin.create_replica OPERATE  DEFERRED      audited
 admin.debt           OPERATE  DEFERRED
-admin.disk           USER     ANSWERED
-admin.events         USER     UNREGISTERED
 admin.health         USER     DEFERRED
-admin.homes          OPERATE  ANSWERED
-admin.load           USER     ANSWERED
-admin.locks          OPERATE  ANSWERED
 admin.move_budget    OPERATE  DEFERRED      audited
-admin.news           OPERATE  UNREGISTERED
-admin.past           USER     UNREGISTERED
 admin.probe          USER     DEFERRED
 admin.progress       USER     DEFERRED
 admin.self_check     USER     ANSWERED
-admin.self_check_details OPERATE ANSWERED
-admin.sent_bytes     OPERATE  UNREGISTERED
 admin.share_events   OPERATE  UNREGISTERED
-admin.silent         OPERATE  DEFERRED
 admin.speaks         USER     DEFERRED
-admin.standing       OPERATE  DEFERRED
 admin.status         USER     ANSWERED
-admin.storage        USER     ANSWERED
 admin.transfer       OPERATE  DEFERRED      audited
 admin.troubles       OPERATE  ANSWERED
 backup.close         BACKUP   DEFERRED
@@ -132,9 +117,9 @@ def test_a_user_may_read_the_event_log_but_not_write_to_it() -> None:
 
     calls = RestrictedCalls(WATCHER, 2, lambda: None, lambda _: None)
 
-    assert calls.authorize_call(EVENTS, b"", handler) is handler
+    assert calls.authorize_call(REPORT, b"", handler) is handler
     with pytest.raises(Refused) as refusal:
-        calls.authorize_call(RECENT_EVENTS, b"", handler)
+        calls.authorize_call(SHARE_EVENTS, b"", handler)
     assert refusal.value.code == "PERMISSION_DENIED"
 
 

@@ -35,6 +35,7 @@ from shardkv.protocol.admin import (
     ShardStatus,
 )
 from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.monitoring import NodeReport
 
 NOW = datetime(2026, 1, 15, 10, 30, 45, tzinfo=UTC)
 NOTHING = Survey({}, {}, None, ())
@@ -287,7 +288,7 @@ def test_times_are_shown_in_utc() -> None:
     """A headline in local time would look hours off next to `last seen 10:30:41Z`."""
     there = NOW.astimezone(timezone(timedelta(hours=9)))
     out = io.StringIO()
-    Console(file=out, width=120).print(StatusView(Observation(NOTHING), [], at=there).render())
+    Console(file=out, width=120).print(StatusView(Observation(NOTHING), at=there).render())
 
     assert "at 2026-01-15 10:30:45Z" in out.getvalue()
     assert drawn(document([], [], []) | {"at": there.isoformat()}, 80, 24)[0].endswith("10:30:45Z")
@@ -304,13 +305,13 @@ def test_group_row_lists_unresponsive_and_missing_voters() -> None:
     n3 = n1._replace(node="n3", client="n3:0", replicas=())  # its disk was replaced
     homes = (NodeLocation("n2", "n2:0", "./data/n2"),)
     found = Survey({"n1": n1, "n2": None, "n3": n3}, {"n2": Unreachable("refused")}, None, homes)
-    assert texts(StatusView(Observation(found), [], at=NOW).findings, ERROR) == [
+    assert texts(StatusView(Observation(found), at=NOW).findings, ERROR) == [
         "n2 is not responding: if it is down, start it with `shardkv node --data ./data/n2`",
         "the replica of group 1 on n3 is lost or has not been created yet",
     ]
     out = io.StringIO()
 
-    Console(file=out, width=120).print(StatusView(Observation(found), [], at=NOW).render())
+    Console(file=out, width=120).print(StatusView(Observation(found), at=NOW).render())
 
     assert "n1 7, n2 unresponsive, n3 missing" in out.getvalue()
 
@@ -318,7 +319,7 @@ def test_group_row_lists_unresponsive_and_missing_voters() -> None:
 def test_replica_divergence_is_shown_once_and_counts_as_a_problem() -> None:
     """A divergent replica responds like the others, so it would otherwise look healthy."""
     text = "group 1, shard 3: the replica on n2 differs from the others"
-    picture = StatusView(Observation(NOTHING, alarms=[text, text]), [], at=NOW)
+    picture = StatusView(Observation(NOTHING, alarms=[text, text]), at=NOW)
     out = io.StringIO()
     Console(file=out, width=120).print(picture.render())
 
@@ -348,13 +349,11 @@ def test_status_fits_in_eighty_columns() -> None:
     out = io.StringIO()
 
     stored = {
-        node.client: NodeStorage(931, 69, 11_000_000_000, 300_000_000)
+        node.node: NodeReport(storage=NodeStorage(931, 69, 11_000_000_000, 300_000_000))
         for node in (n1, *others.values())
     }
 
-    Console(file=out, width=80).print(
-        StatusView(Observation(found), [], stored=stored, at=NOW).render()
-    )
+    Console(file=out, width=80).print(StatusView(Observation(found, stored), at=NOW).render())
 
     text = out.getvalue()
     assert "11.3GB" in text and "93 %" in text

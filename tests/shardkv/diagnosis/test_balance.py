@@ -16,12 +16,11 @@ from shardctrler.client import ControllerClient
 from shardctrler.node_states import NodeState
 from shardkv.cli.explain import plan_lines
 from shardkv.cli.status import StatusView
-from shardkv.cluster.healing.balance_report import balance_report, rebalancing_state
 from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, GrowthView, NodeView
-from shardkv.diagnosis.balance import fetch_balance
+from shardkv.cluster.healing.summaries import balance_report
 from shardkv.diagnosis.health import Observation
 from shardkv.diagnosis.survey import Survey
-from shardkv.protocol.admin import BALANCE, BalanceReport, HealthReport, Peak
+from shardkv.protocol.admin import BalanceReport, HealthReport, Peak, PlanSummary
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.healing_cluster import controller, run_scenario
@@ -35,18 +34,19 @@ HOT = "n2 has 1.52 times the mean load, but moving shards cannot help"
 
 
 def health(step: str = "", *why: str) -> HealthReport:
-    return HealthReport(1, 1, 0, 0, (), step, why, ())
+    announced = tuple(line for line in why if line.startswith("in "))
+    summary = PlanSummary(announced, rebalancing=(*filter(None, [step]), *announced))
+    return HealthReport(1, 1, 0, 0, (), step, why, (), summary)
 
 
 def balance(*notes: str) -> BalanceReport:
-    return BalanceReport(1, 1, PEAKS, notes)
+    return BalanceReport("active", PEAKS, notes)
 
 
 def status(report: HealthReport, found: BalanceReport | None) -> StatusView:
     at = datetime(2026, 1, 15, tzinfo=UTC)
-    return StatusView(
-        Observation(Survey({}, {}, None, ()), report=report), [], balance=found, at=at
-    )
+    observed = Observation(Survey({}, {}, None, ()), report=report._replace(balance=found))
+    return StatusView(observed, at=at)
 
 
 def rendered(view: StatusView) -> list[str]:
@@ -59,16 +59,18 @@ def rendered(view: StatusView) -> list[str]:
     ("report", "note", "text"),
     [
         (health(STEP), f"next step: {STEP}", STEP),
-        (health("", f"in 8 s it will {STEP}"), f"in 7 s it will {STEP}", STEP),
-        (health("", f"in 1 s it will {STEP}"), f"next step: {STEP}", STEP),
+        (health("", f"in 8 s it will {STEP}"), f"in 8 s it will {STEP}", STEP),
         (health("replace a replica"), f"next step: {STEP}", STEP),
         (health("", HOT), HOT, HOT),
         (health(), "shards are migrating", "shards are migrating"),
     ],
-    ids=["due", "countdown advanced", "became due", "after a repair", "blocked", "migrating"],
+    ids=["due", "announced", "after a repair", "blocked", "migrating"],
 )
 def test_a_step_or_note_is_printed_once(report: HealthReport, note: str, text: str) -> None:
-    for lines in (plan_lines(report, balance(note)), rendered(status(report, balance(note)))):
+    for lines in (
+        plan_lines(report._replace(balance=balance(note))),
+        rendered(status(report, balance(note))),
+    ):
         assert sum(line.startswith(PEAKS_LINE) for line in lines) == 1
         assert "\n".join(lines).count(text) == 1
 
@@ -81,6 +83,7 @@ def test_status_adds_one_line_and_reports_no_problem() -> None:
     ]
     assert view.findings == []
     assert view.as_json() == plain.as_json() | {
+        "activity": {"state": "active", "repairs": [], "rebalancing": []},
         "balance": {
             "enabled": True,
             "peaks": {
@@ -88,12 +91,12 @@ def test_status_adds_one_line_and_reports_no_problem() -> None:
                 "load": {"node": "n2", "ratio": 1.523},
             },
             "notes": [HOT, "another note"],
-        }
+        },
     }
 
 
 def test_nothing_is_shown_without_a_report() -> None:
-    assert plan_lines(health(), None) == ["next: nothing"]
+    assert plan_lines(health()) == ["next: nothing"]
     assert not any("balance" in line for line in rendered(status(health(), None)))
     assert status(health(), None).as_json()["balance"] is None
 
@@ -121,7 +124,7 @@ def growing(*parts: NodeView | GroupView, shards: int = 64, seconds: float = 20.
     ],
 )
 def test_the_state_summarizes_the_notes(view: ClusterView, state: str) -> None:
-    assert rebalancing_state(balance_report(view, POLICY)) == state
+    assert balance_report(view, POLICY).state == state
 
 
 @asynccontextmanager
@@ -154,20 +157,3 @@ def test_every_node_serves_the_report_and_only_the_leader_exports_it(tmp_path: P
                     assert not any("balanc" in name for name in metrics)
 
     run_scenario(scenario, "balance", nodes=4, groups=1, replicas=3, nshards=4)
-
-
-@pytest.mark.slow
-def test_a_leader_of_an_older_release_causes_no_error_or_delay(tmp_path: Path) -> None:
-    async def scenario(simulated: SimCluster, _: AsyncStore, __: ControllerClient) -> None:
-        async with http_on(simulated, tmp_path) as fronts:
-            seen = {str(front.node.name): front._admin.full_status() for front in fronts}
-            transport, clock = fronts[0].node.transport, asyncio.get_running_loop().time
-            assert await fetch_balance(transport, seen) is not None
-            del controller(simulated).transport._handlers[BALANCE]
-
-            began = clock()
-            assert await fetch_balance(transport, seen) is None
-            assert json.loads((await fronts[0].http.get("/cluster")).body)["balance"] is None
-            assert clock() - began < 0.2
-
-    run_scenario(scenario, "older", nodes=3, groups=1, replicas=3, nshards=4)

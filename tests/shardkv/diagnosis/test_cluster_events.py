@@ -18,13 +18,13 @@ from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
 from shardkv.node.event_log import EventRecorder, RecorderContext
 from shardkv.node.peer_directories import NODES_FILE, PeerDirectories
 from shardkv.protocol.data_directories import NodeLocation
-from shardkv.protocol.events import RECENT_EVENTS
+from shardkv.protocol.events import SHARE_EVENTS
 
 NAMES = ("n1", "n2", "n3")
 
 
 class Net:
-    """Routes calls to their handlers. Node n3 runs an older version and rejects event requests."""
+    """Routes calls to their handlers. Node n3 is starting, and so rejects event requests."""
 
     def __init__(self) -> None:
         self.handlers: dict[tuple[str, str], CallHandler] = {}
@@ -77,7 +77,6 @@ class World:
             self.net.at(name),
             lambda ago: f"{loop.time() - ago:.0f}",
             boot=1,
-            sent_bytes={},
         )
 
         async def judge() -> None:
@@ -107,7 +106,7 @@ def test_every_node_records_node_failure_without_extra_rpcs() -> None:
     async def scenario(world: World) -> None:
         await asyncio.sleep(10.5)
         calls_before = len(world.net.calls)
-        assert set(world.net.calls) == {("n2:1", RECENT_EVENTS), ("n3:1", RECENT_EVENTS)}, (
+        assert set(world.net.calls) == {("n2:1", SHARE_EVENTS), ("n3:1", SHARE_EVENTS)}, (
             "the initial state is sent once"
         )
         await asyncio.sleep(30)
@@ -174,7 +173,7 @@ def test_event_log_resumes_after_restart_without_duplicates() -> None:
     before = EventLog()
     before.add(local_events("n1", [led], 3), "then")
 
-    after = EventLog(kept=before.after(0))
+    after = EventLog(saved=before.after(0))
     after.add(local_events("n1", [led, led._replace(term=8)], 3), "now")
 
     assert [(each["number"], each["at"], each["text"]) for each in after.after(0)] == [

@@ -23,13 +23,13 @@ from shardkv.diagnosis.readiness import reasons_not_ready
 from shardkv.diagnosis.shard_availability import describe_missing
 from shardkv.diagnosis.survey import Survey
 from shardkv.diagnosis.write_quorum import write_quorum_mismatches
-from shardkv.protocol.admin import SUPERSEDED, HealthReport, ShardStatus
+from shardkv.protocol.admin import SUPERSEDED, HealthReport, PlanSummary, ShardStatus
 from shardkv.protocol.backup import NodeSettings
-from shardkv.protocol.monitoring import DiskSpeed, NodeProgress
+from shardkv.protocol.monitoring import DiskSpeed, NodeReport
 from shardkv.protocol.self_check import DATA_FILES, FailedConnection, Problem, Rehearsal, SelfCheck
 from tests.support.node_reports import UUID, members, node, replica
 
-STALLED = NodeProgress(waiting_ms=((1, 11_000),))
+STALLED = NodeReport(waiting_ms=((1, 11_000),))
 
 
 def cluster(nodes: int = 4, voters: int = 3, factor: int = 3, **changes: dict) -> Survey:
@@ -70,8 +70,8 @@ def test_a_voter_that_does_not_work_is_named(change, kind, severity) -> None:
 @pytest.mark.parametrize(
     ("progress", "kind"),
     [
-        (NodeProgress(is_shedding=1), Kind.SHEDDING_LOAD),
-        (NodeProgress(disk=DiskSpeed(slow_ms=700)), Kind.DISK_SLOW),
+        (NodeReport(is_shedding=1), Kind.SHEDDING_LOAD),
+        (NodeReport(disk=DiskSpeed(slow_ms=700)), Kind.DISK_SLOW),
     ],
 )
 def test_load_shedding_and_a_slow_disk_are_only_warnings(progress, kind) -> None:
@@ -80,8 +80,8 @@ def test_load_shedding_and_a_slow_disk_are_only_warnings(progress, kind) -> None
 
 
 def test_status_names_a_node_that_sheds_load_and_has_a_slow_disk() -> None:
-    progress = {"n1": NodeProgress(disk=DiskSpeed(slow_ms=700), is_shedding=1)}
-    view = StatusView(Observation(cluster(), progress), [], at=datetime(2026, 1, 1, tzinfo=UTC))
+    progress = {"n1": NodeReport(disk=DiskSpeed(slow_ms=700), is_shedding=1)}
+    view = StatusView(Observation(cluster(), progress), at=datetime(2026, 1, 1, tzinfo=UTC))
     out = io.StringIO()
 
     Console(file=out, width=200).print(view.render())
@@ -103,7 +103,7 @@ def test_a_cluster_that_is_still_forming_is_pending() -> None:
     assert found(Survey({"n1": first}, {}, None, ())) == [
         (Kind.NO_CONFIGURATION, PENDING, "n1", None)
     ]
-    supervised = {"n1": NodeProgress(siblings=("n1", "n1-2"))}
+    supervised = {"n1": NodeReport(siblings=("n1", "n1-2"))}
     assert found(cluster(), progress=supervised) == [(Kind.NODE_STARTING, PENDING, "n1-2", None)]
     assert (Kind.NODE_STARTING, PENDING, "n3", 1) in found(cluster(nodes=2))
     assert found(cluster(n1={"promote": (4,)})) == [(Kind.MEMBERSHIP_CHANGE, PENDING, "", 1)]
@@ -111,7 +111,7 @@ def test_a_cluster_that_is_still_forming_is_pending() -> None:
 
 @pytest.mark.parametrize(("name", "severity"), [("n3", ERROR), ("n4", WARNING)])
 def test_a_full_disk_is_an_error_only_under_a_replica(name, severity) -> None:
-    progress = {name: NodeProgress(has_disk_space=0)}
+    progress = {name: NodeReport(has_disk_space=0)}
 
     assert found(cluster(), progress=progress) == [(Kind.DISK_FULL, severity, name, None)]
     assert reasons_not_ready(cluster().seen[name], progress=progress[name]) == []
@@ -136,9 +136,16 @@ def test_too_few_voters_are_an_error_if_there_are_nodes_for_more(nodes, voters, 
 
 def test_a_blocked_repair_is_an_error_with_the_healers_reason() -> None:
     why = ("group 1 cannot replace its replica on n3: no space", "group 1: n4 is catching up")
-    report = HealthReport(1, 1, 0, 0, (), "", why, ())
+    report = HealthReport(1, 1, 0, 0, (), "", why, (), PlanSummary(blocked=((1, why[0]),)))
 
     assert texts(diagnose(Observation(cluster(), report=report)), ERROR) == [why[0]]
+
+
+def test_without_a_summary_every_reason_of_the_healer_is_a_warning() -> None:
+    why = ("group 1 cannot receive its shards", "group 1 stops if a is lost")
+    report = HealthReport(1, 1, 0, 0, (), "", why, ())
+
+    assert texts(diagnose(Observation(cluster(), report=report)), WARNING) == list(why)
 
 
 def test_without_self_healing_a_missing_replica_comes_with_advice() -> None:
@@ -150,7 +157,7 @@ def test_without_self_healing_a_missing_replica_comes_with_advice() -> None:
 
 def test_a_stalled_log_fails_status_and_readiness_and_serves_no_shard() -> None:
     observed = Observation(cluster(), {"n1": STALLED})
-    view = StatusView(observed, [], at=datetime(2026, 1, 1, tzinfo=UTC))
+    view = StatusView(observed, at=datetime(2026, 1, 1, tzinfo=UTC))
 
     assert found(cluster(), progress=observed.progress) == [(Kind.LOG_STALLED, ERROR, "n1", 1)]
     assert reasons_not_ready(cluster().seen["n1"], progress=STALLED) == texts(view.findings, ERROR)
@@ -163,15 +170,17 @@ def test_a_stalled_log_fails_status_and_readiness_and_serves_no_shard() -> None:
         pytest.param({}, {"n3": (0, 1)}, True, id="passed"),
         pytest.param({}, {"n3": (0,)}, False, id="failed its probe"),
         pytest.param({"applied": 8}, {"n3": (0, 1)}, False, id="lacks one entry"),
-        pytest.param({"age_ms": 500}, {}, True, id="older version, heard since"),
-        pytest.param({"age_ms": 900}, {}, False, id="older version, not heard since"),
+        pytest.param({"age_ms": 0}, {}, False, id="did not respond"),
     ],
 )
 def test_confirmation_needs_evidence_since_the_first_observation(change, probed, is_confirmed):
     later = cluster(n1={"last": 5000, "commit": 5000, "applied": 5000}, n3=change)
 
-    assert found(later, confirmation=Confirmation(cluster().seen, 2.0, probed)) == (
-        [] if is_confirmed else [(Kind.UNCONFIRMED, PENDING, "n3", 1)]
+    probed = {"n1": (0, 1), "n2": (0, 1), **probed}
+    assert found(later, confirmation=Confirmation(cluster().seen, probed)) == (
+        []
+        if is_confirmed
+        else [(Kind.UNCONFIRMED, PENDING, "n3", gid) for gid in (0, 1)[bool(probed.get("n3")) :]]
     )
 
 
@@ -194,7 +203,7 @@ def test_a_write_quorum_above_the_number_of_voters_gets_a_warning(quorum, count)
     ("to", "progress", "severities"),
     [
         ("n1", {}, [ERROR]),
-        ("n1", {"n1": NodeProgress(is_shedding=1)}, [PENDING]),
+        ("n1", {"n1": NodeReport(is_shedding=1)}, [PENDING]),
         ("n4", {}, [WARNING]),
         ("n5", {}, []),
     ],
@@ -219,7 +228,7 @@ def test_status_shows_credentials_and_merges_the_warnings_of_nodes():
         "n1": SelfCheck(warnings=("beware",), certificate_expiry=86_400, accepts_two_secrets=1),
         "n2": SelfCheck(warnings=("beware",)),
     }
-    view = StatusView(Observation(cluster(), self_checks=checks), [], at=datetime.now(UTC))
+    view = StatusView(Observation(cluster(), self_checks=checks), at=datetime.now(UTC))
     output = io.StringIO()
     Console(file=output, width=160).print(view.render())
 
@@ -231,12 +240,12 @@ def test_status_shows_credentials_and_merges_the_warnings_of_nodes():
 
 
 def test_a_node_with_damaged_files_is_not_labelled_as_full():
-    progress = NodeProgress(has_disk_space=0)
+    progress = NodeReport(has_disk_space=0)
     check = SelfCheck(Rehearsal(problems=(Problem(DATA_FILES, "000007.ldb was deleted"),)))
     observed = Observation(cluster(), {"n2": progress}, self_checks={"n2": check})
     output = io.StringIO()
 
-    Console(file=output, width=160).print(StatusView(observed, [], at=datetime.now(UTC)).render())
+    Console(file=output, width=160).print(StatusView(observed, at=datetime.now(UTC)).render())
 
     assert "rejects writes" in output.getvalue()
     assert "disk full" not in output.getvalue()

@@ -15,16 +15,23 @@ from shardctrler.types import (
     View,
 )
 from shardkv.cli.status import StatusView
-from shardkv.cluster.healing.activity import activity_report
 from shardkv.cluster.healing.cluster_view import ClusterView, GroupView
 from shardkv.cluster.healing.planner import Plan
 from shardkv.cluster.healing.step_types import AbortChange, MoveShards, describe
+from shardkv.cluster.healing.summaries import plan_summary
 from shardkv.diagnosis.health import Observation
 from shardkv.diagnosis.migration_events import SHARD_SECONDS_MAX, STALLED_SECONDS, Migration
 from shardkv.diagnosis.shares import Share, migration_json, node_shares
 from shardkv.diagnosis.survey import Survey
-from shardkv.protocol.admin import BalanceReport, MemberStatus, NodeStatus, ShardStatus
-from shardkv.protocol.monitoring import Activity, Moves, NodeDisk, NodeProgress
+from shardkv.protocol.admin import (
+    BalanceReport,
+    HealthReport,
+    MemberStatus,
+    NodeStatus,
+    PlanSummary,
+    ShardStatus,
+)
+from shardkv.protocol.monitoring import Moves, NodeDisk, NodeReport
 from tests.support.status_reports import node, replica
 
 MEMBERS = {1: ("n1", "n2", "n3"), 2: ("n2", "n3", "n4")}
@@ -107,29 +114,29 @@ def test_activity_tells_repairs_from_rebalancing() -> None:
         GroupView(2, "n1", learners=learner, own_learners=(7,), moves_live_voter=True),
         GroupView(3, "n1", learners=learner),  # an operator's change
     )
-    view, balance = ClusterView(nodes=(), groups=groups), BalanceReport(1, 1, (), ())
+    view = ClusterView(nodes=(), groups=groups)
     cancel, move = AbortChange(1, "n1", (7,), "n4 is dead"), MoveShards(((0, 2),), 2, "uneven")
     announced = f"in 5 s it will {describe(move)}"
 
-    assert activity_report(view, Plan(cancel, ("n4 is dead", announced)), balance) == Activity(
-        1,
-        "idle",
+    plan = Plan(cancel, ("n4 is dead", announced), PlanSummary((announced,)))
+    assert plan_summary(view, plan)[3:] == (
         ("copying a replica of group 1 to n4", describe(cancel)),
         ("copying a replica of group 2 to n4", announced),
     )
-    assert describe(move) in activity_report(view, Plan(move, ()), balance).rebalancing
+    assert describe(move) in plan_summary(view, Plan(move, ())).rebalancing
 
 
 def test_status_shows_shares_disks_and_progress() -> None:
     progress = {
-        "n1": NodeProgress(moves=Moves(60, outgoing=((3, 10_000),))),
-        "n4": NodeProgress(moves=Moves(15, incoming=((2, 2_500, 100),))),
+        "n1": NodeReport(moves=Moves(60, outgoing=((3, 10_000),))),
+        "n4": NodeReport(
+            moves=Moves(15, incoming=((2, 2_500, 100),)), space=NodeDisk(25 * 10**9, 100 * 10**9)
+        ),
     }
+    summary = PlanSummary(repairs=("replace a replica",), rebalancing=("create group 3",))
+    report = HealthReport(1, 1, 0, 0, (), "", (), (), summary, BalanceReport("active", (), ()))
     status = StatusView(
-        Observation(Survey(HALFWAY, {}, VIEW, ()), progress),
-        [],
-        activity=Activity(1, "active", ("replace a replica",), ("create group 3",)),
-        disks={"n4:1": NodeDisk(25 * 10**9, 100 * 10**9)},
+        Observation(Survey(HALFWAY, {}, VIEW, ()), progress, report),
         at=datetime(2026, 1, 1, tzinfo=UTC),
     )
     out = io.StringIO()

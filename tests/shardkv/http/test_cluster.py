@@ -21,11 +21,15 @@ from shardkv.protocol.admin import (
     ShardStatus,
     rpc_handler,
 )
-from shardkv.protocol.alarms import ALARMS, Alarms
 from shardkv.protocol.hinted_handoff import HintQueueStatus
+from shardkv.protocol.monitoring import DETAILS, NodeDetails, NodeReport
 from tests.support.http import JSON, HttpClient, World, with_world
 from tests.support.one_node import in_virtual_time, one_node
 from tests.support.status_reports import node, replica
+
+
+def reports(**loads: NodeLoad) -> dict[str, NodeReport]:
+    return {name: NodeReport(load=load) for name, load in loads.items()}
 
 
 def held(gid: int, phase: str, other: int | None, **more: Any) -> dict[str, Any]:
@@ -51,10 +55,8 @@ def test_cluster_document_shows_leaders_lag_and_shard_placement() -> None:
     report = HealthReport(
         1, 1, 0, 0, (health("n1", "alive", quick=0), health("n3", "dead")), "replace n3", (), ()
     )
-    before = Sample(10.0, seen, {"n1": load, "n2": load, "n3": None}, {})
-    now = Sample(
-        12.0, seen, {"n1": later, "n2": load._replace(boot=6), "n3": None}, {"n1": 12.0}, report
-    )
+    before = Sample(10.0, seen, reports(n1=load, n2=load), {})
+    now = Sample(12.0, seen, reports(n1=later, n2=load._replace(boot=6)), {"n1": 12.0}, report)
     owners = {1: GroupInfo(bytes(16), ()), 2: GroupInfo(bytes(16), ())}
     config = ShardConfig(ConfigNumber(2), (1, 2), owners)  # type: ignore[arg-type]
 
@@ -101,7 +103,7 @@ def test_cluster_document_shows_leaders_lag_and_shard_placement() -> None:
 
 
 def test_cluster_document_is_empty_if_no_node_responds() -> None:
-    alone = Sample(1.0, {"n1": node("n1", config_number=0)}, {"n1": None}, {"n1": 1.0})
+    alone = Sample(1.0, {"n1": node("n1", config_number=0)}, {}, {"n1": 1.0})
 
     document = cluster_document("n1", None, None, alone, when="now", number=1)
 
@@ -117,8 +119,8 @@ def test_cluster_latency_percentiles_merge_all_nodes() -> None:
     slow = old._replace(reads=901, read_buckets=(0, 0, 0, 0, 901, *(0,) * (BUCKETS - 5)))
     starting = old._replace(read_buckets=(), write_buckets=())
     seen = {name: node(name) for name in ("n1", "n2", "n3")}
-    before = Sample(1.0, seen, {"n1": old, "n2": old, "n3": starting}, {})
-    now = Sample(2.0, seen, {"n1": quick, "n2": slow, "n3": old}, {})
+    before = Sample(1.0, seen, reports(n1=old, n2=old, n3=starting), {})
+    now = Sample(2.0, seen, reports(n1=quick, n2=slow, n3=old), {})
 
     document = cluster_document("n1", None, before, now, when="now", number=1)
 
@@ -197,11 +199,11 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
 
 @pytest.mark.slow
 def test_an_alarm_is_an_error_without_its_text(tmp_path: Path) -> None:
-    async def alarms(_: Empty) -> Alarms:
-        return Alarms(("the key payroll/7 is locked",), ())
+    async def alarms(_: Empty) -> NodeDetails:
+        return NodeDetails(("the key payroll/7 is locked",), ())
 
     async def scenario(world: World) -> None:
-        world.cluster.nodes["n2"].transport.serve(ALARMS, rpc_handler(Empty, alarms))
+        world.cluster.nodes["n2"].transport.serve(DETAILS, rpc_handler(Empty, alarms))
         await asyncio.sleep(1)  # New followers first have to confirm that they are up to date.
 
         response = await world.http.get("/cluster")

@@ -11,17 +11,14 @@ from labrpc.transport import Address
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.diagnosis.events import EventLog
+from shardkv.diagnosis.reports import fetch_health_report
 from shardkv.http.cluster import Sample
 from shardkv.http.cluster_events import LINGER_SECONDS, POLL_SECONDS, ClusterMonitor, MonitorContext
 from shardkv.protocol import admin
-from shardkv.protocol.admin import HEALTH, HealthReport, NodeLoad, NodeStatus, NodeStorage
+from shardkv.protocol.admin import HEALTH, HealthReport, NodeLoad, NodeStatus
 
 STATUS = NodeStatus("n1", bytes(16), "1", 1, 5, 9000, "n1:1", "n1:2", "", 4, "running", 0, (), ())
 LOAD = NodeLoad(5, 0, 0, 0, (0,) * 21, (0,) * 21, 0, 0, 0)
-
-
-async def stored() -> NodeStorage:
-    return NodeStorage(memory_reads=3, table_reads=1, data_bytes=2000, log_bytes=100)
 
 
 class Cluster:
@@ -32,9 +29,7 @@ class Cluster:
         self.report: HealthReport | None = None
         nodes = {NodeId(name): NodeAddresses(f"{name}:1", "") for name in ("n1", "n2", "n3")}
         view = View(first_config(4), Directory(1, {}, nodes))
-        around = MonitorContext(
-            "n1", lambda: STATUS, lambda: LOAD, stored, lambda: view, self, EventLog()
-        )  # type: ignore[arg-type]
+        around = MonitorContext("n1", lambda: STATUS, lambda: LOAD, lambda: view, self, EventLog())  # type: ignore[arg-type]
         self.watching = ClusterMonitor(around, lambda: "now")
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
@@ -104,14 +99,12 @@ def test_rates_span_about_a_second_at_any_poll_frequency() -> None:
 def test_health_report_is_accepted_only_from_the_controller_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("shardkv.http.cluster_events.leader_of", lambda gid, seen: ("n2", None))
+    monkeypatch.setattr("shardkv.diagnosis.reports.leader_of", lambda gid, seen: ("n2", None))
 
     async def scenario(cluster: Cluster) -> None:
-        watching = cluster.watching
-        await watching.document()
         for leads in (0, 1):
             cluster.report = HealthReport(leads, 1, 0, 0, (), "", (), ())
-            found = await watching._fetch_health({"n2": "n2:1"})
+            found = await fetch_health_report(cluster, {"n2": STATUS})
             assert found == (cluster.report if leads else None)
 
     run_scenario(scenario)

@@ -7,7 +7,7 @@ from typing import Any
 from raft.histogram import BOUNDS_US
 from shardkv.http.load_history import STEP_SECONDS, merge_samples
 from shardkv.protocol.admin import NodeLoad
-from shardkv.protocol.load_history import LoadSample, LoadSamples
+from shardkv.protocol.monitoring import LoadSample
 from tests.support.http import World, with_world
 
 BUCKETS = len(BOUNDS_US) + 1
@@ -19,11 +19,11 @@ def load(reads: int, *, boot: int = 1, bucket: int = 0) -> NodeLoad:
     return NodeLoad(boot, reads, 0, 0, counts, (0,) * BUCKETS, 0, 0, 0)
 
 
-def notes(*loads: tuple[int, NodeLoad]) -> LoadSamples:
-    return LoadSamples(tuple(LoadSample(*each) for each in loads))
+def notes(*loads: tuple[int, NodeLoad]) -> tuple[LoadSample, ...]:
+    return tuple(LoadSample(*each) for each in loads)
 
 
-def rates(*known: LoadSamples) -> list[tuple[str, float]]:
+def rates(*known: tuple[LoadSample, ...]) -> list[tuple[str, float]]:
     return [(one["at"][14:19], one["reads_per_second"]) for one in merge_samples(known, 120)]
 
 

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,8 +18,16 @@ from raft.disk.log_store import ReplicaRecord
 from raft.types import Entry, EntryId, EntryKind, GroupId, GroupUuid, Index, Member, Role, Term
 from shardctrler.types import Directory, View, first_config
 from shardkv.node.admin_service import AdminService
-from shardkv.protocol.admin import Ack, ChangeMembers, CreateGroup, CreateReplica, MembershipQuery
+from shardkv.node.replica_removal import proves_removal
+from shardkv.protocol.admin import (
+    Ack,
+    ChangeMembers,
+    CreateGroup,
+    CreateReplica,
+    encode,
+)
 from shardkv.protocol.recovery import SUPERSEDED
+from shardkv.upgrade.previous_release.monitoring import serve_healing
 from tests.support.builders import (
     N1,
     N2,
@@ -45,6 +54,7 @@ class FakeReplica:
     record: ReplicaRecord = RECORD
     stop_reason: str | None = None
     leader: Member | None = None
+    gid, uuid, has_leader_contact, lag_seconds = G, UUID, False, 0.0
 
     @property
     def id(self) -> int:
@@ -74,6 +84,8 @@ class FakeController:
 @dataclass
 class FakeHost:
     node = "n1"
+    log_bytes = config_number = staticmethod(lambda gid: 0)
+    shards = staticmethod(lambda gid: ())
     client = FakeController()
     replicas: dict[GroupId, FakeReplica] = field(default_factory=dict)
     did: list[object] = field(default_factory=list)
@@ -152,7 +164,7 @@ def change(index: int, term: int, *voters: int, learners: tuple[int, ...] = ()) 
     return Entry(Index(index), Term(term), EntryKind.MEMBERSHIP, data)
 
 
-def test_membership_status_uses_only_committed_entries() -> None:
+def test_only_a_committed_membership_proves_a_removal() -> None:
     """An uncommitted change may be rolled back, whichever members it adds or removes, but the
     status "removed" is final."""
     log = log_of("1", at=membership(1, 2, 3))
@@ -160,13 +172,20 @@ def test_membership_status_uses_only_committed_entries() -> None:
     replica = FakeReplica(core(1, log=log, applied=1))
     service = service_of(FakeHost({G: replica}))
 
-    def standing(id: int) -> str:
-        return run(service.membership_status(MembershipQuery(G, UUID, id))).status
+    handlers = {}
+    serve_healing(SimpleNamespace(serve=handlers.__setitem__), service._host, None)
 
-    assert [standing(id) for id in (1, 3, 4)] == ["member", "member", "unknown"]
+    def removed(uuid: bytes = UUID) -> list[int]:
+        status = service._replica_status(replica)
+        found = [id for id in range(1, 6) if proves_removal(status, uuid, id)]
+        replies = {id: run(handlers["admin.standing"](encode((G, uuid, id)))) for id in range(1, 6)}
+        assert [id for id in replies if replies[id] == encode(("removed",))] == found, "for 0.9.0"
+        return found
+
+    assert removed() == []
     replica.core.step(AppendEntries(N2, N1, Term(1), id_of(2, 1), (), Index(2)), 100.0)
     effects(replica.core)
-    assert [standing(id) for id in (1, 3, 4, 5)] == ["member", "removed", "member", "unknown"]
+    assert (removed(), removed(OTHER)) == ([3], [])
 
 
 def leading() -> FakeReplica:

@@ -11,33 +11,33 @@ from raft.host.host import Host
 from raft.types import GroupId
 from shardctrler.growth import DISCARDED
 from shardctrler.types import RETIRED, Directory, GroupRecord, NodeAddresses
-from shardkv.node.replica_removal import LEADERLESS_SECONDS, RPC_SECONDS, ReplicaRemoval
+from shardkv.node.replica_removal import LEADERLESS_SECONDS, ReplicaRemoval
 from shardkv.protocol import admin
-from shardkv.protocol.admin import MembershipQuery, MembershipStatus
+from shardkv.protocol.admin import MemberStatus
+from tests.support import status_reports
 
+UUID = b"u" * 16
 G1 = GroupId(1)
-OTHERS_ANSWER_AFTER = RPC_SECONDS / 2
+OTHERS_ANSWER_AFTER = 0.5
 
 
 def replica(id: int) -> Any:
     core = SimpleNamespace(is_removed=False, term=1)
-    record = SimpleNamespace(uuid=b"u" * 16)
-    return SimpleNamespace(
-        id=id, core=core, record=record, has_leader_contact=False, stop_reason=None
-    )
+    return SimpleNamespace(id=id, core=core, uuid=UUID, has_leader_contact=False, stop_reason=None)
 
 
 class Others:
     """Nodes that report, after a delay, that replica 2 was removed."""
 
     def __init__(self) -> None:
-        self.queried: list[int] = []
+        self.queried = False
 
     async def call(self, to: str, method: str, body: bytes, *, timeout: float) -> bytes:
-        question = admin.decode(MembershipQuery, body)
-        self.queried.append(question.replica)
+        self.queried = True
         await asyncio.sleep(OTHERS_ANSWER_AFTER)
-        return admin.encode(MembershipStatus("removed" if question.replica == 2 else "member"))
+        voters = (MemberStatus(1, "n2", ""), MemberStatus(7, "n1", ""))
+        held = status_reports.replica(G1, "leader", uuid=UUID, voters=voters, next_id=8)
+        return admin.encode(status_reports.node("n2", held))
 
 
 def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> None:
@@ -64,7 +64,6 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
             host.replicas[G1] = replica(7)
         await asyncio.sleep(LEADERLESS_SECONDS * 3)
         await departing.close()
-        assert others.queried[0] == 2
         return retired
 
     assert run(scenario(exchanged=False)) == [G1]

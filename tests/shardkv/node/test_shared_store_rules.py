@@ -21,7 +21,7 @@ from shardkv.embedded.shared.server import serving
 from shardkv.embedded.single_node import GROUP, EmbeddedNode, open_node
 from shardkv.protocol.admin import STATUS, Empty, NodeStatus, rpc_handler
 from shardkv.protocol.compaction import Compacted
-from shardkv.protocol.locks import LOCKS, Locks
+from shardkv.protocol.monitoring import DETAILS, DetailsRequest, NodeDetails
 from tests.support.steady_loop import SteadyLoop, run_steadily
 
 
@@ -106,7 +106,8 @@ def test_a_served_node_checks_the_shards_and_answers_the_calls_of_commands(tmp_p
                     transport, to = new_transport(), store.ADDRESS
                     try:
                         status = await call_node(transport, to, STATUS, NodeStatus, seconds=60)
-                        await call_node(transport, to, LOCKS, Locks, seconds=60)
+                        request = DetailsRequest(locks=1)
+                        await call_node(transport, to, DETAILS, NodeDetails, request, seconds=60)
                     finally:
                         await transport.close()
             assert status.cluster == cluster == node.cluster

@@ -36,8 +36,6 @@ STATUS = NodeStatus(
         admin.ChangeMembers(1, b"u" * 16, (("n2", "h:2"), ("n3", "h:3")), (4,)),
         admin.MemberChangeStarted((2, 3)),
         admin.TransferLeadership(1, b"u" * 16, 2),
-        admin.MembershipQuery(1, b"u" * 16, 2),
-        admin.MembershipStatus("removed"),
     ],
     ids=lambda message: type(message).__name__,
 )
@@ -53,7 +51,7 @@ def test_admin_message_round_trips(message: tuple[object, ...]) -> None:
         (["1", 5], "CreateGroup.gid must be an integer"),
         ([True, 5], "CreateGroup.gid must be an integer"),
         ([1.0, 5], "CreateGroup.gid must be an integer"),
-        ([1], "CreateGroup must have 2 fields"),
+        ([1], "CreateGroup must have at least 2 fields"),
         ({"gid": 1}, "CreateGroup must be an array"),
     ],
 )

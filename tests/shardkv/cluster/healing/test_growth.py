@@ -11,10 +11,10 @@ import pytest
 from shardctrler.node_states import NodeState
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.replica_placement import closeness, fatal_failure_domain
-from shardkv.cluster.healing.balance_report import balance_report, rebalancing_state
 from shardkv.cluster.healing.cluster_view import ClusterView, GrowthView, HealPolicy
 from shardkv.cluster.healing.planner import plan
 from shardkv.cluster.healing.step_types import CreateGroups, MoveReplica
+from shardkv.cluster.healing.summaries import balance_report
 from shardkv.protocol.admin import Peak
 from tests.support.instant_cluster import InstantCluster
 from tests.support.planner_views import cluster, group, node
@@ -88,7 +88,7 @@ def test_a_step_is_announced_while_the_planner_waits() -> None:
     line = "in 8 s it will create group 2 on n4, n5, n6 to give every node its share of the shards"
 
     assert plan(view, POLICY).reasons == (line,)
-    assert balance_report(view, POLICY) == (1, 1, (Peak("shards", "n1", 2000),), (line,))
+    assert balance_report(view, POLICY) == ("active", (Peak("shards", "n1", 2000),), (line,))
 
 
 def test_no_group_is_created_during_the_backoff_after_a_discard() -> None:
@@ -216,7 +216,7 @@ def test_a_replica_stays_while_another_one_lags() -> None:
     assert plan(view(101), POLICY).step is None
     report = balance_report(view(101), POLICY)
     assert report.notes[0].endswith("replicas move only when all of them have caught up")
-    assert rebalancing_state(report) == "waiting"
+    assert report.state == "waiting"
 
 
 @pytest.mark.parametrize(

@@ -31,56 +31,45 @@ from shardkv.cluster.healing.planner import Plan
 from shardkv.cluster.healing.step_types import AbortChange, HealingStep
 from shardkv.errors import Unavailable
 from shardkv.protocol import admin
-from shardkv.protocol.admin import (
-    BEAT,
-    BEAT_2,
-    SILENT_NODES,
-    FullHeartbeat,
+from shardkv.protocol.admin import MemberStatus, NodeHealth
+from shardkv.protocol.heartbeats import (
+    HEARTBEAT,
     GroupUtilization,
+    Heartbeat,
+    HeartbeatRequest,
     LedGroup,
-    MemberStatus,
-    NodeHealth,
-    NodeHeartbeat,
     Utilization,
 )
-from shardkv.protocol.placement import BEAT_3
 
-ALIVE = NodeHeartbeat("", 1, 1, 1, 1, (), ())
+ALIVE = Heartbeat("")
 
 
 @dataclass
 class Nodes:
     """Scripted nodes that respond, reject calls or are unreachable."""
 
-    answers: dict[str, NodeHeartbeat | Exception] = field(default_factory=dict)
+    answers: dict[str, Heartbeat | Exception] = field(default_factory=dict)
     held_up: float = 0.0
     """The duration of the next call, which simulates a pause of the calling process."""
-    work: dict[str, Utilization] = field(default_factory=dict)
-    """The utilization of each node. The other nodes run an older version that does not report
-    it."""
+    strict: set[str] = field(default_factory=set)
+    """The nodes that reject a request with fields, as 0.9.0 does."""
+    told: dict[str, HeartbeatRequest] = field(default_factory=dict)
 
     def serve(self, method: str, handler: CallHandler) -> None:
         """Ignore the handler, since nothing calls this node."""
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
-        if method == SILENT_NODES:
-            return admin.encode(admin.Empty())
-        if method == BEAT_3:
-            raise Refused("UNIMPLEMENTED", "no such method")
-        assert method in (BEAT, BEAT_2)
-        if method == BEAT_2 and to not in self.work and to not in self.answers:
-            raise Refused("UNIMPLEMENTED", "no such method")
+        assert method == HEARTBEAT
+        if to in self.strict and body != admin.encode(admin.Empty()):
+            raise Refused("INVALID_ARGUMENT", "Empty must have 0 fields")
+        self.told[to] = admin.decode(HeartbeatRequest, body)
         seconds, self.held_up = self.held_up, 0.0
         await asyncio.sleep(seconds or 0.001)
         answer = self.answers.get(to, ALIVE)
         if isinstance(answer, Exception):
             raise answer
         beat = answer if answer.node else answer._replace(node=str(to))
-        if method == BEAT:
-            return admin.encode(beat)
-        return admin.encode(
-            FullHeartbeat(beat, self.work.get(to, Utilization(0, 0, "", ())), 0, "", 0)
-        )
+        return admin.encode(beat.pack())
 
 
 _MIGRATION = set_states_command(View(first_config(4), Directory()), {}, migrated=True)
@@ -270,7 +259,7 @@ def test_unregistered_member_is_monitored() -> None:
 def test_leader_with_higher_term_wins(terms: tuple[int, int]) -> None:
     voters = tuple(MemberStatus(at, f"n{at}", "") for at in (1, 2, 3))
 
-    def leads(term: int) -> NodeHeartbeat:
+    def leads(term: int) -> Heartbeat:
         led = LedGroup(1, b"u", term, voters, (), (), (), (), 4, 1, 0, ())
         return ALIVE._replace(led=(led,))
 
@@ -286,19 +275,31 @@ def test_leader_with_higher_term_wins(terms: tuple[int, int]) -> None:
     assert run(main()) == ("n3" if terms == (3, 5) else "n2")
 
 
-def test_load_is_collected_and_optional_for_older_nodes() -> None:
+def test_downtime_is_passed_on_and_a_node_that_rejects_it_stays_alive() -> None:
     async def main() -> None:
-        nodes = Nodes(
-            {"n2": led_by_n2()},
-            work={"n2": Utilization(500, 100, "m", (GroupUtilization(1, 400),))},
-        )
+        nodes = Nodes({"n2": Unreachable("gone")}, strict={"n3"})
+        watching = Watching(nodes, "n1 n2 n3 n4")
+        watching.healer.start()
+        await asyncio.sleep(60.0)
+
+        ((node, silent_ms),) = nodes.told["n4"].silent_ms
+        assert node == "n2" and silent_ms > 55_000
+        assert (watching.seen()["n3"].health, watching.seen()["n3"].silent_ms) == ("alive", 0)
+        await watching.healer.close()
+
+    run(main())
+
+
+def test_load_is_collected() -> None:
+    async def main() -> None:
+        work = Utilization(500, 100, "m", (GroupUtilization(1, 400),))
+        nodes = Nodes({"n2": led_by_n2()._replace(work=work)})
         watching = Watching(nodes)
         group = await look(watching)
         seen = {node.node: node for node in watching.healer._cluster_view.nodes}
 
         assert group.work == 0.4
         assert (seen["n2"].busy, seen["n2"].waited, seen["n2"].machine) == (0.5, 0.1, "m")
-        assert seen["n3"].busy is None and seen["n3"].silent_seconds == 0
 
     run(main())
 
@@ -306,7 +307,7 @@ def test_load_is_collected_and_optional_for_older_nodes() -> None:
 # What a leadership remembers of its looks
 
 
-def led_by_n2(**more: Any) -> NodeHeartbeat:
+def led_by_n2(**more: Any) -> Heartbeat:
     """n2 leads group 1, of which n3 is the other voter."""
     voters = (MemberStatus(2, "n2", ""), MemberStatus(3, "n3", ""))
     led = LedGroup(1, b"u", 3, voters, (), (), (), (), 4, 1, 0, ())._replace(**more)

@@ -14,7 +14,7 @@ from shardkv.cluster.healing.load_meter import (
     ThreadTimes,
     current_thread_times,
 )
-from shardkv.protocol.admin import GroupUtilization, Utilization
+from shardkv.protocol.heartbeats import GroupUtilization, Utilization
 
 
 class Thread:

@@ -393,21 +393,6 @@ def test_an_unreachable_node_stays_empty_and_the_others_get_their_share():
     assert Counter(model.shares().values()) == {32: 6, 0: 1}
 
 
-def test_an_older_node_delays_growth_but_no_repair():
-    model = InstantCluster("n1 n2 n3 n4")
-
-    def step_with_older_nodes():
-        view = model.view()
-        older = tuple(one._replace(volume=None) for one in view.nodes)
-        return plan(replace(view, nodes=older), HealPolicy())
-
-    assert "runs an older version; finish the upgrade" in step_with_older_nodes().reasons[0]
-    assert step_with_older_nodes().step is None
-
-    model.dead.add("n3")
-    assert isinstance(step_with_older_nodes().step, ReplaceReplica)
-
-
 # The number of groups
 
 

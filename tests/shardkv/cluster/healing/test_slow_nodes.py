@@ -4,11 +4,10 @@ import pytest
 
 from shardctrler.types import Directory, View, first_config
 from shardkv.cluster.healing.cluster_view import HealPolicy
-from shardkv.cluster.healing.heartbeats import Heartbeat
 from shardkv.cluster.healing.leader_placement import LedGroup, LoopLoad, next_leader_transfers
 from shardkv.cluster.healing.observations import ClusterObserver
 from shardkv.cluster.healing.step_types import LeaderTransfer
-from shardkv.protocol.admin import FullHeartbeat, NodeHeartbeat, Utilization
+from shardkv.protocol.heartbeats import Heartbeat
 from tests.support.planner_views import cluster, node
 
 
@@ -39,11 +38,8 @@ def test_a_node_is_slow_for_longer_each_time_that_a_new_leadership_saturates_it(
         observer.record_step(LeaderTransfer(1, "a", "b", 2, ""), view, at + after)
 
     def is_slow(now):
-        beat = FullHeartbeat(
-            NodeHeartbeat("a", 1, 1, 1, 1, (), ()), Utilization(0, 0, "", ()), 0, "", 0
-        )
         known = View(first_config(1), Directory())
-        view = observer.view({"a": Heartbeat.of(beat)}, known, {}, frozenset(), HealPolicy(), now)
+        view = observer.view({"a": Heartbeat("a")}, known, {}, frozenset(), HealPolicy(), now)
         return view.node("a").is_slow
 
     give_and_take(0, after=20, busy=0.5)

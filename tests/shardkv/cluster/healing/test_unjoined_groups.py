@@ -6,21 +6,18 @@ import pytest
 
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.cluster.healing.cluster_view import (
-    EMPTY_VOLUME,
     ClusterView,
     GroupView,
     GrowthView,
     HealPolicy,
 )
-from shardkv.cluster.healing.heartbeats import Heartbeat
 from shardkv.cluster.healing.observations import ClusterObserver
 from shardkv.cluster.healing.planner import plan
 from shardkv.cluster.healing.step_types import DiscardGroups
-from shardkv.protocol.admin import FullHeartbeat, NodeHeartbeat, Utilization
-from shardkv.protocol.placement import StorageHeartbeat
+from shardkv.protocol.heartbeats import Heartbeat
 from tests.support.planner_views import cluster, group, member, node
 
-JOINED = group(1)
+JOINED = group(1, placed_seconds=0.0)  # Its leader stays where it is.
 HEALTHY = group(2)
 STUCK = group(2, "n1", "n1", learners=(member(2, "n2"),), promote=(2,))
 LEADERLESS = GroupView(2)
@@ -51,7 +48,7 @@ def test_a_group_is_discarded_once_its_creator_has_had_time(unjoined, grows, sec
 
 
 def test_a_healthy_group_stays_if_the_operator_scales_manually():
-    assert planned(HEALTHY, 1e6, grows=False) == (
+    assert planned(HEALTHY, 1e6, grows=False)[:2] == (
         None,
         ("group 2 was created but has no shards yet; run `shardkv ctl join 2=n1,n2,n3`",),
     )
@@ -71,26 +68,13 @@ def test_a_group_stays_if_a_replica_has_held_a_shard():
     assert planned(STUCK._replace(may_hold_data=True), 1e6).step is None
 
 
-def test_a_group_stays_until_its_nodes_are_upgraded():
-    found = planned(STUCK, 1e6, volume=None)
-    step, reasons = found.step, found.reasons
-
-    assert step is None
-    assert reasons[-1].endswith("n2 runs an older version; finish the upgrade")
-
-
 def test_no_group_is_discarded_while_the_cluster_is_bootstrapped():
     assert planned(STUCK, 1e6, owners=(0,), grows=False).step is None
 
 
 def polled(observer: ClusterObserver, now: float, *, unused: tuple[int, ...] | None) -> ClusterView:
     """Return the view after a poll of n1, which has group 2. It is silent if `unused` is None."""
-    beat = FullHeartbeat(
-        NodeHeartbeat("n1", 1, 1, 1, 1, ((2, 1),), ()), Utilization(0, 0, "", ()), 0, "", 0
-    )
-    reply = (
-        None if unused is None else Heartbeat.of(StorageHeartbeat(beat, EMPTY_VOLUME, (), unused))
-    )
+    reply = None if unused is None else Heartbeat("n1", replicas=((2, 1),), unused=unused)
     known = View(first_config(1), Directory(1, {}, {"n1": NodeAddresses("a", "b")}))
     return observer.view({"n1": reply}, known, {}, frozenset(), HealPolicy(), now)
 
