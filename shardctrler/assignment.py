@@ -1,8 +1,8 @@
 """Publish any assignment of shards as one configuration.
 
-`RestoreConfig` accepts any configuration with the next number, so every release of the controller
-applies these commands. Send them with `expect`. Each keeps the directory version that was read, so
-that a concurrent change of the directory takes precedence.
+`RestoreConfig` accepts any configuration with the next number. Send these commands with `expect`.
+Each keeps the directory version that was read, so that a concurrent change of the directory takes
+precedence.
 """
 
 from collections import Counter
@@ -11,9 +11,10 @@ from dataclasses import replace
 
 from raft.types import GroupId
 from shardctrler.commands import Join, RestoreConfig
-from shardctrler.growth import DISCARDED, with_filling
 from shardctrler.machine import dry_run
-from shardctrler.types import NO_GROUP, Directory, GroupInfo, View, next_config
+from shardctrler.old_settings import restore_command
+from shardctrler.setting_types import ClusterSettings
+from shardctrler.types import DISCARDED, NO_GROUP, Directory, GroupInfo, View, next_config
 
 
 def move_shards_command(
@@ -31,8 +32,8 @@ def move_shards_command(
     }
     owners = [GroupId(moves.get(shard, gid)) for shard, gid in enumerate(config.shards)]
     groups = {gid: known[gid] for gid in config.groups}
-    directory = with_filling(directory, filled, filling=False)
-    return RestoreConfig(View(next_config(config, owners, groups, known), directory))
+    directory = _with_filling(directory, filled, filling=False)
+    return restore_command(View(next_config(config, owners, groups, known), directory))
 
 
 def discard_groups_command(view: View, gids: Collection[int]) -> RestoreConfig:
@@ -43,7 +44,7 @@ def discard_groups_command(view: View, gids: Collection[int]) -> RestoreConfig:
     config, directory = move_shards_command(view, {}).view
     assert directory.groups.keys().isdisjoint(gids), "a group that has joined may hold data"
     groups = {**directory.groups, **{GroupId(gid): DISCARDED for gid in gids}}
-    return RestoreConfig(View(config, Directory(directory.version, groups, directory.nodes)))
+    return RestoreConfig(View(config, replace(directory, groups=groups)))
 
 
 def join_with_shards_command(
@@ -60,9 +61,9 @@ def join_with_shards_command(
     if not isinstance(after, View):
         return join
     owners = tuple([GroupId(moves.get(at, gid)) for at, gid in enumerate(view.config.shards)])
-    directory = Directory(view.directory.version, after.directory.groups, view.directory.nodes)
-    directory = with_filling(directory, filling, filling=True)
-    return RestoreConfig(View(replace(after.config, shards=owners), directory))
+    directory = replace(view.directory, groups=after.directory.groups)
+    directory = _with_filling(directory, filling, filling=True)
+    return restore_command(View(replace(after.config, shards=owners), directory))
 
 
 def join_command(view: View, join: Join) -> Join | RestoreConfig:
@@ -86,3 +87,8 @@ def join_command(view: View, join: Join) -> Join | RestoreConfig:
         shard = owners.index(largest)
         owners[shard] = moves[shard] = gid
     return join_with_shards_command(view, join, moves, ())
+
+
+def _with_filling(directory: Directory, gids: Collection[int], *, filling: bool) -> Directory:
+    changes = ClusterSettings(filling=dict.fromkeys(gids, filling))
+    return replace(directory, settings=directory.settings.updated(changes))

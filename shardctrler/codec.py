@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 import msgpack
 
 from raft.types import GroupId, GroupUuid, NodeId
+from shardctrler.setting_types import NO_SETTINGS, ClusterSettings, NodeRecord, NodeState
 from shardctrler.types import (
     Access,
     ConfigNumber,
@@ -27,6 +28,8 @@ FORMAT: Final = 1
 INTEGER_MAX: Final = 2**63 - 1
 UUID_BYTES: Final = 16
 TEXT_BYTES_MAX: Final = 256  # limit for a node name or an address
+_GID_MAX: Final = 2**32 - 1
+_REVISION_MAX: Final = 2**60 - 1
 _Value = TypeVar("_Value")
 
 
@@ -73,6 +76,23 @@ def decode_access(data: bytes) -> Access:
     return Access(parse_int(version), table)
 
 
+def encode_settings(settings: ClusterSettings) -> bytes:
+    """Encode settings as a map from the names of those that are set to their values."""
+    states = {node: (one.state.value, one.revision) for node, one in settings.node_states.items()}
+    fields: dict[str, Any] = {**settings._asdict(), "node_states": states}
+    for name in ("group_factors", "filling", "node_states"):
+        fields[name] = sorted(fields[name].items()) or None
+    return pack_fields([{name: value for name, value in fields.items() if value is not None}])
+
+
+def decode_settings(data: object) -> ClusterSettings:
+    """Decode settings, or raise `BadConfig`."""
+    fields = unpack_fields(data, 1)[0] if isinstance(data, bytes) else None
+    if not isinstance(fields, dict):
+        raise BadConfig("expected a map of settings")
+    return ClusterSettings(**{name: _parse_setting(name, value) for name, value in fields.items()})
+
+
 def encode_view(view: View) -> bytes:
     directory = view.directory
     groups = [
@@ -80,16 +100,20 @@ def encode_view(view: View) -> bytes:
         for gid, record in directory.groups.items()
     ]
     nodes = [[node, *addresses] for node, addresses in directory.nodes.items()]
-    return pack_fields([_config_fields(view.config), directory.version, groups, nodes])
+    settings = [] if directory.settings == NO_SETTINGS else [encode_settings(directory.settings)]
+    return pack_fields([_config_fields(view.config), directory.version, groups, nodes, *settings])
 
 
 def decode_view(data: bytes) -> View:
     """Decode a view, or raise `BadConfig`."""
-    config, version, groups, nodes = unpack_fields(data, 4)
+    fields = unpack_fields(data)
+    settings = decode_settings(fields.pop()) if len(fields) == 5 else NO_SETTINGS
+    config, version, groups, nodes = parse_list(fields, 4)
     directory = Directory(
         parse_int(version),
         parse_mapping(groups, 4, lambda f: (parse_group_id(f[0]), _parse_group(f[1:]))),
         parse_mapping(nodes, 4, lambda f: (parse_node_id(f[0]), _parse_addresses(f[1:]))),
+        settings,
     )
     return View(_parse_config(parse_list(config)), directory)
 
@@ -215,6 +239,31 @@ def _parse_config(values: list[Any]) -> ShardConfig:
         departed_groups,
         tuple(parse_group_id(gid) for gid in parse_list(abandoned)),
         tuple(ShardId(parse_int(shard, 0, len(owners) - 1)) for shard in parse_list(lost)),
+    )
+
+
+def _parse_setting(name: object, value: object) -> Any:
+    if name == "group_factors":
+        return parse_mapping(value, 2, lambda f: (parse_int(f[0], 0, _GID_MAX), parse_int(f[1])))
+    if name == "filling":
+        return parse_mapping(value, 2, lambda f: (parse_int(f[0], 0, _GID_MAX), _parse_bool(f[1])))
+    if name == "node_states":
+        return parse_mapping(value, 2, lambda f: (parse_str(f[0]), _parse_node_record(f[1])))
+    if name not in ClusterSettings._fields:
+        raise BadConfig(f"unknown setting {name!r:.32}")
+    return _parse_bool(value) if name in ("auto_grow", "states_migrated") else parse_int(value)
+
+
+def _parse_bool(value: object) -> bool:
+    if not isinstance(value, bool):
+        raise BadConfig(f"expected true or false, got {value!r:.32}")
+    return value
+
+
+def _parse_node_record(value: object) -> NodeRecord:
+    state, revision = parse_list(value, 2)
+    return NodeRecord(
+        NodeState(parse_int(state, 0, len(NodeState) - 1)), parse_int(revision, 0, _REVISION_MAX)
     )
 
 

@@ -14,7 +14,9 @@ from raft.host.sessions import digest
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.codec import (
     BadConfig,
+    decode_settings,
     decode_view,
+    encode_settings,
     encode_view,
     members_fields,
     pack_fields,
@@ -26,6 +28,7 @@ from shardctrler.codec import (
     parse_uuid,
     unpack_fields,
 )
+from shardctrler.setting_types import ClusterSettings
 from shardctrler.types import ConfigNumber, GroupMember, NodeAddresses, ShardId, View
 
 FORMAT: Final = 1
@@ -113,8 +116,7 @@ class RestoreConfig(NamedTuple):
 
     `shardkv ctl recover` uses this after the controller's own group was recovered from a survivor
     that lacked some entries. The view's configuration must directly follow the survivor's newest
-    one, or equal it if none is missing. The command also writes metadata records to the directory
-    (see `replication_factor.py`).
+    one, or equal it if none is missing. `assignment.py` also publishes configurations with it.
     """
 
     view: View
@@ -142,11 +144,18 @@ class SetAccess(NamedTuple):
 
     The command is rejected unless `expected` is the current table's version, or 0 if there is none,
     so concurrent updates cannot overwrite each other. The new version is the directory version
-    after the change, which never decreases, even after a recovery (see `recovery_marker.py`).
+    after the change, which never decreases, even after a recovery.
     """
 
     expected: int
     table: bytes
+
+
+class UpdateSettings(NamedTuple):
+    """Change some of the cluster's settings, unless the directory has changed since it was read."""
+
+    directory_version: int
+    changes: ClusterSettings
 
 
 Change = (
@@ -160,6 +169,7 @@ Change = (
     | Abandon
     | RestoreConfig
     | SetAccess
+    | UpdateSettings
 )
 
 
@@ -232,6 +242,7 @@ class Code(IntEnum):
     NODE_IS_MEMBER = 14  # (gid): the directory lists a member of this group on the node
     HISTORY_DIFFERS = 15  # (configuration number): it conflicts with the history
     ACCESS_CHANGED = 16  # (user table version): `expected` did not match
+    DIRECTORY_CHANGED = 17  # (directory version): `directory_version` did not match
     # Session errors. They are never recorded.
     SESSION_EXPIRED = 20  # ()
     SEQUENCE_STALE = 21  # ()
@@ -279,6 +290,7 @@ class _Kind(IntEnum):
     FORGET_NODE = 17
     ADOPT = 18
     SET_ACCESS = 19
+    UPDATE_SETTINGS = 20
 
 
 def encode_command(command: Command) -> bytes:
@@ -354,6 +366,8 @@ def _change_fields(change: Change) -> list[Any]:
             return [_Kind.REGISTER_NODE, [node, *addresses]]
         case SetAccess(expected_version, table):
             return [_Kind.SET_ACCESS, [expected_version, table]]
+        case UpdateSettings(version, changes):
+            return [_Kind.UPDATE_SETTINGS, [version, encode_settings(changes)]]
 
 
 def _parse_change(kind_and_body: list[Any]) -> Change:
@@ -407,6 +421,9 @@ def _parse_change(kind_and_body: list[Any]) -> Change:
             if type(table) is not bytes or not 0 < len(table) <= ACCESS_BYTES_MAX:
                 raise BadConfig(f"the user table must be 1 to {ACCESS_BYTES_MAX} bytes long")
             return SetAccess(parse_int(expected_version), table)
+        case _Kind.UPDATE_SETTINGS:
+            version, changes = parse_list(body, 2)
+            return UpdateSettings(parse_int(version), decode_settings(changes))
         case _:
             _stop_if_newer(kind)
             raise BadConfig(f"unknown change kind {kind!r:.32}")

@@ -17,6 +17,7 @@ m                    format, newest number, directory version, number of shards
 c, u64 number        a configuration
 g, u64 gid           a `GroupRecord`, including for groups that have left
 n, node              a `NodeAddresses`
+p                    the `ClusterSettings`, from format 2 on (`old_settings.py`)
 a                    the user table, an `Access`
 o                    a restored cluster's origin (`shardkv/cluster/backup/ancestry.py`)
 s...                 the session table
@@ -38,10 +39,12 @@ from shardctrler.codec import (
     decode_addresses,
     decode_config,
     decode_group,
+    decode_settings,
     encode_access,
     encode_addresses,
     encode_config,
     encode_group,
+    encode_settings,
 )
 from shardctrler.commands import (
     NO_UUID,
@@ -63,13 +66,14 @@ from shardctrler.commands import (
     RestoreConfig,
     SetAccess,
     UpdateMembers,
+    UpdateSettings,
     decode_command,
     decode_result,
     encode_result,
 )
+from shardctrler.old_settings import SETTINGS_LEVEL, from_records
 from shardctrler.rebalance import balance, move
-from shardctrler.recovery_marker import VERSIONS_SKIPPED as VERSIONS_SKIPPED
-from shardctrler.reserved_gids import Reserved, is_metadata_record
+from shardctrler.setting_types import NO_SETTINGS, ClusterSettings
 from shardctrler.types import (
     NO_ACCESS,
     NO_GROUP,
@@ -93,8 +97,14 @@ SESSIONS_SKIPPED: Final = 2**32
 """Number of session numbers skipped when an earlier state is restored. It exceeds the number that
 can have been assigned since, so none is reused.
 """
+VERSIONS_SKIPPED: Final = 2**20
+"""Number of directory versions skipped when an earlier state is restored, because a node that has
+seen a later version would ignore an earlier one.
+"""
+SETTINGS_KEY: Final = b"p"
 
-_FORMAT: Final = 1
+_FORMAT: Final = 2
+_FORMAT_WITHOUT_SETTINGS: Final = 1
 _META: Final = b"m"
 _META_ROW: Final = Struct(">BQQI")
 _ACCESS: Final = b"a"
@@ -128,7 +138,8 @@ class ControllerMachine:
         if not 1 <= nshards <= SHARDS_MAX:
             raise ValueError(f"shards must be 1 to {SHARDS_MAX}, not {nshards}")
         self.nshards = nshards
-        self.view = View(first_config(nshards), Directory())
+        self._stored = View(first_config(nshards), Directory())  # may hold the old encoding
+        self.view = self._stored
         self.access = NO_ACCESS
         self.sessions = SessionTable(_SESSIONS)
         self.on_change: Callable[[], None] = _ignore_change
@@ -161,10 +172,8 @@ class ControllerMachine:
         self._rows = rows
         self.sessions.clear_cache()
         meta = rows.get(_META)
-        if meta is None:
-            self.view = View(first_config(self.nshards), Directory())
-        else:
-            self.view = self._read_view(rows, meta)
+        empty = View(first_config(self.nshards), Directory())
+        self._set_view(empty if meta is None else self._read_view(rows, meta))
         access = rows.get(_ACCESS)
         self.access = NO_ACCESS if access is None else decode_access(access)
         self.on_change()
@@ -173,11 +182,15 @@ class ControllerMachine:
         """Return the highest `seq` that each session has used."""
         return dict(self.sessions.scan_activity(self._rows)) if self._rows is not None else {}
 
+    def _set_view(self, stored: View) -> None:
+        self._stored = stored
+        self.view = View(stored.config, from_records(stored.directory))
+
     def _read_view(self, rows: Reader, meta: bytes) -> View:
-        if len(meta) != _META_ROW.size or meta[0] != _FORMAT:
+        if not _is_readable(meta):
             raise StopReplica(
                 f"the controller's state has format {meta[:1].hex()}, but this version reads "
-                "format 01"
+                f"formats up to {_FORMAT:02x}"
             )
         _, number, version, nshards = _META_ROW.unpack(meta)
         if nshards != self.nshards:
@@ -187,14 +200,12 @@ class ControllerMachine:
         row = rows.get(_config_key(number))
         config = first_config(nshards) if row is None else decode_config(row)
         assert config.number == number, (config.number, number)
-        groups = {
-            GroupId(_NUMBER.unpack(key[1:])[0]): decode_group(row)
-            for key, row in rows.range(b"g", b"h")
-        }
         nodes = {
             NodeId(key[1:].decode()): decode_addresses(row) for key, row in rows.range(b"n", b"o")
         }
-        return View(config, Directory(version, groups, nodes))
+        row = rows.get(SETTINGS_KEY)
+        settings = NO_SETTINGS if row is None else decode_settings(row)
+        return View(config, Directory(version, _read_groups(rows), nodes, settings))
 
     # Applying
 
@@ -276,9 +287,9 @@ class ControllerMachine:
             case RestoreConfig(view):
                 return self._adopt(view)
             case RegisterNode(node, addresses):
-                directory = self.view.directory
+                directory = self._stored.directory
                 if directory.nodes.get(node) == addresses:
-                    return self.view
+                    return self._stored
                 return self._with_directory(nodes={**directory.nodes, node: addresses})
             case ForgetNode(node):
                 return self._forget_node(node)
@@ -286,9 +297,16 @@ class ControllerMachine:
                 if expected != self.access.version:
                     return CommandResult(Code.ACCESS_CHANGED, (self.access.version,))
                 return self._with_directory()
+            case UpdateSettings(version, changes):
+                config, directory = self._stored
+                if version != directory.version:
+                    return CommandResult(Code.DIRECTORY_CHANGED, (directory.version,))
+                directory = from_records(directory)
+                settings = directory.settings.updated(changes)
+                return _view(config, version + 1, directory.groups, directory.nodes, settings)
 
     def _join(self, join: Join) -> CommandResult | View:
-        config, directory = self.view
+        config, directory = self._stored
         gids = [group.gid for group in join.groups]
         if not gids or len(set(gids)) != len(gids):
             return CommandResult(Code.INVALID_GROUP_LIST)
@@ -315,7 +333,7 @@ class ControllerMachine:
         return _next_view(view, _rebalance(config, active), active)
 
     def _leave(self, leave: Leave) -> CommandResult | View:
-        config = self.view.config
+        config = self._stored.config
         if not leave.gids or len(set(leave.gids)) != len(leave.gids):
             return CommandResult(Code.INVALID_GROUP_LIST)
         for gid in leave.gids:
@@ -324,22 +342,22 @@ class ControllerMachine:
         staying = [gid for gid in config.groups if gid not in leave.gids]
         if not staying and not self._last_may_leave:
             return CommandResult(Code.LAST_GROUP, (max(leave.gids),))
-        return _next_view(self.view, _rebalance(config, staying), staying)
+        return _next_view(self._stored, _rebalance(config, staying), staying)
 
     def _move(self, change: Move) -> CommandResult | View:
-        config = self.view.config
+        config = self._stored.config
         if not 0 <= change.shard < self.nshards:
             return CommandResult(Code.SHARD_OUT_OF_RANGE, (change.shard, self.nshards - 1))
         if change.gid not in config.groups:
             return CommandResult(Code.UNKNOWN_GROUP, (change.gid,))
         if config.owner(change.shard) == change.gid:
-            return self.view
+            return self._stored
         return _next_view(
-            self.view, move(config.shards, change.shard, change.gid), list(config.groups)
+            self._stored, move(config.shards, change.shard, change.gid), list(config.groups)
         )
 
     def _update_members(self, update: UpdateMembers) -> CommandResult | View:
-        groups = self.view.directory.groups
+        groups = self._stored.directory.groups
         known = groups.get(update.gid)
         if known is None or known.uuid == RETIRED:
             return CommandResult(Code.UNKNOWN_GROUP, (update.gid,))
@@ -349,18 +367,18 @@ class ControllerMachine:
             return CommandResult(Code.UUID_DIFFERS, (update.gid,))
         record = GroupRecord(known.uuid, update.version, update.members)
         if record == known:
-            return self.view
+            return self._stored
         if update.version <= known.version:
             return CommandResult(Code.OLD_MEMBERSHIP, (update.gid, known.version))
         return self._with_directory(groups={**groups, update.gid: record})
 
     def _forget_node(self, node: NodeId) -> CommandResult | View:
-        groups, nodes = self.view.directory.groups, self.view.directory.nodes
+        groups, nodes = self._stored.directory.groups, self._stored.directory.nodes
         for gid, record in groups.items():
             if any(member.node == node for member in record.members):
                 return CommandResult(Code.NODE_IS_MEMBER, (gid,))
         if node not in nodes:
-            return self.view
+            return self._stored
         return self._with_directory(nodes={n: at for n, at in nodes.items() if n != node})
 
     # Recovery of a group that has lost its quorum. Normally two groups never serve the same shard,
@@ -381,12 +399,12 @@ class ControllerMachine:
     # of the recovery.
 
     def _recover(self, change: Recover) -> CommandResult | View:
-        config, directory = self.view
+        config, directory = self._stored
         known = directory.groups.get(change.gid)
         if known is None or known.uuid == RETIRED:
             return CommandResult(Code.UNKNOWN_GROUP, (change.gid,))
         if known.uuid == change.uuid:
-            return self.view  # a repeated command
+            return self._stored  # a repeated command
         if known.uuid != change.expected:
             return CommandResult(Code.UUID_CHANGED, (change.gid,))
         if change.uuid == RETIRED or any(
@@ -400,7 +418,7 @@ class ControllerMachine:
         return _next_view(view, config.shards, list(config.groups))
 
     def _abandon(self, change: Abandon) -> CommandResult | View:
-        config, directory = self.view
+        config, directory = self._stored
         known = directory.groups.get(change.gid)
         if known is None or known.uuid == RETIRED:
             return CommandResult(Code.UNKNOWN_GROUP, (change.gid,))
@@ -449,7 +467,7 @@ class ControllerMachine:
 
     def _adopt(self, known: View) -> CommandResult | View:
         config, directory = known
-        newest, local = self.view
+        newest, local = self._stored
         if len(config.shards) != self.nshards:
             return CommandResult(Code.BAD_COMMAND)
         if config.number == newest.number:
@@ -460,6 +478,8 @@ class ControllerMachine:
             return CommandResult(Code.CONFIG_CHANGED, (newest.number,))
         elif not config.abandoned and config.previous != _holders(newest):
             return CommandResult(Code.HISTORY_DIFFERS, (config.number,))
+        if directory.settings != NO_SETTINGS or local.settings != NO_SETTINGS:
+            directory, local = from_records(directory), from_records(local)
         later, earlier = directory, local
         if directory.version < local.version:
             later, earlier = local, directory
@@ -467,8 +487,8 @@ class ControllerMachine:
             gid: GroupRecord(info.uuid, 0, info.members) for gid, info in config.groups.items()
         }
         groups = {**named, **earlier.groups, **later.groups}
-        version = later.version + VERSIONS_SKIPPED
-        return View(config, Directory(version, groups, later.nodes))
+        settings = earlier.settings.updated(later.settings)
+        return _view(config, later.version + VERSIONS_SKIPPED, groups, later.nodes, settings)
 
     def _with_directory(
         self,
@@ -476,15 +496,15 @@ class ControllerMachine:
         nodes: Mapping[NodeId, NodeAddresses] | None = None,
     ) -> View:
         """Return the view with the next directory version and the given groups or nodes."""
-        config, directory = self.view
+        config, directory = self._stored
         groups = directory.groups if groups is None else groups
         nodes = directory.nodes if nodes is None else nodes
-        return View(config, Directory(directory.version + 1, groups, nodes))
+        return _view(config, directory.version + 1, groups, nodes, directory.settings)
 
     def _store_view(self, view: View, rows: Rows) -> None:
         """Make `view` the current view, and write the rows that changed."""
         config, directory = view
-        before = self.view
+        before = self._stored
         if view == before:
             return
         if config is not before.config:
@@ -493,21 +513,27 @@ class ControllerMachine:
         for gid, record in directory.groups.items():
             if before.directory.groups.get(gid) != record:
                 rows.put(b"g" + _NUMBER.pack(gid), encode_group(record))
+        for gid in before.directory.groups:
+            if gid not in directory.groups:  # a record that was converted into a setting
+                rows.delete(b"g" + _NUMBER.pack(gid))
+        if directory.settings != before.directory.settings:
+            rows.put(SETTINGS_KEY, encode_settings(directory.settings))
         for node, addresses in directory.nodes.items():
             if before.directory.nodes.get(node) != addresses:
                 rows.put(b"n" + node.encode(), encode_addresses(addresses))
         for node in before.directory.nodes:
             if node not in directory.nodes:
                 rows.delete(b"n" + node.encode())
-        rows.put(_META, _META_ROW.pack(_FORMAT, config.number, directory.version, self.nshards))
-        self.view = view
+        kind = _FORMAT_WITHOUT_SETTINGS if directory.settings == NO_SETTINGS else _FORMAT
+        rows.put(_META, _META_ROW.pack(kind, config.number, directory.version, self.nshards))
+        self._set_view(view)
         self.on_change()
 
 
 def stored_shard_count(rows: Reader) -> int | None:
     """Return the stored number of shards, or None if there is no state or its format is newer."""
     meta = rows.get(_META)
-    if meta is None or len(meta) != _META_ROW.size or meta[0] != _FORMAT:
+    if meta is None or not _is_readable(meta):
         return None
     nshards: int = _META_ROW.unpack(meta)[3]
     return nshards
@@ -519,8 +545,9 @@ def dry_run(view: View, change: Change) -> CommandResult | View:
     The controller decides from the view alone, so any client with the view can predict the result.
     """
     machine = ControllerMachine(len(view.config.shards))
-    machine.view = view
-    return machine._evaluate(change)
+    machine._stored = view
+    after = machine._evaluate(change)
+    return View(after.config, from_records(after.directory)) if isinstance(after, View) else after
 
 
 def rewrite_restored_rows(
@@ -537,6 +564,9 @@ def rewrite_restored_rows(
     A group that is not in `groups` left before the backup and was not restored. It is treated as
     abandoned: no group can join with its gid, and no group waits for its data.
 
+    The settings are dropped, because the new cluster has other nodes. This version creates them
+    all, so the feature level allows the newest encoding.
+
     Args:
         rows: The controller's rows from the backup. They are modified in place.
         groups: The restored groups, each re-created with a new UUID.
@@ -548,7 +578,7 @@ def rewrite_restored_rows(
     meta = rows.get(_META)
     if meta is None:
         return None
-    format_version, number, version, nshards = _META_ROW.unpack(meta)
+    _, number, version, nshards = _META_ROW.unpack(meta)
     newest = None
     for key, row in list(rows.range(b"c", b"d")):
         config = decode_config(row)
@@ -567,24 +597,42 @@ def rewrite_restored_rows(
         )
         number = newest.number
         rows.put(_config_key(number), encode_config(newest))
-    rows.put(_META, _META_ROW.pack(format_version, number, version + 1, nshards))
-    for key, row in list(rows.range(b"g", b"h")):
-        record, gid = decode_group(row), GroupId(_NUMBER.unpack(key[1:])[0])
-        if is_metadata_record(gid):  # the restore sets the replication factors again
-            rows.delete(key)
-            # Writing these records skipped versions, so the version cannot show whether a recovery
-            # completed. Store an explicit marker instead (`recovery_marker.py`).
-            marker_key = b"g" + _NUMBER.pack(Reserved.RECOVERY_MARKER.gid())
-            rows.put(marker_key, encode_group(GroupRecord(RETIRED, 0, ())))
-            continue
+    rows.put(_META, _META_ROW.pack(_FORMAT, number, version + 1, nshards))
+    rows.put(SETTINGS_KEY, encode_settings(ClusterSettings(feature_level=SETTINGS_LEVEL)))
+    records = _read_groups(rows)
+    for gid in records:
+        rows.delete(b"g" + _NUMBER.pack(gid))
+    for gid, record in from_records(Directory(0, records)).groups.items():
         info = groups.get(gid, GroupInfo(RETIRED, ()))
-        rows.put(key, encode_group(GroupRecord(info.uuid, record.version, info.members)))
+        record = GroupRecord(info.uuid, record.version, info.members)
+        rows.put(b"g" + _NUMBER.pack(gid), encode_group(record))
     for key, _ in list(rows.range(b"n", b"o")):
         rows.delete(key)
     for node, addresses in nodes.items():
         rows.put(b"n" + node.encode(), encode_addresses(addresses))
     SessionTable(_SESSIONS).skip(rows, SESSIONS_SKIPPED)
     return newest
+
+
+def _is_readable(meta: bytes) -> bool:
+    return len(meta) == _META_ROW.size and meta[0] in (_FORMAT_WITHOUT_SETTINGS, _FORMAT)
+
+
+def _read_groups(rows: Reader) -> dict[GroupId, GroupRecord]:
+    found = rows.range(b"g", b"h")
+    return {GroupId(_NUMBER.unpack(key[1:])[0]): decode_group(row) for key, row in found}
+
+
+def _view(
+    config: ShardConfig,
+    version: int,
+    groups: Mapping[GroupId, GroupRecord],
+    nodes: Mapping[NodeId, NodeAddresses],
+    settings: ClusterSettings,
+) -> View:
+    """Return a view without the states of forgotten nodes, which are active if they return."""
+    states = {node: record for node, record in settings.node_states.items() if node in nodes}
+    return View(config, Directory(version, groups, nodes, settings._replace(node_states=states)))
 
 
 def _restored_info(gid: GroupId, info: GroupInfo, groups: Mapping[GroupId, GroupInfo]) -> GroupInfo:

@@ -12,19 +12,16 @@ from shardctrler.types import ConfigNumber
 
 QUERY: Final = "ctrl.query"
 """Linearizable read of a configuration. Takes a `Query` and returns a view."""
-WATCH: Final = "ctrl.watch"
-"""Long poll for a view newer than the client's. Takes a `Watch` and returns a view."""
-WATCH_CHANGES: Final = "ctrl.news"
-"""Like `WATCH`, but the payload is empty if nothing changed. A view lists every node and every node
-polls continuously, so `WATCH` traffic is quadratic in the number of nodes. Clients fall back to
-`WATCH` on older servers.
+WATCH: Final = "ctrl.news"
+"""Long poll for a view newer than the client's. Takes a `Watch` and returns a view, or an empty
+payload if nothing changed.
 """
 CHANGE: Final = "ctrl.change"
 """Apply a command. Takes a command encoded by `commands.py` and returns a `CommandResult`."""
 ACCESS: Final = "ctrl.access"
 """Linearizable read of the user table. Takes the client's version and returns an `Access`, or an
 empty payload if that version is current. Every change to the table also raises the directory
-version, so `WATCH_CHANGES` signals when to call this. A server without this RPC has no user table.
+version, so `WATCH` signals when to call this.
 """
 
 NEWEST: Final = -1

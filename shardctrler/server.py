@@ -25,7 +25,7 @@ from raft.errors import (
 from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.rsm import ReplicatedStateMachine
 from raft.types import Member
-from shardctrler.codec import BadConfig, encode_access, encode_view
+from shardctrler.codec import BadConfig, encode_access
 from shardctrler.commands import (
     COMMAND_BYTES_MAX,
     CommandResult,
@@ -35,12 +35,12 @@ from shardctrler.commands import (
     encode_result,
 )
 from shardctrler.machine import ControllerMachine
+from shardctrler.old_settings import encode_reply_view
 from shardctrler.protocol import (
     ACCESS,
     CHANGE,
     QUERY,
     WATCH,
-    WATCH_CHANGES,
     Reply,
     Status,
     decode_access_version,
@@ -105,7 +105,6 @@ class ControllerServer:
         self._transport.serve(QUERY, self._handle_query)
         self._transport.serve(CHANGE, self._handle_change)
         self._transport.serve(WATCH, self._handle_watch)
-        self._transport.serve(WATCH_CHANGES, self._handle_watch_changes)
         self._transport.serve(ACCESS, self._handle_access)
         self._expiry = start_supervised_task(
             self._expire_idle_sessions, "could not expire idle controller sessions"
@@ -127,7 +126,7 @@ class ControllerServer:
         if refusal := await self._read_barrier():
             return refusal
         view = View(self._machine.config(query.number), self._machine.view.directory)
-        return encode_reply(Reply(Status.OK, encode_view(view)))
+        return encode_reply(Reply(Status.OK, encode_reply_view(view)))
 
     async def _handle_access(self, body: bytes) -> bytes:
         try:
@@ -168,17 +167,6 @@ class ControllerServer:
         return encode_reply(Reply(Status.OK, encode_result(result)))
 
     async def _handle_watch(self, body: bytes) -> bytes:
-        return await self._long_poll(body, unchanged=self._encoded_view)
-
-    async def _handle_watch_changes(self, body: bytes) -> bytes:
-        return await self._long_poll(body, unchanged=lambda _: UNCHANGED_REPLY)
-
-    async def _long_poll(self, body: bytes, *, unchanged: Callable[[View], bytes]) -> bytes:
-        """Serve a watch as a long poll.
-
-        Args:
-            unchanged: Builds the reply if there is no view newer than the client's.
-        """
         try:
             watch = decode_watch(body)
         except BadConfig as error:
@@ -196,13 +184,13 @@ class ControllerServer:
             if has_changed:
                 return self._encoded_view(view)
             if left <= 0 or len(self._watches) >= WATCHES_MAX:
-                return unchanged(view)
+                return UNCHANGED_REPLY
             await self._wait_for_change(min(left, LEADER_CHECK_SECONDS))
 
     def _encoded_view(self, view: View) -> bytes:
         """Return the encoded reply for `view`, cached because every node gets the same one."""
         if self._last_encoded is None or self._last_encoded[0] is not view:
-            self._last_encoded = (view, encode_reply(Reply(Status.OK, encode_view(view))))
+            self._last_encoded = (view, encode_reply(Reply(Status.OK, encode_reply_view(view))))
         return self._last_encoded[1]
 
     async def _wait_for_change(self, seconds: float) -> None:

@@ -1,7 +1,8 @@
 """Configuration types: which group owns each shard, and where to find each group.
 
 A `ShardConfig` is an immutable, numbered entry in the controller's history. The `Directory` holds
-the *current* addresses of groups and nodes, and changes without a new configuration.
+the *current* addresses of groups and nodes and the cluster's settings, and changes without a new
+configuration.
 """
 
 from collections.abc import Iterable, Mapping
@@ -10,6 +11,7 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple, NewType, TypeVar
 
 from raft.types import GroupId, GroupUuid, NodeId
+from shardctrler.setting_types import NO_SETTINGS, ClusterSettings
 
 _K = TypeVar("_K", bound=Any)
 _V = TypeVar("_V")
@@ -112,13 +114,18 @@ class GroupRecord(NamedTuple):
     members: tuple[GroupMember, ...]
 
 
+DISCARDED: Final = GroupRecord(RETIRED, 2**62, ())
+"""The record of a group that never joined. An abandoned group's version is a lower log index."""
+
+
 @dataclass(frozen=True, slots=True)
 class Directory:
-    """The current members of groups and addresses of nodes. Every change raises `version`."""
+    """The current groups, nodes and settings. Every change raises `version`."""
 
     version: int = 0
     groups: Mapping[GroupId, GroupRecord] = field(default_factory=dict)
     nodes: Mapping[NodeId, NodeAddresses] = field(default_factory=dict)
+    settings: ClusterSettings = NO_SETTINGS
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "groups", _frozen(self.groups))
@@ -134,6 +141,10 @@ class Directory:
         if record is None:
             return ()
         return tuple(self._resolve_address(member) for member in record.members)
+
+    def is_discarded(self, gid: int) -> bool:
+        """Return whether a group was discarded, which proves that it has never owned a shard."""
+        return self.groups.get(GroupId(gid)) == DISCARDED
 
     def _resolve_address(self, member: GroupMember) -> GroupMember:
         registered = self.nodes.get(member.node)

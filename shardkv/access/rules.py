@@ -94,30 +94,36 @@ def denial_error(user: str, what: str, key: bytes | None = None) -> PermissionDe
 
 _UNAUTHENTICATED: Final = "UNAUTHENTICATED"
 _DENIED: Final = "PERMISSION_DENIED"
+_CODES: Final = {
+    " [token-expired]": TokenExpired,
+    " [invalid-credentials]": InvalidCredentials,
+    " [unauthenticated]": Unauthenticated,
+}
+"""The code that ends the reason for each kind of failed authentication. Subclasses come first."""
+_CODES_SINCE: Final = 3
+"""The first protocol version with codes. Earlier clients compare the errors' default texts."""
 
 
-def to_rpc_refusal(error: ShardKVError, version: int) -> Refused:
-    """Convert an error to the native protocol's rejection of a whole call or connection.
-
-    Args:
-        version: The peer's protocol version. Version 1 clients interpret UNAUTHENTICATED as a call
-            that may have been executed.
-    """
-    if isinstance(error, Unavailable):
-        return Refused("UNAVAILABLE", str(error))
-    if isinstance(error, Unauthenticated) and version > 1:
-        return Refused(_UNAUTHENTICATED, str(error))
-    return Refused(_DENIED, str(error))
+def encode_denial(error: ShardKVError, version: int) -> str:
+    """Return the reason for a denial, as sent to a client of this protocol version."""
+    codes = (code for code, kind in _CODES.items() if isinstance(error, kind))
+    return f"{error}{next(codes, '') if version >= _CODES_SINCE else ''}"
 
 
 def parse_denial(why: str) -> PermissionDenied:
-    """Reconstruct the error from the text of a denial."""
-    known = (
-        error
-        for error in (Unauthenticated(), InvalidCredentials(), TokenExpired())
-        if str(error) == why
-    )
-    return next(known, PermissionDenied(why))
+    """Reconstruct the error from the result of `encode_denial`."""
+    for code, kind in _CODES.items():
+        if why.endswith(code):
+            return Unauthenticated(why.removesuffix(code)) if kind is Unauthenticated else kind()
+    return PermissionDenied(why)
+
+
+def to_rpc_refusal(error: ShardKVError, version: int) -> Refused:
+    """Convert an error to the native protocol's rejection of a whole call or connection."""
+    if isinstance(error, Unavailable):
+        return Refused("UNAVAILABLE", str(error))
+    status = _UNAUTHENTICATED if isinstance(error, Unauthenticated) else _DENIED
+    return Refused(status, encode_denial(error, version))
 
 
 def from_rpc_refusal(refusal: Refused) -> PermissionDenied | None:

@@ -199,7 +199,7 @@ def _is_history(place: str) -> bool:
 def _parse_words(words: tuple[str, ...], *, is_recurring: bool) -> tuple[str, tuple[str, ...]]:
     """Return the action, or "" to take a backup, and its arguments."""
     forms = [f"`shardkv backup {name} {' '.join(names)}`" for name, names in ACTIONS.items()]
-    # Released versions took these words for directories, so a job that already has one continues.
+    # A recurring job continues in an existing directory that is named like an action.
     is_command = len(words) == 1 and words[0] in ACTIONS
     if is_command and not (is_recurring and file_checks.is_dir(Path(words[0]))):
         raise click.UsageError(

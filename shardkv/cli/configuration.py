@@ -8,13 +8,13 @@ from typing import Any
 
 import click
 
-from labrpc.errors import Refused, RpcError
+from labrpc.errors import RpcError
 from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.commands import Change, Leave, Move
-from shardctrler.growth import auto_grow_enabled
-from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import auto_grow_enabled, replication_factors_in
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, View
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.failures import Exit, Failure
@@ -408,8 +408,7 @@ def move_budget(request: Request, percent: int | None, dry_run: bool) -> None:
         if isinstance(reply, NodeReport):
             budgets[node] = reply.moves.budget_percent
         else:
-            is_old = isinstance(reply, Refused) and reply.code == "UNIMPLEMENTED"
-            errors.append(f"{node} ({'upgrade it from 0.6.0 or older' if is_old else reply})")
+            errors.append(f"{node} ({reply})")
     text = "".join(f"{node}: {budget}%\n" for node, budget in budgets.items())
     print_result(request, {"move_budget_percent": budgets}, text)
     if errors:

@@ -162,9 +162,7 @@ async def current_identity(request: Request, login: Login | None = None) -> Iden
             conn.transport, conn.addresses, request.timeout
         )
     if identity is None:
-        raise Unavailable(
-            "the node did not report your identity; it is still starting or runs an older version"
-        )
+        raise Unavailable("the node did not report your identity; it is still starting")
     return identity
 
 

@@ -9,7 +9,8 @@ from typing import Any
 
 import click
 
-from shardctrler.node_states import NodeState, state_of
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import state_of
 from shardctrler.types import Directory
 from shardkv.cli.connection import connect_cluster, connect_controller
 from shardkv.cli.hinted_writes import wait_for_handoff

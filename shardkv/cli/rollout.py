@@ -16,7 +16,7 @@ import click
 
 from labrpc.transport import Address
 from shardctrler.errors import Unavailable as ControllerUnavailable
-from shardctrler.node_states import state_of
+from shardctrler.settings import state_of
 from shardkv.cli.connection import (
     ClusterConnection,
     check_authenticated,

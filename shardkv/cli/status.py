@@ -20,7 +20,8 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from shardctrler.node_states import NodeState, states_in
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import states_in
 from shardctrler.types import CONTROLLER
 from shardkv.cli.connection import ClusterConnection, ask_responding, connect_cluster
 from shardkv.cli.explain import health_json

@@ -110,7 +110,7 @@ async def compare(
 
 
 def format_progress(gid: int, shards: int, slowest: VerifyProgress) -> str:
-    """Describe how far a comparison is. Nodes up to 0.8.0 report no shards before the end."""
+    """Describe how far a comparison is."""
     text = f"{title(gid)}: read {byte_size(slowest.bytes_read)}"
     done = len(slowest.digests)
     return f"{text}, {done} of {shards} shards" if 0 < done <= shards else text

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 from labrpc.errors import Refused
 from raft.errors import LOST_DATA, UNREADABLE_DATA
 from raft.types import GroupId
-from shardctrler.node_states import state_of
+from shardctrler.settings import state_of
 from shardctrler.types import CONTROLLER, RETIRED
 from shardkv.diagnosis.replication import (
     desired_replication,

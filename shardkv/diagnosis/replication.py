@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from shardctrler.growth import auto_grow_enabled
-from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import auto_grow_enabled, replication_factors_in
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus

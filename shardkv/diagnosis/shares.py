@@ -4,7 +4,8 @@ from collections.abc import Mapping
 from math import ceil
 from typing import Any, NamedTuple
 
-from shardctrler.node_states import NodeState, state_of
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import state_of
 from shardctrler.types import CONTROLLER, View
 from shardkv.diagnosis.migration_events import ShardMove, moves_of, newest_replica, unfinished_moves
 from shardkv.protocol.admin import ShardStatus, Statuses

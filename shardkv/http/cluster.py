@@ -9,7 +9,8 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from raft.histogram import BOUNDS_US
-from shardctrler.node_states import NodeState, state_of
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import state_of
 from shardctrler.types import NO_GROUP, View
 from shardkv.diagnosis.balance import activity_json, balance_json
 from shardkv.diagnosis.health import Finding, Kind, Observation, diagnose

@@ -72,6 +72,7 @@ from shardkv.protocol.views import Page
 from shardkv.store.async_store import AsyncStore
 from shardkv.upgrade.previous_release import kv as previous_kv
 from shardkv.upgrade.previous_release import listings as previous_listings
+from shardkv.upgrade.previous_release import controller as previous_controller
 
 if TYPE_CHECKING:
     from shardkv.node.hinted_handoff.queue import HintedWriteQueue
@@ -201,6 +202,7 @@ class GroupServices:
         for record in records:
             await self.start(record.gid, is_starting=True)
         self.backups.serve(self.transport)
+        previous_controller.serve(self.transport, self.reads.view)
         self.recovery.serve(self.transport)
         self.feed.start()
         self._registrar.start()

@@ -14,13 +14,12 @@ from shardctrler.protocol import (
     CHANGE,
     QUERY,
     WATCH,
-    WATCH_CHANGES,
     Reply,
     Status,
     encode_reply,
 )
 
-METHODS: Final = (QUERY, CHANGE, WATCH, WATCH_CHANGES, ACCESS)
+METHODS: Final = (QUERY, CHANGE, WATCH, ACCESS)
 
 
 class ControllerRedirect:

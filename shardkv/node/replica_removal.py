@@ -31,7 +31,6 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
-from shardctrler.growth import is_discarded
 from shardkv.cluster.verify.replica_eviction import can_still_commit
 from shardkv.diagnosis.survey import call_all
 from shardkv.group.server.config_feed import ConfigFeed
@@ -119,7 +118,7 @@ class ReplicaRemoval:
 
     def _is_discarded(self, gid: GroupId) -> bool:
         view = self._feed.view
-        return view is not None and is_discarded(view.directory, gid) and self._is_unused(gid)
+        return view is not None and view.directory.is_discarded(gid) and self._is_unused(gid)
 
     def _is_healthy(self, gid: GroupId, replica: Replica) -> bool:
         """Return whether the replica considers itself a member and has a live leader."""

@@ -66,11 +66,6 @@ class Components:
         """The latest configuration and node directory received from the controller, if any."""
         return None if self.replicas is None else self.replicas.assembly.feed.view
 
-    def controller_view(self) -> View | None:
-        """Return the state of this node's controller replica, if it has one."""
-        controller = None if self.replicas is None else self.replicas.assembly.controller
-        return None if controller is None else controller.view
-
 
 @dataclass(slots=True)
 class ProcessState:

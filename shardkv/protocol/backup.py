@@ -1,23 +1,19 @@
 """Messages of the `backup.*` RPCs, through which a backup reads the state of replicas.
 
-- `MakePoint` -> `PointMade`. A node makes a point, using the next two RPCs. With `PIN` instead of
-  `POINT`, it also pins the groups' snapshots. Added after 0.9.0.
+- `MakePoint` -> `PointMade`. A node makes a point, using the next three RPCs.
 - `HoldGroups` -> `Positions`. A node briefly stops proposing in groups that it leads, and reports
-  what they have applied. Added in 0.6.0.
-- `ReleaseGroups` -> `Commits`. It resumes, and confirms what they had committed. Added in 0.6.0.
-- `PAUSE_TRANSACTIONS` is always refused. Up to 0.9.0, it began a backup that was not one instant.
-- `OpenSnapshot` -> `SnapshotOpened`. The node holds a snapshot of the replica's current state for a
-  limited time. The reply contains the ID of a stream that reads it.
+  what they have applied.
+- `ReleaseGroups` -> `Commits`. It resumes, and confirms what they had committed.
+- `NamedGroup` -> `SnapshotOpened`. For a limited time, the node holds a snapshot of the replica
+  that includes every acknowledged write. The reply contains the ID of a stream that reads it.
 - `NextChunk` -> the bytes of a chunk, in the format that a follower receives
   (`raft/disk/state_snapshots.py`).
-- `CloseSnapshot` -> `SnapshotClosed`. The node releases the snapshot.
+- `CloseSnapshot` -> `Empty`. The node releases the snapshot.
 - `ReadLog` -> a msgpack array of the replica's applied index and a *page*, which is an encoded
-  array of `[index, term, kind, data]`. `OUT_OF_RANGE` means that the entries are gone. Added in
-  0.6.0.
-- `RetainLogs` -> `Empty`. The node delays compaction, within its own limits. Added in 0.6.0.
-- `Empty` -> `NodeSettings`. The node's settings that a restore carries over. Added in 0.4.0.
-- `Empty` -> `Empty` (`DONE`). The node records the time of a successful backup. Added in 0.4.0.
-- `Empty` -> `Empty` (`POINT_DONE`). The same for a continuous backup's point. Added in 0.6.0.
+  array of `[index, term, kind, data]`. `OUT_OF_RANGE` means that the entries are gone.
+- `RetainLogs` -> `Empty`. The node delays compaction, within its own limits.
+- `Empty` -> `NodeSettings`. The node's settings that a restore carries over.
+- `BackupDone` -> `Empty`. The node records the time of a successful backup or point.
 
 All of these RPCs are safe to retry, because none of them modifies any key.
 """
@@ -27,23 +23,20 @@ from typing import Final, NamedTuple
 from shardkv.protocol.recovery import ShardState
 
 POINT: Final = "backup.point"
-PIN: Final = "backup.pin"
 HOLD: Final = "backup.hold"
 RELEASE: Final = "backup.release"
-PAUSE_TRANSACTIONS: Final = "backup.still"
 OPEN: Final = "backup.open"
 NEXT: Final = "backup.next"
 CLOSE: Final = "backup.close"
 SETTINGS: Final = "backup.settings"
 DONE: Final = "backup.done"
-POINT_DONE: Final = "backup.point_done"
 LOG: Final = "backup.log"
 RETAIN: Final = "backup.retain"
 
 REVOKED: Final = "ABORTED"
 """The code with which `NEXT` reports that the node has revoked the snapshot to free space."""
 MISSED: Final = "ABORTED"
-"""The code with which `POINT` and `PIN` report a hold that ended too early, or a failed pin."""
+"""The code with which `POINT` reports a hold that ended too early, or a failed pin."""
 CHUNK_BYTES_MAX: Final = 128 * 1024
 """Maximum total size of the rows in a chunk, although a chunk always has at least one row.
 
@@ -52,7 +45,7 @@ Reading a chunk blocks the node's clients for about 1 ms.
 HOLD_MS_MAX: Final = 400
 """The longest hold that is not stretched (`cluster/backup/holds.py`)."""
 POINT_SECONDS: Final = 15.0
-"""The time limit of `POINT` and `PIN`."""
+"""The time limit of `POINT`."""
 
 
 class NamedGroup(NamedTuple):
@@ -91,13 +84,6 @@ class Commits(NamedTuple):
     indexes: tuple[int, ...]  # in the order of the request
 
 
-class OpenSnapshot(NamedTuple):
-    """Request for a snapshot of this node's replica that includes every acknowledged write."""
-
-    gid: int
-    uuid: bytes  # the group's UUID, or b"" for any group with this gid (used for the controller)
-
-
 class MigratingShard(NamedTuple):
     """A shard that is migrating to or from a group."""
 
@@ -123,7 +109,7 @@ class PointGroup(NamedTuple):
     gid: int
     uuid: bytes
     leader: str  # the name of its leader's node
-    source: str  # the name of the node on which `PIN` pins its snapshot
+    source: str  # the name of the node on which to pin its snapshot
 
 
 class MakePoint(NamedTuple):
@@ -131,11 +117,12 @@ class MakePoint(NamedTuple):
 
     groups: tuple[PointGroup, ...]
     misses: int  # how many attempts have ended with `MISSED` since the last point
+    pins: int  # 1 to also pin a snapshot of each group
 
 
 class PointMade(NamedTuple):
     positions: tuple[Position, ...]  # in the order of the request
-    snapshots: tuple[SnapshotOpened, ...]  # likewise, or empty for `POINT`
+    snapshots: tuple[SnapshotOpened, ...]  # likewise, or empty if none were pinned
 
 
 class NextChunk(NamedTuple):
@@ -149,10 +136,6 @@ class CloseSnapshot(NamedTuple):
     """Request to release a snapshot."""
 
     stream: int
-
-
-class SnapshotClosed(NamedTuple):
-    """Reply that the snapshot has been released."""
 
 
 class ReadLog(NamedTuple):
@@ -176,6 +159,10 @@ class RetainLogs(NamedTuple):
 
     reader: str
     logs: tuple[RetainedLog, ...]
+
+
+class BackupDone(NamedTuple):
+    is_point: int  # 1 for a point of a continuous backup
 
 
 class NodeSettings(NamedTuple):

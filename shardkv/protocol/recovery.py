@@ -153,10 +153,6 @@ class RetireReplica(NamedTuple):
     replica: int
 
 
-class ReplicaRetired(NamedTuple):
-    """Reply that the replica was deleted durably."""
-
-
 def voters_of(members: Iterable[Member]) -> tuple[Voter, ...]:
     """Convert Raft members to the form used in `SurvivingReplica`."""
     return tuple(Voter(member.id, member.node) for member in members)

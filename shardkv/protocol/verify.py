@@ -1,43 +1,31 @@
 """Messages of the `verify.*` RPCs, which check that the replicas of a group are consistent.
 
-- `BeginDigest` -> `BeginDigestReply`. The replica waits for a marker entry in its group's log. When
-  it applies the marker, it takes a snapshot of its state and hashes it incrementally.
+- `DigestQuery` -> `VerifyProgress`. The replica waits for a marker entry in its group's log. When
+  it applies the marker, it takes a snapshot of its state and hashes it incrementally. The caller
+  repeats the request with the reply's ticket until the digests are complete.
 - `AppendMarker` -> `MarkerPosition`. The group's leader appends a marker to the log.
-- `ProgressQuery` -> `VerifyProgress`. The replica reports its progress.
-- `DiscardReplica` -> `ReplicaDiscarded`. The replica has diverged from the others, so it stops and
-  is removed.
-
-A node that predates these RPCs rejects them with `UNIMPLEMENTED`. It applies a marker like any
-other entry, because the marker is empty.
+- `DiscardReplica` -> `Empty`. The replica has diverged from the others, so it stops and is removed.
 """
 
 from typing import Final, NamedTuple
 
-BEGIN: Final = "verify.begin"
+DIGEST: Final = "verify.digest"
 MARK: Final = "verify.mark"
-PROGRESS: Final = "verify.ask"
 CONDEMN: Final = "verify.condemn"
-METHODS: Final = (BEGIN, MARK, PROGRESS, CONDEMN)
 
 WAITING: Final = "waiting"
 READING: Final = "reading"
 DONE: Final = "done"
 
 
-class BeginDigest(NamedTuple):
-    """Request to hash this replica's state as of the next marker."""
+class DigestQuery(NamedTuple):
+    """Request for the digests of this replica's state as of the next marker."""
 
     gid: int
     uuid: bytes
     shards: tuple[int, ...]  # the shards to hash; empty for all
     bytes_per_second: int  # the read rate limit
-
-
-class BeginDigestReply(NamedTuple):
-    """Reply that the replica is waiting for a marker."""
-
-    ticket: int
-    replica: int
+    ticket: int = 0  # from the previous reply, or 0 to begin
 
 
 class AppendMarker(NamedTuple):
@@ -52,12 +40,6 @@ class MarkerPosition(NamedTuple):
 
     index: int  # type: ignore[assignment]
     term: int
-
-
-class ProgressQuery(NamedTuple):
-    """Request for the progress of a verification."""
-
-    ticket: int
 
 
 class ShardDigest(NamedTuple):
@@ -85,6 +67,7 @@ class VerifyProgress(NamedTuple):
     bytes_read: int
     digests: tuple[ShardDigest, ...]
     damaged_indexes: tuple[DamagedIndex, ...] = ()
+    ticket: int = 0
 
 
 class DiscardReplica(NamedTuple):
@@ -99,7 +82,3 @@ class DiscardReplica(NamedTuple):
     digest: bytes  # the digest on most replicas; b"" if they have no data for the shard
     others: tuple[str, ...]  # the nodes that agree
     addresses: tuple[str, ...]  # the client address of each of those nodes
-
-
-class ReplicaDiscarded(NamedTuple):
-    """Reply that the replica has stopped."""

@@ -1,7 +1,7 @@
-"""RPCs that return a node's cached configurations when the controller is unavailable.
+"""The RPC that returns a node's cached configurations when the controller is unavailable.
 
-A clerk normally reads the configuration from the controller, linearizably. That requires a
-controller quorum, so without one a newly started clerk could not even perform a stale read, which
+A client normally reads the configuration from the controller, linearizably. That requires a
+controller quorum, so without one a newly started client could not even perform a stale read, which
 needs no quorum. Every node therefore serves its own cached view. The view may be stale, but it is
 used only for routing: the shard's phase still decides whether a request is served.
 
@@ -9,26 +9,25 @@ If the controller is recovered from a survivor that lacks some configurations, r
 from the nodes one at a time (`shardkv/cluster/recovery/controller_history.py`). A node has the most
 recent configurations that it received, and those that its groups have applied.
 
-Method `view` takes an empty request and returns [format, encoded view or nil]. Method `view.page`
-takes [format, number] and returns [format, newest known number, encoded configuration or nil].
+An empty request returns [format, encoded view or nil]. The request [format, number] returns
+[format, newest known number, encoded configuration or nil].
 """
 
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
-from shardctrler.codec import BadConfig, decode_config, decode_view, encode_config, encode_view
+from shardctrler.codec import BadConfig, decode_config, encode_config
+from shardctrler.old_settings import decode_reply_view, encode_reply_view
 from shardctrler.types import ConfigNumber, ShardConfig, View
 from shardkv.protocol.fields import octets, uint
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 
 T = TypeVar("T")
 VIEW: Final = "view"
-PAGE: Final = "view.page"
-"""The RPC method names."""
 
 
 def encode_view_reply(view: View | None) -> bytes:
-    return pack((FORMAT, None if view is None else encode_view(view)))
+    return pack((FORMAT, None if view is None else encode_reply_view(view)))
 
 
 def _optional_config(read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
@@ -44,12 +43,12 @@ def _optional_config(read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
 
 
 decode_view_reply: Final[Callable[[bytes], View | None]] = message(
-    lambda view: view, _optional_config(decode_view)
+    lambda view: view, _optional_config(decode_reply_view)
 )
 
 
 class Page(NamedTuple):
-    """The reply to `view.page`.
+    """The reply to a request for one configuration.
 
     `newest` is the number of the newest configuration that the node knows, or 0 if it knows none.
     `config` is the requested configuration, or None if the node does not have it.

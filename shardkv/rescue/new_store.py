@@ -11,8 +11,8 @@ from raft.disk.state_snapshots import encode_chunks
 from raft.ports import Rows
 from raft.types import EntryId, GroupId, GroupUuid, Index, Member, Term
 from shardctrler import commands
-from shardctrler.growth import set_auto_grow_command
 from shardctrler.machine import ControllerMachine, rewrite_restored_rows
+from shardctrler.settings import set_auto_grow_command
 from shardctrler.types import CONTROLLER, ConfigNumber, GroupInfo, GroupMember, ShardConfig, ShardId
 from shardkv.cluster.backup.restore import (
     BOOTSTRAP_NODE,

@@ -11,7 +11,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from raft.types import GroupId, Membership
-from shardctrler.node_states import state_of
+from shardctrler.settings import state_of
 from shardctrler.types import RETIRED, ShardConfig, View
 from tests.allocation.model import Cluster, Disk, Group, Node
 from tests.allocation.network import OPERATOR, Network

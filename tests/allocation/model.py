@@ -30,7 +30,6 @@ from shardctrler.commands import (
     UpdateMembers,
     encode_command,
 )
-from shardctrler.growth import is_discarded
 from shardctrler.machine import ControllerMachine
 from shardctrler.types import CONTROLLER, GroupMember, NodeAddresses, ShardConfig, View
 from shardkv.group.migration.reserve import ImportBudget
@@ -436,7 +435,7 @@ class Cluster:
             group = replica.group
             if replica.id not in group.contact and group.leader is not None:
                 replica.removed_at = min(replica.removed_at, self.now)
-            is_unused = node.view is not None and is_discarded(node.view.directory, group.gid)
+            is_unused = node.view is not None and node.view.directory.is_discarded(group.gid)
             is_unused &= not replica.has_held_shards
             if is_unused or self.now - replica.removed_at >= REMOVAL_SECONDS:
                 self.delete_replica(replica)

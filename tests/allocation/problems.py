@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from shardctrler.growth import auto_grow_enabled
-from shardctrler.node_states import NodeState, state_of
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import auto_grow_enabled, state_of
 from shardctrler.types import CONTROLLER
 from shardkv.diagnosis.replication import desired_replication
 from tests.allocation.model import Cluster, Group, Node

@@ -10,9 +10,12 @@ from raft.core.membership import begin_change
 from raft.types import GroupId, GroupUuid, Member, Membership, NodeId, ReplicaId
 from shardctrler.commands import Join, JoiningGroup
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.growth import set_auto_grow_command
-from shardctrler.node_states import set_states_command
-from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import (
+    set_auto_grow_command,
+    set_replication_factors_command,
+    set_states_command,
+)
 from shardkv.cluster.admin.bootstrap import place_groups
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.errors import ShardKVError, Unfinished

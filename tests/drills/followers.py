@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from shardctrler.last_backup import last_point_time
+from shardctrler.settings import last_point_time
 from shardkv.protocol.backup import HOLD, POINT, POINT_DONE
 from tests.drills.model import (
     BAD_STOP,

@@ -51,8 +51,8 @@ from raft.types import (
 from shardctrler import codec
 from shardctrler import commands as controller
 from shardctrler.assignment import discard_groups_command
-from shardctrler.growth import is_discarded, is_filling, with_filling
-from shardctrler.node_states import NodeState, is_migrated, set_states_command, state_of
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import is_filling, is_migrated, set_states_command, state_of, with_filling
 from shardctrler.types import (
     Access,
     ConfigNumber,
@@ -643,7 +643,7 @@ def _growth_records() -> dict[str, Sample]:
         assert isinstance(command, controller.Request)
         assert isinstance(command.change, controller.RestoreConfig)
         directory = command.change.view.directory
-        return is_filling(directory, 9), is_discarded(directory, 9)
+        return is_filling(directory, 9), directory.is_discarded(9)
 
     def marked(*, filling: bool) -> controller.RestoreConfig:
         return controller.RestoreConfig(

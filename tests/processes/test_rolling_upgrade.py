@@ -1,27 +1,39 @@
-"""Tests rolling upgrades with large transactions, segmented Redis collections, ranges and indexes.
+"""Tests both upgrade procedures with the real code of earlier releases.
 
-The nodes and a gateway or client of a release store the data. For a gateway, a real Redis server
-receives the same commands and serves as the model.
+A rolling upgrade starts from the previous release. From an older one, all nodes stop first.
 """
 
+import json
 import re
+import signal
 import subprocess
 import sys
-from contextlib import ExitStack
+import time
+import urllib.request
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from random import Random
 
 import pytest
 
 import shardkv
+from labrpc.grpc.transport import GrpcTransport
+from shardctrler.client import ControllerClient
+from shardctrler.settings import cluster_level
 from shardkv.common import limits
-from tests.support.processes import running, wait_for
-from tests.support.redis_gateways import gateway
+from shardkv.protocol.command_codec import NEWEST_FORMAT
+from tests.support.following import History
+from tests.support.processes import PROGRAM, ROOT, Cluster, environment, run, running, wait_for
+from tests.support.redis_gateways import gateway, program
 from tests.support.redis_mirror import READ_ALL, Command, compare, connected, read_all
 from tests.support.redis_wire import real_server
 from tests.support.versions import RELEASES, version_of
 
 pytestmark = pytest.mark.release
+PREVIOUS = "0.9.0"
 KEYS = [f"bulk/{number:05}" for number in range(2 * limits.TRANSACTION_OPERATIONS_MAX)]
+READ_EVERYTHING = [("MGET", *KEYS), *[read for kind in READ_ALL for read in read_all(kind, kind)]]
 
 
 def grow(kind: str, numbers: range) -> list[Command]:
@@ -41,154 +53,234 @@ def large_transaction(value: str) -> list[Command]:
     return [("MSET", *[word for key in KEYS for word in (key, value * 1_000)])]
 
 
-@pytest.mark.parametrize(
-    "release",
-    ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", pytest.param("0.9.0", marks=pytest.mark.gate)],
-)
-def test_data_stays_whole_and_writable_during_and_after_an_upgrade(
-    release: str, tmp_path: Path
-) -> None:
-    old_program = version_of(RELEASES[release], tmp_path / "old")
-    (tmp_path / "real").mkdir()
-    everything = [("MGET", *KEYS), *[read for kind in READ_ALL for read in read_all(kind, kind)]]
-    with ExitStack() as stack:
-        port = stack.enter_context(real_server(tmp_path / "real"))
-        real = stack.enter_context(connected(f"redis://127.0.0.1:{port}"))
-        settings = {"PYTHONPATH": old_program[-1]}
-        cluster = stack.enter_context(running(tmp_path / "cluster", groups=2, settings=settings))
+def fill(ours, real) -> None:
+    """Store a large transaction and segmented collections, also in the real Redis server."""
+    compare(ours, real, large_transaction("a"))
+    for kind in READ_ALL:
+        compare(ours, real, grow(kind, range(600)))
+    compare(ours, real, [("XGROUP", "CREATE", "stream", "g", 0)])
+
+
+@contextmanager
+def old_cluster(tmp_path: Path, old: Sequence[str]) -> Iterator[Cluster]:
+    """Yield a cluster of a release, whose nodes restart with the current version."""
+    with running(tmp_path / "cluster", groups=2, settings={"PYTHONPATH": old[-1]}) as cluster:
         del cluster.settings["PYTHONPATH"]
-        assert release.encode() in cluster.cli("status", "--json").out
-        old = stack.enter_context(connected(stack.enter_context(gateway(cluster, old_program))))
-        compare(old, real, large_transaction("a"))
-        for kind in READ_ALL:
-            compare(old, real, grow(kind, range(600)))
-            assert cluster.cli("list", f"{{{kind}}}/list/").out, "the collection has segments"
-        compare(old, real, [("XGROUP", "CREATE", "stream", "g", 0)])
+        yield cluster
 
-        new = stack.enter_context(connected(stack.enter_context(gateway(cluster))))
-        for step, name in enumerate(cluster.nodes, start=1):
-            cluster.kill(name)
-            cluster.restart(name)
-            cluster.wait_until_healthy()
-            writer, reader = (new, old) if step % 2 else (old, new)
-            compare(writer, real, everything)
-            compare(writer, real, large_transaction(name[-1]))
-            for kind in READ_ALL:
-                compare(writer, real, grow(kind, range(600 * step, 600 * step + 200)))
-            compare(reader, real, everything)
-        assert release.encode() not in cluster.cli("status", "--json").out
 
-        compare(new, real, [("DEL", *READ_ALL)])
-        wait_for(
-            lambda: not any(cluster.cli("list", f"{{{kind}}}/list/").out for kind in READ_ALL),
-            "the removal of the segments",
+@contextmanager
+def model_server(tmp_path: Path):
+    (tmp_path / "real").mkdir()
+    with real_server(tmp_path / "real") as port, connected(f"redis://127.0.0.1:{port}") as real:
+        yield real
+
+
+def command(cluster: Cluster, *words: str, version: Sequence[str] = PROGRAM) -> str:
+    """Return the output of a command that must succeed."""
+    if version == PROGRAM:
+        ended = cluster.cli(*words)
+        status, out, err = ended.status, ended.out.decode(), ended.err
+    else:
+        env = environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints))
+        done = subprocess.run(
+            [*version, *words], env=env, capture_output=True, text=True, timeout=60, check=False
         )
+        status, out, err = done.returncode, done.stdout, done.stderr
+    which = "new" if version == PROGRAM else "old"
+    assert status == 0, f"the {which} `shardkv {' '.join(words)}` exited with {status}:\n{out}{err}"
+    return out
 
 
-OLD_WRITER = """
-import itertools, pathlib, sys, shardkv
-assert shardkv.__version__ == "0.8.0"
-stop = pathlib.Path(sys.argv[2])
-with shardkv.connect(sys.argv[1].split(","), timeout=60) as kv:
-    for number in itertools.count():
-        kv.add("rounds")
-        kv.put(f"token/~{number % 8}", "put")
-        moved = [shardkv.Delete(f"token/{number}"), shardkv.Put(f"token/{number + 1}", "moved")]
-        kv.txn([shardkv.Version(f"token/{number}")], moved)
-        if stop.exists():
-            break
-print(number + 1)
-"""
-"""Renames one key from shard to shard, and writes others in the same range."""
+def replication_factors(cluster: Cluster) -> dict[str, int]:
+    groups = json.loads(command(cluster, "ctl", "copies", "--json"))["groups"]
+    return {gid: group["wished"] for gid, group in groups.items()}
 
-OLD_RECORD_WRITER = """
-import sys, shardkv
-from shardkv import Put
-assert shardkv.__version__ == "0.8.0"
-with shardkv.connect(sys.argv[1].split(","), timeout=10) as kv:
-    kv.put("user/ada", '{"email": "ada", "team": "old"}')
-    kv.put_many({f"user/{number}": '{"team": "old"}' for number in range(3)})
-    kv.txn([], [Put("user/3", '{"team": "old"}'), shardkv.Delete("user/0")])
 
-    new, others = '{"email": "new"}', [Put(f"other/{number}", "") for number in range(20)]
-    for write in (
-        lambda: kv.put("user/new", new),
-        lambda: kv.put("user/new", new, ttl=600),
-        lambda: kv.append("user/new", new),
-        lambda: kv.batch([Put("user/new", new)]),
-        lambda: kv.txn([], [Put("user/new", new), *others]),
-        lambda: kv.txn([], [*others, Put("user/new", new)]),
-        lambda: kv.txn([], [Put(f"user/new{at}", '{"email": %d}' % at) for at in range(600)]),
-        lambda: kv.put_many({f"user/new{at}": '{"email": %d}' % at for at in range(200)}),
-        *[lambda at=at: kv.txn([], [*others, Put(f"user/new{at}", new)]) for at in range(8)],
-    ):
+def feature_level(cluster: Cluster) -> int:
+    async def read() -> int:
+        transport = GrpcTransport(cluster.cluster, "test")
         try:
-            write()
-        except shardkv.ShardKVError as error:
-            print(type(error).__name__, error.retriable)
-        else:
-            print("written")
-"""
-"""Changes indexed records, and then tries to give some a new unique value."""
+            view = await ControllerClient(transport, cluster.endpoints, Random(0)).newest()
+        finally:
+            await transport.close()
+        return cluster_level(view.directory)
+
+    return run(read())
+
+
+def metric(address: str, name: str) -> float:
+    """Return the lowest sample of a node's metric, or 0 if it has none."""
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=20) as response:
+        samples = re.findall(rf"^{name}(?:{{.*}})? (\S+)$", response.read().decode(), re.MULTILINE)
+    return min(map(float, samples), default=0)
+
+
+class RollingUpgrade:
+    """The load and the checks of a rolling upgrade, with what the operator has done so far."""
+
+    def __init__(self, cluster: Cluster, old: Sequence[str], directory: Path, stack: ExitStack):
+        self.cluster, self.old, self.directory = cluster, old, directory
+        self.upgraded: list[str] = []
+        self.cordoned: list[str] = []
+        self.factors = {"0": 3, "1": 3, "2": 3}
+        self.history = History(directory / "history")
+        nodes = json.loads(command(cluster, "status", "--json"))["nodes"]
+        self.http = {node["node"]: node["http"] for node in nodes}
+        words = [sys.executable, "-P", str(ROOT / "tests/support/upgrade_load.py"), str(directory)]
+        words += [",".join(cluster.endpoints), *[f"{n}={at}" for n, at in self.http.items()]]
+        log = directory / "load.log"
+        self._load = stack.enter_context(program(*words, log=log, PYTHONPATH=old[-1]))
+
+    @contextmanager
+    def stage(self, what: str) -> Iterator[None]:
+        """Add the stage, and the output of the load and the backups, to a failure."""
+        try:
+            yield
+        except BaseException as error:
+            error.add_note(f"while {what}; upgraded nodes: {', '.join(self.upgraded) or 'none'}")
+            for path in sorted([*self.directory.glob("*.log"), *self.directory.glob("*.step")]):
+                error.add_note(f"--- {path.name} ---\n{path.read_text()[-3000:]}")
+            raise
+
+    def replace(self, node: str) -> None:
+        with self.stage(f"replacing {node}"):
+            self.cluster.kill(node)
+            self.cluster.restart(node)
+            self.upgraded.append(node)
+            self.cluster.wait_until_healthy()
+
+    def lead_from(self, node: str) -> None:
+        with self.stage(f"moving all leaders to {node}"):
+            for gid in self.factors:
+                command(self.cluster, "ctl", "transfer", gid, node)
+
+    def set_factor_and_cordon(self, gid: str, node: str, version: Sequence[str]) -> None:
+        with self.stage("changing the settings"):
+            command(self.cluster, "ctl", "copies", "2", "--group", gid, version=version)
+            command(self.cluster, "ctl", "cordon", node, version=version)
+        self.factors[gid] = 2
+        self.cordoned.append(node)
+
+    @contextmanager
+    def following(self, version: Sequence[str]) -> Iterator[None]:
+        """Run a continuous backup, which must make a point after the block."""
+        words = (*version, "backup", str(self.history.directory), "--follow", "--every", "1")
+        log, endpoints = self.directory / "follow.log", ",".join(self.cluster.endpoints)
+        with program(*words, log=log, SHARDKV_ENDPOINTS=endpoints) as follower:
+            yield
+            with self.stage("backing up continuously"):
+                self.wait_for_point()
+                follower.send_signal(signal.SIGTERM)
+                assert follower.wait(30) == 0
+
+    def wait_for_point(self) -> None:
+        """Wait until the history has a new point, and every node has the time of one."""
+        now = time.time()
+        wait_for(lambda: any(one.time > now for one in self.history.points), "a point", pause=0.2)
+        wait_for(lambda: min(self.backup_times()) >= int(now), "its recorded time", pause=0.2)
+
+    def backup_times(self) -> list[float]:
+        return [metric(at, "shardkv_last_backup_timestamp_seconds") for at in self.http.values()]
+
+    def check(self) -> None:
+        """Check that every worker completes whole rounds, and what both command lines report."""
+        with self.stage("running the load"):
+            for worker, before in self._rounds().items():
+                wait_for(lambda w=worker, n=before: self._rounds()[w] > n + 2, worker, 45)
+        with self.stage("checking the status and the settings"):
+            for version in (PROGRAM, self.old):
+                status = json.loads(command(self.cluster, "status", "--json", version=version))
+                found = {n["node"]: (n["version"], n["placement"]) for n in status["nodes"]}
+                assert found == {
+                    node: (
+                        shardkv.__version__ if node in self.upgraded else PREVIOUS,
+                        "cordoned" if node in self.cordoned else "active",
+                    )
+                    for node in self.http
+                }
+                command(self.cluster, "ctl", "health", version=version)
+            assert replication_factors(self.cluster) == self.factors
+
+    def _rounds(self) -> dict[str, int]:
+        assert self._load.poll() is None, "the load has failed; see load.log below"
+        paths = [self.directory / worker for worker in ("client", *self.http)]
+        return {path.name: int(path.read_text()) if path.exists() else 0 for path in paths}
 
 
 @pytest.mark.gate
-def test_ranges_and_indexes_wait_for_the_last_node_and_then_cover_a_0_8_0_client(
-    tmp_path: Path,
-) -> None:
-    source = version_of(RELEASES["0.8.0"], tmp_path / "old")[-1]
-    with ExitStack() as stack:
-        settings = {"PYTHONPATH": source}
-        cluster = stack.enter_context(running(tmp_path / "cluster", groups=2, settings=settings))
-        del cluster.settings["PYTHONPATH"]
-        endpoints = [node.client for node in cluster.nodes.values()]
-        kv = stack.enter_context(shardkv.connect(endpoints, timeout=60))
-        kv.put("token/0", "moved")
-        users = kv.view("user/", "json")
-        users["ada"] = {"email": "ada", "team": "new"}
-        command = [sys.executable, "-c", OLD_WRITER, ",".join(endpoints), tmp_path / "stop"]
-        writer = stack.enter_context(subprocess.Popen(command, cwd=source, stdout=subprocess.PIPE))
-        stack.callback(writer.kill)
+@pytest.mark.timeout(300)
+def test_a_rolling_upgrade_under_load_keeps_all_data_and_settings(tmp_path: Path) -> None:
+    old = version_of(RELEASES[PREVIOUS], tmp_path / "old")
+    with old_cluster(tmp_path, old) as cluster, ExitStack() as stack:
+        real = stack.enter_context(model_server(tmp_path))
+        old_gateway = stack.enter_context(connected(stack.enter_context(gateway(cluster, old))))
+        fill(old_gateway, real)
+        upgrade = RollingUpgrade(cluster, old, tmp_path, stack)
 
-        def rounds() -> int:
-            assert writer.poll() is None, "the old client has failed"
-            return int(kv.get("rounds") or 0)
+        def check() -> None:
+            upgrade.check()
+            step = len(upgrade.upgraded)
+            with upgrade.stage("using the old Redis gateway"):
+                compare(old_gateway, real, large_transaction(str(step)))
+                for kind in READ_ALL:
+                    compare(old_gateway, real, grow(kind, range(600 * step, 600 * step + 50)))
+                compare(old_gateway, real, READ_EVERYTHING)
 
-        def record_tokens(t: shardkv.Transaction) -> list[bytes]:
-            tokens = [row.key for row in t.list("token/") if row.value == b"moved"]
-            t["seen"] = b" ".join(tokens)
-            return tokens
+        with upgrade.following(old):
+            upgrade.set_factor_and_cordon("2", "n3", old)
+            with upgrade.stage("starting the old continuous backup"):
+                upgrade.wait_for_point()
+            upgrade.replace("n1")
+            upgrade.lead_from("n2")  # The new node's client talks to old leaders.
+            check()
+        with upgrade.following(PROGRAM):
+            upgrade.replace("n2")
+            upgrade.lead_from("n1")  # The old node follows new leaders.
+            upgrade.set_factor_and_cordon("1", "n2", PROGRAM)
+            check()
 
-        wait_for(rounds, "the old client's first write")
-        for name in cluster.nodes:
-            if name == "n3":
-                # If the old node is a leader, the client knows only its address.
-                old_node = f"(n3|{re.escape(cluster.nodes[name].client)}) runs an older"
-                with pytest.raises(shardkv.Unavailable, match=old_node):
-                    kv.transact(record_tokens, timeout=2)
-                assert "seen" not in kv
-                with pytest.raises(shardkv.Unavailable, match=old_node):
-                    users.create_index("team", timeout=1)
-            cluster.kill(name)
-            cluster.restart(name)
-            cluster.wait_until_healthy()
+        recorded, stopped_at = min(upgrade.backup_times()), time.time()
+        upgrade.replace("n3")
+        with upgrade.stage("using the new feature level"):
+            command(cluster, "ctl", "wait")
+            wait_for(lambda: feature_level(cluster) == NEWEST_FORMAT, "the level", pause=0.2)
+        check()
+        with upgrade.stage("checking the time of the last backup"):
+            assert all(recorded <= one <= stopped_at for one in upgrade.backup_times())
+        with upgrade.following(PROGRAM), upgrade.stage("comparing the replicas"):
+            command(cluster, "ctl", "verify")
+        with upgrade.stage("checking that the history has no gap"):
+            assert len(upgrade.history.series) == 1
+            command(cluster, "backup", "verify", str(upgrade.history.directory))
 
-        first, transactions = rounds(), 0
-        while transactions < 20 or rounds() < first + 20:
-            assert len(kv.transact(record_tokens)) == 1
-            assert [row.value for row in kv.snapshot(prefix="token/").values()].count(b"moved") == 1
-            transactions += 1
-        (tmp_path / "stop").touch()
-        total = int(writer.communicate(timeout=60)[0])
-        assert int(kv.get("rounds") or 0) == total
-        assert kv.transact(record_tokens) == [b"token/%d" % total]
 
-        assert not users.indexes()
-        users.create_index("team")
-        users.create_index("email", unique=True)
-        command = [sys.executable, "-c", OLD_RECORD_WRITER, ",".join(endpoints)]
-        outcomes = subprocess.check_output(command, cwd=source, text=True, timeout=60)
-        assert {*outcomes.splitlines()} == {"BadCommand False"}, outcomes
-        assert [*users.where(team="old").keys()] == [*users.keys()] == ["1", "2", "3", "ada"]
-        assert not kv.count("other/")
-        assert cluster.cli("ctl", "verify").status == 0
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+def test_an_older_release_upgrades_after_all_nodes_stop(release: str, tmp_path: Path) -> None:
+    old = version_of(RELEASES[release], tmp_path / "old")
+    with old_cluster(tmp_path, old) as cluster, model_server(tmp_path) as real:
+        with gateway(cluster, old) as url, connected(url) as old_gateway:
+            fill(old_gateway, real)
+        command(cluster, "ctl", "copies", "2", "--group", "2", version=old)
+        command(cluster, "ctl", "cordon", "n3", version=old)
+        assert cluster.interrupt() == 0
+
+        cluster.start()
+        wait_for(lambda: feature_level(cluster) == NEWEST_FORMAT, "the level", pause=0.2)
+        nodes = json.loads(command(cluster, "status", "--json"))["nodes"]
+        assert {node["version"] for node in nodes} == {shardkv.__version__}
+        assert [node["placement"] for node in nodes] == ["active", "active", "cordoned"]
+        assert replication_factors(cluster) == {"0": 3, "1": 3, "2": 2}
+        with gateway(cluster) as url, connected(url) as new_gateway:
+            compare(new_gateway, real, READ_EVERYTHING)
+            compare(new_gateway, real, large_transaction("b"))
+            for kind in READ_ALL:
+                assert cluster.cli("list", f"{{{kind}}}/list/").out, "the collection has segments"
+                compare(new_gateway, real, grow(kind, range(600, 800)))
+            compare(new_gateway, real, READ_EVERYTHING)
+            compare(new_gateway, real, [("DEL", *READ_ALL)])
+            wait_for(
+                lambda: not any(cluster.cli("list", f"{{{kind}}}/list/").out for kind in READ_ALL),
+                "the removal of the segments",
+            )
+        command(cluster, "ctl", "verify")

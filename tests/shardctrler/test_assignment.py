@@ -9,8 +9,8 @@ from shardctrler.assignment import (
     move_shards_command,
 )
 from shardctrler.commands import Code, Join, JoiningGroup, RegisterNode
-from shardctrler.growth import is_discarded, is_filling
 from shardctrler.machine import ControllerMachine, dry_run
+from shardctrler.settings import is_filling
 from shardctrler.types import GroupMember, NodeAddresses, View
 
 
@@ -79,7 +79,7 @@ def test_a_discard_and_a_join_of_the_same_group_exclude_each_other() -> None:
 
     discarded = dry_run(view, discard)
 
-    assert is_discarded(discarded.directory, 3) and discarded.config.shards == view.config.shards
+    assert discarded.directory.is_discarded(3) and discarded.config.shards == view.config.shards
     assert [dry_run(discarded, one).code for one in joins] == [
         Code.UUID_DIFFERS,
         Code.HISTORY_DIFFERS,

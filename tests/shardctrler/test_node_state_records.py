@@ -5,8 +5,8 @@ from itertools import product
 
 from shardctrler.commands import ForgetNode, RegisterNode
 from shardctrler.machine import ControllerMachine, dry_run
-from shardctrler.node_states import NodeState, is_migrated, set_states_command, state_of
-from shardctrler.reserved_gids import Reserved, write_command
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import Reserved, is_migrated, set_states_command, state_of, write_command
 from shardctrler.types import RETIRED, GroupRecord, NodeAddresses
 
 ACTIVE, CORDONED, DRAINING, DRAINED, VACATED = NodeState

@@ -21,15 +21,15 @@ from shardctrler.commands import (
     encode_command,
 )
 from shardctrler.machine import rewrite_restored_rows
-from shardctrler.node_states import (
-    NodeState,
+from shardctrler.setting_types import NodeState, ReplicationFactors
+from shardctrler.settings import (
     is_migrated,
     record_of,
+    replication_factors_in,
     set_states_command,
     state_of,
     states_in,
 )
-from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
 from shardctrler.types import Directory, NodeAddresses
 from shardkv.cluster.admin.cordons import states_after_migration
 from tests.support.controller_machine import NSHARDS, Controller, ok

@@ -7,11 +7,13 @@ import pytest
 
 from shardctrler.commands import RestoreConfig
 from shardctrler.machine import rewrite_restored_rows
-from shardctrler.recovery_marker import count_lost_skips, has_recovery_marker, with_recovery_marker
-from shardctrler.replication_factor import (
-    ReplicationFactors,
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import (
+    count_lost_skips,
+    has_recovery_marker,
     replication_factors_in,
     set_replication_factors_command,
+    with_recovery_marker,
 )
 from shardctrler.types import Directory, View
 from tests.support.controller_machine import Controller, ok

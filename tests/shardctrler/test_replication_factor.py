@@ -9,11 +9,8 @@ from raft.types import GroupId, NodeId
 from shardctrler.codec import decode_view, encode_view
 from shardctrler.commands import Abandon, Code, RegisterNode, UpdateMembers
 from shardctrler.machine import rewrite_restored_rows
-from shardctrler.replication_factor import (
-    ReplicationFactors,
-    replication_factors_in,
-    set_replication_factors_command,
-)
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import replication_factors_in, set_replication_factors_command
 from shardctrler.types import RETIRED, NodeAddresses
 from shardkv.protocol.fields import GID_MAX
 from tests.support.controller_machine import Controller, ok

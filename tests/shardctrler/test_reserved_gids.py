@@ -8,13 +8,17 @@ import pytest
 from raft.types import GroupId, NodeId
 from shardctrler.codec import encode_group
 from shardctrler.commands import Request, RestoreConfig, encode_command
-from shardctrler.feature_level import raise_level_command
-from shardctrler.growth import set_auto_grow_command, with_filling
-from shardctrler.last_backup import record_backup_command
-from shardctrler.node_states import NodeState, set_states_command
-from shardctrler.recovery_marker import with_recovery_marker
-from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
-from shardctrler.reserved_gids import Reserved, is_metadata_record
+from shardctrler.setting_types import NodeState, ReplicationFactors
+from shardctrler.settings import (
+    Reserved,
+    raise_level_command,
+    record_backup_command,
+    set_auto_grow_command,
+    set_replication_factors_command,
+    set_states_command,
+    with_filling,
+    with_recovery_marker,
+)
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.protocol.fields import GID_MAX
 

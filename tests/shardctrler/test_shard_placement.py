@@ -13,9 +13,9 @@ from shardctrler.assignment import (
     move_shards_command,
 )
 from shardctrler.commands import Abandon, Join, Leave, Move, UpdateMembers
-from shardctrler.growth import is_discarded, is_filling
 from shardctrler.machine import ControllerMachine, dry_run
 from shardctrler.rebalance import balance
+from shardctrler.settings import is_filling
 from shardctrler.types import NO_GROUP, RETIRED, GroupRecord
 from tests.support.controller_machine import Controller
 from tests.support.controllers import group
@@ -126,7 +126,7 @@ def test_an_assignment_marks_every_group_that_it_names():
     view = dry_run(view, discard_groups_command(view, [8, 9]))
 
     assert [gid for gid in range(10) if is_filling(view.directory, gid)] == [6]
-    assert [gid for gid in range(10) if is_discarded(view.directory, gid)] == [8, 9]
+    assert [gid for gid in range(10) if view.directory.is_discarded(gid)] == [8, 9]
 
 
 def test_abandoning_a_group_loses_exactly_the_shards_that_no_other_group_holds():

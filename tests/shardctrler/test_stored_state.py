@@ -27,7 +27,7 @@ from shardctrler.machine import (
     rewrite_restored_rows,
     stored_shard_count,
 )
-from shardctrler.reserved_gids import Reserved, write_command
+from shardctrler.settings import Reserved, write_command
 from shardctrler.types import (
     NO_ACCESS,
     RETIRED,

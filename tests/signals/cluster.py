@@ -7,7 +7,7 @@ from typing import Final
 from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
 from raft.core.leases import LeaseOptions
-from shardctrler.replication_factor import ReplicationFactors
+from shardctrler.setting_types import ReplicationFactors
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.diagnosis.readiness import reasons_not_ready
 from shardkv.group.server.cluster_level import record_first_level

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from raft.host.replica import Replica
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.node_states import state_of
+from shardctrler.settings import state_of
 from shardctrler.types import CONTROLLER, View
 from shardkv.common.routing import SlotRouting
 from shardkv.errors import ShardKVError

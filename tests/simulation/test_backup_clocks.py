@@ -3,7 +3,7 @@
 import pytest
 
 from labrpc.sim.loop import run
-from shardctrler.last_backup import last_backup_time
+from shardctrler.settings import last_backup_time
 from shardkv.cluster.backup.completion import report_completion, serve_completions
 from shardkv.protocol.admin import CLOCK
 from tests.support.backup_runs import quiet_cluster

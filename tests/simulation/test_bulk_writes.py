@@ -16,7 +16,7 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardctrler.feature_level import cluster_level
+from shardctrler.settings import cluster_level
 from shardctrler.types import ShardId
 from shardkv import Put
 from shardkv.client.engine.inner_forms import InnerForm

@@ -21,7 +21,7 @@ from labrpc.sim.loop import run
 from raft.host import log_retention
 from raft.host.host import CompactionConfig
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.last_backup import last_backup_time, last_point_time
+from shardctrler.settings import last_backup_time, last_point_time
 from shardkv.cluster.backup import cluster as backup_cluster
 from shardkv.cluster.backup import holds, service
 from shardkv.cluster.backup.completion import serve_completions

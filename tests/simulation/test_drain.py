@@ -19,7 +19,8 @@ from raft.host.host import CompactionConfig
 from raft.types import GroupId, NodeId
 from shardctrler.commands import ForgetNode
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.node_states import NodeState, is_migrated, states_in
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import is_migrated, states_in
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.admin import configuration
 from shardkv.cluster.admin.bootstrap import GroupSpec

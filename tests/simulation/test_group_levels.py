@@ -12,7 +12,7 @@ from labrpc.sim.network import Faults
 from labrpc.transport import Address
 from raft.types import GroupId, NodeId
 from shardctrler.client import ControllerClient
-from shardctrler.feature_level import cluster_level
+from shardctrler.settings import cluster_level
 from shardctrler.types import CONTROLLER, NodeAddresses
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.configuration import join_initial_groups

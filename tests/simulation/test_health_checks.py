@@ -10,7 +10,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from labrpc.transport import Address
-from shardctrler.replication_factor import ReplicationFactors
+from shardctrler.setting_types import ReplicationFactors
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.diagnosis.health import DETECTION_SECONDS, RECOVERY_SECONDS, Kind, diagnose
 from shardkv.diagnosis.health_checks import observe, wait_until_healthy

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from raft.types import GroupId
-from shardctrler.node_states import NodeState, state_of
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import state_of
 from shardkv.cluster.recovery.survivors import Survivors
 from tests.support.recovery_cluster import G1, G2, World, disable_raft_invariants, run_scenario
 

@@ -5,8 +5,9 @@ import asyncio
 import pytest
 
 from raft.types import GroupId
-from shardctrler.recovery_marker import VERSIONS_SKIPPED
-from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
+from shardctrler.machine import VERSIONS_SKIPPED
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import replication_factors_in
 from shardkv.cluster.recovery.recover_group import RecoveryRefused
 from tests.support.recovery_cluster import G1, G2, World, run_scenario
 

@@ -6,7 +6,8 @@ import pytest
 
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import replication_factors_in
 from shardkv.cluster.admin.replica_moves import MemberChange
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster

@@ -6,7 +6,6 @@ import pytest
 
 from labrpc.sim.loop import run
 from raft.types import GroupId, GroupUuid
-from shardctrler.growth import is_discarded
 from shardkv.datadir.disk_space import DiskUsage
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.diagnosis.readiness import reasons_not_ready
@@ -84,7 +83,7 @@ def test_a_half_created_group_is_discarded_and_keeps_no_node_from_serving():
         assert await unready(cluster, "n1") == []
 
         await until(lambda: holders(cluster, SECOND) == {"n4"}, 40, "the learners are deleted")
-        assert is_discarded(controller(cluster).assembly.feed.view.directory, SECOND)
+        assert controller(cluster).assembly.feed.view.directory.is_discarded(SECOND)
 
         admin = cluster.client()[1]
         await admin.set_auto_grow(False)

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 
-from shardctrler.node_states import NodeState
 from shardctrler.rebalance import balance
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.replica_placement import Place
 from shardkv.cluster.healing.cluster_view import ClusterView, GrowthView, HealPolicy, NodeView
 from shardkv.cluster.healing.planner import plan

@@ -84,8 +84,8 @@ async def join_initial_groups(
         return
     seen = await operator.bootstrap_groups(initial_groups, deadline=deadline)
     groups = [join_request(spec, seen, operator.nodes) for spec in initial_groups]
-    await client.set_auto_grow(True, timeout=deadline - asyncio.get_running_loop().time())
     await record_first_level(client, operator.transport, operator.nodes)
+    await client.set_auto_grow(True, timeout=deadline - asyncio.get_running_loop().time())
     await client.set_node_states(  # No older release has drained a node of this cluster.
         lambda _: {}, migrated=True, timeout=deadline - asyncio.get_running_loop().time()
     )

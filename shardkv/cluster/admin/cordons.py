@@ -1,13 +1,14 @@
 """Cordon and uncordon nodes, and reject out-of-service nodes as replica targets.
 
-`shardctrler/node_states.py` stores the states, `drain.py` empties nodes, and
+`shardctrler/settings.py` stores the states, `drain.py` empties nodes, and
 `shardkv/node/placement_guard.py` enforces the states when commands race.
 """
 
 from collections.abc import Iterable, Sequence
 
 from shardctrler.client import ControllerClient
-from shardctrler.node_states import NodeState, is_migrated, record_of, state_of, states_in
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import is_migrated, record_of, state_of, states_in
 from shardctrler.types import Directory
 from shardkv.cluster.admin.operator import MembersRefused, UnknownNode
 

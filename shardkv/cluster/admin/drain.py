@@ -12,7 +12,8 @@ from typing import Final
 from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import Unavailable as ControllerUnavailable
-from shardctrler.node_states import NodeState, record_of, state_of, states_in
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import record_of, state_of, states_in
 from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.cluster.admin.bootstrap import Complete, Wait
 from shardkv.cluster.admin.cordons import check_registered, states_after_migration

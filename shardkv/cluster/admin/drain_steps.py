@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.bootstrap import Complete, RemoveLearners, Wait
 from shardkv.cluster.admin.fault_tolerance import drain_objection
 from shardkv.cluster.admin.replica_moves import (

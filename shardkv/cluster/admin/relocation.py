@@ -17,7 +17,8 @@ from shardctrler.client import ControllerClient
 from shardctrler.commands import Code
 from shardctrler.errors import ChangeRefused
 from shardctrler.errors import Unavailable as ControllerUnavailable
-from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import replication_factors_in
 from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.cluster.admin import replication_factor
 from shardkv.cluster.admin.bootstrap import Complete, RemoveLearners

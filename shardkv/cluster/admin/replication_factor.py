@@ -1,6 +1,6 @@
 """Replication factors: where they come from, and how commands change them.
 
-The controller stores the factors (`shardctrler/replication_factor.py`), and self-healing adds the
+The controller stores the factors (`shardctrler/settings.py`), and self-healing adds the
 missing replicas (`healing/repair.py`). A factor is set by:
 
 - `--replicas` at bootstrap. A cluster bootstrapped by an older version records it from the same
@@ -17,9 +17,8 @@ automatic scale-out uses 3 (`desired_replication`).
 from collections.abc import Iterable, Mapping, Sequence
 
 from shardctrler.client import ControllerClient
-from shardctrler.growth import auto_grow_enabled
-from shardctrler.replication_factor import ReplicationFactors, replication_factors_in
-from shardctrler.reserved_gids import is_metadata_record
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import auto_grow_enabled, replication_factors_in
 from shardctrler.types import CONTROLLER, View
 from shardkv.cluster.admin.cordons import out_of_service
 from shardkv.cluster.admin.operator import Operator
@@ -48,8 +47,7 @@ def spare_node_advice(view: View | None, statuses: Sequence[NodeStatus]) -> str:
         return ""
     others = sorted((one for one in statuses if one.replicas), key=lambda one: len(one.replicas))
     nodes = sorted([*idle, *(one.node for one in others)][:SAFE_REPLICAS])
-    taken = [gid for gid in view.directory.groups if not is_metadata_record(gid)]
-    example = f"{max(taken, default=0) + 1}={','.join(nodes)}"
+    example = f"{max(view.directory.groups, default=0) + 1}={','.join(nodes)}"
     return (
         f"{with_verb(idle, 'has', 'have')} no replicas and will replace a node that fails; "
         f"to assign shards now, run `shardkv ctl join {example}`"

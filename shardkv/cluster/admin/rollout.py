@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from shardctrler.replication_factor import replication_factors_in
+from shardctrler.settings import replication_factors_in
 from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.cluster.admin.replica_moves import RejectChange, groups_of, groups_on, title
 from shardkv.common.limits import SAFE_REPLICAS

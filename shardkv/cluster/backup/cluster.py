@@ -20,8 +20,8 @@ from shardkv.protocol.backup import (
     NEXT,
     OPEN,
     CloseSnapshot,
+    NamedGroup,
     NextChunk,
-    OpenSnapshot,
     SnapshotOpened,
 )
 from shardkv.util.rate_limit import RateLimit
@@ -119,7 +119,7 @@ class ClusterAccess:
         reason = "no replica responded"
         for to, replica in survey.replicas(gid, uuid):
             try:
-                opened = await self.call(to, OPEN, SnapshotOpened, OpenSnapshot(gid, uuid))
+                opened = await self.call(to, OPEN, SnapshotOpened, NamedGroup(gid, uuid))
             except (RpcError, BadAdmin) as error:
                 reason = f"{to}: {error}"
             else:

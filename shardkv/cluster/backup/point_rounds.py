@@ -26,7 +26,7 @@ from typing import Any, Final, TypeVar
 from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Transport
 from shardkv.diagnosis.ask_nodes import call_node
-from shardkv.protocol.admin import BadAdmin
+from shardkv.protocol.admin import BadAdmin, Empty
 from shardkv.protocol.backup import (
     CLOSE,
     HOLD,
@@ -39,13 +39,11 @@ from shardkv.protocol.backup import (
     HoldGroups,
     MakePoint,
     NamedGroup,
-    OpenSnapshot,
     PointGroup,
     PointMade,
     Position,
     Positions,
     ReleaseGroups,
-    SnapshotClosed,
     SnapshotOpened,
 )
 
@@ -64,17 +62,16 @@ class PointRounds:
 
     Args:
         addresses: The client address of each node that the request names.
-        pins: Whether to pin a snapshot of each group.
     """
 
     def __init__(
-        self, transport: Transport, addresses: Mapping[str, str], request: MakePoint, *, pins: bool
+        self, transport: Transport, addresses: Mapping[str, str], request: MakePoint
     ) -> None:
         self._transport = transport
         self._addresses = addresses
         self._groups = request.groups
         self._misses = min(max(request.misses, 0), DOUBLINGS_MAX)
-        self._pins = pins
+        self._pins = bool(request.pins)
         self._budget_ms = 2 * HOLD_MS_MAX  # the lowest budget that a node has reported
         self._opened: dict[PointGroup, SnapshotOpened] = {}
 
@@ -88,7 +85,7 @@ class PointRounds:
             positions = await self._confirmed_positions()
         except Refused:
             closes = [
-                self._call(group.source, CLOSE, SnapshotClosed, CloseSnapshot(opened.stream))
+                self._call(group.source, CLOSE, Empty, CloseSnapshot(opened.stream))
                 for group, opened in self._opened.items()
             ]
             await asyncio.gather(*closes, return_exceptions=True)
@@ -138,7 +135,7 @@ class PointRounds:
         return await self._ask_leaders(ask)
 
     async def _pin(self, group: PointGroup) -> None:
-        request = OpenSnapshot(group.gid, group.uuid)
+        request = NamedGroup(group.gid, group.uuid)
         try:
             self._opened[group] = await self._call(group.source, OPEN, SnapshotOpened, request)
         except Refused as error:

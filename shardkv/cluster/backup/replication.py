@@ -19,7 +19,7 @@ from labrpc.system.durability import sync_directory
 from labrpc.transport import Transport
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.replication_factor import ReplicationFactors
+from shardctrler.setting_types import ReplicationFactors
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replica_moves import groups_of

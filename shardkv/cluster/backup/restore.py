@@ -57,9 +57,8 @@ from raft.types import (
     Term,
 )
 from shardctrler.codec import encode_config
-from shardctrler.growth import auto_grow_enabled
 from shardctrler.machine import SESSIONS_SKIPPED, rewrite_restored_rows
-from shardctrler.replication_factor import replication_factors_in
+from shardctrler.settings import auto_grow_enabled, replication_factors_in
 from shardctrler.types import (
     CONTROLLER,
     Access,

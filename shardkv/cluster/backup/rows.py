@@ -18,7 +18,11 @@ from shardctrler.codec import (
     decode_addresses,
     decode_config,
     decode_group,
+    decode_settings,
 )
+from shardctrler.machine import SETTINGS_KEY
+from shardctrler.old_settings import from_records
+from shardctrler.setting_types import NO_SETTINGS
 from shardctrler.types import (
     NO_ACCESS,
     Access,
@@ -69,7 +73,7 @@ class GroupSummary(NamedTuple):
     keys: int  # the number of client keys, without the rows of indexes
     sessions: int
     access: Access = NO_ACCESS  # the user table (controller only)
-    directory: Directory = Directory()  # the controller's groups and nodes, without the version
+    directory: Directory = Directory()  # the controller's directory, without the version
     prepared: int = 0  # the number of prepared participants of transactions
 
 
@@ -89,6 +93,7 @@ class RowReader:
         self._rows = self._keys = self._sessions = self._prepared = 0
         self._config: ShardConfig | None = None
         self._access = NO_ACCESS
+        self._settings = NO_SETTINGS
         self._groups: dict[GroupId, GroupRecord] = {}
         self._nodes: dict[NodeId, NodeAddresses] = {}
         self._phases: list[tuple[ShardId, Phase]] = []
@@ -103,7 +108,7 @@ class RowReader:
     def contents(self) -> GroupSummary:
         assert self.complete, "the snapshot must be complete"
         phases = tuple(self._phases)
-        directory = Directory(0, self._groups, self._nodes)
+        directory = from_records(Directory(0, self._groups, self._nodes, self._settings))
         return GroupSummary(
             self._rows,
             self._config,
@@ -137,6 +142,8 @@ class RowReader:
                 self._config = decode_config(row)  # The keys ascend, so the newest comes last.
             elif key == b"a":
                 self._access = decode_access(row)
+            elif key == SETTINGS_KEY:
+                self._settings = decode_settings(row)
             elif key == ancestry.KEY:
                 self.ancestors = ancestry.decode(row)
             elif key[:1] == b"g":

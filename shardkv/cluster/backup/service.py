@@ -4,7 +4,7 @@ Pinning a snapshot copies nothing, but it costs disk space because the database 
 rows. A snapshot is therefore released after `IDLE_SECONDS` without a read, and a node pins at most
 `STREAMS_MAX`. If space runs short, the disk revokes it, and the next read fails with the reason.
 
-A snapshot contains every write acknowledged before the call, on any replica, because `OpenSnapshot`
+A snapshot contains every write acknowledged before the call, on any replica, because `backup.open`
 first passes a read barrier (`ReplicatedStateMachine.read`). It contains only committed writes,
 because nothing else is applied. The state, index and configuration number are read from one
 database snapshot without yielding to the event loop.
@@ -36,8 +36,6 @@ from shardkv.protocol.backup import (
     LOG,
     NEXT,
     OPEN,
-    PAUSE_TRANSACTIONS,
-    PIN,
     POINT,
     POINT_SECONDS,
     RELEASE,
@@ -49,12 +47,10 @@ from shardkv.protocol.backup import (
     MigratingShard,
     NamedGroup,
     NextChunk,
-    OpenSnapshot,
     PointMade,
     ReadLog,
     ReleaseGroups,
     RetainLogs,
-    SnapshotClosed,
     SnapshotOpened,
 )
 
@@ -122,11 +118,8 @@ class BackupService:
         """Register the RPC handlers."""
         transport.serve(HOLD, rpc_handler(HoldGroups, self._holds.hold))
         transport.serve(RELEASE, rpc_handler(ReleaseGroups, self._holds.release))
-        for method, pins in ((POINT, False), (PIN, True)):
-            handler = partial(self._handle_point, transport, pins=pins)
-            transport.serve(method, rpc_handler(MakePoint, handler))
-        transport.serve(PAUSE_TRANSACTIONS, _refuse_staggered_backup)
-        transport.serve(OPEN, rpc_handler(OpenSnapshot, self._handle_open))
+        transport.serve(POINT, rpc_handler(MakePoint, partial(self._handle_point, transport)))
+        transport.serve(OPEN, rpc_handler(NamedGroup, self._handle_open))
         transport.serve(NEXT, rpc_handler(NextChunk, self._handle_next_chunk))
         transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._handle_close))
         transport.serve(LOG, rpc_handler(ReadLog, self._handle_read_log))
@@ -138,9 +131,7 @@ class BackupService:
         for number in list(self._streams):
             self._release_stream(number)
 
-    async def _handle_point(
-        self, transport: Transport, request: MakePoint, *, pins: bool
-    ) -> PointMade:
+    async def _handle_point(self, transport: Transport, request: MakePoint) -> PointMade:
         """Make a point. A request names nodes, so that it cannot direct calls anywhere else."""
         if len({group.gid for group in request.groups}) < len(request.groups):
             raise Refused("INVALID_ARGUMENT", "a group is named more than once")
@@ -148,7 +139,7 @@ class BackupService:
         addresses = {} if view is None else view.directory.client_addresses()
         try:
             async with asyncio.timeout(POINT_SECONDS), self._making_point:
-                return await PointRounds(transport, addresses, request, pins=pins).run()
+                return await PointRounds(transport, addresses, request).run()
         except TimeoutError:
             raise Refused("UNAVAILABLE", "timed out making a point") from None
 
@@ -164,9 +155,9 @@ class BackupService:
             )
         return LocalGroup(replica, rsm)
 
-    async def _handle_open(self, request: OpenSnapshot) -> SnapshotOpened:
+    async def _handle_open(self, request: NamedGroup) -> SnapshotOpened:
         gid = GroupId(request.gid)
-        replica, rsm = self._find(NamedGroup(*request))
+        replica, rsm = self._find(request)
         if len(self._streams) >= STREAMS_MAX:
             raise Refused(
                 "RESOURCE_EXHAUSTED",
@@ -220,9 +211,9 @@ class BackupService:
         )
         return stream.chunk
 
-    async def _handle_close(self, request: CloseSnapshot) -> SnapshotClosed:
+    async def _handle_close(self, request: CloseSnapshot) -> Empty:
         self._release_stream(request.stream)
-        return SnapshotClosed()
+        return Empty()
 
     async def _handle_read_log(self, request: ReadLog) -> bytes:
         """Return applied entries, which are committed and thus the same on every replica."""
@@ -254,11 +245,3 @@ class BackupService:
         if stream is not None:
             stream.timer.cancel()
             stream.capture.close()
-
-
-async def _refuse_staggered_backup(_: bytes) -> bytes:
-    """Stop an older command, which would take an unknown RPC to mean "no transactions"."""
-    raise Refused(
-        "FAILED_PRECONDITION",
-        "the backup would not be from one instant; upgrade shardkv on the machine that takes it",
-    )

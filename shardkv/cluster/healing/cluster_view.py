@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, TypeAlias
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.replica_placement import (
     Place,
 )

@@ -7,7 +7,7 @@ replaced. A drain therefore finishes even if the command that started it has die
 from dataclasses import replace
 from functools import partial
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.replica_placement import (
     added_closeness,
 )

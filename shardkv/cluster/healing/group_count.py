@@ -10,7 +10,7 @@ or forgetting it.
 
 from collections.abc import Collection
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.healing.cluster_view import GroupView, GrowthView
 from shardkv.cluster.healing.context import PlanningContext

@@ -27,7 +27,7 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import count, islice
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.fault_tolerance import FaultTolerance

@@ -38,7 +38,8 @@ from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.node_states import NodeState, is_migrated, record_of, set_states_command, states_in
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import is_migrated, record_of, set_states_command, states_in
 from shardctrler.types import CONTROLLER, Directory, View
 from shardkv.cluster.admin.cordons import states_after_migration
 from shardkv.cluster.healing import planner

@@ -11,9 +11,8 @@ from math import inf
 from typing import Final, NamedTuple
 
 from raft.types import GroupId
-from shardctrler.growth import auto_grow_enabled, is_filling
-from shardctrler.node_states import NodeState
-from shardctrler.reserved_gids import is_metadata_record
+from shardctrler.setting_types import NodeState
+from shardctrler.settings import auto_grow_enabled, is_filling
 from shardctrler.types import CONTROLLER, RETIRED, ShardConfig, View
 from shardkv.cluster.admin.replica_placement import Place, place_of
 from shardkv.cluster.healing import failure_domains, leadership
@@ -412,7 +411,7 @@ def _growth_view(view: View) -> GrowthView | None:
     config, directory = view
     if not auto_grow_enabled(directory):
         return None
-    known = frozenset([int(gid) for gid in directory.groups if not is_metadata_record(gid)])
+    known = frozenset([int(gid) for gid in directory.groups])
     joined = frozenset(map(int, config.groups))
     filling = frozenset([gid for gid in joined if is_filling(directory, gid)])
     replication_factor = desired_replication(directory).default or SAFE_REPLICAS

@@ -12,7 +12,7 @@ chosen unless it passes `preconditions.py`. The first of these rules that has su
    (`growth.py`).
 7. Choose the leaders (`leadership.py`).
 
-Only active nodes receive replicas and leadership (`shardctrler/node_states.py`). Two exceptions
+Only active nodes receive replicas and leadership (`shardctrler/settings.py`). Two exceptions
 keep data safe and writable: an implicitly drained node takes a missing replica that no active node
 can take, and a cordoned voter takes over from a leader whose disk is full if no active voter can.
 """

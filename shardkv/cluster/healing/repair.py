@@ -17,7 +17,7 @@ fewest.
   only if that can never finish: the new node is dead or full, or its replica was never created.
   (Only the process that was assigned a replica ID creates that replica, and only once.)
 - Replication factor. A group with fewer voters than its replication factor
-  (`shardctrler/replication_factor.py`) gets more as nodes become available. If no factor is set,
+  (`shardctrler/settings.py`) gets more as nodes become available. If no factor is set,
   none is added. Intermediate voter counts stay odd, so several voters may be added at once: a
   second voter alone would not let the group survive a node failure, but would double the chance of
   an outage.

@@ -1,6 +1,6 @@
 """The planner's warnings about nodes and groups. They lead to no step."""
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.bootstrap import too_few_voters_warning
 from shardkv.cluster.healing.cluster_view import GroupView, Health, NodeView, groups_in_contact
 from shardkv.cluster.healing.context import PlanningContext

@@ -3,7 +3,7 @@
 A node that votes in both the old and the new group of a shard stores it twice until the old copy is
 deleted and compacted. A cluster that grows because its disks are filling up has no space to do that
 for a whole share at once. The controller therefore marks a group that still lacks shards as
-*filling* (`shardctrler/growth.py`), and later configurations complete its share.
+*filling* (`shardctrler/settings.py`), and later configurations complete its share.
 """
 
 from collections.abc import Callable

@@ -5,7 +5,7 @@ has finished, a drained node is a member of a group after all, or an implicitly 
 use again.
 """
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.healing.cluster_view import ClusterView, NodeView
 
 

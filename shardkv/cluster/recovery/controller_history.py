@@ -21,10 +21,13 @@ from typing import NamedTuple
 from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
 from shardctrler.codec import BadConfig, decode_access
-from shardctrler.types import NO_ACCESS, Access, ConfigNumber, Directory, ShardConfig, View
-from shardkv.diagnosis.ask_nodes import CALL_SECONDS, pages_of, views_of
+from shardctrler.types import NO_ACCESS, Access, Directory, ShardConfig, View
+from shardkv.cluster.recovery.assessment import RecoveryRefused
+from shardkv.diagnosis.ask_nodes import CALL_SECONDS, views_of
 from shardkv.errors import ShardKVError
 from shardkv.protocol.access import TABLE
+from shardkv.protocol.kv import BadFrame
+from shardkv.protocol.views import VIEW, Page, decode_page, encode_page_request
 
 
 class HistoryDiverged(ShardKVError):
@@ -55,11 +58,11 @@ async def find_missed_changes(
 ) -> MissedChanges:
     """Query the nodes for the preview. The recovery repeats this in `find_missing_history`."""
     queried = tuple(dict.fromkeys(nodes))
-    pages = await pages_of(transport, queried, ConfigNumber(at_config))
+    pages = await _pages_of(transport, queried, at_config)
     newest = max((page.newest for page in pages), default=0)
     unavailable = []
     for number in range(at_config + 1, newest + 1):
-        found = await pages_of(transport, queried, ConfigNumber(number))
+        found = await _pages_of(transport, queried, number)
         if all(page.config is None for page in found):
             unavailable.append(number)
     return MissedChanges(at_config, newest, tuple(unavailable))
@@ -92,7 +95,7 @@ async def newest_users(transport: Transport, nodes: Iterable[Address]) -> Access
         try:
             return decode_access(await transport.call(node, TABLE, b"", timeout=CALL_SECONDS))
         except (RpcError, BadConfig):
-            return NO_ACCESS  # The node is unresponsive, or its version has no users.
+            return NO_ACCESS
 
     found = await asyncio.gather(*(ask(node) for node in dict.fromkeys(nodes)))
     return max(found, key=lambda access: access.version, default=NO_ACCESS)
@@ -113,7 +116,7 @@ async def find_missing_history(
     """
     queried = tuple(dict.fromkeys(nodes))
     newest = survivor.config
-    pages = await pages_of(transport, queried, newest.number)
+    pages = await _pages_of(transport, queried, newest.number)
     if any(page.config is not None and page.config != newest for page in pages):
         raise HistoryDiverged(
             f"configuration {newest.number} differs between the controller and the groups that "
@@ -122,7 +125,7 @@ async def find_missing_history(
     last = max((page.newest for page in pages), default=0)
     configs = []
     for number in range(newest.number + 1, last + 1):
-        found = [page.config for page in await pages_of(transport, queried, ConfigNumber(number))]
+        found = [page.config for page in await _pages_of(transport, queried, number)]
         config = next((config for config in found if config is not None), None)
         if config is None:
             raise HistoryDiverged(
@@ -135,3 +138,25 @@ async def find_missing_history(
     if later is not None and later.version <= survivor.directory.version:
         later = None
     return MissingHistory(tuple(configs), later)
+
+
+async def _pages_of(transport: Transport, nodes: Iterable[Address], number: int) -> list[Page]:
+    """Return what each responding node knows about one configuration.
+
+    Raises:
+        RecoveryRefused: A node's reply is unreadable. It may know history that must not be lost.
+    """
+
+    async def ask(node: Address) -> Page | None:
+        request = encode_page_request(number)
+        try:
+            return decode_page(await transport.call(node, VIEW, request, timeout=CALL_SECONDS))
+        except RpcError:
+            return None
+        except BadFrame:
+            raise RecoveryRefused(
+                f"the node at {node} runs another version, so its configurations cannot be read; "
+                "upgrade every surviving node, and run the command again"
+            ) from None
+
+    return [page for page in await asyncio.gather(*map(ask, nodes)) if page is not None]

@@ -14,9 +14,12 @@ from labrpc.transport import Transport
 from raft.core.membership import IDS_SKIPPED
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.client import ControllerClient
-from shardctrler.commands import Recover, RestoreConfig
+from shardctrler.commands import Recover
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.recovery_marker import count_lost_skips, has_recovery_marker, with_recovery_marker
+from shardctrler.machine import VERSIONS_SKIPPED
+from shardctrler.old_settings import restore_command
+from shardctrler.setting_types import ClusterSettings
+from shardctrler.settings import settings_command
 from shardctrler.types import (
     CONTROLLER,
     RETIRED,
@@ -39,14 +42,13 @@ from shardkv.cluster.recovery.controller_history import (
 )
 from shardkv.cluster.recovery.survivors import PAUSE_SECONDS, RPC_SECONDS, STEP_SECONDS, Survivors
 from shardkv.errors import Unavailable
-from shardkv.protocol.admin import SUPERSEDED
+from shardkv.protocol.admin import SUPERSEDED, Empty
 from shardkv.protocol.recovery import (
     RECREATE_GROUP,
     RETIRE,
     SURVIVOR,
     GroupRecreated,
     RecreateGroup,
-    ReplicaRetired,
     RetireReplica,
     SurvivingReplica,
     SurvivorQuery,
@@ -179,7 +181,8 @@ class RecoveryProcedure(Survivors):
         """Restore the history that the nodes know and the survivor lacked.
 
         A newly re-created controller is always updated once, even if nothing is missing, because it
-        must skip numbers that may already have been issued.
+        must skip numbers that may already have been issued. The setting `recoveries` then records
+        that this was done, so that the next `apply` detects an interruption.
 
         Args:
             leader: The leader of a group that may already have been updated, or None if the group
@@ -197,13 +200,16 @@ class RecoveryProcedure(Survivors):
         stored = await client.access()
         known = await newest_users(self._transport, self._addresses)
         is_current = not missing and stored.version >= known.version
-        if is_current and leader is not None and has_recovery_marker(view.directory, recoveries):
+        is_complete = (view.directory.settings.recoveries or 0) >= recoveries
+        if is_current and leader is not None and is_complete:
             return False
         directory = view.directory if missing.directory is None else missing.directory
         configs = missing.configs or (view.config,)
-        extra_skips = count_lost_skips(view.directory, directory) - len(configs)
+        # Each lost `RestoreConfig` skipped session numbers, so skip at least as often again.
+        lost_skips = (directory.version - view.directory.version) // VERSIONS_SKIPPED
+        extra_skips = lost_skips - len(configs)
         for config in (*configs, *configs[-1:] * extra_skips):
-            newest = await client.change(RestoreConfig(View(config, directory)))
+            newest = await client.change(restore_command(View(config, directory)))
             if missing.configs:
                 self._progress(f"restored configuration {newest} from other nodes")
         # Write the table after `RestoreConfig`, so that its version exceeds all lost versions.
@@ -213,9 +219,8 @@ class RecoveryProcedure(Survivors):
         if users.version:
             await client.set_access(users.table, expected=stored.version)
             self._progress(f"restored version {users.version} of the user table, the newest known")
-        view = await client.newest()
-        completed = with_recovery_marker(view.directory, recoveries)
-        await client.change(RestoreConfig(View(view.config, completed)))
+        completed = ClusterSettings(recoveries=recoveries)
+        await client.update_settings(lambda view: settings_command(view, completed), None)
         return True
 
     async def _bootstrap_survivor(self, choice: SurvivingReplica, uuid: GroupUuid) -> None:
@@ -301,7 +306,7 @@ class RecoveryProcedure(Survivors):
     async def _delete_replica(self, former: SurvivingReplica) -> None:
         gid = former.gid
         retire = RetireReplica(gid, former.boot, former.uuid, former.replica)
-        await self._call(former.node, RETIRE, retire, ReplicaRetired, STEP_SECONDS)
+        await self._call(former.node, RETIRE, retire, Empty, STEP_SECONDS)
         self._progress(f"{former.node}: deleted its replica of the superseded group {gid}")
 
 

@@ -27,7 +27,7 @@ from shardctrler.types import CONTROLLER, View
 from shardkv.cluster.recovery.replay import ReplicaAdvanced
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.group.server.config_feed import ConfigFeed
-from shardkv.protocol.admin import SUPERSEDED, rpc_handler
+from shardkv.protocol.admin import SUPERSEDED, Empty, rpc_handler
 from shardkv.protocol.recovery import (
     RECREATE_GROUP,
     RETIRE,
@@ -35,7 +35,6 @@ from shardkv.protocol.recovery import (
     SURVIVOR,
     GroupRecreated,
     RecreateGroup,
-    ReplicaRetired,
     RetireReplica,
     ShardStates,
     ShardStatesQuery,
@@ -234,7 +233,7 @@ class RecoveryService:
         if core.log.last != (command.last_index, command.last_term):
             raise Refused("ABORTED", "the replica's log has changed in the meantime; retry")
 
-    async def _handle_retire(self, command: RetireReplica) -> ReplicaRetired:
+    async def _handle_retire(self, command: RetireReplica) -> Empty:
         gid = GroupId(command.gid)
         async with self._change_lock:
             replica = self._require_replica(gid, command.boot, command.uuid, command.replica)
@@ -254,7 +253,7 @@ class RecoveryService:
             self._check_still_here(replica)
             log.warning("deleting replica %d of group %d at an operator's request", replica.id, gid)
             await self._groups.retire(gid)
-        return ReplicaRetired()
+        return Empty()
 
     async def _has_successor_at(self, to: Address, replica: Replica) -> bool:
         """Return whether a node reports a replica that supersedes this one."""

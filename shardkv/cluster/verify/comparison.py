@@ -23,22 +23,18 @@ from labrpc.backoff import Backoff
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
 from shardkv.diagnosis.ask_nodes import call_node
-from shardkv.protocol.admin import BadAdmin, ReplicaStatus
+from shardkv.protocol.admin import BadAdmin, Empty, ReplicaStatus
 from shardkv.protocol.verify import (
-    BEGIN,
     CONDEMN,
+    DIGEST,
     DONE,
     MARK,
-    PROGRESS,
     WAITING,
     AppendMarker,
-    BeginDigest,
-    BeginDigestReply,
     DamagedIndex,
+    DigestQuery,
     DiscardReplica,
     MarkerPosition,
-    ProgressQuery,
-    ReplicaDiscarded,
     VerifyProgress,
 )
 
@@ -54,7 +50,7 @@ POLL_SECONDS: Final = 0.02
 POLL_SECONDS_MAX: Final = 0.5
 RATE_BYTES: Final = 256 * 1024 * 1024
 """The most bytes per second that each replica reads in an operator-initiated comparison."""
-UNSUPPORTED: Final = "the node's version does not support verification"
+UNSUPPORTED: Final = "the node runs an older version; upgrade it"
 
 ReplyT = TypeVar("ReplyT", bound=tuple[object, ...])
 
@@ -194,18 +190,22 @@ class Verifier:
             deadline: The deadline on the event loop's clock.
             shards: The shards to compare, or all if empty.
         """
-        begin = BeginDigest(group.gid, group.uuid, tuple(shards), bytes_per_second)
-        nodes = (*group.voters, *(node for node in group.learners if node not in group.voters))
-        begun = await asyncio.gather(*(self._begin(node, begin) for node in nodes))
-        tickets = {node: one for node, one in zip(nodes, begun, strict=True) if type(one) is int}
-        skipped = {node: one for node, one in zip(nodes, begun, strict=True) if type(one) is str}
+        query = DigestQuery(group.gid, group.uuid, tuple(shards), bytes_per_second)
+        nodes = dict.fromkeys((*group.voters, *group.learners))
+        begun = await asyncio.gather(*(self._query(node, query) for node in nodes))
+        tickets, skipped = {}, {}
+        for node, reply in zip(nodes, begun, strict=True):
+            if isinstance(reply, VerifyProgress):
+                tickets[node] = reply.ticket
+            else:
+                skipped[node] = reply or "the node is not responding"
         if group.leader not in tickets:
             why = skipped.get(group.leader, "no longer a member")
             return Comparison(group=group, skipped=skipped, failure=f"leader {group.leader}: {why}")
         try:
             mark = AppendMarker(group.gid, group.uuid)
             marked = await self._call(group.leader, MARK, mark, MarkerPosition)
-            by_node = await self._collect_digests(group, tickets, skipped, marked, deadline)
+            by_node = await self._collect_digests(group, query, tickets, skipped, marked, deadline)
         except (RpcError, BadAdmin, _RetryComparison) as error:
             return Comparison(group=group, skipped=skipped, failure=str(error))
         return Comparison(
@@ -231,20 +231,12 @@ class Verifier:
         request = DiscardReplica(
             found.tickets[divergent.node], shard, majority[shard], others, addresses
         )
-        await self._call(divergent.node, CONDEMN, request, ReplicaDiscarded)
-
-    async def _begin(self, node: str, begin: BeginDigest) -> int | str:
-        """Start a comparison on a node and return its ticket, or the reason for the failure."""
-        try:
-            return (await self._call(node, BEGIN, begin, BeginDigestReply)).ticket
-        except Refused as error:
-            return UNSUPPORTED if error.code == "UNIMPLEMENTED" else error.message
-        except (RpcError, BadAdmin):
-            return "the node is not responding"
+        await self._call(divergent.node, CONDEMN, request, Empty)
 
     async def _collect_digests(
         self,
         group: Group,
+        query: DigestQuery,
         tickets: Mapping[str, int],
         skipped: dict[str, str],
         marked: MarkerPosition,
@@ -263,7 +255,7 @@ class Verifier:
         left, timeouts = dict(tickets), dict.fromkeys(tickets, 0)
         while left:
             answers = await asyncio.gather(
-                *(self._query_progress(node, at) for node, at in left.items())
+                *(self._query(node, query._replace(ticket=at)) for node, at in left.items())
             )
             now = loop.time()
             if reports := [reply for reply in answers if isinstance(reply, VerifyProgress)]:
@@ -295,12 +287,12 @@ class Verifier:
                 await asyncio.sleep(backoff.next())
         return {node: by_node[node] for node in tickets if node in by_node}
 
-    async def _query_progress(self, node: str, ticket: int) -> VerifyProgress | str | None:
+    async def _query(self, node: str, query: DigestQuery) -> VerifyProgress | str | None:
         """Return a replica's progress, the reason it rejected the query, or None on no response."""
         try:
-            return await self._call(node, PROGRESS, ProgressQuery(ticket), VerifyProgress)
+            return await self._call(node, DIGEST, query, VerifyProgress)
         except Refused as error:
-            return error.message
+            return UNSUPPORTED if error.code == "UNIMPLEMENTED" else error.message
         except (RpcError, BadAdmin):
             return None
 

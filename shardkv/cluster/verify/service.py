@@ -39,23 +39,19 @@ from raft.types import GroupId
 from shardkv.cluster.verify.replica_eviction import can_still_commit
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.digests import Digest, IndexMismatch, digests
-from shardkv.protocol.admin import rpc_handler
+from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.verify import (
-    BEGIN,
     CONDEMN,
+    DIGEST,
     DONE,
     MARK,
-    PROGRESS,
     READING,
     WAITING,
     AppendMarker,
-    BeginDigest,
-    BeginDigestReply,
     DamagedIndex,
+    DigestQuery,
     DiscardReplica,
     MarkerPosition,
-    ProgressQuery,
-    ReplicaDiscarded,
     ShardDigest,
     VerifyProgress,
 )
@@ -78,7 +74,7 @@ DIVERGED_REASON: Final = "its state differs from that of the other replicas"
 class _DigestJob:
     """One comparison on one replica: waiting for the marker, reading, or finished."""
 
-    def __init__(self, replica: Replica, request: BeginDigest, throttle: TransferThrottle) -> None:
+    def __init__(self, replica: Replica, request: DigestQuery, throttle: TransferThrottle) -> None:
         self.replica = replica
         self.throttle = throttle
         self.wanted = frozenset(request.shards)
@@ -170,9 +166,8 @@ class VerifyService:
     def serve(self, transport: Transport) -> None:
         """Register the RPC handlers, and use the transport to query other nodes."""
         self._transport = transport
-        transport.serve(BEGIN, rpc_handler(BeginDigest, self.begin))
+        transport.serve(DIGEST, rpc_handler(DigestQuery, self.digest))
         transport.serve(MARK, rpc_handler(AppendMarker, self.mark))
-        transport.serve(PROGRESS, rpc_handler(ProgressQuery, self.progress))
         transport.serve(CONDEMN, rpc_handler(DiscardReplica, self.condemn))
 
     async def close(self) -> None:
@@ -184,18 +179,34 @@ class VerifyService:
             dropping.cancel()
         await asyncio.gather(*tasks, *self._dropping.values(), return_exceptions=True)
 
-    async def begin(self, request: BeginDigest) -> BeginDigestReply:
-        """Start a job that waits for the group's next marker."""
+    async def digest(self, request: DigestQuery) -> VerifyProgress:
+        """Return the progress of a comparison, first starting one if the request has no ticket."""
+        ticket = request.ticket or self._begin(request)
+        job = self._get_job(ticket)
+        if job.failure:
+            raise Refused("ABORTED", job.failure)
+        if job.state == WAITING:
+            _check_running(job.replica)
+        if job.timer is not None:
+            job.timer.cancel()
+        job.timer = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._remove_job, ticket)
+        shards = tuple(ShardDigest(*one) for one in sorted(job.digests.items()))
+        damaged = tuple(job.damaged.values())
+        return VerifyProgress(
+            job.state, job.index, job.term, job.bytes_read, shards, damaged, ticket
+        )
+
+    def _begin(self, request: DigestQuery) -> int:
+        """Start a job that waits for the group's next marker, and return its ticket."""
         replica = self._replica(request.gid, request.uuid)
         if len(self._jobs) >= JOBS_MAX:
             raise Refused(
                 "RESOURCE_EXHAUSTED",
                 f"this node has reached its limit of {JOBS_MAX} concurrent comparisons",
             )
-        ticket = self._rng.getrandbits(62)
+        ticket = self._rng.getrandbits(62) + 1
         self._jobs[ticket] = _DigestJob(replica, request, self._throttle)
-        self._reset_idle_timer(ticket)
-        return BeginDigestReply(ticket, replica.id)
+        return ticket
 
     async def mark(self, request: AppendMarker) -> MarkerPosition:
         """Append a marker to the log of a group that this node leads."""
@@ -208,19 +219,7 @@ class VerifyService:
             raise Refused("ABORTED", "this node is not the group's leader; retry")
         return MarkerPosition(entry_id.index, entry_id.term)
 
-    async def progress(self, request: ProgressQuery) -> VerifyProgress:
-        """Return the progress of a comparison."""
-        job = self._get_job(request.ticket)
-        if job.failure:
-            raise Refused("ABORTED", job.failure)
-        if job.state == WAITING:
-            _check_running(job.replica)
-        self._reset_idle_timer(request.ticket)
-        shards = tuple(ShardDigest(*one) for one in sorted(job.digests.items()))
-        damaged = tuple(job.damaged.values())
-        return VerifyProgress(job.state, job.index, job.term, job.bytes_read, shards, damaged)
-
-    async def condemn(self, request: DiscardReplica) -> ReplicaDiscarded:
+    async def condemn(self, request: DiscardReplica) -> Empty:
         """Stop a divergent replica, so that it cannot lead, serve reads or send snapshots.
 
         The node trusts the caller that the other replicas agree, but checks against its own digest
@@ -247,7 +246,7 @@ class VerifyService:
             )
             self._dropping[gid] = work
             work.add_done_callback(lambda _: self._dropping.pop(gid, None))
-        return ReplicaDiscarded()
+        return Empty()
 
     async def _drop(self, replica: Replica, addresses: Mapping[str, str]) -> None:
         """Delete the data of a permanently stopped replica once the group can commit without it.
@@ -287,14 +286,6 @@ class VerifyService:
         if job is None:
             raise Refused("NOT_FOUND", "unknown comparison: it expired, or the node restarted")
         return job
-
-    def _reset_idle_timer(self, ticket: int) -> None:
-        """Reset the job's idle timer to `IDLE_SECONDS`."""
-        job = self._jobs[ticket]
-        if job.timer is not None:
-            job.timer.cancel()
-        loop = asyncio.get_running_loop()
-        job.timer = loop.call_later(IDLE_SECONDS, self._remove_job, ticket)
 
     def _remove_job(self, ticket: int) -> None:
         job = self._jobs.pop(ticket, None)

@@ -42,7 +42,7 @@ from shardkv.access.operations import (
     replaced_record,
 )
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
-from shardkv.access.rules import denial_error, require_permission, to_rpc_refusal
+from shardkv.access.rules import denial_error, encode_denial, require_permission, to_rpc_refusal
 from shardkv.common.types import ABSENT, Answer, Code
 from shardkv.errors import PermissionDenied
 from shardkv.group.server.chunk_owners import NO_FILE, ChunkOwners
@@ -146,7 +146,7 @@ class RestrictedCaller:
         self._on_denied(error)
         if self._version < 2:
             raise to_rpc_refusal(error, self._version) from None
-        return Denied(str(error))
+        return Denied(encode_denial(error, self._version))
 
 
 class AuthorizingService:

@@ -1,6 +1,6 @@
 """Raise the cluster's feature level once every node reads a newer command format.
 
-The controller records the level (`shardctrler/feature_level.py`), and each group follows it
+The controller records the level (`shardctrler/settings.py`), and each group follows it
 (`feature_levels.py`). Because the level is recorded, a group can follow it while some nodes are
 down.
 
@@ -22,12 +22,14 @@ from random import Random
 from typing import Final
 
 from labrpc.backoff import Backoff
-from labrpc.errors import Refused, Unknown, Unreachable
+from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardctrler.client import ControllerClient
-from shardctrler.errors import ConfigChanged, ShardCtrlerError
-from shardctrler.feature_level import cluster_level, raise_level_command
+from shardctrler.errors import ConfigChanged, DirectoryChanged, ShardCtrlerError
+from shardctrler.old_settings import update_command
+from shardctrler.setting_types import ClusterSettings
+from shardctrler.settings import cluster_level
 from shardctrler.types import View
 from shardkv.diagnosis.ask_nodes import try_call
 from shardkv.group.server.config_feed import ConfigFeed
@@ -45,7 +47,7 @@ RETRY_SECONDS: Final = 1.0
 BOOTSTRAP_SECONDS: Final = 10.0
 """How long a bootstrap waits for a node that does not report its format."""
 _ATTEMPTS_WITHOUT_CONFLICT: Final = 2
-"""One attempt creates the record and the next one raises it."""
+"""Below level 9, one attempt creates the record and the next one raises it."""
 
 Formats = Mapping[str, int | None]
 """The newest format that each node reads, or None if the node did not respond."""
@@ -77,9 +79,7 @@ async def _query_format(transport: Transport, address: Address, seconds: float) 
     try:
         reply = await transport.call(address, FORMAT_QUERY, b"", timeout=seconds)
         return decode_newest_format(reply)
-    except Refused as refusal:
-        return LEVEL_MIN if refusal.code == "UNIMPLEMENTED" else None  # 0.1.0 lacks the method
-    except (Unreachable, Unknown, BadFrame):
+    except (RpcError, BadFrame):
         return None
 
 
@@ -116,9 +116,9 @@ async def raise_cluster_level(
 
     Args:
         unregistered: Nodes to query in addition to those that the controller knows.
-        pause: Returns the backoff in seconds after a conflict. A failed compare-and-swap also
-            changes the directory, so concurrent callers need random backoff for one of them to
-            succeed.
+        pause: Returns the backoff in seconds after a conflict. Below level 9, a failed
+            compare-and-swap also changes the directory, so concurrent callers need random backoff
+            for one of them to succeed.
 
     Returns:
         The resulting view, and the nodes' formats if they keep its level below `NEWEST_FORMAT`.
@@ -141,9 +141,9 @@ async def raise_cluster_level(
         if level <= recorded:
             return view, formats
         try:
-            await client.change(raise_level_command(view, level))
-        except ConfigChanged as changed:
-            log.debug("retrying the feature level after a configuration change: %s", changed)
+            await client.change(update_command(view, ClusterSettings(feature_level=level)))
+        except (ConfigChanged, DirectoryChanged) as changed:
+            log.debug("retrying the feature level after a concurrent change: %s", changed)
 
 
 async def record_first_level(

@@ -17,11 +17,10 @@ from shardctrler import commands
 from shardctrler import protocol as ctrl
 from shardctrler.codec import BadConfig
 from shardctrler.errors import error_of
-from shardctrler.growth import auto_grow_enabled
-from shardctrler.node_states import record_of, state_of
-from shardctrler.reserved_gids import Reserved
-from shardctrler.types import View
+from shardctrler.old_settings import from_records
+from shardctrler.setting_types import ClusterSettings
 from shardkv.access.rpc_table import AUDITED, RPCS
+from shardkv.access.rules import parse_denial
 from shardkv.access.table import ANYBODY, OPEN, User, UserTable, decode_table
 from shardkv.access.tokens import TOKEN_SCHEME, parse_token
 from shardkv.errors import InvalidArgument, PermissionDenied
@@ -34,15 +33,8 @@ from shardkv.util.text import quoted, shown
 
 NODE_PREFIX: Final = "node "
 """Prefix of the name of a caller that authenticated as a node. User names contain no spaces."""
-_OMITTED_FIELDS: Final = ("boot", "uuid", "groups", "misses")
-_BACKUP_METHODS: Final = (backups.PIN, backups.OPEN, backups.DONE, backups.POINT_DONE)
-_RECORD_TEXTS: Final = {
-    Reserved.DEFAULT_FACTOR: "set the default replication factor to {number}",
-    Reserved.GROUP_FACTOR: "set the replication factor of group {index} to {number}",
-    Reserved.RECOVERY_MARKER: "record controller recovery {number} as complete",
-    Reserved.AUTO_GROW: "turn auto-grow {grow}",
-    Reserved.FEATURE_LEVEL: "set the feature level to {number}",
-}
+_OMITTED_FIELDS: Final = ("boot", "uuid", "groups", "misses", "pins")
+_BACKUP_METHODS: Final = (backups.POINT, backups.OPEN, backups.DONE)
 
 
 class AuditedCalls:
@@ -104,7 +96,7 @@ class AuditedCalls:
 
 def _audit_refusal(authenticator: Authenticator, audit_event: AuditEvent, refused: Refused) -> None:
     if refused.code in ("PERMISSION_DENIED", "UNAUTHENTICATED"):  # other codes are transient
-        authenticator.audit.record_rejection(audit_event, refused.message)
+        authenticator.audit.record_rejection(audit_event, str(parse_denial(refused.message)))
 
 
 class _AuditedPeer:
@@ -143,7 +135,6 @@ class _AuditedPeer:
 
     async def _call_audited(self, method: str, handler: CallHandler, body: bytes) -> bytes:
         before = self._authenticator.users.table if self._authenticator.has_table else OPEN
-        view = self._authenticator.controller_view()
         outcome: str | None = "unknown"  # in case the node stops during the call
         try:
             response = await handler(body)
@@ -152,7 +143,7 @@ class _AuditedPeer:
             outcome = None if refused.code == "UNAVAILABLE" else refused.message
             raise
         finally:
-            if outcome is not None and (what := describe_call(method, body, before, view)):
+            if outcome is not None and (what := describe_call(method, body, before)):
                 audit_event = self._audit_event._replace(what=what)
                 self._authenticator.audit.done(
                     "backup" if method in _BACKUP_METHODS else "change",
@@ -170,25 +161,26 @@ def _command_outcome(response: bytes) -> str | None:
     return "unknown" if reply.status is ctrl.Status.UNKNOWN else None
 
 
-def describe_call(method: str, body: bytes, before: UserTable, view: View | None) -> str:
+def describe_call(method: str, body: bytes, before: UserTable) -> str:
     """Describe a call in `AUDITED`. Return "" for routine node traffic and undecodable requests.
 
     Args:
         before: The user table before the call.
-        view: The controller's state before the call, if known.
     """
     try:
-        if (request := RPCS[method].request) is not None:
-            return f"{method} {_describe_fields(admin.decode(request, body))}".rstrip()
+        if (kind := RPCS[method].request) is not None:
+            request = admin.decode(kind, body)
+            is_routine = isinstance(request, backups.MakePoint) and not request.pins
+            return "" if is_routine else f"{method} {_describe_fields(request)}".rstrip()
         command = commands.decode_command(body)
         if isinstance(command, commands.Request):
-            return _describe_change(command, before, view)
+            return _describe_change(command, before)
         return ""
     except (admin.BadAdmin, BadConfig, StopReplica):
         return ""  # the call was rejected as malformed
 
 
-def _describe_change(request: commands.Request, before: UserTable, view: View | None) -> str:
+def _describe_change(request: commands.Request, before: UserTable) -> str:
     match request.change:
         case commands.RegisterNode(node, addresses):
             return f"register node {node} at {addresses.client}"
@@ -203,8 +195,14 @@ def _describe_change(request: commands.Request, before: UserTable, view: View | 
         case commands.Join(groups):
             each = (f"{one.gid}={','.join(m.node for m in one.members)}" for one in groups)
             return f"join {' '.join(each)}"
-        case commands.RestoreConfig(after):  # Only a recovery sends no `expect`.
-            return _describe_restore(view, after, "adopt" if request.expect is None else "publish")
+        case commands.UpdateSettings(_, changes):
+            return "; ".join(_describe_settings(changes))
+        case commands.RestoreConfig(view) if request.expect is not None:
+            return f"publish configuration {view.config.number}"
+        case commands.RestoreConfig(view):  # a recovery, or settings in the old encoding
+            directory = from_records(view.directory)
+            adopted = [f"adopt configuration {view.config.number}"] if directory.groups else []
+            return "; ".join((*adopted, *_describe_settings(directory.settings)))
         case commands.Recover(gid, _, _, member):
             return f"recover group {gid} on {member.node}"
         case commands.Abandon(gid):
@@ -217,29 +215,22 @@ def _describe_change(request: commands.Request, before: UserTable, view: View | 
             return f"move shard {shard} to group {gid}"
 
 
-def _describe_restore(before: View | None, after: View, verb: str) -> str:
-    """Describe a `RestoreConfig` by comparison, because most of them repeat the whole directory."""
-    new, number = after.directory, after.config.number
-    if min(new.groups, default=0) >= Reserved.STATES_MIGRATED.gid():
-        nodes = [node for node in new.nodes if record_of(new, node) is not None]
-        each = (f"{node} {state_of(new, node).name.lower()}" for node in nodes)
-        return f"node states: {', '.join(each) or 'no registered node is affected'}"
-    if list(new.groups) == [Reserved.LAST_BACKUP.gid(), Reserved.LAST_POINT.gid()]:
-        return ""  # routine for a continuous backup
-    if list(new.groups) == [Reserved.LAST_BACKUP.gid()]:
-        return f"record backup time {Reserved.LAST_BACKUP.read(new)}"
-    if before is None:
-        return f"publish or adopt configuration {number}, or change its settings"
-    old = before.directory
-    grow = "on" if auto_grow_enabled(new) else "off"
-    changes = [] if number == before.config.number else [f"{verb} configuration {number}"]
-    for kind, text in _RECORD_TEXTS.items():
-        for index, value in kind.read_all(new).items():
-            stored = kind.read(old, index)
-            # A command based on an older directory only adds records (`replication_factor.py`).
-            if value != (stored or 0) and (stored is None or new.version >= old.version):
-                changes.append(text.format(index=index, number=value or "unset", grow=grow))
-    return "; ".join(changes) or f"keep configuration {number} and its settings"
+def _describe_settings(changes: ClusterSettings) -> Iterator[str]:
+    if changes.feature_level is not None:
+        yield f"set the feature level to {changes.feature_level}"
+    if changes.default_factor is not None:
+        yield f"set the default replication factor to {changes.default_factor or 'unset'}"
+    for gid, factor in changes.group_factors.items():
+        yield f"set the replication factor of group {gid} to {factor or 'unset'}"
+    if changes.auto_grow is not None:
+        yield f"turn auto-grow {'on' if changes.auto_grow else 'off'}"
+    if changes.node_states:
+        each = (f"{node} {one.state.name.lower()}" for node, one in changes.node_states.items())
+        yield f"node states: {', '.join(each)}"
+    if changes.last_backup is not None and changes.last_point is None:  # Points are routine.
+        yield f"record backup time {changes.last_backup}"
+    if changes.recoveries is not None:
+        yield f"record controller recovery {changes.recoveries} as complete"
 
 
 def _describe_fields(request: Any) -> str:

@@ -4,7 +4,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from typing import NamedTuple
 
-from shardctrler.types import View
 from shardkv.access.table import ANYBODY, TIME_MAX, SecretKind, User, UserIndex
 from shardkv.access.tokens import ANONYMOUS, Credential
 from shardkv.errors import InvalidCredentials, TokenExpired, Unavailable
@@ -82,8 +81,6 @@ class Authenticator:
         self._needs_refresh = False  # the bootstrap just ended, and the table is being fetched
         self.audit = AuditLog()
         """The audit log. Until the node sets its own, rejections are only counted."""
-        self.controller_view: Callable[[], View | None] = lambda: None
-        """Returns the state of this node's controller replica, for describing audited changes."""
         self.anonymous = AnonymousCallers()
         self._listeners: dict[object, Callable[[], None]] = {}
 

@@ -35,8 +35,6 @@ Legitimate nodes are admitted in each of these cases:
   node's name.
 - *Most nodes change their addresses at once*, so that the controller cannot elect a leader until
   they connect. They find each other through `seeds`, which the operator had to update.
-- *Nodes run an older version.* They register in the same way, and their own admission is less
-  strict.
 - *All nodes share one certificate*, such as a wildcard for all pods. It covers every host.
 
 **While the controller is unavailable**, no node can register, yet a group may need this node's vote

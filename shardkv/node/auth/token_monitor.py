@@ -8,7 +8,7 @@ like a new table:
 - *every `USAGE_SECONDS`*, so that a token that is in use passes through the authenticator again,
   which records the time. A connection or watch that stays open therefore counts as use.
 
-The times are local to the node and are never replicated. `access.usage` reports them, and the
+The times are local to the node and are never replicated. `access.callers` reports them, and the
 caller takes the latest time across all nodes.
 """
 
@@ -19,13 +19,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from labrpc.transport import Transport
 from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.datadir import token_usage_file
 from shardkv.node.auth.access_feed import RunInThread
 from shardkv.node.auth.authenticator import Authenticator
-from shardkv.protocol.access import USAGE, TokenUsage
-from shardkv.protocol.admin import Empty, rpc_handler
 
 log = logging.getLogger("shardkv.access")
 
@@ -54,15 +51,6 @@ class TokenMonitor:
         self._checked_at = authenticator.wall_clock()
         self._saving = asyncio.Lock()
         self._tasks: tuple[asyncio.Task[None], ...] = ()
-
-    def serve(self, transport: Transport) -> None:
-        """Register the handler of `access.usage`."""
-
-        async def usage(_: Empty) -> TokenUsage:
-            self._forget_revoked()
-            return TokenUsage(tuple(self._authenticator.last_used.items()))
-
-        transport.serve(USAGE, rpc_handler(Empty, usage))
 
     def start(self) -> None:
         # The tasks are separate so that a slow disk cannot delay an expiry.

@@ -28,7 +28,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.calls import BULK
-from shardctrler.feature_level import cluster_level
+from shardctrler.settings import cluster_level
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import check_progress
 from shardkv.client.engine.group_calls import gather_all

@@ -16,7 +16,7 @@ from labrpc.errors import Unknown
 from raft.disk.data_store import ReplicaData
 from raft.disk.records import NodeIdentity
 from shardctrler.codec import decode_config
-from shardctrler.last_backup import last_backup_time, last_point_time
+from shardctrler.settings import last_backup_time, last_point_time
 from shardkv.access.table import encode_table
 from shardkv.cluster.backup import files, manifest, service
 from shardkv.cluster.backup.history import remote

@@ -13,7 +13,7 @@ import pytest
 from rich.console import Console
 
 from shardctrler.client import ControllerClient
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cli.explain import plan_lines
 from shardkv.cli.status import StatusView
 from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, GrowthView, NodeView

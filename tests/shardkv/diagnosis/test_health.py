@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 import pytest
 from rich.console import Console
 
-from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import set_replication_factors_command
 from shardctrler.types import Directory, GroupInfo, NodeAddresses, ShardConfig, View
 from shardkv.cli.status import StatusView
 from shardkv.diagnosis.health import (

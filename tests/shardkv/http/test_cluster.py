@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardctrler.types import ConfigNumber, Directory, GroupInfo, ShardConfig, View
 from shardkv.diagnosis.events import Event, EventLog, LocalGroupView, local_events
 from shardkv.http.browser_origin import CONFIRM

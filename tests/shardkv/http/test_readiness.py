@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from shardctrler.replication_factor import ReplicationFactors
+from shardctrler.setting_types import ReplicationFactors
 from shardctrler.types import Directory, GroupMember, GroupRecord, View, first_config
 from shardkv.diagnosis.health import STALL_SECONDS
 from shardkv.diagnosis.readiness import local_findings, reasons_not_ready

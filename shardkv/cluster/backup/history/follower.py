@@ -15,7 +15,7 @@ from labrpc.errors import RpcError
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.last_backup import last_backup_time
+from shardctrler.settings import last_backup_time
 from shardkv.cluster.backup.cluster import Survey, TryAgain
 from shardkv.cluster.backup.completion import report_completion
 from shardkv.cluster.backup.create import BackupFailed
@@ -28,7 +28,7 @@ from shardkv.cluster.backup.history.times import format_compact, format_time
 from shardkv.cluster.backup.points import Leader, PointMaker, find_leaders
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.protocol.admin import BadAdmin, Empty
-from shardkv.protocol.backup import DONE, POINT_DONE, RETAIN, RetainLogs
+from shardkv.protocol.backup import RETAIN, RetainLogs
 from shardkv.settings.backup_settings import BackupSettings
 
 POLL_SECONDS: Final = 1.0
@@ -147,7 +147,7 @@ class Follower:
             await self._release_logs(writer.name)
         await asyncio.gather(*self._tasks.values())
         if not (self._has_pruning_failed or is_partial):  # The backup alerts then report it.
-            await self._record(DONE)
+            await self._record(is_point=False)
         return writer.last_point
 
     def _pause(self) -> float:
@@ -244,7 +244,7 @@ class Follower:
         self.problem = self._reported = ""
         if now >= self._next_record:
             self._next_record = now + RECORD_SECONDS
-            self._in_background("record", self._record(POINT_DONE))
+            self._in_background("record", self._record(is_point=True))
         if self._unannounced is None:
             is_long = newest.log_bytes > max(SERIES_LOG_BYTES, newest.snapshot_bytes)
             if is_long or newest.is_damaged or now >= self._next_series:
@@ -378,10 +378,12 @@ class Follower:
         survey = self._survey
         return [survey.addresses[node] for node, seen in survey.seen.items() if seen is not None]
 
-    async def _record(self, method: str) -> None:
+    async def _record(self, *, is_point: bool) -> None:
         if not await self._is_intact():
             return
         transport, now = self._env.cluster.transport, self._env.wall_clock()
         nodes = self._responding_nodes()
-        if why := await report_completion(transport, nodes, now, self._report_once, method):
+        if why := await report_completion(
+            transport, nodes, now, self._report_once, is_point=is_point
+        ):
             self._env.report(f"warning: the time was not recorded for monitoring: {why}")

@@ -6,7 +6,7 @@ import pytest
 
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from shardctrler.feature_level import raise_level_command
+from shardctrler.settings import raise_level_command
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable
 from shardkv.cluster.admin import users
 from shardkv.cluster.admin.users import UserAdmin

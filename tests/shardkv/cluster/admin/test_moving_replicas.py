@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.bootstrap import Complete, RemoveLearners, Wait
 from shardkv.cluster.admin.drain_steps import Observation, next_drain_step, planned_moves
 from shardkv.cluster.admin.replica_moves import (

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 import pytest
 
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.growth import set_auto_grow_command
-from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import set_auto_grow_command, set_replication_factors_command
 from shardctrler.types import (
     ConfigNumber,
     Directory,

@@ -5,7 +5,8 @@ from collections.abc import Collection, Mapping
 import pytest
 
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
+from shardctrler.setting_types import ReplicationFactors
+from shardctrler.settings import set_replication_factors_command
 from shardctrler.types import (
     Directory,
     GroupInfo,

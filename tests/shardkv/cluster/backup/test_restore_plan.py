@@ -7,8 +7,7 @@ import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.transport import Address
-from shardctrler.growth import auto_grow_enabled
-from shardctrler.replication_factor import replication_factors_in
+from shardctrler.settings import auto_grow_enabled, replication_factors_in
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.backup.replication import RestorePlan, complete_restore, pending_plan
 from shardkv.cluster.healing.cluster_view import HealPolicy

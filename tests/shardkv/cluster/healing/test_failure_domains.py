@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.bootstrap import count_disjoint_groups, place_groups
 from shardkv.cluster.admin.replica_placement import Place, closeness, pick_spread_nodes, place_of
 from shardkv.cluster.healing.cluster_view import ClusterView, GrowthView, HealPolicy

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.replica_placement import closeness, fatal_failure_domain
 from shardkv.cluster.healing.cluster_view import ClusterView, GrowthView, HealPolicy

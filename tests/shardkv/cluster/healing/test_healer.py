@@ -14,7 +14,7 @@ from labrpc.transport import Address, CallHandler, Transport
 from raft.host.host import Host
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
-from shardctrler.node_states import set_states_command
+from shardctrler.settings import set_states_command
 from shardctrler.types import (
     RETIRED,
     Directory,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, NodeView
 from shardkv.cluster.healing.planner import plan
 from shardkv.cluster.healing.state_updates import state_updates

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.fault_tolerance import fault_tolerance
 from shardkv.cluster.healing import growth
 from shardkv.cluster.healing.cluster_view import ClusterView, GrowthView, HealPolicy

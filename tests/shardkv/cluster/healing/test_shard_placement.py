@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from shardctrler.node_states import NodeState
+from shardctrler.setting_types import NodeState
 from shardctrler.types import NO_GROUP
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, HealPolicy

@@ -21,13 +21,16 @@ from shardctrler.commands import (
     encode_command,
     encode_result,
 )
-from shardctrler.feature_level import raise_level_command
-from shardctrler.growth import set_auto_grow_command
-from shardctrler.last_backup import record_backup_command
 from shardctrler.machine import dry_run
-from shardctrler.node_states import NodeState, set_states_command
-from shardctrler.recovery_marker import with_recovery_marker
-from shardctrler.replication_factor import ReplicationFactors, set_replication_factors_command
+from shardctrler.setting_types import NodeState, ReplicationFactors
+from shardctrler.settings import (
+    raise_level_command,
+    record_backup_command,
+    set_auto_grow_command,
+    set_replication_factors_command,
+    set_states_command,
+    with_recovery_marker,
+)
 from shardctrler.types import ConfigNumber, View
 from shardkv.access.table import UserIndex
 from shardkv.node.auth.audit import AuditLog
