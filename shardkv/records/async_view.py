@@ -1,24 +1,23 @@
-"""The asyncio client's typed view of a prefix."""
+"""The typed view of a prefix, for the asyncio client.
+
+The blocking view runs these methods too, so they must follow the rules in `inline.py`.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
+from copy import deepcopy
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, overload
 
-from shardkv.client.txn.optimistic import Transaction, check_own_transaction, current_transaction
+from shardkv.client.txn.optimistic import BufferedWrites, Transaction, check_own_transaction
 from shardkv.common.limits import PAGE_ROWS_MAX
-from shardkv.errors import VersionMismatch
+from shardkv.common.types import KEEP
+from shardkv.errors import InvalidArgument, VersionMismatch
 from shardkv.records.async_query import Query
-from shardkv.records.indexes.plans import to_conditions
+from shardkv.records.inline import joined, on_loop
 from shardkv.records.results import IndexInfo, ViewChange, ViewPage
-from shardkv.records.schema import (
-    MISSING,
-    Schema,
-    WriteTtl,
-    before_modify,
-    check_modified,
-    or_default,
-)
+from shardkv.records.schema import MISSING, Schema, WriteTtl, or_default
 from shardkv.util.lazy_import import fork_safe
+from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.stores import ViewStore
@@ -36,8 +35,8 @@ class View(Generic[V]):
     use `get`, `put`, `delete`, `contains` and `count` instead of `[]`, `del`, `in` and `len`.
     """
 
-    def __init__(self, clerk: "ViewStore", schema: Schema[V]) -> None:
-        self._clerk = clerk
+    def __init__(self, store: "ViewStore", schema: Schema[V]) -> None:
+        self._store = store
         self._schema = schema
 
     def __repr__(self) -> str:
@@ -45,11 +44,6 @@ class View(Generic[V]):
 
     def __bool__(self) -> NoReturn:
         raise TypeError("an asyncio view has no truth value; use `await view.count()`")
-
-    @property
-    def _transaction(self) -> Transaction | None:
-        """The transaction that a write joins."""
-        return current_transaction(self._clerk._internals, is_read=False)
 
     # Single keys
 
@@ -66,12 +60,12 @@ class View(Generic[V]):
     ) -> object:
         """Return the value of a key, or `default` if the key does not exist."""
         stored = self._schema.key(key)
-        data = await self._clerk.get(stored, timeout=timeout)
+        data = await self._store.get(stored, timeout=timeout)
         return default if data is None else self._schema.decode(stored, data)
 
     async def contains(self, key: str, *, timeout: float | None = None) -> bool:
         """Return whether a key exists, without decoding its value."""
-        row = await self._clerk._internals.read_in_scope(self._schema.key(key), timeout)
+        row = await self._store._internals.read_in_scope(self._schema.key(key), timeout)
         return row.value is not None
 
     async def put(
@@ -79,8 +73,8 @@ class View(Generic[V]):
     ) -> None:
         """Set the value of a key. `ttl` defaults to the view's TTL, and None writes without one."""
         stored = self._schema.key(key)
-        data = self._schema.encode(stored, value, self._transaction)
-        await self._clerk.put(stored, data, ttl=self._schema.ttl(ttl), timeout=timeout)
+        data = self._schema.encode(stored, value, joined(self._store, is_read=False))
+        await self._store.put(stored, data, ttl=self._schema.ttl(ttl), timeout=timeout)
 
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
         """Delete a key without decoding its value, and return whether it existed."""
@@ -88,17 +82,17 @@ class View(Generic[V]):
 
     async def remaining(self, key: str, *, timeout: float | None = None) -> float | None:
         """Return the remaining TTL in seconds, or None if the key has no TTL or does not exist."""
-        return await self._clerk.remaining(self._schema.key(key), timeout=timeout)
+        return await self._store.remaining(self._schema.key(key), timeout=timeout)
 
     async def expire(
         self, key: str, ttl: float | timedelta, *, timeout: float | None = None
     ) -> bool:
         """Set the TTL of a key, and return whether the key exists."""
-        return await self._clerk.expire(self._schema.key(key), ttl, timeout=timeout)
+        return await self._store.expire(self._schema.key(key), ttl, timeout=timeout)
 
     async def persist(self, key: str, *, timeout: float | None = None) -> bool:
         """Remove the TTL of a key, and return whether the key exists."""
-        return await self._clerk.persist(self._schema.key(key), timeout=timeout)
+        return await self._store.persist(self._schema.key(key), timeout=timeout)
 
     # Atomic operations
 
@@ -109,7 +103,7 @@ class View(Generic[V]):
         stored = self._schema.key(key)
         data = self._schema.encode(stored, value)
         try:
-            await self._clerk.put(
+            await self._store.put(
                 stored, data, ttl=self._schema.ttl(ttl), if_version=0, timeout=timeout
             )
         except VersionMismatch:
@@ -122,14 +116,14 @@ class View(Generic[V]):
         """Atomically return the value of a key, or store and return `default` if it is missing."""
 
         async def attempt(transaction: Transaction) -> V:
-            keys = self.within(transaction)
+            keys = TransactionView(transaction, self._schema, self._store)
             found: V = await keys.get(key, MISSING)
             if found is not MISSING:
                 return found
             keys.put(key, default, ttl=ttl)
             return default
 
-        return await self._clerk.transact(attempt, timeout=timeout)
+        return await self._store.transact(attempt, timeout=timeout)
 
     @overload
     async def pop(self, key: str, *, timeout: float | None = None) -> V: ...
@@ -151,13 +145,13 @@ class View(Generic[V]):
         """
 
         async def attempt(transaction: Transaction) -> object:
-            keys = self.within(transaction)
+            keys = TransactionView(transaction, self._schema, self._store)
             found = await keys.get(key, MISSING)
             if found is not MISSING:
                 keys.delete(key)
             return found
 
-        return or_default(key, await self._clerk.transact(attempt, timeout=timeout), default)
+        return or_default(key, await self._store.transact(attempt, timeout=timeout), default)
 
     async def modify(
         self,
@@ -170,25 +164,42 @@ class View(Generic[V]):
     ) -> V:
         """Atomically replace the value of a key with `function(value)`, and return the new value.
 
-        The function may be a plain function or a coroutine function. The other arguments and the
-        errors are the same as in the blocking view.
+        Args:
+            key: The key to change.
+            function: Returns the new value. It runs again if another client writes the key first,
+                so it must have no side effects. If it raises an exception, nothing is written.
+                With the asyncio client, it may be a coroutine function.
+            default: The value to pass to the function if the key does not exist.
+            ttl: The key's new TTL. By default, an existing key keeps its expiration time and a new
+                key gets the view's TTL.
+            timeout: The total time for all attempts, in seconds.
+
+        Raises:
+            KeyError: The key does not exist, and there is no `default`.
+            InvalidArgument: The function returned None for a value that was not None.
         """
 
         async def attempt(transaction: Transaction) -> V:
-            keys = self.within(transaction)
-            old, new_ttl = before_modify(key, await keys.get(key, MISSING), default, ttl)
+            keys = TransactionView(transaction, self._schema, self._store)
+            found: V = await keys.get(key, MISSING)
+            # The default is copied, because the function may change it in place and then run again.
+            old = deepcopy(or_default(key, found, default)) if found is MISSING else found
             result = function(old)
             new: V = await result if isinstance(result, Awaitable) else result
-            check_modified(key, old, new)
-            keys.put(key, new, ttl=new_ttl)
+            if new is None and old is not None:  # The function forgot to return its result.
+                raise InvalidArgument(
+                    f"the function passed to modify() returned None for key {quoted(key)}; return "
+                    "the new value, or use put() to store None"
+                )
+            keys.put(key, new, ttl=KEEP if ttl is ... and found is not MISSING else ttl)
             return new
 
-        return await self._clerk.transact(attempt, timeout=timeout)
+        return await self._store.transact(attempt, timeout=timeout)
 
     def within(self, transaction: Transaction) -> "TransactionView[V]":
         """Return this view's keys as part of a transaction, inside a `Store.transact` function."""
-        check_own_transaction(transaction, Transaction, self._clerk._internals)
-        return TransactionView(transaction, self._schema, self._clerk)
+        check_own_transaction(transaction, Transaction, self._store._internals)
+        return TransactionView(transaction, self._schema, self._store)
 
     # Indexes
 
@@ -199,8 +210,28 @@ class View(Generic[V]):
         progress: Callable[[int], object] | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Create an index unless it exists, and wait until it is ready, as in the blocking view."""
-        await self._indexes(timeout, progress).create(self._schema, fields, unique)
+        """Create an index unless it exists, and return when it is ready.
+
+        The store then maintains it for every write to the prefix, whichever program makes it.
+        Reads and writes continue during the build. If the call is interrupted, the next one
+        continues the build. If the model reads the fields differently than before, the index is
+        replaced. Therefore, call this whenever your program starts.
+
+        Args:
+            fields: One to four fields of the records, such as `"email"` or `"address.city"`.
+            unique: Whether no two records may have the same values, unless one of them is null.
+            progress: Called with the number of records indexed so far. It runs on the client's
+                event loop, like the model's validators during a build, so it must not block or use
+                the store.
+            timeout: The timeout for each step of the build, in seconds.
+
+        Raises:
+            InvalidArgument: The view does not store JSON objects, or a field cannot be indexed.
+            NotIndexable: A record is not stored as the view reads it. No index was created.
+            UniqueViolation: Two records already have the same values. No index was created.
+        """
+        create = self._indexes(timeout, progress).create
+        await on_loop(self._store, create, self._schema, fields, unique)
 
     async def drop_index(
         self,
@@ -209,18 +240,26 @@ class View(Generic[V]):
         progress: Callable[[int], object] | None = None,
         timeout: float | None = None,
     ) -> bool:
-        """Remove the index that has these arguments, and return whether it existed."""
-        return await self._indexes(timeout, progress).drop(
-            self._schema.stored_names(fields), unique
-        )
+        """Remove the index that `create_index` makes for these arguments. The records stay.
+
+        Returns:
+            Whether the index existed.
+        """
+        names = self._schema.stored_names(fields)
+        return await on_loop(self._store, self._indexes(timeout, progress).drop, names, unique)
 
     async def indexes(self, *, timeout: float | None = None) -> list[IndexInfo]:
         """Return the indexes of the view's prefix, in the order of their creation."""
-        return await self._indexes(timeout).describe()
+        return await on_loop(self._store, self._indexes(timeout).describe)
 
     def where(self, /, **conditions: object) -> Query[V]:
-        """Return the records whose fields match, with the conditions of the blocking view."""
-        return Query(self._clerk, self._schema, to_conditions(self._schema, conditions))
+        """Return the records whose fields match, as a query that reads them when it is used.
+
+        A condition is `field=value` or, for one field, `field__gt`, `__gte`, `__lt`, `__lte` or
+        `__startswith`. Write `address__city` for a nested field. The query needs an index that
+        starts with the equal fields and continues with the compared one, or it raises `NoIndex`.
+        """
+        return Query(self._store, self._schema, conditions)
 
     def _indexes(
         self, timeout: float | None, progress: Callable[[int], object] | None = None
@@ -228,13 +267,13 @@ class View(Generic[V]):
         with fork_safe():  # Imported on first use.
             from shardkv.records.indexes.builds import PrefixIndexes
 
-        return PrefixIndexes(self._clerk._internals, self._schema.prefix, timeout, progress)
+        return PrefixIndexes(self._store._internals, self._schema.prefix, timeout, progress)
 
     # Many keys
 
     async def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, V]:
         """Read many keys concurrently, and return those that exist with their values."""
-        found = await self._clerk.get_many(self._schema.keys(keys), timeout=timeout)
+        found = await self._store.get_many(self._schema.keys(keys), timeout=timeout)
         return self._schema.decode_all(found)
 
     async def put_many(
@@ -244,30 +283,30 @@ class View(Generic[V]):
 
         If any value cannot be encoded, nothing is written.
         """
-        encoded = self._schema.encode_all(values, self._transaction)
-        await self._clerk.put_many(encoded, ttl=self._schema.ttl(ttl), timeout=timeout)
+        encoded = self._schema.encode_all(values, joined(self._store, is_read=False))
+        await self._store.put_many(encoded, ttl=self._schema.ttl(ttl), timeout=timeout)
 
     async def delete_many(
         self, keys: Iterable[str], *, timeout: float | None = None
     ) -> dict[str, bool]:
         """Delete many keys concurrently, but not atomically, and return whether each existed."""
-        existed = await self._clerk.delete_many(self._schema.keys(keys), timeout=timeout)
+        existed = await self._store.delete_many(self._schema.keys(keys), timeout=timeout)
         return {self._schema.name(stored): existed[stored] for stored in existed}
 
     async def clear(self) -> None:
         """Delete all keys of the view with `Store.delete_prefix`, which is not atomic."""
-        await self._clerk.delete_prefix(self._schema.prefix_to_clear())
+        await self._store.delete_prefix(self._schema.prefix_to_clear())
 
     async def count(self, *, timeout: float | None = None) -> int:
         """Return the number of keys, without transferring them."""
-        return await self._clerk.count(self._schema.prefix, timeout=timeout)
+        return await self._store.count(self._schema.prefix, timeout=timeout)
 
     def __aiter__(self) -> AsyncIterator[str]:
         return self.keys()
 
     def keys(self) -> AsyncIterator[str]:
         """Iterate over the keys in byte order, without fetching their values."""
-        return (self._schema.name(row.key) async for row in self._clerk.list(self._schema.prefix))
+        return (self._schema.name(row.key) async for row in self._store.list(self._schema.prefix))
 
     def items(self) -> AsyncIterator[tuple[str, V]]:
         """Iterate over the keys with their values, which are fetched a page at a time."""
@@ -288,10 +327,20 @@ class View(Generic[V]):
         limit: int | None = None,
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[str, V]]:
-        """Iterate over the keys in a range, with their values, as the blocking view does."""
+        """Iterate over the keys in a range, with their values.
+
+        Args:
+            prefix: Include only the view's keys that start with this.
+            start: The lowest key to include.
+            end: Include only keys below this.
+            reverse: Whether to iterate in descending order.
+            after: Resume after this key, in the direction of the iteration.
+            limit: The maximum number of keys, or None for all.
+            timeout: The timeout for each page, in seconds.
+        """
         stored = self._schema.bound(prefix)
         more = self._schema.listing(start, end, reverse, after)
-        rows = self._clerk.list(stored, limit=limit, timeout=timeout, **more)
+        rows = self._store.list(stored, limit=limit, timeout=timeout, **more)
         return (self._schema.item(row) async for row in rows)
 
     async def list_page(
@@ -306,10 +355,28 @@ class View(Generic[V]):
         limit: int = PAGE_ROWS_MAX,
         timeout: float | None = None,
     ) -> ViewPage[V]:
-        """Return one page of the keys in a range, with their values, as the blocking view does."""
+        """Return one page of the keys in a range, with their values.
+
+        A page holds at most 1,000 keys or about 1 MiB, so it may be shorter than `limit` although
+        more keys follow. The last page is the one without a token.
+
+        Args:
+            prefix: Include only the view's keys that start with this.
+            start: The lowest key to include.
+            end: Include only keys below this.
+            reverse: Whether to list in descending order.
+            after: Start after this key. Cannot be combined with `token`.
+            token: The token of the previous page, which must have had the same `prefix`, `start`,
+                `end` and `reverse`.
+            limit: The maximum number of keys, at least 1.
+            timeout: The timeout in seconds.
+
+        Raises:
+            InvalidArgument: The token was truncated or modified, or belongs to a different listing.
+        """
         stored = self._schema.bound(prefix)
         more = self._schema.listing(start, end, reverse, after)
-        page = await self._clerk.list_page(
+        page = await self._store.list_page(
             stored, token=token, limit=limit, timeout=timeout, **more
         )
         return self._schema.page(page)
@@ -322,9 +389,16 @@ class View(Generic[V]):
         existing: bool = False,
         timeout: float | None = None,
     ) -> "ViewWatch[V]":
-        """Watch the view's keys for changes, with the same arguments as the blocking view."""
+        """Watch the view's keys for changes, with the guarantees and errors of `Store.watch`.
+
+        Args:
+            prefix: Watch only the view's keys that start with this.
+            key: Watch only this key, instead of a prefix.
+            existing: Report the keys that already exist first.
+            timeout: The time allowed for establishing the watch, in seconds.
+        """
         start, whole = self._schema.watch_arguments(prefix, key)
-        watch = self._clerk.watch(start, key=whole, existing=existing, timeout=timeout)
+        watch = self._store.watch(start, key=whole, existing=existing, timeout=timeout)
         return ViewWatch(watch, self._schema)
 
 
@@ -373,17 +447,36 @@ class ViewWatch(Generic[V]):
         await self.aclose()
 
 
-class TransactionView(Generic[V]):
+class TransactionWrites(Generic[V]):
+    """The write methods of a `TransactionView`, which are the same for both kinds of client."""
+
+    _transaction: BufferedWrites
+    _schema: Schema[V]
+
+    def put(self, key: str, value: V, *, ttl: WriteTtl = ...) -> None:
+        """Set the value of a key when the transaction commits. `ttl` is as for `View.put`."""
+        stored = self._schema.key(key)
+        data = self._schema.encode(stored, value, self._transaction)
+        self._transaction.put(stored, data, ttl=self._schema.ttl(ttl))
+
+    def delete(self, key: str) -> None:
+        """Delete a key, if it exists, when the transaction commits."""
+        del self._transaction[self._schema.key(key)]
+
+
+class TransactionView(TransactionWrites[V]):
     """The keys of a view inside a transaction, returned by `View.within`.
 
     Reads must be awaited. They reflect the transaction's own writes, which are buffered until the
     commit and are not awaited.
     """
 
-    def __init__(self, transaction: Transaction, schema: Schema[V], clerk: "ViewStore") -> None:
+    _transaction: Transaction
+
+    def __init__(self, transaction: Transaction, schema: Schema[V], store: "ViewStore") -> None:
         self._transaction = transaction
         self._schema = schema
-        self._clerk = clerk
+        self._store = store
 
     def __bool__(self) -> NoReturn:
         raise TypeError("an asyncio view has no truth value; use `await view.scan(limit=1)`")
@@ -395,7 +488,7 @@ class TransactionView(Generic[V]):
     async def get(self, key: str, default: object = None) -> object:
         """Return the value of a key, or `default` if the key does not exist."""
         stored = self._schema.key(key)
-        data = await self._transaction[stored]
+        data = await self._transaction.get(stored)
         return default if data is None else self._schema.decode(stored, data)
 
     async def scan(
@@ -420,16 +513,4 @@ class TransactionView(Generic[V]):
 
     def where(self, /, **conditions: object) -> Query[V]:
         """Return a query as `View.where` does. The transaction commits only if it is unchanged."""
-        return Query(
-            self._clerk, self._schema, to_conditions(self._schema, conditions), self._transaction
-        )
-
-    def put(self, key: str, value: V, *, ttl: WriteTtl = ...) -> None:
-        """Set the value of a key when the transaction commits. `ttl` is as for `View.put`."""
-        stored = self._schema.key(key)
-        data = self._schema.encode(stored, value, self._transaction)
-        self._transaction.put(stored, data, ttl=self._schema.ttl(ttl))
-
-    def delete(self, key: str) -> None:
-        """Delete a key, if it exists, when the transaction commits."""
-        del self._transaction[self._schema.key(key)]
+        return Query(self._store, self._schema, conditions, self._transaction)

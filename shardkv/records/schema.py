@@ -1,7 +1,6 @@
 """The mapping between a view's keys and values and the stored ones. This module performs no I/O."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from copy import deepcopy
 from datetime import timedelta
 from types import EllipsisType, ModuleType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, cast
@@ -19,7 +18,7 @@ from shardkv.client.listing import ListPage
 from shardkv.codec_errors import DecodeError, EncodeError
 from shardkv.common.coordination import Change
 from shardkv.common.limits import VALUE_BYTES_MAX
-from shardkv.common.types import KEEP, Keep
+from shardkv.common.types import Keep
 from shardkv.errors import InvalidArgument, ValueTooLong
 from shardkv.protocol.index_fields import Kind
 from shardkv.protocol.index_terms import parse
@@ -232,25 +231,6 @@ def or_default(key: str, found: Any, default: Any) -> Any:
     if found is MISSING and default is MISSING:
         raise KeyError(key)
     return default if found is MISSING else found
-
-
-def before_modify(key: str, found: V, default: V, ttl: WriteTtl) -> tuple[V, WriteTtl]:
-    """Return the argument for the function of `modify`, and the TTL of the write that follows.
-
-    The default is copied, because the function may change it in place and then run again.
-    """
-    if found is MISSING:
-        return deepcopy(or_default(key, found, default)), ttl
-    return found, KEEP if isinstance(ttl, EllipsisType) else ttl
-
-
-def check_modified(key: str, old: object, new: object) -> None:
-    """Reject a function that forgot to return its result, which would replace a value with None."""
-    if new is None and old is not None:
-        raise InvalidArgument(
-            f"the function passed to modify() returned None for key {quoted(key)}; return the "
-            "new value, or use put() to store None"
-        )
 
 
 def _with_module_codec(prefix: bytes, module: str, ttl: Ttl) -> Schema[Any]:

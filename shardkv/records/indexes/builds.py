@@ -182,7 +182,7 @@ class PrefixIndexes:
                 return
 
     async def _has_older_nodes(self) -> bool:
-        """Return whether some node has indexes but no definitions. A new cluster has no level."""
+        """Return whether a node of the previous release remains. A new cluster has no level."""
         get_view = self._client.engine.network.view
         for is_refreshed in (False, True):
             view = await get_view(is_refreshed, False)
@@ -307,13 +307,13 @@ class PrefixIndexes:
 
         An index that a shard has lost starts again under a new ID.
         """
-        kept = [
+        current = [
             self._new_index(each.fields, each.is_unique, each.definitions)
             if each in copies.incomplete
             else each
             for each in indexes
         ]
-        op, value = (Op.PUT, encode_catalog(kept)) if kept else (Op.DELETE, b"")
+        op, value = (Op.PUT, encode_catalog(current)) if current else (Op.DELETE, b"")
         checks = [Check(CheckKind.VERSION, key, number) for key, number in copies.versions.items()]
         writes = [BatchWrite(op, key, value) for key in copies.versions]
         try:

@@ -146,7 +146,6 @@ class Plan(NamedTuple):
         incomparable: The entries that Python could not compare with the bounds.
         missing: In an index without definitions, the entries of records that may lack a field whose
             default matches.
-        cleared: The objections whose ranges have already been found empty.
         unsent: The entries of a transaction's own writes, which no listing shows.
     """
 
@@ -160,7 +159,6 @@ class Plan(NamedTuple):
     is_sorted: bool
     incomparable: Objection | None
     missing: Sequence[Objection]
-    cleared: set[Objection]
     unsent: list[bytes]
 
     @property
@@ -268,7 +266,7 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
         first = objection.start  # The query meets such an entry first, which saves a listing.
     return Plan(
         index, fields, index.definitions[: len(own)] == own, head, first, last,
-        conditions.reverse, conditions.is_sorted, objection, missing, set(), [],
+        conditions.reverse, conditions.is_sorted, objection, missing, [],
     )  # fmt: skip
 
 

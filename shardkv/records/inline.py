@@ -1,0 +1,123 @@
+"""Runs the coroutines of views and queries for the blocking client, on the calling thread.
+
+Their logic is written once, against the asyncio store. The blocking view passes an `InlineStore`
+instead, whose coroutines make the blocking call and thus never suspend, so `run_inline` can finish
+them without an event loop. Codecs and the function of `modify` therefore run in the caller's
+thread, where they may use the store themselves, and calls take the blocking store's fast paths.
+
+Shared code may await only the store, a transaction and `on_loop`. It must not use an asynchronous
+generator, which an event loop of the calling thread would close when it shuts down.
+"""
+
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
+
+from shardkv.client import blocking
+from shardkv.client.txn.optimistic import BufferedWrites, Transaction, current_transaction
+from shardkv.client.txn.read_write_set import ReadWriteSet
+from shardkv.errors import InvalidArgument
+from shardkv.protocol.lists import ListEntry
+
+if TYPE_CHECKING:
+    from shardkv.client.stores import BlockingViewStore, ViewInternals, ViewStore
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def run_inline(work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+    """Run a coroutine function that does not suspend, and return its result."""
+    coroutine: Any = work(*arguments, **kwargs)
+    try:
+        coroutine.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    coroutine.close()
+    raise InvalidArgument(
+        "the function must not be async with a blocking client; use shardkv.aio for async functions"
+    )
+
+
+def _awaitable(name: str) -> Callable[..., Awaitable[Any]]:
+    async def call(self: Any, /, *arguments: object, **kwargs: object) -> Any:
+        return getattr(self.blocking, name)(*arguments, **kwargs)
+
+    return call
+
+
+class InlineStore:
+    """A blocking store with the interface of the asyncio one."""
+
+    def __init__(self, store: "BlockingViewStore") -> None:
+        self.blocking = store
+
+    @classmethod
+    def of(cls, store: "BlockingViewStore") -> "ViewStore":
+        return cast("ViewStore", cls(store))
+
+    @property
+    def _internals(self) -> "ViewInternals":
+        return self.blocking._wrapped._internals
+
+    put, remaining, expire, persist = map(_awaitable, ("put", "remaining", "expire", "persist"))
+    get_many, put_many, delete_many = map(_awaitable, ("get_many", "put_many", "delete_many"))
+    list_page, delete_prefix = map(_awaitable, ("list_page", "delete_prefix"))
+
+    def list(self, prefix: bytes, **options: Any) -> "InlineRows":
+        return InlineRows(self.blocking.list(prefix, **options))
+
+    async def transact(
+        self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None
+    ) -> T:
+        return self.blocking.transact(
+            lambda transaction: run_inline(function, InlineTransaction.of(transaction)),
+            timeout=timeout,
+        )
+
+
+class InlineTransaction(BufferedWrites):
+    """A blocking transaction with the interface of the asyncio one."""
+
+    def __init__(self, transaction: blocking.Transaction) -> None:
+        self.blocking = transaction
+
+    @classmethod
+    def of(cls, transaction: blocking.Transaction) -> Transaction:
+        return cast(Transaction, cls(transaction))
+
+    @property
+    def notes(self) -> ReadWriteSet:
+        return self.blocking.notes
+
+    get, list, _complete = map(_awaitable, ("get", "list", "_complete"))
+
+
+class InlineRows:
+    """A blocking listing with the interface of the asyncio one."""
+
+    def __init__(self, rows: Iterator[ListEntry]) -> None:
+        self.blocking = rows
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> ListEntry:
+        for row in self.blocking:
+            return row
+        raise StopAsyncIteration
+
+
+def joined(store: "ViewStore", *, is_read: bool) -> Transaction | None:
+    """Return the transaction that a call through either kind of store joins, or None."""
+    if not isinstance(store, InlineStore):
+        return current_transaction(store._internals, is_read=is_read)
+    found = blocking.current_transaction(store._internals, is_read=is_read)
+    return None if found is None else InlineTransaction.of(found)
+
+
+async def on_loop(store: "ViewStore", work: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    """Run work that uses the client's internals, and thus needs its event loop."""
+    if isinstance(store, InlineStore):
+        return store.blocking._on_loop(work, *arguments)
+    return await work(*arguments)
