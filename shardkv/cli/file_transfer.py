@@ -9,15 +9,16 @@ import os
 import select
 import stat
 import sys
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
 from raft import file_checks
 from raft.host.background import cancel_and_wait
 from shardkv.common.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
-from shardkv.errors import ValueTooLong
+from shardkv.errors import KeyTooLong, ValueTooLong
 from shardkv.util.output_files import POLL_SECONDS, open_output
 from shardkv.util.text import shown
 
@@ -39,6 +40,28 @@ class Skipped(NamedTuple):
 
     def __str__(self) -> str:
         return f"'{self.name}': {self.reason}"
+
+
+class Job(NamedTuple):
+    """One file to transfer."""
+
+    key: bytes
+    path: Path
+    size: int
+
+
+@dataclass(slots=True)
+class Totals:
+    """The running totals of a command."""
+
+    files: int = 0
+    """Number of files transferred or, for the import of a file, number of keys."""
+    bytes: int = 0
+    skipped: list[Skipped] = field(default_factory=list)
+
+    def fields(self) -> dict[str, object]:
+        """Return the fields of the summary for `--json`."""
+        return {"files": self.files, "bytes": self.bytes, "skipped": [*map(str, self.skipped)]}
 
 
 def skipped_for(name: bytes, error: Exception) -> Skipped:
@@ -69,24 +92,55 @@ def summarize_skipped(skipped: Sequence[Skipped]) -> list[str]:
     ]
 
 
-def walk(directory: Path, on_error: Callable[[OSError], None]) -> Iterator[Path]:
-    """Yield all files in a directory tree.
+def upload_jobs(directory: Path, prefix: bytes, totals: Totals) -> list[Job]:
+    """Return the files in a directory tree. Skip what is unreadable, and links to directories."""
 
-    Args:
-        on_error: Called for each unreadable directory, and for each link to a directory, which is
-            not followed.
+    def key_of(path: Path) -> bytes:
+        return prefix + os.fsencode(path.relative_to(directory))
+
+    def skip(error: OSError) -> None:
+        totals.skipped.append(skipped_for(key_of(Path(error.filename)), error))
+
+    jobs = []
+    for base, subdirectories, names in os.walk(directory, onerror=skip):
+        for path in (Path(base) / name for name in names):
+            try:
+                jobs.append(Job(key_of(path), path, path.stat().st_size))
+            except OSError as error:
+                skip(error)
+        for path in (Path(base) / name for name in subdirectories):
+            if file_checks.is_symlink(path):
+                skip(OSError(0, "symbolic link to a directory", str(path)))
+    return sorted(jobs)
+
+
+async def transfer_all(
+    jobs: Sequence[Job],
+    copy: Callable[[Job], Awaitable[int]],
+    concurrency: int,
+    totals: Totals,
+    *,
+    skips_io_errors: bool = True,
+) -> None:
+    """Transfer files concurrently with `copy`, which returns their size.
+
+    Local I/O errors and overlong keys or values skip the file. Any other error cancels the rest.
     """
-    for base, subdirectories, names in os.walk(directory, onerror=on_error):
-        for name in names:
-            yield Path(base) / name
-        for place in (Path(base) / name for name in subdirectories):
-            if file_checks.is_symlink(place):
-                on_error(OSError(0, "symbolic link to a directory", str(place)))
+    waiting = iter(jobs)
 
+    async def worker() -> None:
+        for job in waiting:  # The iterator is shared, so each file goes to one worker.
+            try:
+                size = await copy(job)
+            except (OSError, KeyTooLong, ValueTooLong) as error:
+                if isinstance(error, OSError) and not skips_io_errors:
+                    raise
+                totals.skipped.append(skipped_for(job.key, error))
+            else:
+                totals.files += 1
+                totals.bytes += size
 
-async def run_workers(worker: Callable[[], Coroutine[Any, Any, None]], count: int) -> None:
-    """Run `count` workers concurrently. If one fails, cancel the rest and raise its error."""
-    workers = [asyncio.ensure_future(worker()) for _ in range(count)]
+    workers = [asyncio.ensure_future(worker()) for _ in jobs[:concurrency]]
     try:
         await asyncio.gather(*workers)
     finally:
@@ -117,38 +171,28 @@ def progress(
         yield lambda size: bar.advance(task, size)
 
 
-async def upload_file(
+@contextmanager
+def open_regular(path: Path) -> Iterator[BinaryIO]:
+    """Open a file, or raise `OSError` if it is not a regular one. A pipe might never reach EOF."""
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as stream:
+        if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+            raise OSError(0, "not a regular file", str(path))
+        yield stream
+
+
+async def upload(
     files: "Files",
-    path: Path,
+    handle: int,
     key: bytes,
     seconds: float | None = None,
     advance: Callable[[int], None] = lambda _: None,
 ) -> int:
-    """Upload a regular file and return its size. Errors from the store are propagated.
-
-    Args:
-        advance: Called with the size of each chunk.
-
-    Raises:
-        OSError: The file cannot be read, or is not a regular file. A pipe might never reach EOF.
-    """
-    handle = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    with os.fdopen(handle, "rb", buffering=0) as stream:
-        if not stat.S_ISREG(os.fstat(handle).st_mode):
-            raise OSError(0, "not a regular file", str(path))
-        async with files.open(key, "wb", timeout=seconds) as out:
-            while piece := await asyncio.to_thread(stream.read, PIECE_BYTES):
-                await out.write(piece)
-                advance(len(piece))
-            return out.size
-
-
-async def upload_stream(
-    files: "Files", handle: int, key: bytes, seconds: float | None = None
-) -> int:
     """Upload from an open pipe, device or file until EOF, and return the number of bytes.
 
     Errors from the store are propagated.
+
+    Args:
+        advance: Called with the size of each chunk.
 
     Raises:
         OSError: The descriptor cannot be read.
@@ -167,6 +211,7 @@ async def upload_stream(
         async with files.open(key, "wb", timeout=seconds) as out:
             while data := await asyncio.to_thread(piece):
                 await out.write(data)
+                advance(len(data))
             return out.size
     finally:
         wanted = False

@@ -3,10 +3,10 @@
 import codecs
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -15,15 +15,16 @@ from shardkv.cli import output
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import (
     PIECE_BYTES,
+    Job,
     Skipped,
+    Totals,
     download_file,
+    open_regular,
     progress,
-    run_workers,
-    skipped_for,
     summarize_skipped,
-    upload_file,
-    upload_stream,
-    walk,
+    transfer_all,
+    upload,
+    upload_jobs,
 )
 from shardkv.cli.main import LazyGroup
 from shardkv.cli.options import escaped_option, key_bytes
@@ -36,7 +37,6 @@ from shardkv.cli.request import (
     run_on_store,
 )
 from shardkv.common.limits import KIB, MIB
-from shardkv.errors import KeyTooLong
 from shardkv.util.output_files import STANDARD_OUTPUT, descriptor_of, is_stream
 from shardkv.util.text import shown, shown_path, text_fields
 
@@ -47,14 +47,6 @@ CONCURRENCY: Final = 6
 """Number of concurrent transfers. Each large file has a few MiB in flight."""
 STEP_SECONDS: Final = 60.0
 """Default `--timeout`, which applies to each step, such as one chunk of a file."""
-
-
-class Job(NamedTuple):
-    """One file to transfer."""
-
-    key: bytes
-    path: Path
-    size: int
 
 
 COMMANDS: Final = {
@@ -112,7 +104,7 @@ def put(request: Request, source: str, prefix: str) -> None:
     and the command then exits with status 1.
     """
     start = os.fsencode(prefix)
-    place, skipped = Path(source), list[Skipped]()
+    place, totals = Path(source), Totals()
     if is_stream(source):
         if not start:
             raise usage_error(
@@ -122,38 +114,25 @@ def put(request: Request, source: str, prefix: str) -> None:
             raise usage_error("cannot read `-`: standard input is closed")
         handle = 0 if source == "-" else os.open(place, os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY)
         size = run_on_store(
-            request, lambda kv: upload_stream(kv.files, handle, start, request.timeout), write=True
+            request, lambda kv: upload(kv.files, handle, start, request.timeout), write=True
         )
-        print_result(request, {"files": 1, "bytes": size, "skipped": []}, f"1 file, {size} bytes\n")
+        _print_summary(request, Totals(1, size))
         return
     if file_checks.is_dir(place):
-        jobs = _upload_jobs(place, start, skipped)
+        jobs = upload_jobs(place, start, totals)
     elif file_checks.exists(place):
         jobs = [Job(start + os.fsencode(place.name), place, place.stat().st_size)]
     else:
         raise usage_error(f"{shown_path(source)}: no such file or directory")
-    totals = run(_transfer_all(request, jobs, _put_one, skipped), write=True)
-    _print_summary(request, *totals, skipped)
-    if skipped:
+    run(_transfer_all(request, jobs, _put_one, totals), write=True)
+    _print_summary(request, totals)
+    if totals.skipped:
         raise refused("some files were not uploaded")
 
 
-def _upload_jobs(directory: Path, start: bytes, skipped: list[Skipped]) -> list[Job]:
-    unread: list[OSError] = []
-    jobs = []
-    for path in sorted(walk(directory, unread.append)):
-        try:
-            size = path.stat().st_size
-        except OSError as error:
-            unread.append(error)
-        else:
-            jobs.append(Job(start + os.fsencode(path.relative_to(directory)), path, size))
-    skipped += [skipped_for(os.fsencode(error.filename), error) for error in unread]
-    return jobs
-
-
 async def _put_one(kv: "AsyncStore", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
-    return await upload_file(kv.files, job.path, job.key, seconds, moved)
+    with open_regular(job.path) as source:
+        return await upload(kv.files, source.fileno(), job.key, seconds, moved)
 
 
 @click.command(
@@ -179,7 +158,7 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
     do not map to a path inside PATH, such as `../x`, are skipped, and the command then exits with
     status 1.
     """
-    name = key_bytes(key, escaped=escaped)
+    name, totals = key_bytes(key, escaped=escaped), Totals()
     if to == "":
         raise usage_error("PATH must not be empty")
     if not name.endswith(b"/"):
@@ -193,14 +172,13 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
         path = Path(to)
         if to.endswith("/") or file_checks.is_dir(path):
             path /= os.fsdecode(name.rpartition(b"/")[2])
-        totals = run(_transfer_all(request, [Job(name, path, 0)], _get_one, []))
-        _print_summary(request, *totals, [])
-        return
-    if to in (None, STANDARD_OUTPUT):
+        run(_transfer_all(request, [Job(name, path, 0)], _get_one, totals))
+    elif to in (None, STANDARD_OUTPUT):
         raise usage_error("a destination directory is required to download a prefix")
-    skipped: list[Skipped] = []
-    _print_summary(request, *run(_download_prefix(request, name, Path(to), skipped)), skipped)
-    if skipped:
+    else:
+        run(_download_prefix(request, name, Path(to), totals))
+    _print_summary(request, totals)
+    if totals.skipped:
         raise refused("some files were not downloaded")
 
 
@@ -219,19 +197,19 @@ async def _get_stream(request: Request, key: bytes) -> None:
 
 
 async def _download_prefix(
-    request: Request, prefix: bytes, directory: Path, skipped: list[Skipped]
-) -> tuple[int, int]:
+    request: Request, prefix: bytes, directory: Path, totals: Totals
+) -> None:
     jobs: list[Job] = []
     async with request.store() as kv:
         async for info in kv.files.list(prefix, timeout=request.timeout):
             parts = info.key[len(prefix) :].split(b"/")
             if any(part in (b"", b".", b"..") or b"\0" in part for part in parts):
                 why = "the key is not a valid relative path"
-                skipped.append(Skipped(shown(info.key), why, why))
+                totals.skipped.append(Skipped(shown(info.key), why, why))
             else:
                 path = directory.joinpath(*[os.fsdecode(part) for part in parts])
                 jobs.append(Job(info.key, path, info.size))
-    return await _transfer_all(request, jobs, _get_one, skipped)
+    await _transfer_all(request, jobs, _get_one, totals)
 
 
 async def _get_one(kv: "AsyncStore", job: Job, seconds: float, moved: Callable[[int], None]) -> int:
@@ -244,42 +222,25 @@ async def _get_one(kv: "AsyncStore", job: Job, seconds: float, moved: Callable[[
 async def _transfer_all(
     request: Request,
     jobs: list[Job],
-    copy: Callable[["AsyncStore", Job, float, Callable[[int], None]], Any],
-    skipped: list[Skipped],
-) -> tuple[int, int]:
-    """Transfer files concurrently, and return their number and total size.
-
-    Local I/O errors and overlong keys skip the file. Other errors from the store abort the command.
-    """
-    done = size = 0
-    waiting: Iterator[Job] = iter(jobs)
-
-    async def worker(kv: "AsyncStore", moved: Callable[[int], None]) -> None:
-        nonlocal done, size
-        for job in waiting:  # The iterator is shared, so each file goes to one worker.
-            try:
-                copied = await copy(kv, job, request.timeout, moved)
-                size += copied  # Separate from the await, during which other workers update `size`.
-                done += 1
-            except KeyTooLong as error:
-                skipped.append(skipped_for(job.key, error))
-            except OSError as error:
-                if len(jobs) == 1:
-                    raise
-                skipped.append(skipped_for(job.key, error))
-
+    copy: Callable[["AsyncStore", Job, float, Callable[[int], None]], Awaitable[int]],
+    totals: Totals,
+) -> None:
     async with request.store(writes=copy is _put_one) as kv:
         with progress(sum(job.size for job in jobs), in_bytes=True) as moved:
-            await run_workers(lambda: worker(kv, moved), min(len(jobs), CONCURRENCY))
-    return done, size
+            await transfer_all(
+                jobs,
+                lambda job: copy(kv, job, request.timeout, moved),
+                CONCURRENCY,
+                totals,
+                skips_io_errors=len(jobs) > 1,
+            )
 
 
-def _print_summary(request: Request, done: int, size: int, skipped: list[Skipped]) -> None:
-    details = {"files": done, "bytes": size, "skipped": [str(one) for one in skipped]}
-    what = "file" if done == 1 else "files"
-    print_result(request, details, f"{done} {what}, {size} bytes\n")
+def _print_summary(request: Request, totals: Totals) -> None:
+    what = "file" if totals.files == 1 else "files"
+    print_result(request, totals.fields(), f"{totals.files} {what}, {totals.bytes} bytes\n")
     sys.stdout.flush()
-    for line in summarize_skipped(skipped):
+    for line in summarize_skipped(totals.skipped):
         click.echo(f"shardkv files: {line}", err=True)
 
 

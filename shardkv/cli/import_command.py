@@ -3,12 +3,11 @@
 import asyncio
 import os
 import shlex
-import stat
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
@@ -18,52 +17,49 @@ import click
 from raft import file_checks
 from shardkv.cli.failures import Exit, Failure, refused, report_for, usage_error
 from shardkv.cli.file_transfer import (
+    Job,
     Skipped,
+    Totals,
+    open_regular,
     progress,
-    run_workers,
-    skipped_for,
     summarize_skipped,
-    upload_file,
-    walk,
+    transfer_all,
+    upload,
+    upload_jobs,
 )
 from shardkv.cli.options import single_option
 from shardkv.cli.request import Request, cluster_options, print_json, run
-from shardkv.common.limits import MIB, VALUE_BYTES_MAX
+from shardkv.common.limits import KIB, VALUE_BYTES_MAX
 from shardkv.errors import (
     InvalidArgument,
-    KeyTooLong,
     NotIndexable,
     PermissionDenied,
     ShardKVError,
     UniqueViolation,
-    ValueTooLong,
 )
-from shardkv.transfer.formats.native import ExportRows, read_export
+from shardkv.transfer.formats.native import FilePart
 from shardkv.transfer.formats.omissions import Omission, warnings_for
-from shardkv.transfer.formats.rows import ImportOptions, MalformedFile, UnknownFormat
-from shardkv.transfer.formats.source import CheckedExport, Source, open_rereadable, validate
+from shardkv.transfer.formats.rows import ImportOptions, MalformedFile, Record, UnknownFormat
+from shardkv.transfer.formats.source import Source, open_rereadable
 from shardkv.transfer.formats.writers import WRITERS
 from shardkv.util.text import shown, shown_path
 
 if TYPE_CHECKING:
-    from shardkv.recipes.files import Files
     from shardkv.store.async_store import AsyncStore
     from shardkv.transfer.row_import import RowImporter
 
-FILES_IN_FLIGHT_MAX: Final = 128
-BYTES_IN_FLIGHT_MAX: Final = 16 * MIB
-LARGE_UPLOADS_MAX: Final = 4
+SMALL_BYTES_MAX: Final = 128 * KIB
+SMALL_PUTS_MAX: Final = 128
+LARGE_PUTS_MAX: Final = 16
+"""Numbers of concurrent puts of small and of larger values. Either limit allows 16 MiB."""
+UPLOADS_MAX: Final = 4
 """Number of concurrent uploads of files over 1 MiB. Each has a few MiB in flight."""
 
 
 @dataclass(slots=True)
-class ImportProgress:
+class ImportProgress(Totals):
     """The running totals of an import."""
 
-    files: int = 0
-    """Number of files written or, for an export, number of keys."""
-    bytes: int = 0
-    skipped: list[Skipped] = field(default_factory=list)
     seconds: float = 0.0
     omitted: Counter[Omission] = field(default_factory=Counter)
 
@@ -110,11 +106,6 @@ Examples:
 @single_option("--skip-lines", type=click.IntRange(0), metavar="N", help="Lines above a CSV table.")
 @click.option("--keep-last", is_flag=True, help="Store the last row for a repeated key.")
 @click.option("--skip-empty-keys", is_flag=True, help="Skip and count rows with an empty key.")
-@click.option(
-    "--skip-incomplete",
-    is_flag=True,
-    help="Skip and count large Redis collections whose segments are missing.",
-)
 @click.option("--if-absent", is_flag=True, help="Skip and count the keys that already exist.")
 @cluster_options
 def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
@@ -149,21 +140,13 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
         what = "keys"
         with open_rereadable(0 if place == "-" else source) as file:
             checked = _validate(source, file, os.fsencode(prefix), options)
-            work = _import_file(request, source, file, checked, os.fsencode(prefix), options)
+            work = _import_file(request, checked, os.fsencode(prefix), options)
             tally = run(work, write=True)
     for message in warnings_for(tally.omitted):
         click.echo(f"shardkv import: warning: {message}", err=True)
     if request.as_json:
         counts = {f"{why.name.lower()}_left_out": count for why, count in tally.omitted.items()}
-        print_json(
-            {
-                "files": tally.files,
-                "bytes": tally.bytes,
-                "seconds": round(tally.seconds, 3),
-                "skipped": [str(one) for one in tally.skipped],
-            }
-            | counts
-        )
+        print_json(tally.fields() | {"seconds": round(tally.seconds, 3)} | counts)
     else:
         rate = tally.files / tally.seconds if tally.seconds else 0.0
         sys.stdout.write(
@@ -187,50 +170,17 @@ def _resolve_export_path(source: Path) -> Path:
 
 
 async def _import(request: Request, directory: Path, prefix: bytes) -> ImportProgress:
-    unread: list[OSError] = []
-    files = await asyncio.to_thread(lambda: sorted(walk(directory, unread.append)))
+    tally = ImportProgress()
+    jobs = await asyncio.to_thread(upload_jobs, directory, prefix, tally)
     async with request.store(writes=True) as store:
-        with progress(len(files)) as advance:
-            tally = await put_files(store, directory, files, prefix, advance, store.files)
-    for error in unread:
-        name = os.fsencode(Path(error.filename).relative_to(directory))
-        tally.skipped.append(skipped_for(name, error))
+        with progress(len(jobs)) as advance:
+            await put_files(store, jobs, tally, advance)
     return tally
 
 
-def _validate(
-    source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions
-) -> Source | CheckedExport:
+def _validate(source: Path, file: BinaryIO, prefix: bytes, options: ImportOptions) -> Source:
     try:
-        with _report_malformed(source):
-            return validate(file, source.name, prefix, options)
-    except InvalidArgument as error:
-        raise usage_error(str(error)) from None
-
-
-async def _import_file(
-    request: Request,
-    source: Path,
-    file: BinaryIO,
-    checked: Source | CheckedExport,
-    prefix: bytes,
-    options: ImportOptions,
-) -> ImportProgress:
-    from shardkv.transfer.import_export import prepare_import
-
-    async with request.store(writes=True) as store:
-        with _report_malformed(source):
-            writer = await prepare_import(store, checked, prefix, options)
-        with progress(checked.rows) as advance:
-            rows = checked if isinstance(checked, Source) else read_export(file)
-            return await put_rows(store, rows, writer, advance)
-
-
-@contextmanager
-def _report_malformed(source: Path) -> Iterator[None]:
-    """Report a file that is found to be malformed before anything is written."""
-    try:
-        yield
+        return Source(file, source.name, prefix, options)
     except MalformedFile as error:
         message = f"{shown(source)}: {error}; nothing was written"
         if isinstance(error, UnknownFormat):
@@ -238,16 +188,30 @@ def _report_malformed(source: Path) -> Iterator[None]:
                 f". To store the file itself, run: shardkv put KEY - < {shlex.quote(str(source))}"
             )
         raise Failure(Exit.REFUSED, message, MalformedFile.__name__) from None
+    except InvalidArgument as error:
+        raise usage_error(str(error)) from None
+
+
+async def _import_file(
+    request: Request, source: Source, prefix: bytes, options: ImportOptions
+) -> ImportProgress:
+    from shardkv.transfer.import_export import prepare_import
+
+    async with request.store(writes=True) as store:
+        writer = await prepare_import(store, source, prefix, options)
+        with progress(source.rows) as advance:
+            return await put_rows(store, source, writer, advance)
 
 
 async def put_rows(
     store: "AsyncStore",
-    rows: Source | ExportRows,
+    rows: Iterable[Record | FilePart],
     writer: "RowImporter",
     advance: Callable[[int], None] = lambda _: None,
 ) -> ImportProgress:
     """Write the rows of a validated file with the `writer` that `prepare_import` returned."""
     from shardkv.transfer.import_export import Importer
+    from shardkv.transfer.row_import import INCOMPLETE
 
     importer, started = Importer(store, writer, advance), time.monotonic()
     try:
@@ -257,8 +221,9 @@ async def put_rows(
         click.echo(f"shardkv import: {importer.progress()}", err=True)
         raise
     written = importer.rows - writer.skipped_rows
+    skipped = [Skipped(shown(key), INCOMPLETE, INCOMPLETE) for key in writer.incomplete]
     seconds = time.monotonic() - started
-    return ImportProgress(written, importer.size, seconds=seconds, omitted=writer.omitted)
+    return ImportProgress(written, importer.size, skipped, seconds, writer.omitted)
 
 
 @contextmanager
@@ -283,45 +248,27 @@ def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
 
 async def put_files(
     store: "AsyncStore",
-    directory: Path,
-    paths: list[Path],
-    prefix: bytes = b"",
+    jobs: Sequence[Job],
+    tally: ImportProgress,
     advance: Callable[[int], None] = lambda _: None,
-    files: "Files | None" = None,
-) -> ImportProgress:
-    """Write each file, limiting the number of files and bytes in flight.
-
-    Args:
-        files: The destination for files that are too large for a value, or None to skip them.
-    """
+) -> None:
+    """Write each file as a value or, if it is too large for that, as a stored file."""
     from shardkv.transfer.deferred_puts import DeferredPuts
 
-    tally, deferred = ImportProgress(), DeferredPuts(store)
-    waiting = iter(paths)
-    large_uploads = asyncio.Semaphore(LARGE_UPLOADS_MAX)
-    semaphore = _ByteSemaphore(BYTES_IN_FLIGHT_MAX)
-    started = time.monotonic()
+    deferred, started = DeferredPuts(store), time.monotonic()
 
-    async def worker() -> None:
-        for file in waiting:  # The iterator is shared, so each file goes to one worker.
-            key = prefix + os.fsencode(file.relative_to(directory))
+    async def put(job: Job) -> int:
+        try:
+            with open_regular(job.path) as source:
+                if job.size > VALUE_BYTES_MAX:
+                    return await upload(store.files, source.fileno(), job.key)
+                data = source.read(VALUE_BYTES_MAX + 1)
             try:
-                if files is not None and _is_large_file(file):
-                    async with large_uploads:
-                        size = await upload_file(files, file, key)
-                else:
-                    data = read_file(file)
-                    size = len(data)
-                    async with semaphore.reserve(size):
-                        try:
-                            await store.put(key, data)
-                        except UniqueViolation as violation:
-                            deferred.add(violation, data)
-            except (OSError, KeyTooLong, ValueTooLong) as error:
-                tally.skipped.append(skipped_for(os.fsencode(file.relative_to(directory)), error))
-            else:
-                tally.files += 1
-                tally.bytes += size
+                await store.put(job.key, data)
+            except UniqueViolation as violation:
+                deferred.add(violation, data)
+            return len(data)
+        finally:
             advance(1)
 
     def written() -> str:
@@ -330,57 +277,12 @@ async def put_files(
             "were in flight, before a write failed"
         )
 
+    small = [job for job in jobs if job.size <= SMALL_BYTES_MAX]
+    large = [job for job in jobs if SMALL_BYTES_MAX < job.size <= VALUE_BYTES_MAX]
+    uploads = [job for job in jobs if job.size > VALUE_BYTES_MAX]
     with _with_progress_in_errors(written):
-        await run_workers(worker, FILES_IN_FLIGHT_MAX)
+        await transfer_all(small, put, SMALL_PUTS_MAX, tally)
+        await transfer_all(large, put, LARGE_PUTS_MAX, tally)
+        await transfer_all(uploads, put, UPLOADS_MAX, tally)
         await deferred.write()
     tally.seconds = time.monotonic() - started
-    return tally
-
-
-def _is_large_file(file: Path) -> bool:
-    """Return whether a path is a regular file that is too large for a value."""
-    details = file.stat()
-    return stat.S_ISREG(details.st_mode) and details.st_size > VALUE_BYTES_MAX
-
-
-def read_file(file: Path) -> bytes:
-    """Read a regular file.
-
-    Raises:
-        OSError: The file cannot be read, or is not a regular file. A pipe might never reach EOF.
-        ValueTooLong: The file is too large for a value. Its size is checked before reading.
-    """
-    handle = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    with os.fdopen(handle, "rb") as stream:
-        details = os.fstat(handle)
-        if not stat.S_ISREG(details.st_mode):
-            raise OSError(0, "not a regular file", str(file))
-        if details.st_size > VALUE_BYTES_MAX:
-            raise ValueTooLong(details.st_size)
-        data = stream.read(VALUE_BYTES_MAX + 1)
-    if len(data) > VALUE_BYTES_MAX:
-        raise ValueTooLong(len(data))
-    return data
-
-
-class _ByteSemaphore:
-    """A limit on the bytes in flight. `reserve` waits until there is enough capacity."""
-
-    def __init__(self, bytes_max: int) -> None:
-        self._free = bytes_max
-        self._changed = asyncio.Condition()
-
-    @asynccontextmanager
-    async def reserve(self, size: int) -> AsyncIterator[None]:
-        async with self._changed:
-            await self._changed.wait_for(lambda: self._free >= size)
-            self._free -= size
-        try:
-            yield
-        finally:
-            async with self._changed:
-                self._free += size
-                self._changed.notify_all()
-
-
-assert VALUE_BYTES_MAX <= BYTES_IN_FLIGHT_MAX, "the largest value must fit in the in-flight limit"

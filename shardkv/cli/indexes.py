@@ -11,6 +11,7 @@ from shardkv.cli.failures import Exit, Failure, report_for, usage_error
 from shardkv.cli.options import escaped_option, key_bytes
 from shardkv.cli.progress_line import progress_line
 from shardkv.cli.request import Request, cluster_options, print_result, run_on_store
+from shardkv.client.fenced_by_env import is_under_lock
 from shardkv.client.internals import internals_of
 from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, Unauthenticated
@@ -18,15 +19,12 @@ from shardkv.protocol.index_advice import create_call, describe_index
 from shardkv.protocol.indexes import IndexState, check_fields, check_prefix
 from shardkv.records.indexes.builds import PrefixIndexes
 from shardkv.records.indexes.reports import DROPPING, IndexReport, find_indexes, measure_indexes
-from shardkv.settings import env
-from shardkv.util.text import (
-    byte_size,
-    plural,
-    quoted,
-    shown,
-    table_text,
-    text_fields,
-)
+from shardkv.util.text import byte_size
+from shardkv.util.text import plural
+from shardkv.util.text import quoted
+from shardkv.util.text import shown
+from shardkv.util.text import table_text
+from shardkv.util.text import text_fields
 
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
@@ -88,7 +86,7 @@ def indexes(
             check_fields(fields)
     except InvalidArgument as error:
         raise click.UsageError(str(error)) from None
-    if env.environment().get(env.LOCK):
+    if is_under_lock():
         raise usage_error("an index cannot be dropped under `shardkv lock`, which cannot fence it")
     if fields:
         _drop(request, name, fields, unique, is_confirmed=yes)

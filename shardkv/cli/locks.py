@@ -26,16 +26,10 @@ from shardkv.cli.run_command import (
     run_while,
     with_signals,
 )
-from shardkv.client.fenced_by_env import (
-    ALL_LOCKS,
-    all_locks_value,
-    is_under_lock,
-    lock_variable_value,
-)
+from shardkv.client.fenced_by_env import variables_under
 from shardkv.client.internals import internals_of
 from shardkv.common.limits import KEY_BYTES_MAX, LEASE_SECONDS
 from shardkv.errors import LockLost, LockTimeout, ShardKVError
-from shardkv.settings import env
 from shardkv.util.text import quoted, shown, text_fields
 
 if TYPE_CHECKING:
@@ -203,20 +197,13 @@ async def _run_with_lock(
 
     If a signal interrupts the wait for the lock, the claim is withdrawn.
     """
-    from shardkv.client.internals import internals_of
-
-    inherited = env.environment().get(ALL_LOCKS, "") if is_under_lock() else ""
     async with request.store() as store:
         lock = store.lock(name, wait=wait, ttl=ttl, value=os.fsencode(value))
         held = await lock.acquire()
         signals.queue_signals()  # The lock is held, so signals now go to the command.
         code = None
         try:
-            variables = {
-                env.LOCK: lock_variable_value(held.claim, held.token),
-                ALL_LOCKS: all_locks_value(inherited, internals_of(store).cluster, held),
-                **request.child_env(),
-            }
+            variables = variables_under(held, internals_of(store).cluster) | request.child_env()
             code = await run_while(
                 lambda: held.sure_until,
                 command,

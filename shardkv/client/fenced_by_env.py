@@ -32,9 +32,13 @@ def lock_variable_value(claim: bytes, token: int) -> str:
     return f"{token}{ESCAPED if 0 in claim else ''}:{for_environment(claim)}"
 
 
-def all_locks_value(inherited: str, cluster: bytes, lock: Fence) -> str:
-    """Return the value of SHARDKV_ALL_LOCKS inside one more lock."""
-    return f"{inherited} {cluster.hex()}:{lock.token}:{lock.claim.hex()}".lstrip()
+def variables_under(lock: Fence, cluster: bytes) -> dict[str, str]:
+    """Return the variables that fence a child process with one more lock."""
+    inherited = env.environment().get(ALL_LOCKS, "") if is_under_lock() else ""
+    return {
+        env.LOCK: lock_variable_value(lock.claim, lock.token),
+        ALL_LOCKS: f"{inherited} {cluster.hex()}:{lock.token}:{lock.claim.hex()}".lstrip(),
+    }
 
 
 def is_under_lock() -> bool:

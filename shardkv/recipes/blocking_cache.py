@@ -49,7 +49,7 @@ class Cache:
         cache = self._wrapped
         name = cache.name_of(key)
         caller_scopes()  # A lock may have been entered in a copy of this context.
-        value = (cache.kept(name) or self._on_loop(cache.read, name, timeout)).value
+        value = (cache.cached(name) or self._on_loop(cache.read, name, timeout)).value
         return default if value is None else value
 
     get.__doc__ = caches.Cache.get.__doc__
@@ -84,12 +84,12 @@ class Cache:
 
     @property
     def _wrapped(self) -> caches.Cache:
-        clerk = self._store._wrapped
-        return self._caches.get(clerk) or self._on_loop(self._create_cache, clerk, self._on_loop)
+        store = self._store._wrapped
+        return self._caches.get(store) or self._on_loop(self._create_cache, store, self._on_loop)
 
-    async def _create_cache(self, clerk: "RecipeStore", on_loop: LoopCaller) -> caches.Cache:
-        if clerk not in self._caches:  # Two threads may have requested it.
-            cache = self._caches[clerk] = caches.Cache(clerk, *self._arguments)
+    async def _create_cache(self, store: "RecipeStore", on_loop: LoopCaller) -> caches.Cache:
+        if store not in self._caches:  # Two threads may have requested it.
+            cache = self._caches[store] = caches.Cache(store, *self._arguments)
             if isinstance(on_loop, StoreHandle):
                 self._closer = WhenFreed(partial(on_loop.running.schedule, cache.aclose))
-        return self._caches[clerk]
+        return self._caches[store]

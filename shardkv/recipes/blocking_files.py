@@ -1,7 +1,7 @@
 """Blocking access to files of any size, through standard Python file objects.
 
-`files.py` describes the guarantees and the protocol. This module buffers reads and writes to reduce
-round trips to the loop's thread.
+`file_writer.py` describes the guarantees and the protocol. This module buffers reads and writes to
+reduce round trips to the loop's thread.
 """
 
 import io
@@ -17,6 +17,7 @@ from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.errors import ShardKVError
 from shardkv.protocol.files import CHUNK_BYTES
 from shardkv.recipes import files
+from shardkv.recipes.file_writer import WRITING, is_handling_new_error, reraise_unwritten
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
@@ -70,39 +71,13 @@ class Files:
         if_version: int | None = None,
         timeout: float | None = None,
     ) -> Any:
-        """Open a file for reading or writing.
-
-        A written file becomes visible atomically when it is closed. If the `with` block raises an
-        exception, the file is discarded. Opening can raise the same errors as `Store.get`.
-
-        ```python
-        with kv.files.open("video/a.mp4", "wb") as f:
-            f.write(data)
-        ```
-
-        Args:
-            key: The key of the file.
-            mode: `"rb"` to read, `"wb"` to create or replace, or `"xb"` to create the file only if
-                the key does not exist.
-            if_version: Write the file only if the key has this version when the file is closed.
-            timeout: The timeout in seconds for each step, such as one 512 KiB chunk. Defaults to
-                60.
-
-        Returns:
-            A `FileReader` or a `FileWriter`, depending on `mode`.
-
-        Raises:
-            NoSuchFile: The file to read does not exist.
-            NotAFile: The key to read holds a plain value.
-            FileExists: The mode is `"xb"` and the key exists.
-            InvalidArgument: The key or the mode is invalid.
-        """
         opening: Any = self._wrapped.open(key, mode, if_version=if_version, timeout=timeout)
         file = self._on_loop(lambda: opening)
         if isinstance(file, files.FileWriter):
             return FileWriter(file, self._on_loop)
         return FileReader(file, self._on_loop)
 
+    open.__doc__ = files.Files.open.__doc__
     stat = blocking(files.Files.stat)
     delete = blocking(files.Files.delete)
     list = blocking_iterator(files.Files.list)
@@ -215,7 +190,7 @@ class FileWriter(io.BufferedIOBase):
 
     def _refuse_in_transaction(self) -> None:
         """Raise before anything is buffered or dropped, so that the file stays usable."""
-        refuse_in_transaction(self._file._store._internals, files.WRITING, thread=get_ident())
+        refuse_in_transaction(self._file._store._internals, WRITING, thread=get_ident())
 
     def _send_buffer(self) -> None:
         try:
@@ -231,7 +206,7 @@ class FileWriter(io.BufferedIOBase):
 
     def is_left_by_error(self) -> bool:
         """Return whether an exception raised since the file was opened is being handled."""
-        return files.is_handling_new_error(self._prior_error)
+        return is_handling_new_error(self._prior_error)
 
     def _is_closed_by_finalizer(self) -> bool:
         """Return whether this call of `close` comes from a wrapper that is garbage collected.
@@ -262,7 +237,7 @@ class FileWriter(io.BufferedIOBase):
             return
         if self.is_left_by_error():
             self.discard()
-            files.reraise_unwritten()
+            reraise_unwritten()
         self._refuse_in_transaction()
         try:
             if self._buffer:

@@ -1,12 +1,10 @@
 """The blocking client's leases, which wrap those of `leases.py`."""
 
-import asyncio
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
 
-from raft.host.background import start_background_task
 from shardkv.client.blocking import Cleanup, LoopCaller, blocking
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.recipes import leases
@@ -33,7 +31,6 @@ class Lease:
         self._new_lease = make
         self._get_caller = get_caller
         self._lease: leases.Lease | None = None
-        self._monitor: asyncio.Task[None] | None = None
 
     def __enter__(self) -> "Lease":
         if self._lease is not None:
@@ -69,20 +66,8 @@ class Lease:
 
     async def _open(self) -> None:
         self._lease = self._new_lease()
+        self._lease._report_loss = self.lost.set
         await self._lease.__aenter__()
-        self._monitor = start_background_task(
-            self._forward_lost(self._lease),
-            "lease monitoring failed; lost keys will not be reported",
-        )
-
-    async def _forward_lost(self, lease: leases.Lease) -> None:
-        # A program may clear the event and rewrite its key, so report later losses too.
-        while True:
-            await lease.lost.wait()
-            lease.lost.clear()
-            self.lost.set()
 
     async def _close(self) -> None:
-        if self._monitor is not None:
-            self._monitor.cancel()
         await self._wrapped.close()

@@ -4,7 +4,7 @@ import asyncio
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
@@ -97,7 +97,7 @@ class HeldLock:
         scope = self._wrapped._scope()
         try:
             with scope:
-                return transact(self._on_loop, self._wrapped._clerk, function, timeout)
+                return transact(self._on_loop, self._wrapped._store, function, timeout)
         finally:
             scope.leave()  # Ctrl-C may have interrupted the `with` statement itself.
 
@@ -129,8 +129,8 @@ class _Acquisition:
         """Wait for the lock. After an exception, the caller must have the loop run `abandon`."""
         self._on_loop(self._acquire_on_loop, self._lock.own(self.block))
         assert self.held is not None
-        self.block.record_held(self._lock._clerk, self.held._wrapped)
-        self.scope = LockScope(self._lock._clerk._internals, self.held._wrapped)
+        self.block.record_held(self._lock._store, self.held._wrapped)
+        self.scope = LockScope(self._lock._store._internals, self.held._wrapped)
         attach_lock(self.scope)
         return self.held
 
@@ -143,8 +143,7 @@ class _Acquisition:
     async def _acquire_on_loop(self, own: LockBlock | None) -> None:
         self._waiting = asyncio.current_task()
         try:
-            async with nullcontext() if own is None else own.guard_wait():
-                self._hold(await self._lock._acquire())
+            self._hold(await self._lock._acquire(own))
         finally:
             self._waiting = None
 

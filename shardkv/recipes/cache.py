@@ -70,14 +70,14 @@ class Cache:
     """
 
     def __init__(
-        self, clerk: "RecipeStore", prefix: bytes | str, mib: float, max_age: float
+        self, store: "RecipeStore", prefix: bytes | str, mib: float, max_age: float
     ) -> None:
         if isinstance(mib, bool) or not isinstance(mib, int | float) or not mib > 0:
             raise InvalidArgument(f"mib must be a positive number, not {mib!r:.40}")
         self._max_age = check_seconds(max_age, "max_age")
         if not self._max_age > 0:
             raise InvalidArgument(f"max_age must be greater than 0 seconds, not {max_age!r:.40}")
-        self._clerk = clerk
+        self._store = store
         self._prefix = to_bytes(prefix, "prefix")
         self._watch = self._new_watch()
         self._free_bytes = mib * MIB
@@ -109,7 +109,7 @@ class Cache:
             PermissionDenied: The user may not currently watch the prefix.
         """
         name = self.name_of(key)
-        value = (self.kept(name) or await self.read(name, timeout)).value
+        value = (self.cached(name) or await self.read(name, timeout)).value
         return default if value is None else value
 
     async def put(
@@ -121,11 +121,11 @@ class Cache:
         timeout: float | None = None,
     ) -> KeyVersion:
         """Write a key under the cache's prefix as `Store.put` does."""
-        return await self._clerk.put(self.name_of(key), value, ttl=ttl, timeout=timeout)
+        return await self._store.put(self.name_of(key), value, ttl=ttl, timeout=timeout)
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> None:
         """Delete a key under the cache's prefix as `Store.delete` does."""
-        await self._clerk.delete(self.name_of(key), timeout=timeout)
+        await self._store.delete(self.name_of(key), timeout=timeout)
 
     def __await__(self) -> Generator[Any, Any, "Cache"]:
         return self.__aenter__().__await__()
@@ -136,7 +136,7 @@ class Cache:
 
     def _new_watch(self) -> Watch:
         with Outside():
-            return self._clerk.watch(self._prefix)
+            return self._store.watch(self._prefix)
 
     async def _start(self) -> None:
         """Start the watch unless it is running."""
@@ -148,7 +148,7 @@ class Cache:
             if self._watch_task is not None:  # The previous watch has failed.
                 self._watch, self._watch_task = self._new_watch(), None
             await self._watch
-            self._clerk._internals.caches |= {self}
+            self._store._internals.caches |= {self}
             self._is_watching = True
             self._watch_task = asyncio.create_task(self._apply_changes(self._watch))
 
@@ -158,7 +158,7 @@ class Cache:
     async def aclose(self) -> None:
         """Stop the watch and drop all cached values. Further calls have no effect."""
         self._is_closed = True
-        self._clerk._internals.caches -= {self}
+        self._store._internals.caches -= {self}
         await self._watch.aclose()
         if self._watch_task is not None:
             await self._watch_task
@@ -173,12 +173,12 @@ class Cache:
             )
         return name
 
-    def kept(self, name: bytes) -> Row | None:
+    def cached(self, name: bytes) -> Row | None:
         """Return the cached row, if it may be used. Thread-safe, because it modifies no dict."""
         if (current_scopes() or process_scopes) and self._is_bypassed():
             return None
         entry = self._entries.get(name)
-        if entry is None or entry.until < self._clerk._internals.clock():
+        if entry is None or entry.until < self._store._internals.clock():
             return None
         entry.is_used = True
         self.hits += 1
@@ -188,11 +188,11 @@ class Cache:
         """Read a key from the store. Concurrent callers for the same key share one read."""
         self.misses += 1
         if self._is_bypassed():
-            row = await self._clerk.get_row(name, timeout=timeout)
+            row = await self._store.get_row(name, timeout=timeout)
             self._invalidate(name)
             return row
-        retry_policy = self._clerk._internals.retry_policy(timeout)
-        called = self._clerk._internals.clock()
+        retry_policy = self._store._internals.retry_policy(timeout)
+        called = self._store._internals.clock()
         for _ in retry_policy.attempts():
             if not self._is_watching:
                 try:
@@ -212,15 +212,15 @@ class Cache:
         raise Unavailable("request timed out")
 
     def _is_bypassed(self) -> bool:
-        client = self._clerk._internals
+        client = self._store._internals
         return is_in_transaction(client) or bool(fences_of(client))
 
     async def _reload(self, name: bytes, seconds: float) -> Row:
         self._evict(name)
-        entry, done = _Entry(self._clerk._internals.clock() + self._max_age), asyncio.Event()
+        entry, done = _Entry(self._store._internals.clock() + self._max_age), asyncio.Event()
         self._reads[name] = entry, done
         try:
-            row = entry.row = await self._clerk.get_row(name, timeout=seconds)
+            row = entry.row = await self._store.get_row(name, timeout=seconds)
             # The watch does not report internal rows, so nothing would invalidate such an entry.
             if form_of(name) is not None:
                 return row

@@ -23,12 +23,12 @@ T = TypeVar("T")
 class Fenced(Fence):
     """Write methods that take effect only if a lock's claim still exists."""
 
-    def __init__(self, clerk: "RecipeStore", claim: bytes, token: int) -> None:
+    def __init__(self, store: "RecipeStore", claim: bytes, token: int) -> None:
         super().__init__(claim, token)
-        self._clerk = clerk
+        self._store = store
 
     def _scope(self) -> LockScope:
-        return LockScope(self._clerk._internals, self, is_explicit=True)
+        return LockScope(self._store._internals, self, is_explicit=True)
 
     async def txn(
         self,
@@ -43,7 +43,7 @@ class Fenced(Fence):
             LockLost: The lock is no longer held. Nothing was written.
         """
         with self._scope():
-            return await self._clerk.txn(checks, writes, timeout=timeout)
+            return await self._store.txn(checks, writes, timeout=timeout)
 
     async def put(
         self,
@@ -56,7 +56,7 @@ class Fenced(Fence):
     ) -> KeyVersion:
         """Write a key as `Store.put` does, or raise `LockLost` if the lock is no longer held."""
         with self._scope():
-            return await self._clerk.put(
+            return await self._store.put(
                 key, value, ttl=ttl, if_version=if_version, timeout=timeout
             )
 
@@ -70,14 +70,14 @@ class Fenced(Fence):
     ) -> KeyVersion:
         """Append as `Store.append` does, or raise `LockLost` if the lock is no longer held."""
         with self._scope():
-            return await self._clerk.append(key, value, ttl=ttl, timeout=timeout)
+            return await self._store.append(key, value, ttl=ttl, timeout=timeout)
 
     async def delete(
         self, key: bytes | str, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
         """Delete as `Store.delete` does, or raise `LockLost` if the lock is no longer held."""
         with self._scope():
-            await self._clerk.delete(key, if_version=if_version, timeout=timeout)
+            await self._store.delete(key, if_version=if_version, timeout=timeout)
 
     async def add(
         self,
@@ -89,7 +89,7 @@ class Fenced(Fence):
     ) -> int:
         """Add to a key as `Store.add` does, or raise `LockLost` if the lock is no longer held."""
         with self._scope():
-            return await self._clerk.add(key, number, ttl=ttl, timeout=timeout)
+            return await self._store.add(key, number, ttl=ttl, timeout=timeout)
 
     async def batch(
         self, operations: Iterable[BatchOperation], *, timeout: float | None = None
@@ -111,7 +111,7 @@ class Fenced(Fence):
             LockLost: The lock is no longer held. Nothing was written.
         """
         with self._scope():
-            return await transact(self._clerk, function, timeout)
+            return await transact(self._store, function, timeout)
 
     @property
     def files(self) -> Files:
@@ -122,4 +122,4 @@ class Fenced(Fence):
         """
         from shardkv.util.wall_clock import wall_ms
 
-        return Files(self._clerk, wall_ms, self._clerk._internals.rng, self._scope)
+        return Files(self._store, wall_ms, self._store._internals.rng, self._scope)

@@ -143,9 +143,10 @@ class Lease:
             It is also set if the user may no longer renew a key, or if the cluster was replaced.
     """
 
-    def __init__(self, clerk: "RecipeStore", ttl: float) -> None:
+    def __init__(self, store: "RecipeStore", ttl: float) -> None:
         self.lost = asyncio.Event()
-        self._clerk = clerk
+        self._report_loss: Callable[[], None] = self.lost.set  # The blocking lease has its own.
+        self._store = store
         self._ttl = ttl
         self._held = HeldKeys()
         self._renewing: asyncio.Task[None] | None = None
@@ -183,12 +184,12 @@ class Lease:
         name = encode_key(key)
         self._held.begin_write(name)
         try:
-            sent = self._clerk._internals.clock()
-            version = await self._clerk.put(key, value, ttl=self._ttl, timeout=timeout)
+            sent = self._store._internals.clock()
+            version = await self._store.put(key, value, ttl=self._ttl, timeout=timeout)
             self._held.record_write(name, version, sent)
         finally:
             self._held.end_write(name)
-        left = min(timeout or self._ttl, self._ttl) - (self._clerk._internals.clock() - sent)
+        left = min(timeout or self._ttl, self._ttl) - (self._store._internals.clock() - sent)
         if left > 0:  # Only a renewal tells the servers that the key is a lease.
             await self._renew_ttls({name: version}, left)
         return version
@@ -205,7 +206,7 @@ class Lease:
         self._held.begin_write(name)
         try:
             with suppress(VersionMismatch):  # The key has expired or belongs to another client.
-                await self._clerk.delete(name, if_version=version, timeout=timeout)
+                await self._store.delete(name, if_version=version, timeout=timeout)
             self._held.remove(name, version)
         finally:
             self._held.end_write(name)
@@ -213,7 +214,7 @@ class Lease:
     def _check_usable(self) -> None:
         if self._renewing is None or self._closed:
             raise Closed("a lease can be used only inside its `with` block")
-        refuse_in_transaction(self._clerk._internals, "a write through a lease")
+        refuse_in_transaction(self._store._internals, "a write through a lease")
 
     async def close(self) -> None:
         """Stop renewing and delete the remaining keys. Keys that cannot be deleted now expire."""
@@ -226,7 +227,7 @@ class Lease:
 
         async def delete_keys() -> None:
             for key, version in left:
-                shard = self._clerk._internals.shard_of(key)
+                shard = self._store._internals.shard_of(key)
                 if shard not in unresponsive and not await self._delete_key(key, version):
                     unresponsive.add(shard)  # Skip its other keys, which would each time out too.
 
@@ -238,7 +239,7 @@ class Lease:
         try:
             seconds = min(self._ttl, RELEASE_SECONDS)
             with Outside(), prioritized(CONTROL):
-                await self._clerk.delete(key, if_version=version, timeout=seconds)
+                await self._store.delete(key, if_version=version, timeout=seconds)
         except VersionMismatch:
             pass  # The key has expired or was overwritten by another client.
         except ShardKVError as error:
@@ -249,7 +250,7 @@ class Lease:
     async def _renew(self) -> None:
         while True:
             await asyncio.sleep(self._ttl / RENEWALS)
-            for place, keys in self._held.renewals(self._clerk._internals.shard_of).items():
+            for place, keys in self._held.renewals(self._store._internals.shard_of).items():
                 renewal = self._renewals.get(place)
                 if renewal is None or renewal.done():  # A slow shard does not delay the others.
                     work = start_background_task(
@@ -262,23 +263,23 @@ class Lease:
         """Set `lost` while a key may have expired, even if the program has cleared it since."""
         while True:
             oldest = min(self._held.confirmed.values(), default=inf)
-            left = oldest + LOST_FRACTION * self._ttl - self._clerk._internals.clock()
+            left = oldest + LOST_FRACTION * self._ttl - self._store._internals.clock()
             if left <= 0:
-                self.lost.set()
+                self._report_loss()
             await asyncio.sleep(left if 0 < left < CLOCK_CHECK_SECONDS else CLOCK_CHECK_SECONDS)
 
     async def _renew_ttls(self, keys: dict[bytes, KeyVersion], timeout: float) -> None:
-        sent = self._clerk._internals.clock()
+        sent = self._store._internals.clock()
         try:
-            gone = await self._clerk._internals.renew_ttls(keys, timeout)
+            gone = await self._store._internals.renew_ttls(keys, timeout)
         except (PermissionDenied, IncompatibleCluster) as error:
             # Renewals continue, so the keys survive if the permission is restored in time.
             log.warning("%d keys of a lease cannot be renewed: %s", len(keys), error)
-            self.lost.set()
+            self._report_loss()
             return
         except ShardKVError as error:
             log.debug("%d keys of a lease were not renewed: %s", len(keys), error)
             return
         self._held.record_renewal(keys.keys() - gone, sent)
         if self._held.remove_lost(keys, gone):
-            self.lost.set()
+            self._report_loss()

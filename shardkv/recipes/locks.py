@@ -4,7 +4,7 @@ A client that wants a lock puts a claim in the lock's queue. In parallel, it sen
 the leader answers when the claim becomes first (`server/locks.py`). An uncontended lock therefore
 costs only the put, and a waiter is notified by the same log entry that removes the preceding claim.
 
-If the long poll fails (because of an election, a shard migration or an older node), the client
+If the long poll fails (for example because of an election or a shard migration), the client
 falls back to watching the claim just before its own, so a release wakes no other waiter. When that
 claim is gone, the client lists the queue again, because its predecessor may have given up while
 earlier claims remain.
@@ -17,7 +17,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from math import inf
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
@@ -88,24 +88,24 @@ IN_USE_MESSAGE: Final = (
 
 
 async def list_claims(
-    clerk: "RecipeStore", prefix: bytes, timeout: float | None, *, values: bool = True
+    store: "RecipeStore", prefix: bytes, timeout: float | None, *, values: bool = True
 ) -> list[ListEntry]:
     """Return a lock's claims in queue order, without the ordinary keys under its prefix."""
-    rows = [row async for row in clerk.list(prefix, values=values, timeout=timeout)]
+    rows = [row async for row in store.list(prefix, values=values, timeout=timeout)]
     claims = []
     for row in rows:
-        if form_of(row.key) is LOCK_CLAIM or await _has_ttl(clerk, row.key, timeout):
+        if form_of(row.key) is LOCK_CLAIM or await _has_ttl(store, row.key, timeout):
             claims.append(row)
     return sort_claims(claims)
 
 
-async def _has_ttl(clerk: "RecipeStore", key: bytes, timeout: float | None) -> bool:
-    return (await clerk._internals.get_ttl(key, timeout=timeout)).left_ms is not None
+async def _has_ttl(store: "RecipeStore", key: bytes, timeout: float | None) -> bool:
+    return (await store._internals.get_ttl(key, timeout=timeout)).left_ms is not None
 
 
-async def holder(clerk: "RecipeStore", name: object, timeout: float | None) -> Holder | None:
+async def holder(store: "RecipeStore", name: object, timeout: float | None) -> Holder | None:
     """Return the holder of a lock, or None if it is free."""
-    claims = await list_claims(clerk, claim_prefix(to_bytes(name, "name")), timeout)
+    claims = await list_claims(store, claim_prefix(to_bytes(name, "name")), timeout)
     return Holder(claims[0].value or b"", claims[0].version) if claims else None
 
 
@@ -120,9 +120,9 @@ class Lock:
     """
 
     def __init__(
-        self, clerk: "RecipeStore", name: object, wait: object, ttl: object, value: object
+        self, store: "RecipeStore", name: object, wait: object, ttl: object, value: object
     ) -> None:
-        self._clerk = clerk
+        self._store = store
         self._prefix = claim_prefix(to_bytes(name, "name"))
         self._wait = inf if wait is None else check_seconds(wait, "wait")
         if not self._wait >= 0:
@@ -140,7 +140,9 @@ class Lock:
 
     async def __aenter__(self) -> "HeldLock":
         block = LockBlock(asyncio.current_task(), sys._getframe(1))
-        held = await self.acquire_in(block, self.own(block))
+        held = await self._hold(self.own(block))
+        self._block = block
+        block.record_held(self._store, held)
         held.interrupts(asyncio.current_task())
         return held
 
@@ -161,25 +163,7 @@ class Lock:
     def own(self, block: LockBlock) -> LockBlock | None:
         """Return the block that already holds this lock. Must be called in the waiting thread."""
         would_wait = self._wait > 0 and not self._busy
-        return block.find_holding_block(self._clerk, self._prefix) if would_wait else None
-
-    async def acquire_in(self, block: LockBlock, own: LockBlock | None) -> "HeldLock":
-        """Acquire the lock for a `with` block.
-
-        Args:
-            own: Another block in which the same task or thread holds this lock, if any.
-
-        Raises:
-            LockTimeout: As for `acquire`, or `own` was not left within a few seconds.
-        """
-        if own is None:
-            held = await self.acquire()
-        else:
-            async with own.guard_wait():
-                held = await self.acquire()
-        self._block = block
-        block.record_held(self._clerk, held)
-        return held
+        return block.find_holding_block(self._store, self._prefix) if would_wait else None
 
     async def acquire(self) -> "HeldLock":
         """Wait for the lock without an `async with` block. Call `release` on the result later.
@@ -190,15 +174,18 @@ class Lock:
             LockTimeout: The lock could not be acquired within `wait` seconds.
             InvalidArgument: This `Lock` object is already held or being acquired.
         """
+        return await self._hold(None)
+
+    async def _hold(self, own: LockBlock | None) -> "HeldLock":
         if self._busy:
             raise InvalidArgument(IN_USE_MESSAGE)
         self._busy = True
         try:
-            self._held = await self._acquire()
+            self._held = await self._acquire(own)
         finally:
             self._busy = self._held is not None
         pass_scopes_to_new_work()
-        self._scope = LockScope(self._clerk._internals, self._held)
+        self._scope = LockScope(self._store._internals, self._held)
         self._scope.enter()
         return self._held
 
@@ -220,17 +207,19 @@ class Lock:
             if not existed and not is_failing:
                 raise LockLost
 
-    async def _acquire(self) -> "HeldLock":
-        refuse_in_transaction(self._clerk._internals, "acquiring a lock")
-        with Outside():
-            return await self._queue_until_held()
+    async def _acquire(self, own: LockBlock | None) -> "HeldLock":
+        """Wait for the lock, for either kind of client. `own` is the result of that method."""
+        refuse_in_transaction(self._store._internals, "acquiring a lock")
+        async with nullcontext() if own is None else own.guard_wait():
+            with Outside():
+                return await self._queue_until_held()
 
     async def _queue_until_held(self) -> "HeldLock":
         self._loop = asyncio.get_running_loop()
         until = self._loop.time() + self._wait
         if self._wait == 0:
             await self._check_free()
-        backoff, has_warned = Backoff(self._clerk._internals.rng), False
+        backoff, has_warned = Backoff(self._store._internals.rng), False
         while True:
             failure = None
             try:
@@ -253,7 +242,7 @@ class Lock:
                 continue
             found = await self._wait_in_queue(claim, queue_status, until)
             if found is True:
-                return HeldLock(self._clerk, claim)
+                return HeldLock(self._store, claim)
             await claim.give_up()
             if isinstance(found, BaseException):
                 raise found
@@ -295,22 +284,22 @@ class Lock:
             elif not is_first_poll:
                 return False
             is_first_poll = False
-            queue_status = self._clerk._internals.queue_status(
+            queue_status = self._store._internals.queue_status(
                 self._prefix, claim.key, until - self._loop.time()
             )
 
     async def _put_claim(self, until: float) -> tuple["Claim", Awaitable[QueueStatus]]:
         """Put a claim, and query its position in the queue in parallel."""
-        key = self._prefix + self._clerk._internals.rng.randbytes(16).hex().encode()
-        sent = self._clerk._internals.clock()
+        key = self._prefix + self._store._internals.rng.randbytes(16).hex().encode()
+        sent = self._store._internals.clock()
         seconds = min(self._ttl, max(until - self._loop.time(), QUERY_SECONDS))
         putting = asyncio.ensure_future(
-            self._clerk.put(key, self._value, ttl=self._ttl, timeout=seconds)
+            self._store.put(key, self._value, ttl=self._ttl, timeout=seconds)
         )
         # This query does not wait for other claims, because if the leader is unresponsive, the put
         # will soon find the next one.
         queue_status = asyncio.ensure_future(
-            self._clerk._internals.queue_status(self._prefix, key, 0.0)
+            self._store._internals.queue_status(self._prefix, key, 0.0)
         )
         failure: ShardKVError | asyncio.CancelledError
         token: KeyVersion | None = None
@@ -319,7 +308,7 @@ class Lock:
         except (*_UNKNOWN_OUTCOMES, asyncio.CancelledError) as error:
             failure = error
         else:
-            return Claim(self._clerk, key, token, self._ttl, sent), queue_status
+            return Claim(self._store, key, token, self._ttl, sent), queue_status
         finally:
             if token is None:
                 queue_status.cancel()
@@ -331,16 +320,16 @@ class Lock:
         (found,) = await asyncio.gather(putting, return_exceptions=True)
         if isinstance(found, Unavailable):
             return  # The put was definitely not applied.
-        await _discard_claim(self._clerk, key, None, self._ttl)
+        await _delete_claim(self._store, key, None, self._ttl)
 
     async def _watch_until_first(self, claim: "Claim", until: float) -> bool:
         """List and watch the queue until the claim is first. Return False if it is gone."""
-        backoff = Backoff(self._clerk._internals.rng)
+        backoff = Backoff(self._store._internals.rng)
         while True:
             if claim.lost.is_set():
                 return False
             try:
-                claims = await list_claims(self._clerk, self._prefix, QUERY_SECONDS, values=False)
+                claims = await list_claims(self._store, self._prefix, QUERY_SECONDS, values=False)
                 at = next((at for at, row in enumerate(claims) if row.key == claim.key), None)
                 if at is None or claims[at].version != claim.token:
                     return False
@@ -359,7 +348,7 @@ class Lock:
         """Wait until the preceding claim is gone. Return False on timeout."""
         try:
             async with asyncio.timeout_at(None if until == inf else until):
-                watching = self._clerk.watch(key=claim.key, existing=True, timeout=QUERY_SECONDS)
+                watching = self._store.watch(key=claim.key, existing=True, timeout=QUERY_SECONDS)
                 async with watching as watch:
                     changes = await watch.initial_batch(1)
                     while changes and changes[0].version == claim.version:
@@ -369,12 +358,12 @@ class Lock:
             return False
 
     async def _check_free(self) -> None:
-        claims = await list_claims(self._clerk, self._prefix, QUERY_SECONDS)
+        claims = await list_claims(self._store, self._prefix, QUERY_SECONDS)
         if claims:
             raise _held_error(claims[0].key, claims[0].value)
 
     async def _timeout_error(self, first: ListEntry) -> LockTimeout:
-        row = await self._clerk._internals.read_row(first.key, QUERY_SECONDS)
+        row = await self._store._internals.read_row(first.key, QUERY_SECONDS)
         return _held_error(first.key, row.value)
 
 
@@ -393,13 +382,13 @@ class Claim:
     """
 
     def __init__(
-        self, clerk: "RecipeStore", key: bytes, token: KeyVersion, ttl: float, sent: float
+        self, store: "RecipeStore", key: bytes, token: KeyVersion, ttl: float, sent: float
     ) -> None:
         self.key = key
         self.token = token
         self.lost = asyncio.Event()
         self.on_lost: Callable[[], None] | None = None
-        self._clerk = clerk
+        self._store = store
         self._ttl = ttl
         self._validity = ClaimValidity(ttl, sent)
         self._wait_timeout: asyncio.Timeout | None = None
@@ -410,7 +399,7 @@ class Claim:
 
     @property
     def is_sure(self) -> bool:
-        return self._validity.is_sure(self._clerk._internals.clock())
+        return self._validity.is_sure(self._store._internals.clock())
 
     @property
     def sure_until(self) -> float:
@@ -418,7 +407,7 @@ class Claim:
 
     def check(self) -> None:
         """Raise `LockLost` if the claim is lost."""
-        if self._validity.is_lost(self._clerk._internals.clock()):
+        if self._validity.is_lost(self._store._internals.clock()):
             self.mark_lost()
         if self.lost.is_set():
             raise LockLost
@@ -456,7 +445,7 @@ class Claim:
 
     async def _renew(self) -> None:
         """Start each renewal on schedule, even if earlier ones are pending, and detect loss."""
-        clock, period = self._clerk._internals.clock, min(self._ttl / RENEWALS, RENEW_SECONDS_MAX)
+        clock, period = self._store._internals.clock, min(self._ttl / RENEWALS, RENEW_SECONDS_MAX)
         sent_at = self._validity.sent
         while not self.lost.is_set():
             is_answered = self._validity.sent >= sent_at
@@ -477,10 +466,10 @@ class Claim:
 
     async def _renew_claim(self, seconds: float) -> None:
         """Renew the claim, retrying for up to `seconds`."""
-        clock = self._clerk._internals.clock
-        sent = self._clerk._internals.clock()
+        clock = self._store._internals.clock
+        sent = self._store._internals.clock()
         try:
-            gone = await self._clerk._internals.renew_ttls({self.key: self.token}, seconds)
+            gone = await self._store._internals.renew_ttls({self.key: self.token}, seconds)
         except Closed:
             self.mark_lost()
         except IncompatibleCluster as error:
@@ -496,12 +485,12 @@ class Claim:
     async def give_up(self) -> None:
         """Leave the queue. If the delete fails, the claim expires."""
         self._stop_renewing()
-        await _start_cleanup(_discard_claim(self._clerk, self.key, self.token, self._ttl))
+        await _start_cleanup(_delete_claim(self._store, self.key, self.token, self._ttl))
 
     async def release(self) -> bool:
         """Leave the queue, and return whether the claim still existed."""
         self._stop_renewing()
-        leaving = asyncio.ensure_future(_delete_claim(self._clerk, self.key, self.token, self._ttl))
+        leaving = asyncio.ensure_future(_delete_claim(self._store, self.key, self.token, self._ttl))
         with suppress(TimeoutError):
             async with asyncio.timeout(RELEASE_SECONDS):
                 return await wait_shielded(leaving)
@@ -524,19 +513,13 @@ async def _start_cleanup(work: Work) -> None:
             await wait_shielded(task)
 
 
-async def _discard_claim(
-    clerk: "RecipeStore", key: bytes, token: KeyVersion | None, seconds: float
-) -> None:
-    await _delete_claim(clerk, key, token, seconds)
-
-
 async def _delete_claim(
-    clerk: "RecipeStore", key: bytes, token: KeyVersion | None, seconds: float
+    store: "RecipeStore", key: bytes, token: KeyVersion | None, seconds: float
 ) -> bool:
     """Delete a claim. Return False only if it is known to have been gone already."""
     try:
         with Outside(), prioritized(CONTROL):
-            await clerk.delete(key, if_version=token, timeout=seconds)
+            await store.delete(key, if_version=token, timeout=seconds)
     except VersionMismatch:
         return False
     except ShardKVError as error:
@@ -559,8 +542,8 @@ class HeldLock(Fenced):
 
     _guard: "_GuardedTask | None" = None
 
-    def __init__(self, clerk: "RecipeStore", claim: Claim) -> None:
-        super().__init__(clerk, claim.key, claim.token)
+    def __init__(self, store: "RecipeStore", claim: Claim) -> None:
+        super().__init__(store, claim.key, claim.token)
         self.lost = claim.lost
         self._claim = claim
 

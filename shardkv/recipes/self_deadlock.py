@@ -50,12 +50,12 @@ class LockBlock:
     def __init__(self, owner: object, frame: FrameType | None) -> None:
         self._owner = owner
         self._frame = frame
-        self._clerk: object = None
+        self._store: object = None
         self.held: HeldLockLike | None = None
 
-    def record_held(self, clerk: object, held: HeldLockLike) -> None:
+    def record_held(self, store: object, held: HeldLockLike) -> None:
         """Record that the block now holds the lock."""
-        self._clerk, self.held = clerk, held
+        self._store, self.held = store, held
         _blocks_by_owner.setdefault(self._owner, []).append(self)
 
     def leave(self) -> None:
@@ -67,7 +67,7 @@ class LockBlock:
             blocks.remove(self)
         self.held = self._frame = None
 
-    def find_holding_block(self, clerk: object, prefix: bytes) -> "LockBlock | None":
+    def find_holding_block(self, store: object, prefix: bytes) -> "LockBlock | None":
         """Return the block in which the same task or thread already holds this lock, if any.
 
         Args:
@@ -77,15 +77,15 @@ class LockBlock:
             LockTimeout: The caller is still inside that block.
         """
         for block in tuple(_blocks_by_owner.get(self._owner, ())):
-            if block._is_held and block._holds(clerk, prefix):
+            if block._is_held and block._holds(store, prefix):
                 if block._encloses(self._frame):
                     raise _deadlock_error(block, "would")
                 return block
         return None
 
-    def _holds(self, clerk: object, prefix: bytes) -> bool:
+    def _holds(self, store: object, prefix: bytes) -> bool:
         held = self.held
-        return self._clerk is clerk and held is not None and held.claim.startswith(prefix)
+        return self._store is store and held is not None and held.claim.startswith(prefix)
 
     def _encloses(self, frame: FrameType | None) -> bool:
         while frame is not None and frame is not self._frame:

@@ -180,15 +180,11 @@ class Cursor(Generic[V]):
 
     def _listings(self, limit: int | None) -> Iterator[AsyncIterator[ListEntry]]:
         """Repeats do not count toward the limit, so a listing with some is followed by another."""
-        found, wanted = self.plan, limit
+        prefix, arguments, wanted = self.plan.prefix, self.plan.arguments, limit
         while True:
             self._listed = 0
             yield self._store.list(
-                found.prefix,
-                after=self._last,
-                limit=wanted,
-                timeout=self._timeout,
-                **found.arguments,
+                prefix, after=self._last, limit=wanted, timeout=self._timeout, **arguments
             )
             if limit is None or self._listed != wanted or len(self._seen) == limit:
                 return

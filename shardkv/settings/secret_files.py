@@ -143,17 +143,17 @@ def read_stream(stream: BinaryIO) -> str | None:
     Raises:
         ConfigError: The input cannot be decoded or is too large.
     """
-    data = first = stream.readline(FILE_BYTES_MAX + 1)
-    if not json.detect_encoding(first).startswith("utf-8") or b"\0" in first:
-        data += stream.read(FILE_BYTES_MAX + 1)  # the byte 0A can be half of a wide character
-    while len(data) <= FILE_BYTES_MAX and not _lines(text_files.decode_leniently(data)):
-        if not (more := stream.readline(FILE_BYTES_MAX + 1)):
-            return None
+    data = b""
+    while more := stream.readline(FILE_BYTES_MAX + 1 - len(data)):
         data += more
+        # In a wider encoding, the byte 0A can be half of a character.
+        is_utf_8 = json.detect_encoding(data).startswith("utf-8")
+        if is_utf_8 and _lines(text_files.decode_leniently(data)):
+            break
     if len(data) > FILE_BYTES_MAX:
         raise ConfigError(f"standard input is longer than {FILE_BYTES_MAX} bytes")
     try:
-        return _lines(text_files.decode(data))[0]
+        return next(iter(_lines(text_files.decode(data))), None)
     except text_files.BadEncoding as error:
         raise ConfigError(f"standard input {error}") from None
 

@@ -1515,7 +1515,6 @@ class Store(metaclass=WithMovedMembers):
         ttl_field: str | None = None,
         quotes: bool | None = None,
         skip_empty_keys: bool = False,
-        skip_incomplete: bool = False,
         if_absent: bool = False,
         keep_last: bool = False,
         skip_lines: int | None = None,
@@ -1540,14 +1539,14 @@ class Store(metaclass=WithMovedMembers):
             ttl_field: The field or column of the TTL in seconds.
             quotes: Whether double quotes enclose CSV cells, or are ordinary characters.
             skip_empty_keys: Whether to skip rows with an empty key instead of raising an error.
-            skip_incomplete: Whether to skip large Redis collections whose segments are missing
-                instead of raising an error.
             if_absent: Whether to leave existing keys unchanged. A `UserWarning` counts them.
             keep_last: Whether to store the last row for a repeated key instead of raising an error.
             skip_lines: The number of lines above a CSV table, such as a title.
 
         Raises:
             MalformedFile: A row is invalid, or the file is ambiguous. Nothing was written.
+            InvalidArgument: The file lacks the contents of a large Redis collection. All other keys
+                were imported.
             OSError: The file cannot be read.
         """
         with fork_safe():
@@ -1556,7 +1555,7 @@ class Store(metaclass=WithMovedMembers):
 
         self._refuse_in_transaction("import_file")
         fields = key_field, value_field, ttl_field
-        skips = skip_empty_keys, skip_incomplete, if_absent, keep_last
+        skips = skip_empty_keys, if_absent, keep_last
         options = ImportOptions(
             format, encoding, separator, header, *fields, quotes, *skips, skip_lines
         )

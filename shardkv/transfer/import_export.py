@@ -22,23 +22,26 @@ from shardkv.client.stores import ViewInternals
 from shardkv.common.limits import MIB
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.hinted_handoff import original_of
+from shardkv.protocol.index_advice import describe_keys
 from shardkv.recipes.files import Files
 from shardkv.records.indexes.builds import PrefixIndexes
-from shardkv.transfer.formats import native
+from shardkv.transfer.formats.native import FilePart, add_prefix
 from shardkv.transfer.formats.omissions import Omission, is_plain, warnings_for
-from shardkv.transfer.formats.option_syntax import OptionSyntax, as_flag, as_keyword
 from shardkv.transfer.formats.rows import (
     ExportResult,
     ImportOptions,
     ImportResult,
     MalformedFile,
+    OptionSyntax,
     Record,
+    as_flag,
+    as_keyword,
 )
-from shardkv.transfer.formats.source import CheckedExport, Source, open_rereadable, validate
+from shardkv.transfer.formats.source import Source, open_rereadable
 from shardkv.transfer.formats.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
 from shardkv.transfer.import_pacing import ImportPacer
 from shardkv.transfer.row_export import FileSource, RowExporter, with_ttls
-from shardkv.transfer.row_import import ImportStore, RowImporter
+from shardkv.transfer.row_import import INCOMPLETE, ImportStore, RowImporter
 from shardkv.util.output_files import Output, is_stream, open_output
 from shardkv.util.text import quoted, shown
 
@@ -77,48 +80,42 @@ class Importer:
         self._pause = 0.0
         self.rows = self.size = 0
 
-    async def write_all(self, rows: Source | native.ExportRows) -> None:
+    async def write_all(self, rows: Iterable[Record | FilePart]) -> None:
         """Write a validated file. After an error, `progress` describes the state of the store."""
-        await (self.write(rows) if isinstance(rows, Source) else self._write_export(rows))
+        await self.write(rows)
         with prioritized(BULK):
             await self._writer.deferred.write()
 
-    async def write(self, records: Iterable[Record]) -> None:
-        """Write some rows, except those that the writer defers."""
-        rest, clock = iter(records), asyncio.get_running_loop().time
-        while batch := await asyncio.to_thread(_next_batch, rest):
-            await asyncio.sleep(self._pause)
-            self._batch, started = batch, clock()
-            distinct = {record.key: record for record in batch}.values()
+    async def write(self, rows: Iterable[Record | FilePart]) -> None:
+        """Write some rows and files, except the rows that the writer defers."""
+        rest = iter(rows)
+        while True:
+            batch, part = await asyncio.to_thread(_next_batch, rest)
+            if not batch and part is None:
+                return
             with prioritized(BULK):
-                omitted = await self._writer.put_all(distinct)
-            self._batch, size = (), sum([len(record.value) for record in batch])
-            self._pause = self._pacer.pause_after(clock() - started, len(batch), size)
-            self.rows += len(batch)
-            self.size += size - sum([len(record.value) for record in omitted])
-            self._advance(len(batch))
+                if batch:
+                    await self._write_batch(batch)
+                if part is not None:
+                    await self._write_file(part, rest)
 
-    async def _write_export(self, rows: native.ExportRows) -> None:
-        """Write the rows and files of a validated export in the checksummed format."""
-        parts: list[native.FilePart] = []
+    async def _write_batch(self, batch: Sequence[Record]) -> None:
+        await asyncio.sleep(self._pause)
+        clock = asyncio.get_running_loop().time
+        self._batch, started = batch, clock()
+        omitted = await self._writer.put_all({record.key: record for record in batch}.values())
+        self._batch, size = (), sum([len(record.value) for record in batch])
+        self._pause = self._pacer.pause_after(clock() - started, len(batch), size)
+        self.rows += len(batch)
+        self.size += size - sum([len(record.value) for record in omitted])
+        self._advance(len(batch))
 
-        def until_next_file() -> Iterator[Record]:
-            for row in rows:
-                if isinstance(row, native.FilePart):
-                    parts.append(row)
-                    return
-                yield Record(0, *row)
-
-        await self.write(until_next_file())
-        while parts:
-            part = parts.pop()
-            files = self._store.files
-            with prioritized(BULK):
-                if await self._writer.put_file(files, part, lambda: asyncio.to_thread(next, rows)):
-                    self.size += part.size
-            self.rows += 1
-            self._advance(1)
-            await self.write(until_next_file())
+    async def _write_file(self, first: FilePart, rest: Iterator[object]) -> None:
+        files = self._store.files
+        if await self._writer.put_file(files, first, lambda: asyncio.to_thread(next, rest)):
+            self.size += first.size
+        self.rows += 1
+        self._advance(1)
 
     def progress(self) -> str:
         """Describe what an import that stopped early has written."""
@@ -126,49 +123,46 @@ class Importer:
         if not self._batch:
             return written
         first, last = self._batch[0].line, self._batch[-1].line
-        lines = f" (lines {first} to {last})" if first else ""
-        return f"{written}, the next {len(self._batch)}{lines} may have been, and no later row was"
+        return (
+            f"{written}, the next {len(self._batch)} (lines {first} to {last}) may have been, and "
+            "no later row was"
+        )
 
 
 async def prepare_import(
-    store: BulkStore, source: Source | CheckedExport, prefix: bytes, options: ImportOptions
+    store: BulkStore, source: Source, prefix: bytes, options: ImportOptions
 ) -> RowImporter:
     """Return the writer for the rows of a validated file, after writing what must precede them.
 
     The indexes come first, so that no imported record is ever without its unique constraints. With
     `if_absent`, the siblings follow.
-
-    Raises:
-        MalformedFile: The file has a large Redis collection that cannot be restored.
     """
-    keeps_segments = isinstance(source, CheckedExport) and source.keeps_segments
-    writer = RowImporter(store, prefix, source.survey, keeps_segments, if_absent=options.if_absent)
-    await writer.prepare(
-        reads_store=isinstance(source, CheckedExport),
-        skip_incomplete=options.skip_incomplete,
-        spell=options.spell,
+    writer = RowImporter(
+        store, prefix, source.survey, source.keeps_segments, if_absent=options.if_absent
     )
-    if isinstance(source, Source):
-        writer.omitted += Counter({Omission.EMPTY_KEYS: source.empty_keys})
-    else:
-        for index in source.indexes:
-            await PrefixIndexes(store._internals, prefix + index.prefix).create_like(index)
+    await writer.prepare(reads_store=source.is_export)
+    writer.omitted += Counter({Omission.EMPTY_KEYS: source.empty_keys})
+    for index in source.indexes:
+        await PrefixIndexes(store._internals, prefix + index.prefix).create_like(index)
     if options.if_absent:
-        rows = source if isinstance(source, Source) else source.records
-        siblings = (row for row in rows if original_of(native.add_prefix(prefix, row.key)))
+        rows = (row for row in source if isinstance(row, Record))
+        siblings = (row for row in rows if original_of(add_prefix(prefix, row.key)))
         await Importer(store, writer).write(siblings)
     return writer
 
 
-def _next_batch(records: Iterator[Record]) -> list[Record]:
+def _next_batch(rows: Iterator[Record | FilePart]) -> tuple[list[Record], FilePart | None]:
+    """Return the next records, and the first part of a file if one ends the batch."""
     batch: list[Record] = []
     size = 0
-    for record in records:
-        batch.append(record)
-        size += len(record.value)
+    for row in rows:
+        if isinstance(row, FilePart):
+            return batch, row
+        batch.append(row)
+        size += len(row.value)
         if len(batch) == BATCH_ROWS or size >= BATCH_BYTES:
             break
-    return batch
+    return batch, None
 
 
 async def export_rows(
@@ -214,7 +208,7 @@ async def export_rows(
                     count += 1
                     continue
                 async for each in exporter.complete(row, ttl):
-                    if isinstance(each, native.FilePart):
+                    if isinstance(each, FilePart):
                         buffer += writer.file_part(each)
                         count += not each.at
                     else:
@@ -279,18 +273,20 @@ async def import_file(
     with ExitStack() as stack:
         file = await asyncio.to_thread(stack.enter_context, open_rereadable(name))
         try:
-            source = await asyncio.to_thread(validate, file, name, prefix, options)
-            writer = await prepare_import(store, source, prefix, options)
+            source = await asyncio.to_thread(Source, file, name, prefix, options)
         except MalformedFile as error:
             error.args = (f"{shown(name)}: {error}; nothing was written",)
             raise
+        writer = await prepare_import(store, source, prefix, options)
         importer = Importer(store, writer)
         try:
-            rows = source if isinstance(source, Source) else native.read_export(file)
-            await importer.write_all(rows)
+            await importer.write_all(source)
         except (ShardKVError, OSError) as error:
             error.add_note(f"import incomplete: {importer.progress()}")
             raise
     for message in warnings_for(writer.omitted):
         warnings.warn(f"{shown(name)}: {message}", stacklevel=3)
+    if writer.incomplete:
+        keys = describe_keys(writer.incomplete)
+        raise InvalidArgument(f"{shown(name)}: imported all but {keys}: {INCOMPLETE}")
     return ImportResult(importer.rows - writer.skipped_rows, importer.size)

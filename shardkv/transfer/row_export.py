@@ -28,7 +28,7 @@ from shardkv.protocol.redis_segments import segment_key
 from shardkv.recipes.files import Files
 from shardkv.transfer.formats.native import FilePart
 from shardkv.transfer.formats.omissions import is_internal
-from shardkv.transfer.formats.option_syntax import OptionSyntax
+from shardkv.transfer.formats.rows import OptionSyntax
 from shardkv.util.text import quoted
 
 ATTEMPTS: Final = 100

@@ -7,8 +7,8 @@ protocol of `shardkv/redis/segment_staging.py`: it creates the home, writes the 
 commits the head only if the garbage collector has not touched the home in the meantime. The commit
 waits for the last segment, because a file may have its rows in any order.
 
-Version 0.3.0 exported a head and its segments under different prefixes. In the checksummed format,
-a segment that the file lacks is therefore copied from the store if it still exists there. Segments
+An export of release 0.3.0 may have a head without its segments. In the checksummed format, a
+segment that the file lacks is therefore copied from the store if it still exists there. Segments
 are immutable, so the copy is what the export would have contained.
 
 Every write states its TTL, so a replaced key never passes its own on.
@@ -47,13 +47,16 @@ from shardkv.recipes.files import Files
 from shardkv.transfer.deferred_puts import DeferredPuts
 from shardkv.transfer.formats.native import FilePart, add_prefix
 from shardkv.transfer.formats.omissions import Omission, is_internal, is_plain
-from shardkv.transfer.formats.option_syntax import OptionSyntax, as_flag
-from shardkv.transfer.formats.rows import IncompleteCollection, Record
+from shardkv.transfer.formats.rows import Record
 from shardkv.transfer.row_export import collection_home
 from shardkv.util.text import quoted
 
 SINGLE_PUTS_MAX: Final = 128
 """Maximum number of rows in flight that need a write of their own."""
+INCOMPLETE: Final = (
+    "the file lacks the contents of a large Redis collection; export it again in the default "
+    "format of `shardkv export`"
+)
 
 
 class ImportStore(KeyStore, Protocol):
@@ -74,6 +77,8 @@ class RowImporter:
     Attributes:
         omitted: The number of rows that were not written, by reason.
         skipped_rows: Their total, plus the internal rows that were not written.
+        incomplete: The collections that were left out because segments are missing. The caller
+            must report them as an error.
         deferred: The rows that a unique index has rejected so far. The caller writes them last.
     """
 
@@ -98,23 +103,17 @@ class RowImporter:
         self._siblings: dict[bytes, bool] = {}  # whether each was written in the first pass
         self.omitted: Counter[Omission] = Counter()
         self.skipped_rows = 0
+        self.incomplete: list[bytes] = []
         self.deferred = DeferredPuts(store)
 
-    async def prepare(
-        self, *, reads_store: bool, skip_incomplete: bool, spell: OptionSyntax = as_flag
-    ) -> None:
-        """Check that every collection can be restored. Nothing is written.
+    async def prepare(self, *, reads_store: bool) -> None:
+        """Find the collections that can be restored. Nothing is written.
 
         Args:
             reads_store: Whether segments that the file lacks may come from the store.
-            skip_incomplete: Whether to skip a collection with missing segments instead of raising.
-            spell: Spells the option that the error recommends.
-
-        Raises:
-            IncompleteCollection: A collection has missing segments.
         """
         borrowed: set[bytes] = set()
-        for (key, head), line in self._survey.heads.items():
+        for key, head in self._survey.heads:
             if (
                 self._if_absent
                 and (await self._store._internals.read_row(self._prefix + key)).version
@@ -125,8 +124,7 @@ class RowImporter:
             while reads_store and await self._survey_stored_segments(head, borrowed):
                 pass  # A branch that was found may refer to further segments.
             if self._survey.missing(head):
-                if not skip_incomplete:
-                    raise IncompleteCollection(key, line, spell)
+                self.incomplete.append(key)
                 continue
             needed = self._survey.needed(head)
             in_store = {number for number in needed if segment_key(head.home, number) in borrowed}
@@ -200,7 +198,7 @@ class RowImporter:
             if key in self._existing:
                 return self._omit(Omission.EXISTING)
             if (found := self._collections.get(head.home, {}).get((key, head))) is None:
-                return self._omit(Omission.INCOMPLETE)
+                return self._omit(None)  # It is in `incomplete`.
             if not await found.add_head(ttl):
                 return self._omit(Omission.EXISTING)
         else:

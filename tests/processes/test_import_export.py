@@ -62,12 +62,11 @@ def test_a_large_collection_is_never_transferred_without_its_segments(cluster: C
         version = next(kv.list("bare/q")).version
 
         exported = cluster.cli("export", "bare/", "-", "--format", "jsonl", "--values-only")
-        refused = cluster.cli("import", "-", stdin=bare)
-        skipped = cluster.cli("import", "-", "--skip-incomplete", stdin=bare)
+        skipped = cluster.cli("import", "-", stdin=bare)
 
         assert exported.out == b"" and "skipped 1 files and large Redis" in exported.err
-        assert refused.status == 1 and "nothing was written" in refused.err
-        assert skipped.out.startswith(b"0 keys, ") and "skipped 1 large" in skipped.err
+        assert skipped.status == 1 and skipped.out.startswith(b"0 keys, ")
+        assert "skipped 'bare/q': the file lacks the contents" in skipped.err
         assert next(kv.list("bare/q")).version == version
         kv.delete_many(source.stored)
 

@@ -54,7 +54,7 @@ def remember_deadlines(patch: pytest.MonkeyPatch) -> None:
 def export_bare_heads(patch: pytest.MonkeyPatch) -> None:
     Edit("shardkv.transfer.row_export", "elif head is None:", "elif True:")(patch)
     Edit("shardkv.transfer.row_import", "(head := parse_head(value)) is not None", "False")(patch)
-    Edit("shardkv.transfer.row_import", "in self._survey.heads.items():", "in ():")(patch)
+    Edit("shardkv.transfer.row_import", "in self._survey.heads:", "in ():")(patch)
 
 
 BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = {
@@ -134,7 +134,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
     # Collectors and stalled writers
     "an upload commits after the collector has taken its chunks": (
         Edit(
-            "shardkv.recipes.files",
+            "shardkv.recipes.file_writer",
             "checks = [Version(record_key(self._id), self._record[0])]\n"
             "            checks += [Version(key) for key in await self._one_chunk_per_group()]",
             "checks = []",

@@ -36,7 +36,7 @@ from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.node.local_reads import NodeClerk
 from shardkv.protocol.access import Identity
-from shardkv.recipes import files
+from shardkv.recipes import file_writer
 from shardkv.redis import committer, segment_gc, segment_staging
 from shardkv.redis.accounts import StoreSession
 from shardkv.redis.gateway import Gateway
@@ -84,7 +84,7 @@ def small_thresholds(plan: Plan) -> Iterator[pytest.MonkeyPatch]:
                 rename_in_place(patch)
         for module in (files, http_files):
             patch.setattr(module, "CHUNK_BYTES", 16 * 1024)
-        patch.setattr(files, "INLINE_BYTES_MAX", 100)
+        patch.setattr(file_writer, "INLINE_BYTES_MAX", 100)
         if rng.random() < 0.7:
             patch.setattr(migration_driver, "BATCH_ROWS", 2)
             patch.setattr(import_export, "BATCH_ROWS", rows := rng.choice([1, 3]))

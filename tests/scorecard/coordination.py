@@ -267,8 +267,8 @@ def renew_missing_claim(patch: pytest.MonkeyPatch) -> None:
     """Any response to a renewal counts as a success."""
 
     async def broken(self: Claim, seconds: float) -> None:
-        clock, sent = self._clerk._internals.clock, self._clerk._internals.clock()
-        await self._clerk._internals.renew_ttls({self.key: self.token}, seconds)
+        clock, sent = self._store._internals.clock, self._store._internals.clock()
+        await self._store._internals.renew_ttls({self.key: self.token}, seconds)
         self._validity.record_renewal(sent, clock())
 
     patch.setattr(Claim, "_renew_claim", broken)

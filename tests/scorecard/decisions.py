@@ -91,12 +91,12 @@ _ROWS = (
     ),
     (
         "W11", "a slow writer does not signal that it is alive", SLOW_WRITER,
-        Edit("shardkv.recipes.files", "if ms == 0:", "if ms is None:"),
+        Edit("shardkv.recipes.file_writer", "if ms == 0:", "if ms is None:"),
     ),
     (
         "W12", "an abandoned upload is still committed", FILE_GC,
         Edit(
-            "shardkv.recipes.files",
+            "shardkv.recipes.file_writer",
             "checks = [Version(record_key(self._id), self._record[0])]",
             "checks = [Version(record_key(self._id))]",
         ),
@@ -104,14 +104,14 @@ _ROWS = (
     (
         "W13", "a backup may contain a file's head without its chunks", FILES,
         Edit(
-            "shardkv.recipes.files",
+            "shardkv.recipes.file_writer",
             "checks += [Version(key) for key in await self._one_chunk_per_group()]",
             "await self._one_chunk_per_group()",
         ),
     ),
     (
         "W14", "old file content expires while it is being read", FILES,
-        Edit("shardkv.recipes.files",
+        Edit("shardkv.recipes.file_reader",
              "loop.time() - self._checked_at > REPLACED_CHECK_SECONDS", "False"),
     ),
     (

@@ -67,7 +67,7 @@ _ROWS = (
     (
         "Z09", "a failed read of a file moves the position",
         _cut("aio files.open, with a retry-revocation"),
-        Edit("shardkv.recipes.files", "self._position = begin  #", "pass  #"),
+        Edit("shardkv.recipes.file_reader", "self._position = begin  #", "pass  #"),
     ),
     (
         "Z10", "a failed read of a blocking file drops the buffered bytes",

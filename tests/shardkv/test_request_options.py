@@ -43,15 +43,14 @@ TESTED_ELSEWHERE = {
     "client/indexes/test_builds.py": r"\w+ view\.(create_index|drop_index|indexes|where) ",
     "http/test_key_watches.py": r"http GET /watch Last-Event-ID$",
     "http/test_users.py": r"http POST /login (name|secret)$",
-    "client/test_multi_key_transfer.py": r"(asyncio|blocking) import_file skip_incomplete$",
 }
 """Patterns for the options that another test checks."""
 EXEMPT = {
     r"\w+ session token$": "Every check of the option `session` passes its token this way.",
     r"\w+ compact timeout$": "Only an embedded store compacts, which needs a real disk.",
     r"\w+ shards_of timeout$": "A client with a configuration sends no request for it.",
-    r"asyncio files\.(names|noted|recorded_upload) ": "Only uploads and the collector call them.",
-    r"cli (export backup|import skip_incomplete|watch command)$": "Tested with real processes.",
+    r"asyncio files\.(names|recorded_upload) ": "Only uploads and the collector call them.",
+    r"cli (export backup|watch command)$": "Tested with real processes.",
     r"cli lock timeout$": "It reaches the client as in every other command; --wait is checked.",
 }
 """Patterns for the options that have no check of their own, with the reason."""

@@ -92,7 +92,7 @@ def test_cache_respects_size_limit_and_keeps_hot_keys() -> None:
             await cache.get(f"{number:02}")
 
         assert cache.misses == 30
-        assert sum(cache.kept(b"%02d" % number) is not None for number in range(30)) == 10
+        assert sum(cache.cached(b"%02d" % number) is not None for number in range(30)) == 10
 
     run_scenario(scenario)
 

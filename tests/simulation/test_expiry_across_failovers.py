@@ -17,7 +17,7 @@ from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine import idempotency
 from shardkv.node import file_gc
 from shardkv.protocol.files import RECORDS
-from shardkv.recipes import files as client
+from shardkv.recipes import file_reader, file_writer
 from shardkv.recipes.files import Files
 from simulator.cluster import SimCluster
 
@@ -33,8 +33,8 @@ def tenths(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 2.0)
     monkeypatch.setattr(file_gc, "GRACE_SECONDS", 6.0)
     monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", 90.0)
-    monkeypatch.setattr(client, "REPLACED_CHECK_SECONDS", 24.0)
-    monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 60.0)
+    monkeypatch.setattr(file_reader, "REPLACED_CHECK_SECONDS", 24.0)
+    monkeypatch.setattr(file_writer, "CHUNK_TTL_SECONDS", 60.0)
     monkeypatch.setattr(key_expiry, "RECORD_TIME_SECONDS", 6.0)
     monkeypatch.setattr(key_expiry, "GRACE_SECONDS", 0.5)
     monkeypatch.setattr(idempotency, "RETENTION_MS", 240_000)

@@ -12,7 +12,7 @@ from shardkv.errors import ShardKVError, TooStale
 from shardkv.file_errors import FileReplaced
 from shardkv.node import file_gc
 from shardkv.protocol.files import HEAD, HIDDEN
-from shardkv.recipes import files as client
+from shardkv.recipes import file_reader, file_writer
 from shardkv.recipes.files import Files
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
@@ -134,8 +134,8 @@ def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
     monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 2.0)
     monkeypatch.setattr(file_gc, "GRACE_SECONDS", 6.0)
     monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", 90.0)
-    monkeypatch.setattr(client, "REPLACED_CHECK_SECONDS", 24.0)
-    monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 60.0)
+    monkeypatch.setattr(file_reader, "REPLACED_CHECK_SECONDS", 24.0)
+    monkeypatch.setattr(file_writer, "CHUNK_TTL_SECONDS", 60.0)
 
     async def scenario() -> None:
         _, kv, files = await begun(1)

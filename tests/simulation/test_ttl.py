@@ -222,7 +222,7 @@ async def keeps_all_keys(lease: Lease, keys: int = 12) -> bool:
     """Return whether all keys of `leased` exist, and the lease has stopped reporting a loss."""
     lease.lost.clear()
     await asyncio.sleep(2.0)
-    return await lease._clerk.count("leased ") == keys and not lease.lost.is_set()
+    return await lease._store.count("leased ") == keys and not lease.lost.is_set()
 
 
 def outlives_outage(seconds: float) -> bool:

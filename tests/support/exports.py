@@ -5,8 +5,7 @@ from pathlib import Path
 from shardkv.cli.export_command import NAME, _NewFile
 from shardkv.protocol.lists import ListEntry
 from shardkv.transfer.formats.native import FilePart
-from shardkv.transfer.formats.option_syntax import as_flag
-from shardkv.transfer.formats.rows import ExportResult
+from shardkv.transfer.formats.rows import ExportResult, as_flag
 from shardkv.transfer.formats.writers import NativeWriter
 from shardkv.transfer.import_export import export_rows
 from shardkv.transfer.row_export import RowExporter

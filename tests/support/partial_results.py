@@ -22,9 +22,7 @@ ADMISSION = re.compile(
 """What a command says on standard error."""
 SUMMARY = re.compile(r'^skipped [0-9]|(left_out|"duplicates)": [1-9]|"skipped": \["', re.MULTILINE)
 """What a command says on standard output, which may also contain any stored value."""
-REQUESTS = {
-    "--if-absent", "--no-keep-ttl", "--skip-empty-keys", "--skip-incomplete", "--values-only",
-}  # fmt: skip
+REQUESTS = {"--if-absent", "--no-keep-ttl", "--skip-empty-keys", "--values-only"}
 """The options with which a user asks for a part of the data."""
 
 

@@ -41,8 +41,8 @@ OMITTED = {
     *("reader.mode", "reader.name"),  # `io` forwards these to a raw stream that may lack them.
     "view.within",  # It needs a transaction, and has tests of its own.
     # The asyncio classes have these for other parts of the client. They are not in the manual.
-    *("cache.kept", "cache.read", "cache.name_of", "writer.set_idempotency_key"),
-    *("files.names", "files.noted", "files.recorded_upload"),
+    *("cache.cached", "cache.read", "cache.name_of", "writer.set_idempotency_key"),
+    *("files.names", "files.recorded_upload"),
     *("held.lose", "held.interrupts", "held.ends", "held.fenced"),
 }
 RECORD = {"color": "red", "size": 9}

@@ -12,10 +12,9 @@ from shardkv.common.types import ABSENT, KeyVersion, Row
 from shardkv.errors import CheckFailed, OutcomeUnknown, Unavailable, VersionMismatch
 from shardkv.group.server.key_expiry import TtlElapsed
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, encode_row
-from shardkv.protocol.files import HIDDEN, RECORDS, decode_head
+from shardkv.protocol.files import HIDDEN, RECORDS, chunk_key, decode_head
 from shardkv.protocol.kv import TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
-from shardkv.recipes import files as client
 
 PREFIX = b"p" * DATA_KEY_BYTES
 
@@ -123,7 +122,7 @@ class Keys:
         permanent."""
         for put in writes:
             head = decode_head(put.value)
-            chunks = [client.chunk_key(head.id, number) for number in range(head.chunks)]
+            chunks = [chunk_key(head.id, number) for number in range(head.chunks)]
             groups = {key[-1] % 2 for key in checked if key in chunks}
             assert groups == {key[-1] % 2 for key in chunks}
 

@@ -36,7 +36,7 @@ from shardkv.http import listing as http_listing
 from shardkv.http.message import Headers, Peer, Request
 from shardkv.node.hinted_handoff.writes import sibling_key
 from shardkv.protocol.hinted_handoff import ID_BYTES
-from shardkv.recipes import files
+from shardkv.recipes import file_writer
 from shardkv.store import blocking_lists
 from shardkv.store import blocking_store as sync
 from shardkv.util.rate_limit import RateLimit
@@ -74,8 +74,8 @@ def use_small_pages(patch: pytest.MonkeyPatch) -> None:
         (key_watches, "CHANGE_BATCH_SIZE", 3),
         (grpc_kv, "CHANGES_PER_REPLY", 3),
         (http_listing, "_PIECE_BYTES", 64),
-        (files, "CHUNK_BYTES", CHUNK_BYTES),
-        (files, "INLINE_BYTES_MAX", 100),
+        (file_writer, "CHUNK_BYTES", CHUNK_BYTES),
+        (file_writer, "INLINE_BYTES_MAX", 100),
         (http_files, "PIECE_BYTES", CHUNK_BYTES),
         (grpc_files, "PIECE_BYTES", CHUNK_BYTES),
         (cli_files, "CONCURRENCY", 1),

@@ -4,8 +4,8 @@
 
 - **A1.** An index has a definition of each field, which is derived from the model
   (`records/fields.py`). Shards reject a write whose term they cannot derive by it.
-- **A2.** A write through a model reads back equal (`records/comparison.py`), so its stored terms are
-  those of its decoded form, whatever validators the model has.
+- **A2.** A write through a model reads back equal (`records/comparison.py`), so its stored terms
+  are those of its decoded form, whatever validators the model has.
 - **A3.** A build stops at an older record that A1 would reject. If the model has validators, it
   also compares both terms of every record, and the catalog then lists the validators as a
   *reader*. A model with other validators repeats the comparison.

@@ -16,9 +16,8 @@ from typing import BinaryIO, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
 from shardkv.transfer.formats import csv_escapes
-from shardkv.transfer.formats.encoding import open_text
+from shardkv.transfer.formats.encoding import RECORD_CHARACTERS_MAX, open_text, read_lines
 from shardkv.transfer.formats.rows import (
-    RECORD_CHARACTERS_MAX,
     WHOLE_RECORD,
     ImportOptions,
     MalformedFile,
@@ -27,7 +26,6 @@ from shardkv.transfer.formats.rows import (
     UnusedFields,
     format_names,
     parse_ttl,
-    read_lines,
 )
 from shardkv.util.text import quoted
 from shardkv.util.text_files import BOM

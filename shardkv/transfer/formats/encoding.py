@@ -4,12 +4,16 @@ import io
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import BinaryIO, Final, TextIO
 
+from shardkv.common.limits import MIB
 from shardkv.errors import InvalidArgument
-from shardkv.transfer.formats.rows import ImportOptions, MalformedFile, UnknownFormat, read_lines
+from shardkv.transfer.formats.rows import ImportOptions, MalformedFile, UnknownFormat
 from shardkv.util.text import quoted
 
+RECORD_CHARACTERS_MAX: Final = 8 * MIB
+"""Maximum record length: enough for a 1 MiB value with every byte escaped as `\\u0000`."""
 _SIGNATURES: Final = {
     b"\x1f\x8b": "it is compressed with gzip; use `gunzip -c FILE | shardkv import -`",
     b"PK\x03\x04": "it is a ZIP archive or a spreadsheet; save the sheet as CSV",
@@ -20,7 +24,7 @@ _SIGNATURES: Final = {
 @contextmanager
 def open_text(
     file: BinaryIO, options: ImportOptions, newline: str | None = None
-) -> Iterator[TextIO]:
+) -> Iterator[io.TextIOWrapper]:
     """Read a file as text from its beginning. The file stays open.
 
     A file does not record a legacy code page, and almost any bytes decode in any of them. Only the
@@ -60,3 +64,11 @@ def open_text(
     finally:
         if not file.closed:
             text.detach()
+
+
+def read_lines(text: TextIO) -> Iterator[str]:
+    """Yield the lines of a file, and raise `MalformedFile` at one that no record could fill."""
+    for line, content in enumerate(iter(partial(text.readline, RECORD_CHARACTERS_MAX + 1), ""), 1):
+        if len(content) > RECORD_CHARACTERS_MAX:
+            raise MalformedFile("the line is longer than 8 MiB; values are limited to 1 MiB", line)
+        yield content

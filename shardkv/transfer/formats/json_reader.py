@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Raw
 
 from shardkv.common.limits import KIB
-from shardkv.transfer.formats.encoding import open_text
+from shardkv.transfer.formats.encoding import open_text, read_lines
 from shardkv.transfer.formats.rows import (
     WHOLE_RECORD,
     ImportOptions,
@@ -25,7 +25,6 @@ from shardkv.transfer.formats.rows import (
     UnusedFields,
     format_names,
     parse_ttl,
-    read_lines,
 )
 from shardkv.util.text import quoted
 from shardkv.util.text_files import BOM

@@ -23,26 +23,22 @@ without invalidating it.
 """
 
 import base64
-import io
 import json
-from collections.abc import Generator, Iterator
-from contextlib import closing
+from collections.abc import Iterator
 from hashlib import blake2b
 from json import JSONDecodeError
 from json.encoder import encode_basestring_ascii as quote
-from typing import Any, BinaryIO, Final, NamedTuple, TypeAlias
+from typing import Any, BinaryIO, Final, NamedTuple, TextIO
 
 from shardkv.common.limits import (
-    KEY_BYTES_MAX,
-    KEY_BYTES_MIN,
     TTL_SECONDS_MAX,
     TTL_SECONDS_MIN,
-    VALUE_BYTES_MAX,
 )
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
 from shardkv.protocol.indexes import Index, decode_catalog
-from shardkv.transfer.formats.rows import RECORD_CHARACTERS_MAX, ImportOptions
+from shardkv.transfer.formats.encoding import open_text, read_lines
+from shardkv.transfer.formats.rows import ImportOptions, MalformedFile, Record
 from shardkv.util.text_files import BOM
 from shardkv.util.wall_clock import wall_ms
 
@@ -59,18 +55,6 @@ _ORDER: Final = (
 _PLAIN_ROW: Final = ("key", "value", "version")
 
 
-class ExportRow(NamedTuple):
-    key: bytes
-    value: bytes
-
-
-class ExpiringRow(NamedTuple):
-    key: bytes
-    value: bytes
-    ttl: float
-    """The remaining TTL in seconds."""
-
-
 class FilePart(NamedTuple):
     """A chunk of a stored file. The parts of a file are consecutive and start at offset 0."""
 
@@ -80,9 +64,6 @@ class FilePart(NamedTuple):
     data: bytes
     at: int
     ttl: float | None = None
-
-
-ExportRows: TypeAlias = Iterator[ExportRow | ExpiringRow | FilePart]
 
 
 def add_prefix(prefix: bytes, key: bytes) -> bytes:
@@ -99,11 +80,9 @@ def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> 
         InvalidArgument: It does, but `options` describe another kind of file.
     """
     try:
-        with closing(_read_lines(file)) as lines:
-            number, line = next(lines, (1, ""))
-        if _parse_line(line, number).get("shardkv") != KIND:
+        if _first_line(file).get("shardkv") != KIND:
             return False
-    except BadExport:
+    except MalformedFile:
         return False
     options = options or ImportOptions()
     is_other = options.describes_table or options.selects_fields or options.encoding
@@ -117,13 +96,12 @@ def starts_with_header(file: BinaryIO, options: ImportOptions | None = None) -> 
 
 def read_header(file: BinaryIO) -> tuple[bytes, list[Index]]:
     """Return the prefix of the keys that an export was made of, and their indexes."""
-    with closing(_read_lines(file)) as lines:
-        fields = _parse_header(next(lines, None))
+    fields = _first_line(file)
     try:
         catalogs = [map(base64.b64decode, each) for each in fields.get("indexes", ())]
         indexes = [index for prefix, row in catalogs for index in decode_catalog(prefix, row)]
     except (TypeError, ValueError) as error:
-        raise BadExport(f"line 1 has an invalid index: {error}") from None
+        raise MalformedFile(f"an index is invalid: {error}", 1) from None
     return _field_bytes(fields, "prefix", 1), indexes
 
 
@@ -137,132 +115,91 @@ def canonical_line(fields: dict[str, Any]) -> bytes:
     return json.dumps(ordered, ensure_ascii=True, separators=(",", ":")).encode() + b"\n"
 
 
-class BadExport(Exception):
-    """The file is not a valid, complete export. The message gives the reason and location."""
-
-
-def read_export(file: BinaryIO) -> ExportRows:
+def read_export(file: BinaryIO) -> Iterator[Record | FilePart]:
     """Yield the rows and file parts of an export, from the beginning, except expired ones.
 
     Each line is validated as it is read, but the digest is checked only at the end. Read the whole
     export once before using any of it.
 
     Raises:
-        BadExport: The file is not an export, or was truncated or modified.
+        MalformedFile: The file is not an export, or was truncated or modified.
     """
     digest = blake2b(digest_size=16)
     rows = 0
-    part: FilePart | None = None  # latest part of an incomplete file
-    is_expired = False
-    lines = _read_lines(file)
-    digest.update(canonical_line(_parse_header(next(lines, None))))
-    for number, line in lines:
-        fields = _parse_line(line, number)
-        if "end" in fields:
-            if fields.get("rows") != rows or fields.get("digest") != digest.hexdigest():
-                raise BadExport(
-                    "the file was modified: its rows do not match the checksum in its last "
-                    "line; import the unedited export and change the keys afterward"
-                )
-            if next(lines, None) is not None:
-                raise BadExport("unexpected data after the last line of the export")
-            return
-        if "at" in fields:
-            part = _parse_file_part(fields, number, part)
-            if not part.at:
-                rows, is_expired = rows + 1, _is_expired(fields, number)
-            if not is_expired:
-                yield part
-            if part.at + len(part.data) == part.size:
-                part = None
-        elif part is not None:
-            raise BadExport(f"line {number}: a part of a file is missing")
-        else:
-            rows += 1
-            row = _parse_row(fields, number)
-            if type(row) is ExportRow or not _is_expired(fields, number):
+    part: FilePart | None = None  # The latest part of an incomplete file.
+    ttl: float | None = None
+    with open_text(file, ImportOptions()) as text:
+        lines = _parse_lines(text)
+        _, header = next(lines, (1, {}))
+        if header.get("shardkv") != KIND:
+            raise MalformedFile('it lacks the header line {"shardkv":"export",...}')
+        if (version := header.get("format")) not in range(1, FORMAT + 1):
+            raise MalformedFile(f"unsupported export format {version!r:.20}; upgrade shardkv")
+        digest.update(canonical_line(header))
+        for line, fields in lines:
+            if "end" in fields:
+                if fields.get("rows") != rows or fields.get("digest") != digest.hexdigest():
+                    raise MalformedFile(
+                        "the file was modified: its rows do not match the checksum in its last "
+                        "line; import the unedited export and change the keys afterward"
+                    )
+                if next(lines, None) is not None:
+                    raise MalformedFile("unexpected data after the last line of the export")
+                return
+            if part is None:
+                rows, ttl = rows + 1, _parse_ttl(fields, line)
+            row: Record | FilePart
+            if "at" in fields:
+                row = _parse_file_part(fields, line, part, ttl)
+                part = None if row.at + len(row.data) == row.size else row
+            elif part is not None:
+                raise MalformedFile("a part of a file is missing", line)
+            else:
+                key, value = _field_bytes(fields, "key", line), _field_bytes(fields, "value", line)
+                row = Record(line, key, value, ttl)
+            if ttl != 0:
                 yield row
-        digest.update(canonical_line(fields))
-    raise BadExport("the file is truncated: its last line is missing")
+            digest.update(canonical_line(fields))
+    raise MalformedFile("the file is truncated: its last line is missing")
 
 
-def _read_lines(file: BinaryIO) -> Generator[tuple[int, str], None, None]:
-    """Yield each line that is not empty, with its number. Any Unicode encoding is accepted."""
-    file.seek(0)
-    encoding = json.detect_encoding(file.read(4))
-    file.seek(0)
-    errors = "surrogateescape" if encoding.startswith("utf-8") else "replace"
-    text = io.TextIOWrapper(file, encoding, errors)
-    try:
-        for number, line in enumerate(iter(lambda: text.readline(RECORD_CHARACTERS_MAX), ""), 1):
-            if content := line.lstrip(BOM).strip():
-                yield number, content
-    finally:
-        if not file.closed:
-            text.detach()  # the caller reads the file again
+def _first_line(file: BinaryIO) -> dict[str, Any]:
+    with open_text(file, ImportOptions()) as text:
+        text.reconfigure(errors="replace")  # An export with a damaged row is still an export.
+        return next(_parse_lines(text), (1, {}))[1]
 
 
-def _parse_header(first: tuple[int, str] | None) -> dict[str, Any]:
-    """Return the fields of an export's header line, or raise `BadExport` with a diagnosis."""
-    if first is None:
-        raise BadExport("it is empty")
-    number, line = first
-    fields = _parse_line(line, number)
-    if fields.get("shardkv") != KIND:
-        raise BadExport('it lacks the header line {"shardkv":"export",...}')
-    if fields.get("format") not in range(1, FORMAT + 1):
-        raise BadExport(f"unsupported export format {fields.get('format')!r:.20}; upgrade shardkv")
-    return fields
+def _parse_lines(text: TextIO) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yield the number and the fields of each line that is not empty."""
+    for line, content in enumerate(read_lines(text), 1):
+        if not (content := content.lstrip(BOM).strip()):
+            continue
+        try:
+            fields = json.loads(content)
+        except (ValueError, RecursionError) as error:
+            why = f"{error.msg}, column {error.colno}" if type(error) is JSONDecodeError else error
+            raise MalformedFile(f"it is truncated or is not valid JSON ({why})", line) from None
+        if not isinstance(fields, dict):
+            raise MalformedFile("it is not a JSON object", line)
+        yield line, fields
 
 
-def _parse_line(line: str, number: int) -> dict[str, Any]:
-    try:
-        line.encode()
-        fields = json.loads(line)
-    except UnicodeEncodeError:
-        raise BadExport(f"line {number} is not UTF-8; save the file as UTF-8") from None
-    except (ValueError, RecursionError) as error:
-        why = f" ({error.msg}, column {error.colno})" if isinstance(error, JSONDecodeError) else ""
-        raise BadExport(f"line {number} is truncated or is not valid JSON{why}") from None
-    if not isinstance(fields, dict):
-        raise BadExport(f"line {number} is not a JSON object")
-    return fields
+def _parse_ttl(fields: dict[str, Any], line: int) -> float | None:
+    """Return the seconds until a line's deadline, 0 if that has passed, or None if it has none."""
+    if (ms := fields.get("expires_ms", fields.get("ttl_ms"))) is None:
+        return None
+    if type(ms) is not int or ms <= 0:
+        raise MalformedFile("the TTL is invalid", line)
+    left = ms - wall_ms() if "expires_ms" in fields else ms
+    return min(max(left / 1000, TTL_SECONDS_MIN), TTL_SECONDS_MAX) if left > 0 else 0
 
 
-def _parse_row(fields: dict[str, Any], number: int) -> ExportRow | ExpiringRow:
-    key = _field_bytes(fields, "key", number)
-    value = _field_bytes(fields, "value", number)
-    if not KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX:
-        raise BadExport(
-            f"line {number}: a key must be {KEY_BYTES_MIN} to {KEY_BYTES_MAX} bytes long"
-        )
-    if len(value) > VALUE_BYTES_MAX:
-        raise BadExport(f"line {number}: values are limited to {VALUE_BYTES_MAX} bytes")
-    ttl = _parse_ttl(fields, number)
-    return ExportRow(key, value) if ttl is None else ExpiringRow(key, value, ttl)
-
-
-def _left_ms(fields: dict[str, Any], number: int) -> int | None:
-    """Return the time until a line's deadline, which may have passed, or None if it has none."""
-    ms = fields.get("expires_ms", fields.get("ttl_ms"))
-    if ms is not None and (type(ms) is not int or ms <= 0):
-        raise BadExport(f"line {number} has an invalid TTL")
-    return ms - wall_ms() if ms and "expires_ms" in fields else ms
-
-
-def _is_expired(fields: dict[str, Any], number: int) -> bool:
-    return (ms := _left_ms(fields, number)) is not None and ms <= 0
-
-
-def _parse_ttl(fields: dict[str, Any], number: int) -> float | None:
-    ms = _left_ms(fields, number)
-    return None if ms is None else min(max(ms / 1000, TTL_SECONDS_MIN), TTL_SECONDS_MAX)
-
-
-def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | None) -> FilePart:
+def _parse_file_part(
+    fields: dict[str, Any], line: int, before: FilePart | None, ttl: float | None
+) -> FilePart:
     """Parse a file part that must follow `before`, or start a file if `before` is None."""
-    key = _field_bytes(fields, "file", number)
-    data = _field_bytes(fields, "data", number)
+    key = _field_bytes(fields, "file", line)
+    data = _field_bytes(fields, "data", line)
     size, at = fields.get("size"), fields.get("at")
     expected_at = 0 if before is None else before.at + len(before.data)
     if (
@@ -272,11 +209,11 @@ def _parse_file_part(fields: dict[str, Any], number: int, before: FilePart | Non
         or not (data or not size)
         or (before is not None and (before.key, before.size) != (key, size))
     ):
-        raise BadExport(f"line {number}: this file part does not continue the previous one")
-    return FilePart(key, size, data, at, _parse_ttl(fields, number))
+        raise MalformedFile("this file part does not continue the previous one", line)
+    return FilePart(key, size, data, at, ttl)
 
 
-def _field_bytes(fields: dict[str, Any], name: str, number: int) -> bytes:
+def _field_bytes(fields: dict[str, Any], name: str, line: int) -> bytes:
     text, encoded = fields.get(name), fields.get(f"{name}_base64")
     try:
         if isinstance(text, str) and encoded is None:
@@ -285,4 +222,4 @@ def _field_bytes(fields: dict[str, Any], name: str, number: int) -> bytes:
             return base64.b64decode(encoded, validate=True)
     except ValueError:
         pass  # An unpaired surrogate, or invalid base64.
-    raise BadExport(f"line {number} has a missing or invalid {name}")
+    raise MalformedFile(f"the {name} is missing or invalid", line)

@@ -15,7 +15,6 @@ class Omission(Enum):
     """Rows that an option tells an import to leave out. The value continues "skipped 3"."""
 
     EMPTY_KEYS = "rows with an empty key"
-    INCOMPLETE = "large Redis collections whose segments are missing"
     EXISTING = "keys that already exist"
     SIBLINGS_OF_EXISTING = "siblings of keys that already exist"
 

@@ -1,23 +1,37 @@
 """The rows, options, results and errors that all file formats share."""
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple, TextIO
+from typing import Final, NamedTuple
 
-from shardkv.common.limits import MIB, TTL_SECONDS_MAX, TTL_SECONDS_MIN
+from shardkv.common.limits import TTL_SECONDS_MAX, TTL_SECONDS_MIN
 from shardkv.errors import InvalidArgument
-from shardkv.transfer.formats.option_syntax import OptionSyntax, as_flag
 from shardkv.util.text import quoted
 
-RECORD_CHARACTERS_MAX: Final = 8 * MIB
-"""Maximum record length: enough for a 1 MiB value with every byte escaped as `\\u0000`."""
 WHOLE_RECORD: Final = "*"
 """The value field that stands for the whole record, as a JSON object."""
 _SECONDS: Final = re.compile(r"[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _NAMES_SHOWN_MAX: Final = 12
+
+OptionSyntax = Callable[[str, int | str], str]
+"""Spells an option, given its Python name and its value. An empty value is the user's to choose."""
+
+
+def as_flag(name: str, value: int | str) -> str:
+    """Spell an option for the command line, such as `--no-header` or `--format jsonl`."""
+    flag = name.replace("_", "-")
+    if isinstance(value, bool):
+        return f"--{flag}" if value else f"--no-{flag}"
+    return f"--{flag} {value}" if value != "" else f"--{flag}"
+
+
+def as_keyword(name: str, value: int | str) -> str:
+    """Spell an option for Python, such as `header=False` or `format="jsonl"`."""
+    if isinstance(value, str) and value:
+        return f'{name}="{value}"'
+    return f"{name}={value}"
 
 
 class MalformedFile(InvalidArgument):
@@ -46,18 +60,6 @@ class UnusedFields(MalformedFile):
             f"the import would lose {format_names(names)}; store only the value with "
             f"{spell('value_field', 'value')}, or the whole row as JSON with the field '*'"
             + (f"; to make the keys expire, pass {spell('ttl_field', '')}" if has_ttl else ""),
-            line,
-        )
-
-
-class IncompleteCollection(MalformedFile):
-    """The file has the head of a large Redis collection, but not all of its segments."""
-
-    def __init__(self, key: bytes, line: int | None, spell: OptionSyntax) -> None:
-        super().__init__(
-            f"{quoted(key)} is a large Redis collection whose contents are missing from the file, "
-            "so importing it would destroy the key; export it again in the default format of "
-            f"`shardkv export`, or import the other keys with {spell('skip_incomplete', True)}",
             line,
         )
 
@@ -106,7 +108,6 @@ class ImportOptions:
     ttl_field: str | None = None
     quotes: bool | None = None
     skip_empty_keys: bool = False
-    skip_incomplete: bool = False
     if_absent: bool = False
     keep_last: bool = False
     skip_lines: int | None = None
@@ -133,14 +134,6 @@ def parse_ttl(text: str, line: int) -> float | None:
         f"{TTL_SECONDS_MAX:.0f}",
         line,
     )
-
-
-def read_lines(text: TextIO) -> Iterator[str]:
-    """Yield the lines of a file, and raise `MalformedFile` at one that no record could fill."""
-    for line, content in enumerate(iter(partial(text.readline, RECORD_CHARACTERS_MAX + 1), ""), 1):
-        if len(content) > RECORD_CHARACTERS_MAX:
-            raise MalformedFile("the line is longer than 8 MiB; values are limited to 1 MiB", line)
-        yield content
 
 
 def format_names(names: Iterable[str]) -> str:

@@ -2,13 +2,15 @@
 
 import os
 import shutil
+import sqlite3
 import tempfile
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import PurePath
-from typing import BinaryIO, Final, NamedTuple, cast
+from typing import BinaryIO, Final, cast
 
 from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from shardkv.errors import InvalidArgument
@@ -18,13 +20,13 @@ from shardkv.protocol.indexes import Index
 from shardkv.protocol.redis_collections import CollectionSurvey, parse_segment
 from shardkv.transfer.formats import native
 from shardkv.transfer.formats.csv_reader import CsvReader
-from shardkv.transfer.formats.duplicates import check_distinct
 from shardkv.transfer.formats.encoding import open_text
 from shardkv.transfer.formats.json_reader import JsonReader
 from shardkv.transfer.formats.omissions import is_internal, is_plain
 from shardkv.transfer.formats.rows import (
     ImportOptions,
     MalformedFile,
+    OptionSyntax,
     Record,
     UnknownFormat,
 )
@@ -47,7 +49,7 @@ def open_rereadable(source: str | os.PathLike[str] | int) -> Iterator[BinaryIO]:
 
 
 class Source:
-    """A validated CSV, JSON Lines or JSON file. Iterating reads it again and yields its rows.
+    """A validated file of any format. Iterating reads it again and yields its rows.
 
     Args:
         file: A seekable file.
@@ -58,31 +60,50 @@ class Source:
         rows: The number of rows to import.
         empty_keys: The number of rows that are skipped because their key is empty.
         survey: The large Redis collections among the rows.
+        is_export: Whether the file is in the checksummed format.
+        indexes: The indexes that an export lists.
+        keeps_segments: Whether to restore segments without a head. In the exports of release 0.3.0,
+            they are in a file of their own.
 
     Raises:
-        MalformedFile: The file is ambiguous or contains a row that the store would reject.
+        MalformedFile: The file is damaged or ambiguous, or has a row that the store would reject.
         InvalidArgument: An option is invalid.
     """
 
     def __init__(self, file: BinaryIO, name: str, prefix: bytes, options: ImportOptions) -> None:
-        self._records = _open_reader(file, PurePath(name).suffix.lower(), options)
         self.rows = self.empty_keys = 0
         self.survey = CollectionSurvey()
+        self.is_export = native.starts_with_header(file, options)
+        self.indexes: Sequence[Index] = ()
+        self.keeps_segments = False
+        self._read: Callable[[], Iterator[Record | native.FilePart]]
         keys = self._checked_keys(prefix, options)
+        if self.is_export:
+            self._read = partial(native.read_export, file)
+            deque(keys, maxlen=0)
+            exported_prefix, self.indexes = native.read_header(file)
+            self.keeps_segments = not prefix and exported_prefix.startswith(b"{")
+            return
+        self._read = _open_reader(file, PurePath(name).suffix.lower(), options).__iter__
         if not options.keep_last:
-            check_distinct(keys, options.spell)
+            _check_distinct(keys, options.spell)
         elif options.if_absent:
             both = f"{options.spell('keep_last', True)} and {options.spell('if_absent', True)}"
             raise InvalidArgument(f"{both} contradict each other; remove one")
         else:
             deque(keys, maxlen=0)
 
-    def __iter__(self) -> Iterator[Record]:
-        return (record for record in self._records if record.key)
+    def __iter__(self) -> Iterator[Record | native.FilePart]:
+        return (row for row in self._read() if row.key)
 
     def _checked_keys(self, prefix: bytes, options: ImportOptions) -> Iterator[tuple[bytes, int]]:
         """Validate and survey every row, and yield the key and line of all but internal ones."""
-        for line, key, value, ttl in self._records:
+        for row in self._read():
+            if isinstance(row, native.FilePart):
+                _survey_row(self.survey, prefix, row.key, b"", None)
+                self.rows += not row.at
+                continue
+            line, key, value, ttl = row
             if not key:
                 if not options.skip_empty_keys:
                     reason = (
@@ -99,49 +120,33 @@ class Source:
                 yield key, line
 
 
-class CheckedExport(NamedTuple):
-    """What validating an export in the checksummed format has found."""
+def _check_distinct(keys: Iterable[tuple[bytes, int]], spell: OptionSyntax) -> None:
+    """Raise `MalformedFile` at the first key that equals an earlier one. Each has its line.
 
-    rows: int
-    survey: CollectionSurvey
-    keeps_segments: bool
-    """Whether to restore segments without a head. With 0.3.0, a user exported them separately."""
-    records: Iterator[Record]  # reads the export again, without its files
-    indexes: Sequence[Index]
-
-
-def validate(
-    file: BinaryIO, name: str, prefix: bytes, options: ImportOptions
-) -> Source | CheckedExport:
-    """Check a whole file of any format, or raise `MalformedFile`."""
-    if native.starts_with_header(file, options):
-        return check_export(file, prefix)
-    return Source(file, name, prefix, options)
-
-
-def check_export(file: BinaryIO, prefix: bytes) -> CheckedExport:
-    """Validate a whole export in the checksummed format.
+    The keys go into an anonymous SQLite database, which spills to a temporary file when it outgrows
+    its cache of a few megabytes.
 
     Raises:
-        MalformedFile: The export is damaged, or contains a row that cannot be stored.
+        OSError: The temporary file cannot be written.
     """
-    rows, survey = 0, CollectionSurvey()
-    try:
-        for row in native.read_export(file):
-            if isinstance(row, native.FilePart):
-                _survey_row(survey, prefix, row.key, b"", None)
-                if not row.at:
-                    rows += 1
-            else:
-                _survey_row(survey, prefix, row.key, row.value, None)
-                rows += 1
-        exported_prefix, indexes = native.read_header(file)
-    except native.BadExport as error:
-        raise MalformedFile(str(error)) from None
-    values = (row for row in native.read_export(file) if not isinstance(row, native.FilePart))
-    records = (Record(0, *row) for row in values)
-    keeps_segments = not prefix and exported_prefix.startswith(b"{")
-    return CheckedExport(rows, survey, keeps_segments, records, indexes)
+    last = b"", 0
+    with closing(sqlite3.connect("")) as database:
+        try:
+            database.execute("CREATE TABLE seen (key BLOB PRIMARY KEY, line) WITHOUT ROWID")
+            database.executemany("INSERT INTO seen VALUES (?, ?)", (last := each for each in keys))
+        except sqlite3.IntegrityError:
+            key, line = last
+            (first,) = database.execute("SELECT line FROM seen WHERE key = ?", (key,)).fetchone()
+            raise MalformedFile(
+                f"the key {quoted(key)} is a duplicate of the one on line {first}; remove one, or "
+                f"pass {spell('keep_last', True)} to store the last row for each key",
+                line,
+            ) from None
+        except sqlite3.OperationalError as error:
+            raise OSError(
+                f"cannot check the keys for duplicates in a temporary file: {error}; set TMPDIR to "
+                "a directory with free space"
+            ) from error
 
 
 def _survey_row(
@@ -168,7 +173,7 @@ def _survey_row(
             "a shorter prefix, or one without braces",
             line,
         )
-    survey.add(key, value, line)
+    survey.add(key, value)
     return False
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.indexes import Index, encode_catalog
 from shardkv.transfer.formats import csv_escapes, native
-from shardkv.transfer.formats.option_syntax import OptionSyntax, as_flag
+from shardkv.transfer.formats.rows import OptionSyntax, as_flag
 from shardkv.util.text import quoted, text_fields
 from shardkv.util.text_files import BOM
 from shardkv.util.wall_clock import wall_ms

@@ -12,9 +12,9 @@ import shardkv
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv import aio
-from shardkv.cli.export_command import NAME, PARTIAL, _NewFile
+from shardkv.cli.export_command import NAME, PARTIAL, _NewFile, is_export
 from shardkv.cli.failures import Exit, Failure
-from shardkv.cli.file_transfer import walk
+from shardkv.cli.file_transfer import Totals, upload_jobs
 from shardkv.cli.import_command import ImportProgress, _resolve_export_path, put_rows
 from shardkv.cli.main import run
 from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -22,7 +22,8 @@ from shardkv.common.types import KeyVersion
 from shardkv.errors import DiskFull
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_collections import CollectionSurvey
-from shardkv.transfer.formats.native import BadExport, ExportRow, read_export
+from shardkv.transfer.formats.native import read_export
+from shardkv.transfer.formats.rows import MalformedFile, Record
 from shardkv.transfer.row_import import RowImporter
 from tests.support.exports import ExportWriter
 from tests.support.platforms import needs_linux
@@ -41,9 +42,9 @@ def write(directory: Path, rows: list[tuple[bytes, bytes]]) -> Path:
     return directory / NAME
 
 
-def read(file: Path) -> list[ExportRow]:
+def read(file: Path) -> list[tuple[bytes, bytes]]:
     with file.open("rb") as stream:
-        return list(read_export(stream))
+        return [(row.key, row.value) for row in read_export(stream)]
 
 
 @pytest.mark.slow
@@ -134,8 +135,8 @@ def test_interrupted_import_reports_its_progress() -> None:
             full = DiskFull(ShardId(1), GroupId(1))
             return [KeyVersion(1)] * written + [full] * (len(rows) - written)
 
-    store, rows = Full(), iter([(b"%d" % number, b"") for number in range(3000)])
-    progress = "incomplete: the first 1024 rows were written, the next 1024 may have been, and no"
+    store, rows = Full(), [Record(line, b"%d" % line, b"") for line in range(1, 3000)]
+    progress = r"the first 1024 rows were written, the next 1024 \(lines 1025 to 2048\) may have"
     with pytest.raises(Failure, match=progress) as failed:
         asyncio.run(put_rows(store, rows, RowImporter(store, b"", CollectionSurvey())))
     assert failed.value.status == Exit.UNKNOWN
@@ -147,7 +148,7 @@ def test_modified_export_is_rejected(tmp_path: Path) -> None:
     for what, data in touched(file):
         other = tmp_path / "other"
         other.write_bytes(data)
-        with pytest.raises(BadExport):
+        with pytest.raises(MalformedFile):
             read(other)
             pytest.fail(what)
 
@@ -179,7 +180,8 @@ def test_export_reformatted_by_an_editor_is_accepted(tmp_path: Path) -> None:
 def test_an_export_that_is_not_utf8_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(b'{"shardkv":"export","format":1}\n{"key":"\xe4"}')
 
-    with pytest.raises(BadExport, match="line 2 is not UTF-8"):
+    assert is_export(tmp_path / "file")
+    with pytest.raises(MalformedFile, match="line 2: the text is not valid utf-8"):
         read(tmp_path / "file")
 
 
@@ -326,7 +328,7 @@ def test_unreadable_directory_entries_are_reported(
         return scandir(place)
 
     monkeypatch.setattr(os, "scandir", scanned)
-    unread: list[OSError] = []
+    totals = Totals()
 
-    assert list(walk(tmp_path, unread.append)) == [tmp_path / "open/file"]
-    assert sorted(Path(error.filename).name for error in unread) == ["link", "private"]
+    assert upload_jobs(tmp_path, b"in/", totals) == [(b"in/open/file", tmp_path / "open/file", 0)]
+    assert sorted(each.name for each in totals.skipped) == ["in/link", "in/private"]

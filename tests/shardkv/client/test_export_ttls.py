@@ -31,7 +31,7 @@ async def export(kv: aio.Store, path: Path, *, keep_ttl: bool) -> tuple[ExportRe
     result = await export_directory(kv, b"", path, keep_ttl=keep_ttl)
     with (path / NAME).open("rb") as file:
         rows = [row for row in native.read_export(file) if not isinstance(row, native.FilePart)]
-    return result, {row.key: getattr(row, "ttl", None) for row in rows}
+    return result, {row.key: row.ttl for row in rows}
 
 
 @pytest.mark.parametrize("keep_ttl", [True, False])

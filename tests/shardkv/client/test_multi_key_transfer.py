@@ -139,7 +139,7 @@ async def test_an_export_has_its_large_collections(
 @binary_formats
 @pytest.mark.parametrize("lost", ["all", "one"])
 @on_store
-async def test_a_head_without_all_its_segments_is_refused(
+async def test_a_head_without_all_its_segments_fails_an_import_of_the_other_keys(
     kv: aio.Store, tmp_path: Path, make: MakeList, kind: str, lost: str
 ) -> None:
     rows = make()
@@ -150,13 +150,8 @@ async def test_a_head_without_all_its_segments_is_refused(
     await kv.put("q", "newer")
     before = await versions(kv)
 
-    with pytest.raises(shardkv.MalformedFile, match=r"'q' is a large.*skip_incomplete=True"):
+    with pytest.raises(shardkv.InvalidArgument, match="imported all but 'q': the file lacks"):
         await kv.import_file(path)
-    assert await versions(kv) == before
-
-    with warned() as messages:
-        await kv.import_file(path, skip_incomplete=True)
-    assert messages[0] == "skipped 1 large Redis collections whose segments are missing"
     assert await versions(kv) == before | {b"a": (await kv.get_row("a")).version}
 
 

@@ -16,7 +16,7 @@ from tests.support.processes import ROOT
 
 RECORDED = """
 bad-request 400 INVALID_ARGUMENT Refused
-    BadCommand BatchCount ConfigError EncodeError IncompleteCollection InvalidArgument KeyEmpty
+    BadCommand BatchCount ConfigError EncodeError InvalidArgument KeyEmpty
     MalformedFile NoIndex NotIndexable TransactionCount TtlOutOfRange UniqueCheckNeeded
     UnknownFormat
     VersionOutOfRange

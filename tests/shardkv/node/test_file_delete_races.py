@@ -20,7 +20,7 @@ from shardkv.file_errors import FileExists, FileNotWritten, FileReplaced, NoSuch
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import HIDDEN, RECORDS, chunk_key, record_key
-from shardkv.recipes import files
+from shardkv.recipes import file_reader, file_writer
 from shardkv.recipes.files import Files
 from tests.support.one_node import OneNode, in_virtual_time, one_node
 
@@ -31,8 +31,8 @@ PATIENCE, KEPT = 1.0, 3.0
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "CHUNK_BYTES", len(OLD) // CHUNKS)
-    monkeypatch.setattr(files, "INLINE_BYTES_MAX", len(INLINE))
+    monkeypatch.setattr(file_writer, "CHUNK_BYTES", len(OLD) // CHUNKS)
+    monkeypatch.setattr(file_writer, "INLINE_BYTES_MAX", len(INLINE))
     monkeypatch.setattr(file_gc, "GRACE_SECONDS", PATIENCE)
     monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", KEPT)
     monkeypatch.setattr(file_gc, "CHUNK_CONCURRENCY", 2)
@@ -238,7 +238,7 @@ async def test_the_commit_checks_that_chunks_exist() -> None:
 async def test_a_delayed_renewal_puts_no_ttl_on_a_committed_file(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(files, "CHUNK_TTL_SECONDS", 4.0)
+    monkeypatch.setattr(file_writer, "CHUNK_TTL_SECONDS", 4.0)
     async with open_store() as store:
         renewing = asyncio.Event()
 
@@ -310,7 +310,7 @@ async def test_a_writer_cannot_commit_after_the_collector_has_fenced_it() -> Non
 
 @in_virtual_time
 async def test_a_fenced_writer_cannot_take_its_record_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
+    monkeypatch.setattr(file_writer, "TOUCH_SECONDS", 0.0)
     async with open_store() as store:
         store.before("set_ttls", store.touch_record)
 
@@ -487,7 +487,7 @@ async def test_one_round_visits_every_record() -> None:
 async def test_a_reader_renews_a_deleted_file_without_making_it_permanent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(files, "REPLACED_CHECK_SECONDS", KEPT / 4)
+    monkeypatch.setattr(file_reader, "REPLACED_CHECK_SECONDS", KEPT / 4)
     async with open_store(OLD) as store:
         reader, idle = await store.files.open("f"), await store.files.open("f")
         await store.files.delete("f")

@@ -27,8 +27,8 @@ from shardkv.file_errors import (
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import CHUNK_BYTES, HIDDEN, HIDDEN_END, chunk_key, record_key
-from shardkv.recipes import files as client
-from shardkv.recipes.files import IN_FLIGHT_MIN, FileWriter, UploadWindow
+from shardkv.recipes import file_reader, file_writer
+from shardkv.recipes.file_writer import IN_FLIGHT_MIN, FileWriter, UploadWindow
 from shardkv.store.async_store import AsyncStore
 from tests.support.steady_loop import run_steadily
 
@@ -241,7 +241,7 @@ OTHER_WAYS = ("put", "delete", "ttl", "files.delete")
 def test_writer_crash_at_any_step_leaks_no_chunks(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 3.0)
+    monkeypatch.setattr(file_writer, "CHUNK_TTL_SECONDS", 3.0)
 
     async def die(*_: object, **__: object) -> None:
         raise Died
@@ -288,7 +288,7 @@ def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
 def test_replaced_file_stays_readable_until_collected(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr(client, "REPLACED_CHECK_SECONDS", 0.1)
+    monkeypatch.setattr(file_reader, "REPLACED_CHECK_SECONDS", 0.1)
 
     async def scenario(kv: AsyncStore) -> None:
         await put(kv, "f", LONG)
@@ -314,7 +314,7 @@ def test_replaced_file_stays_readable_until_collected(
             assert await old.read() == LONG
             await asyncio.sleep(0.1)
         await old.close()
-        late = client.FileReader(kv.files, old.info, old._head, 5.0)
+        late = file_reader.FileReader(kv, old.info, old._head, 5.0)
         await clean.until_gone(kv)
         with pytest.raises(FileReplaced):
             await late.read()
@@ -401,7 +401,7 @@ def test_unresolvable_file_commit_raises_outcome_unknown(
 def test_in_flight_renewal_does_not_expire_committed_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "CHUNK_TTL_SECONDS", 2.0)
+    monkeypatch.setattr(file_writer, "CHUNK_TTL_SECONDS", 2.0)
     set_ttls = ClientInternals.set_ttls
     held_up: list[asyncio.Task[Any]] = []
     renews = asyncio.Event()

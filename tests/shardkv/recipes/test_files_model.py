@@ -20,7 +20,7 @@ from shardkv.file_errors import FileExists, FileNotWritten, NoSuchFile
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import Record, decode_head, decode_record
-from shardkv.recipes import files as client
+from shardkv.recipes import file_reader, file_writer
 from shardkv.recipes.files import FileReader, Files
 from tests.support.recipe_store import Keys
 from tests.support.seeds import some
@@ -188,11 +188,13 @@ class World:
 
 def draw(seed: int, patch: pytest.MonkeyPatch) -> None:
     rng = Random(f"files' bounds/{seed}")
-    patch.setattr(client, "CHUNK_BYTES", 10)
-    patch.setattr(client, "INLINE_BYTES_MAX", 4)
-    patch.setattr(client, "TTL_BATCH_KEYS", rng.choice((1, 3, 2_048)))
-    patch.setattr(client, "ROUND_CHUNKS", 1)
-    patch.setattr(client, "IN_FLIGHT_MAX", rng.choice((2, 3, 12)))
+    patch.setattr(file_writer, "CHUNK_BYTES", 10)
+    patch.setattr(file_writer, "INLINE_BYTES_MAX", 4)
+    patch.setattr(file_writer, "TTL_BATCH_KEYS", rng.choice((1, 3, 2_048)))
+    patch.setattr(file_reader, "TTL_BATCH_KEYS", file_writer.TTL_BATCH_KEYS)
+    patch.setattr(file_writer, "ROUND_CHUNKS", 1)
+    patch.setattr(file_writer, "IN_FLIGHT_MAX", rng.choice((2, 3, 12)))
+    patch.setattr(file_reader, "IN_FLIGHT_MAX", file_writer.IN_FLIGHT_MAX)
     patch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 55.0)
     patch.setattr(file_gc, "CHUNK_CONCURRENCY", rng.choice((1, 3, 8)))
     patch.setattr(file_gc, "RECORD_BATCH_SIZE", rng.choice((1, 100)))
@@ -306,7 +308,7 @@ def test_file_gc_spares_slow_writer(monkeypatch: pytest.MonkeyPatch) -> None:
     """The writer touches its record while it makes chunks permanent. Its last step takes most of a
     minute."""
     draw(0, monkeypatch)
-    monkeypatch.setattr(client, "TTL_BATCH_KEYS", 1)
+    monkeypatch.setattr(file_writer, "TTL_BATCH_KEYS", 1)
     monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 20.0)
 
     async def main() -> None:

@@ -18,7 +18,7 @@ from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_collections import CollectionSurvey
 from shardkv.redis import segment_gc
-from shardkv.transfer.formats.rows import MalformedFile
+from shardkv.transfer.formats.rows import Record
 from shardkv.transfer.row_import import RowImporter
 from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
@@ -126,15 +126,17 @@ async def exported(world: World, prefix: str = "") -> list[Row]:
 
 async def imported(
     world: World, rows: list[Row], prefix: bytes = b"", keeps_segments: bool = False
-) -> None:
+) -> list[str]:
+    """Import rows, and return the keys that were skipped."""
     survey = CollectionSurvey()
     for row in rows:
         survey.add(*row)
     writer = RowImporter(world.kv, prefix, survey, keeps_segments)
-    await writer.prepare(reads_store=True, skip_incomplete=False)
+    await writer.prepare(reads_store=True)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(asyncio, "to_thread", on_the_loop)
-        await put_rows(world.kv, iter(rows), writer)
+        tally = await put_rows(world.kv, [Record(1, *row) for row in rows], writer)
+    return [each.name for each in tally.skipped]
 
 
 @pytest.mark.release
@@ -242,8 +244,8 @@ async def test_a_head_and_its_segments_may_be_imported_separately(world: World) 
     await segment_gc.sweep(world.kv, b"{")
     await client.ask("DEL q")
     assert not await leaked(world.kv)
-    with pytest.raises(MalformedFile, match="'q' is a large Redis collection"):
-        await imported(world, [head])
+    assert await imported(world, [head]) == ["q"]
+    assert await client.ask("EXISTS q") == 0
     await imported(world, parts, keeps_segments=True)
     await imported(world, [head])
     await segment_gc.sweep(world.kv, b"{")

@@ -21,10 +21,9 @@ from shardkv.errors import InvalidArgument, Unavailable
 from shardkv.protocol.files import HIDDEN, is_head
 from shardkv.protocol.hinted_handoff import ID_BYTES, original_of, sibling_prefix
 from shardkv.protocol.redis_collections import parse_head
-from shardkv.transfer.formats.native import read_export
 from shardkv.transfer.formats.omissions import Omission
 from shardkv.transfer.formats.rows import ImportOptions
-from shardkv.transfer.formats.source import check_export
+from shardkv.transfer.formats.source import Source
 from shardkv.transfer.import_export import export_file, prepare_import
 from shardkv.util.wall_clock import wall_ms
 from tests.support.embedded_backups import embedded_store
@@ -100,10 +99,9 @@ async def contents(kv):
 
 async def import_as_command(kv, path: Path) -> Counter[Omission]:
     with path.open("rb") as file:
-        writer = await prepare_import(
-            kv, check_export(file, b""), b"", ImportOptions(if_absent=True)
-        )
-        return (await put_rows(kv, read_export(file), writer)).omitted
+        options = ImportOptions(if_absent=True)
+        source = Source(file, path.name, b"", options)
+        return (await put_rows(kv, source, await prepare_import(kv, source, b"", options))).omitted
 
 
 async def import_from_python(kv, path: Path) -> Counter[Omission]:

@@ -50,7 +50,7 @@ from shardkv.protocol.files import (
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.protocol.internal_keys import PUBSUB_PREFIX
 from shardkv.protocol.redis_segments import homes_prefix
-from shardkv.recipes import files
+from shardkv.recipes import file_writer
 from shardkv.recipes.lock_queue import claim_prefix as claims_of
 from shardkv.redis.data.pubsub_messages import channel_prefix, message_key_prefix
 from shardkv.store.async_store import AsyncStore
@@ -578,8 +578,8 @@ def test_download_fails_when_read_permission_is_revoked() -> None:
 
 def test_a_slow_writer_keeps_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """The writer may not change its chunks' TTL, so it renews them. It also touches its record."""
-    monkeypatch.setattr(files, "CHUNK_TTL_SECONDS", 2.0)
-    monkeypatch.setattr(files, "TOUCH_SECONDS", 0.0)
+    monkeypatch.setattr(file_writer, "CHUNK_TTL_SECONDS", 2.0)
+    monkeypatch.setattr(file_writer, "TOUCH_SECONDS", 0.0)
 
     async def scenario(world: AuthorizedCluster) -> None:
         web = world.clerk(WRITER)

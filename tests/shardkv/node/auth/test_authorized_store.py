@@ -39,7 +39,7 @@ def test_every_clerk_method_is_authorized_or_excluded() -> None:
     assert (
         methods(AsyncStore) == (methods(AuthorizedClerk) - {"require", "reauthorize"}) | NOT_OFFERED
     )
-    assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names", "noted"}
+    assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names"}
 
 
 @in_virtual_time

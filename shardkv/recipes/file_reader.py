@@ -1,0 +1,235 @@
+"""Reads the chunks of a file, with read-ahead. `file_writer.py` describes the protocol."""
+
+import asyncio
+import contextlib
+import logging
+from typing import (
+    TYPE_CHECKING,
+    Final,
+    NamedTuple,
+)
+
+from raft.host.background import cancel_and_wait, start_background_task, wait_shielded
+from shardkv.client.engine.operation import consume_exception
+from shardkv.common.types import KeyVersion
+from shardkv.errors import (
+    InvalidArgument,
+    ShardKVError,
+    TooStale,
+)
+from shardkv.file_errors import (
+    FileDamaged,
+    FileReplaced,
+)
+from shardkv.protocol.files import (
+    Head,
+    chunk_key,
+    decode_chunk,
+    decode_record,
+    record_key,
+)
+from shardkv.recipes.file_writer import IN_FLIGHT_MAX, TTL_BATCH_KEYS, references_file
+
+if TYPE_CHECKING:
+    from shardkv.client.stores import RecipeStore
+
+log = logging.getLogger("shardkv.files")
+
+REPLACED_CHECK_SECONDS: Final = 240.0
+"""Interval at which a reader checks whether its file was replaced."""
+
+
+class FileInfo(NamedTuple):
+    """The metadata of a file, returned by `Files.stat` and `Files.list`."""
+
+    key: bytes
+    """The key of the file."""
+    size: int
+    """The size in bytes."""
+    modified: float
+    """The time of the write as a Unix timestamp, according to the writer's clock."""
+    etag: str
+    """A hash of the content. Files with the same content have the same ETag."""
+    version: int
+    """The version of the file's key, for use as `if_version`."""
+
+
+class FileReader:
+    """A seekable file opened for reading, returned by `Files.open`.
+
+    It returns the content that the file had when it was opened, even if the file is replaced or
+    deleted later.
+
+    Attributes:
+        info: The file's metadata when it was opened.
+        size: The file's size in bytes.
+    """
+
+    def __init__(self, store: "RecipeStore", info: FileInfo, head: Head, seconds: float) -> None:
+        self.info = info
+        self.size = info.size
+        self.ahead_max = IN_FLIGHT_MAX
+        self._store = store
+        self._loop = asyncio.get_running_loop()
+        self._head = head
+        self._seconds = seconds
+        self._position = 0
+        self._chunks: dict[int, asyncio.Task[bytes]] = {}  # Fetched or in flight.
+        self._next = 0  # The chunk after the one requested last.
+        self._ahead = 0  # Read-ahead window, which grows while reads are sequential.
+        self._checked_at = self._loop.time()
+        self._renewing: asyncio.Task[None] | None = None
+        self._closed = False
+
+    async def written_as(self) -> bytes | None:
+        """Return the key for which this content was written, or None if it has no record.
+
+        This is the file's own key unless the head was forged.
+        """
+        if self._head.inline is not None:
+            return self.info.key
+        row = await self._store._internals.read_row(record_key(self._head.id), self._seconds)
+        return None if row.value is None else decode_record(row.value).key
+
+    def tell(self) -> int:
+        """Return the current read position in bytes."""
+        return self._position
+
+    def seek(self, offset: int, whence: int = 0) -> int:
+        """Change the read position, and return the new absolute position.
+
+        Args:
+            offset: The offset in bytes.
+            whence: 0 to count from the start, 1 from the current position, or 2 from the end.
+        """
+        base = {0: 0, 1: self._position, 2: self.size}.get(whence)
+        if base is None:
+            raise InvalidArgument(f"whence must be 0, 1 or 2, not {whence!r:.20}")
+        if base + offset < 0:
+            raise InvalidArgument("cannot seek to a negative position")
+        self._position = base + offset
+        return self._position
+
+    async def read(self, size: int = -1) -> bytes:
+        """Read up to `size` bytes, or the rest of the file if `size` is negative.
+
+        Fewer bytes are returned only at the end of the file. This can raise the same errors as
+        `Store.get`. A failed or canceled read does not move the position, so it can be retried.
+
+        Raises:
+            FileDamaged: A chunk is missing or corrupt.
+            FileReplaced: The file was replaced or deleted, and its old content has expired. This
+                happens only if the reader was idle for many minutes.
+        """
+        end = self.size if size < 0 else min(self.size, self._position + size)
+        parts: list[bytes | memoryview] = []
+        begin = self._position
+        try:
+            while self._position < end:
+                parts.append(await self.read_some(end - self._position, whole=True))
+        except BaseException:
+            self._position = begin  # Otherwise a retry would skip the parts that are dropped here.
+            raise
+        if len(parts) == 1 and isinstance(parts[0], bytes):
+            return parts[0]
+        return b"".join(parts)
+
+    async def read_some(self, size: int, whole: bool = False) -> bytes | memoryview:
+        """Read up to `size` bytes from a single chunk. The result is empty only at the end.
+
+        Args:
+            whole: Whether the caller will read all `size` bytes, so that they can be prefetched.
+        """
+        if self._closed:
+            raise InvalidArgument("the file is closed")
+        begin, end = self._position, min(self.size, self._position + size)
+        if begin >= end:
+            return b""
+        if self._head.inline is not None:
+            self._position = end
+            return self._head.inline[begin:end]
+        number, offset = divmod(begin, self._head.chunk_bytes)
+        data = await self._chunk(number, -(-end // self._head.chunk_bytes) if whole else 0)
+        part = memoryview(data)[offset : offset + end - begin]
+        self._position = begin + len(part)
+        return data if len(part) == len(data) else part
+
+    async def close(self) -> None:
+        """Close the file and cancel any read-ahead."""
+        self._closed = True
+        await cancel_and_wait(*self._chunks.values(), self._renewing)
+        self._chunks.clear()
+
+    discard = close
+
+    def drop(self) -> None:
+        """Close the file from any thread, without waiting."""
+        with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
+            self._loop.call_soon_threadsafe(self._drop)
+
+    def _drop(self) -> None:
+        self._closed = True
+        for task in (*self._chunks.values(), self._renewing):
+            if task is not None:
+                task.cancel()
+        self._chunks.clear()
+
+    async def _chunk(self, number: int, needed: int) -> bytes:
+        """Return chunk `number` and prefetch later ones. The caller needs those below `needed`."""
+        if number == self._next:
+            self._ahead = min(2 * self._ahead + 1, self.ahead_max)
+        elif number != self._next - 1:
+            self._ahead = 0
+        self._next = number + 1
+        last = min(
+            max(number + 1 + self._ahead, min(needed, number + self.ahead_max)), self._head.chunks
+        )
+        for old in [each for each in self._chunks if not number <= each < last]:
+            self._chunks.pop(old).cancel()
+        loop = self._loop
+        for each in range(number, last):
+            if each not in self._chunks:
+                task = self._chunks[each] = loop.create_task(self._fetch(each))
+                task.add_done_callback(consume_exception)
+        if loop.time() - self._checked_at > REPLACED_CHECK_SECONDS:
+            self._checked_at = loop.time()
+            self._renewing = start_background_task(
+                self._renew(), "chunk renewal failed; the old content of an open file may expire"
+            )
+        try:
+            return await wait_shielded(self._chunks[number])
+        except ShardKVError:
+            self._chunks.pop(number, None)  # Do not cache the failure.
+            raise
+
+    async def _fetch(self, number: int) -> bytes:
+        key, store = chunk_key(self._head.id, number), self._store
+        # Chunks are immutable, so any replica may serve them, which offloads the leader. Fall back
+        # to the leader if the replica does not have the chunk yet or does not know its own age.
+        value = None
+        with contextlib.suppress(TooStale):
+            value = (await store._internals.read_stale_row(key, self._seconds)).value
+        if value is None:
+            value = (await store._internals.read_row(key, self._seconds)).value
+        if value is not None:
+            return decode_chunk(key, value, self._head.length(number))
+        if await self._is_current():
+            raise FileDamaged(f"chunk {number} of {self._head.chunks} is missing")
+        raise FileReplaced(self.info.key)
+
+    async def _is_current(self) -> bool:
+        row = await self._store._internals.read_row(self.info.key, self._seconds)
+        return references_file(row, self._head.id)
+
+    async def _renew(self) -> None:
+        """Renew the old chunks if the open file was replaced. Permanent chunks are not affected."""
+        store = self._store
+        try:
+            if await self._is_current():
+                return
+            for begin in range(0, self._head.chunks, TTL_BATCH_KEYS):
+                numbers = range(begin, min(begin + TTL_BATCH_KEYS, self._head.chunks))
+                keys = {chunk_key(self._head.id, number): KeyVersion(0) for number in numbers}
+                await store._internals.set_ttls(keys, None, timeout=self._seconds)
+        except ShardKVError as error:
+            log.debug("failed to renew the old content of an open file, will retry: %s", error)
