@@ -1,6 +1,6 @@
 """Generate the Python API reference, as Markdown, from the docstrings of the public API.
 
-`shardkv/public_api.py` decides what is listed. The objects are inspected at run time, because a
+`docs/public_api.py` decides what is listed. The objects are inspected at run time, because a
 static tool would miss the blocking methods, which are derived from the asyncio ones, and would show
 classes under their internal names. Griffe parses the docstrings.
 """
@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import griffe
 
-from shardkv import public_api
+from docs import public_api
 
 _TITLES: Final = {
     "blocking": "Blocking client",

@@ -25,6 +25,7 @@ from typing import Final, Self, TypeVar
 from labrpc.clock import new_event_loop
 from labrpc.grpc.transport import GrpcTransport
 from shardctrler.client import ControllerClient
+from shardkv import sync
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.operations import TIMEOUT_SECONDS
 from shardkv.cluster.admin.cluster_init import ClusterOptions, group_specs, prepare_cluster
@@ -35,7 +36,6 @@ from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import Closed, InvalidArgument, Unavailable
 from shardkv.protocol.admin import leader_of
 from shardkv.settings.env import PREFIX, environment, variable
-from shardkv.store import blocking_store as sync
 
 __all__ = ["LocalCluster"]
 

@@ -36,7 +36,7 @@ ONLY_IN: Final[Mapping[str, tuple[str, ...]]] = {
         "shardkv/client/engine/tracing.py",
         "shardkv/process/span_export.py",
         "shardkv/aio.py",
-        "shardkv/store/blocking_store.py",
+        "shardkv/sync.py",
     ),
     "httptools": ("shardkv/http/connection.py",),
     "lupa": ("shardkv/redis/commands/lua.py",),
@@ -94,6 +94,7 @@ NOT_SIMULATED: Final = (
     "labrpc/system/*",
     "labrpc/grpc/*",
     "shardkv/aio.py",
+    "shardkv/sync.py",
     "shardkv/store/blocking_store.py",
     "shardkv/testing.py",
     "shardkv/settings/*",
@@ -159,11 +160,15 @@ SERVER_ONLY: Final = (
     "shardkv/datadir/cluster_file.py",
 )
 """Modules that the client imports only to embed a store, listen on a port or read settings."""
+FEATURES: Final = ("records/", "recipes/", "transfer/")
+"""The packages of `shardkv/` that are built on the client."""
+SERVERS: Final = ("group/", "datadir/", "cluster/healing/", "cluster/recovery/", "cluster/verify/")
+"""The packages of `shardkv/` that may use only the client's engine, to reach other groups."""
 FUNCTION_LINES_MAX: Final = 70
 """The docstring does not count. Classes have no limit, because a class that is split into base
 classes only to meet one is harder to read."""
 PACKAGE_OF_MODULE: Final = {"__main__": "cli", "testing": "process"} | dict.fromkeys(
-    ("__init__", "aio", "filesystem", "public_api", "tls"), "api"
+    ("__init__", "aio", "filesystem", "sync"), "api"
 )
 
 
@@ -369,7 +374,7 @@ def import_closure(*files: str) -> set[str]:
 @pytest.mark.slow
 def test_the_client_needs_nothing_of_the_server() -> None:
     """The distribution in `client/` contains only the client, and depends on four libraries."""
-    files = import_closure("shardkv/__init__.py", "shardkv/tls.py")
+    files = import_closure("shardkv/__init__.py")
     libraries = {
         name.partition(".")[0]
         for path in files
@@ -389,11 +394,52 @@ def test_the_client_needs_nothing_of_the_server() -> None:
     assert "shardkv/client" in packages and "raft/core/raft.py" not in files
 
 
+def boundary_violations(source: str, path: str) -> list[str]:
+    """Return the imports, type-only ones included, that cross the boundaries around the client."""
+    own = path.removeprefix("shardkv/")
+    if own.startswith(SERVERS):
+        forbidden, allowed = ("client/", "store/", *FEATURES), ("client/engine/",)
+    elif own.startswith(("client/", *FEATURES)):
+        shared = ("errors", "file_errors", "codec_errors", "common/", "util/", "protocol/")
+        forbidden, allowed = ("",), (*shared, "settings/", "access/", "diagnosis/", "client/")
+        allowed += FEATURES if own.startswith("transfer/") else (own.partition("/")[0],)
+    else:
+        return []
+    return [
+        f"{path}:{line} imports {name}"
+        for name, line in imports(source, path)
+        if (file := f"{name.replace('.', '/')}.py") in SOURCES and name.startswith("shardkv.")
+        if (other := file.removeprefix("shardkv/")).startswith(forbidden)
+        if not other.startswith(allowed)
+    ]
+
+
+@pytest.mark.slow
+def test_features_import_only_the_client_and_servers_only_its_engine() -> None:
+    texts = {path: (ROOT / path).read_text() for path in sources("shardkv")}
+
+    assert [b for path, source in texts.items() for b in boundary_violations(source, path)] == []
+
+
+@pytest.mark.parametrize(
+    ("path", "source"),
+    [
+        ("client/bulk.py", "if TYPE_CHECKING:\n from shardkv.records.schema import Schema"),
+        ("records/schema.py", "from shardkv.store.async_store import AsyncStore"),
+        ("records/schema.py", "from shardkv.recipes import locks"),
+        ("recipes/locks.py", "def f():\n from shardkv import aio"),
+        ("group/server/group.py", "from shardkv.client.internals import internals_of"),
+    ],
+)
+def test_an_import_across_the_boundaries_of_the_client_is_found(path: str, source: str) -> None:
+    assert boundary_violations(source, f"shardkv/{path}") != []
+
+
 def gateway_violations(source: str, path: str) -> list[str]:
     """Return a gateway module's imports that cross its boundary, including type-only imports."""
-    allowed = {"access", "transfer/formats", "protocol", "redis", "settings", ""}  # "": layer 0
+    allowed = {"access", "protocol", "redis", "settings", ""}  # "": layer 0
     if path == "shardkv/redis/store_client.py":
-        allowed.add("client")
+        allowed |= {"client", "store"}
     found = []
     for name, line in imports(source, path):
         stem = name.replace(".", "/")
@@ -542,12 +588,13 @@ def test_only_the_configuration_reads_the_environment() -> None:
     }
 
 
-def test_only_the_client_package_reads_the_internals_attribute() -> None:
-    """Other packages call `internals_of`, except in a subclass or proxy of the client."""
+def test_only_the_client_and_its_features_read_the_internals_attribute() -> None:
+    """Other packages call `internals_of`, except in a subclass or proxy of the store."""
+    allowed = ("client/", "store/", "frontend/authorized_store.py", *FEATURES)
     assert [
         path
         for path in sources("shardkv", "simulator")
-        if not path.startswith(("shardkv/client/", "shardkv/frontend/authorized_store.py"))
+        if not path.removeprefix("shardkv/").startswith(allowed)
         and re.search(r"(?<!\bself)\._internals\b", (ROOT / path).read_text())
     ] == []
 
@@ -589,8 +636,8 @@ def test_forbidden_package_import_is_detected(path: str, source: str) -> None:
 @pytest.mark.parametrize(
     ("path", "source"),
     [
-        ("shardkv/store/async_store.py", "import shardkv.group.statemachine.store_machine"),
-        ("shardkv/store/async_store.py", "from shardkv.group.server.service import Service"),
+        ("shardkv/client/internals.py", "import shardkv.group.statemachine.store_machine"),
+        ("shardkv/client/internals.py", "from shardkv.group.server.service import Service"),
         (
             "shardkv/cluster/healing/healer.py",
             "def f():\n from shardkv.cluster.recovery import recover_group",

@@ -127,8 +127,8 @@ def _node_credentials(request: Request, directory: Path) -> _ConnectionOptions:
     Uses the node's secret and certificate. Raises ConfigError or DataUnusable.
     """
     from shardkv.datadir import node_directory  # Imported lazily because it loads LevelDB.
+    from shardkv.datadir.peer_directories import endpoints_of_nodes
     from shardkv.node.auth.node_tls import tls_files_of
-    from shardkv.node.peer_directories import endpoints_of_nodes
 
     if not node_directory.exists(directory):
         raise ConfigError(f"--as-node: {directory} is not a node directory, such as data/n1")

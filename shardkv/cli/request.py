@@ -60,7 +60,7 @@ UP_LOCK: Final = "up.lock"
 
 def known_locations(addresses: Sequence[str]) -> tuple["NodeLocation", ...]:
     """Return the nodes in the local cluster file, if that file covers these addresses."""
-    from shardkv.node.peer_directories import locations_in_cluster_file
+    from shardkv.datadir.peer_directories import locations_in_cluster_file
 
     file = _cluster_file_for(addresses)
     if file is None:

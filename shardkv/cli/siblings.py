@@ -13,7 +13,6 @@ from shardkv.cli.options import ReadOptions
 from shardkv.cli.request import Request
 from shardkv.errors import PermissionDenied, Unauthenticated
 from shardkv.protocol.lists import ListEntry
-from shardkv.util.error_codes import error_code
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
@@ -54,7 +53,7 @@ async def with_siblings(
                 Exit.REFUSED,
                 "these keys accept hinted writes and may have siblings, and listing those requires "
                 f"permission to read {quoted(b'{' + prefix)}",
-                error_code(PermissionDenied),
+                PermissionDenied.__name__,
             ) from refusal
 
 

@@ -17,7 +17,6 @@ from shardkv.client.engine.arguments import (
     check_version,
     encode_key,
     idempotency_digest,
-    idempotency_key_from_alias,
     to_bytes,
     to_ttl_ms,
 )
@@ -285,7 +284,6 @@ def single_request(
     if_version: object,
     session: object,
     idempotency_key: object,
-    once: object,
     consistency: object,
     cluster: bytes,
 ) -> WriteRequest:
@@ -293,7 +291,7 @@ def single_request(
     if consistency is not None:
         check_write_consistency(consistency)
     write = single_write(op, key, value, ttl, if_version)
-    digest = None if idempotency_key is once is None else _digest(idempotency_key, once)
+    digest = None if idempotency_key is None else idempotency_digest(idempotency_key)
     scoped = None if digest is None else digest.for_key(write.key)
     read_session = None if session is None else check_session(session, cluster)
     fields = SINGLE, (write,), (), scoped, read_session, consistency, (), None
@@ -325,10 +323,9 @@ def batch_request(
     operations: Iterable[object],
     session: object,
     idempotency_key: object,
-    once: object,
     cluster: bytes,
 ) -> WriteRequest:
-    digest = _digest(idempotency_key, once)
+    digest = idempotency_digest(idempotency_key)
     writes = tuple(starmap(_to_batch_write, enumerate(to_operations(operations, "operations"))))
     return WriteRequest(Shape.BATCH, writes, (), digest, check_session(session, cluster))
 
@@ -349,9 +346,3 @@ def _to_batch_write(at: int, operation: object) -> Write:
     error = InvalidArgument(f"must be a Put, an Append or a Delete, not {type(operation).__name__}")
     error.operation = at
     raise error
-
-
-def _digest(idempotency_key: object, once: object) -> IdempotencyKey | None:
-    if once is None:
-        return idempotency_digest(idempotency_key)
-    return idempotency_key_from_alias(once, idempotency_key)

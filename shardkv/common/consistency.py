@@ -117,6 +117,3 @@ def check_write_consistency(consistency: object) -> None:
         raise InvalidArgument(
             f"consistency for a write must be one of {names}, not {consistency!r:.40}"
         )
-
-
-Reading = ReadConsistency  # the older name

@@ -95,9 +95,3 @@ class TxnResult(NamedTuple):
     """The new version of each written key, or 0 for a `Delete`."""
     numbers: tuple[int | None, ...]
     """The resulting sum for each `Add`, or None for any other write."""
-
-
-# Older names, which programs may still use.
-Checked = TxnCheck
-Done = TxnResult
-Written = TxnWrite

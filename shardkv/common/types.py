@@ -233,6 +233,3 @@ class Delete(NamedTuple):
 
 
 BatchOperation: TypeAlias = Put | Append | Delete
-
-
-Living = RowWithTtl  # the older name

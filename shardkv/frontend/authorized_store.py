@@ -105,7 +105,6 @@ class AuthorizedClerk:
 
     get_row = _requires_permission(READ)(AsyncStore.get_row)
     get_with_ttl = _requires_permission(READ)(AsyncStore.get_with_ttl)
-    get_living = get_with_ttl
     delete = _requires_permission(WRITE)(AsyncStore.delete)
     expire = _requires_permission(WRITE)(AsyncStore.expire)
     persist = _requires_permission(WRITE)(AsyncStore.persist)
@@ -172,7 +171,6 @@ class AuthorizedClerk:
         *,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
-        once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Sequence[KeyVersion]:
         operation_list = list(operations)
@@ -182,7 +180,6 @@ class AuthorizedClerk:
                 operation_list,
                 session=session,
                 idempotency_key=idempotency_key,
-                once=once,
                 timeout=timeout,
             )
 

@@ -1,7 +1,7 @@
 """The data directory of a node.
 
 When a node is down, the others are queried for its directory, which gives the command that restarts
-it. `shardkv/node/peer_directories.py` explains how they learn it.
+it. `shardkv/datadir/peer_directories.py` explains how they learn it.
 """
 
 import shlex

@@ -1,4 +1,4 @@
-"""The asyncio client for the whole store: `shardkv.aio.Store`, which the code calls the clerk.
+"""The asyncio client for the whole store: `shardkv.aio.Store`.
 
 This module contains the public methods, which only validate their arguments and delegate:
 
@@ -50,7 +50,6 @@ from shardkv.client.engine.replica_link import ReadPending
 from shardkv.client.engine.shared_state import Tracer
 from shardkv.client.internals import ClientInternals
 from shardkv.client.listing import ListPage, ReadArguments
-from shardkv.client.moved_members import WithMovedMembers, without_moved
 from shardkv.client.scope import Outside, current_scopes, fences_of
 from shardkv.client.selection import select
 from shardkv.client.txn.joined import JoinedListing, refuse_in_transaction, refuse_older_iterator
@@ -138,7 +137,7 @@ _LINEARIZABLE: Final = Consistency.LINEARIZABLE
 _PUT: Final = Op.PUT  # An enum lookup takes 60 ns.
 
 
-class Store(metaclass=WithMovedMembers):
+class Store:
     """An asyncio client for an embedded store or a cluster.
 
     `shardkv.aio.open` and `shardkv.aio.connect` return this class. It supports concurrent
@@ -217,9 +216,6 @@ class Store(metaclass=WithMovedMembers):
             clock=clock,
         )
         self._hints = self._internals.hints
-
-    def __dir__(self) -> Iterable[str]:
-        return without_moved(super().__dir__())
 
     def __copy__(self) -> "AsyncStore":
         """Return this client, which has no local data to copy."""
@@ -390,7 +386,6 @@ class Store(metaclass=WithMovedMembers):
         if_version: int | None = None,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
-        once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
@@ -407,7 +402,6 @@ class Store(metaclass=WithMovedMembers):
             idempotency_key: 1 to 255 bytes that identify this write. For 24 hours, a retry with the
                 same key and idempotency key returns the original result without being applied
                 again. Any process can therefore retry a write whose outcome is unknown.
-            once: The older name of `idempotency_key`. Passing both is an error.
             consistency: With `"one"`, a single node stores the write on its disk if the quorum is
                 unavailable, and delivers it later (hinted handoff). This applies only to keys under
                 the `hinted_handoff_prefixes` setting, and only to writes without `ttl`,
@@ -430,7 +424,7 @@ class Store(metaclass=WithMovedMembers):
             NotEnoughReplicas: With `"all"`, the write is committed, but too few replicas confirmed
                 it in time. This is a subclass of `OutcomeUnknown`.
         """
-        options = session, idempotency_key, once, consistency, self._cluster
+        options = session, idempotency_key, consistency, self._cluster
         request = single_request(_PUT, key, value, ttl, if_version, *options)
         return KeyVersion((await self._internals.write(request, timeout)).versions[0])
 
@@ -442,7 +436,6 @@ class Store(metaclass=WithMovedMembers):
         ttl: float | timedelta | Keep | None = KEEP,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
-        once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
         """Append to the value of a key, and return the key's new version.
@@ -454,7 +447,7 @@ class Store(metaclass=WithMovedMembers):
             ValueTooLong: The value would exceed 1 MiB, or the key holds a file or a Redis
                 collection. The old value is kept.
         """
-        options = session, idempotency_key, once, None, self._cluster
+        options = session, idempotency_key, None, self._cluster
         request = single_request(Op.APPEND, key, value, ttl, None, *options)
         return KeyVersion((await self._internals.write(request, timeout)).versions[0])
 
@@ -465,7 +458,6 @@ class Store(metaclass=WithMovedMembers):
         if_version: int | None = None,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
-        once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> None:
@@ -474,7 +466,7 @@ class Store(metaclass=WithMovedMembers):
         Deleting a key that does not exist succeeds, unless `if_version` requires it to exist. The
         arguments and errors are the same as for `put`.
         """
-        options = session, idempotency_key, once, consistency, self._cluster
+        options = session, idempotency_key, consistency, self._cluster
         request = single_request(Op.DELETE, key, b"", None, if_version, *options)
         await self._internals.write(request, timeout)
 
@@ -571,7 +563,6 @@ class Store(metaclass=WithMovedMembers):
         *,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
-        once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> Sequence[KeyVersion]:
         """Apply several writes atomically.
@@ -586,7 +577,6 @@ class Store(metaclass=WithMovedMembers):
             session: A session, as for `put`.
             idempotency_key: As for `put`, but scoped to the shard. All keys must then be in one
                 shard.
-            once: The older name of `idempotency_key`.
             timeout: The timeout in seconds.
 
         Returns:
@@ -600,7 +590,7 @@ class Store(metaclass=WithMovedMembers):
             ValueTooLong: A value would exceed 1 MiB. `error.operation` is set, and nothing was
                 written.
         """
-        request = batch_request(operations, session, idempotency_key, once, self._cluster)
+        request = batch_request(operations, session, idempotency_key, self._cluster)
         return [*map(KeyVersion, (await self._internals.write(request, timeout)).versions)]
 
     async def wait_for_replicas(
@@ -845,8 +835,6 @@ class Store(metaclass=WithMovedMembers):
             ValueTooLong: A value would exceed 1 MiB. `error.operation` is set, and nothing was
                 written.
             NotANumber: An `Add` failed. `error.operation` is set, and nothing was written.
-            NotOneShard: The keys span several groups, and a node runs a version that does not
-                support this. This is a subclass of `InvalidArgument`.
         """
         request = txn_request(checks, writes, session, self._cluster)
         versions, numbers, _ = await self._internals.write(request, timeout)
@@ -1177,7 +1165,7 @@ class Store(metaclass=WithMovedMembers):
             timeout: How long the scan may go without progress, in seconds.
 
         Raises:
-            Unavailable: A group did not respond, or all of its nodes are older than 0.4.0.
+            Unavailable: A group did not respond.
         """
         from shardkv.client.usage import SizeScan  # Imported on first use.
         from shardkv.protocol.usage import ScanOptions
@@ -1195,7 +1183,7 @@ class Store(metaclass=WithMovedMembers):
     ) -> "HotReport":
         """Return the busiest shards and keys, estimated from a sample of recent operations.
 
-        Nodes that do not respond or are older than 0.4.0 are named in the report's `missing`.
+        Nodes that do not respond are named in the report's `missing`.
 
         Args:
             prefix: The prefix of the keys to report. The user must be allowed to list it.
@@ -1253,8 +1241,6 @@ class Store(metaclass=WithMovedMembers):
         row = await self._internals.read_with_ttl(name, timeout)
         check_readable(name, row.value)
         return row
-
-    get_living = get_with_ttl  # The older name.
 
     async def expire(
         self, key: bytes | str, ttl: float | timedelta, *, timeout: float | None = None

@@ -10,14 +10,11 @@ this way may have been applied.
 
 import os
 import threading
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from functools import partial, wraps
-from os import PathLike
-from pathlib import Path
-from types import EllipsisType, TracebackType
+from types import TracebackType
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -28,12 +25,11 @@ from typing import (
     ParamSpec,
     Protocol,
     Self,
+    TypeAlias,
     TypeVar,
     overload,
 )
 
-from labrpc.grpc import green_threads
-from shardkv import aio
 from shardkv.client import simulation_hooks
 from shardkv.client.blocking import (
     DirectCalls,
@@ -57,7 +53,7 @@ from shardkv.common.endpoints import check_no_credentials, named_directory
 from shardkv.common.limits import LEASE_SECONDS
 from shardkv.common.types import Keep
 from shardkv.common.version import __version__
-from shardkv.errors import Closed, InvalidArgument, Unavailable
+from shardkv.errors import Closed, Unavailable
 from shardkv.store.async_store import (
     CACHE_MIB,
     CACHE_SECONDS,
@@ -68,10 +64,7 @@ from shardkv.store.async_store import (
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
-    from opentelemetry.trace import TracerProvider
-
     from shardkv.client.blocking_watches import Watch
-    from shardkv.client.credentials import Login
     from shardkv.client.idle_clients import IdleClients
     from shardkv.recipes.blocking_cache import Cache
     from shardkv.recipes.blocking_files import Files
@@ -79,11 +72,11 @@ if TYPE_CHECKING:
     from shardkv.recipes.blocking_locks import Lock
     from shardkv.records.blocking_view import View
     from shardkv.records.codecs import Codec
-    from shardkv.settings.tls import TlsFiles
     from shardkv.store.calling_thread import CallingThread
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Reduced: TypeAlias = tuple[Callable[..., "Store"], tuple[object, ...]]
 
 METHOD_HINTS: Final = {
     **dict.fromkeys(("set", "write", "store", "insert", "update", "save", "setex"), "put"),
@@ -182,7 +175,7 @@ def _on_shared_memory(
 
     @wraps(call)
     def run(store: "Store", /, *arguments: P.args, **kwargs: P.kwargs) -> T:
-        calls = None if store._shared_directory is None else store._calling_thread()
+        calls = None if store._pickled_as is None else store._calling_thread()
         if (method := getattr(calls, name, None)) is None:
             return on_loop(store, *arguments, **kwargs)
         result: T = method(*arguments, **kwargs)
@@ -218,49 +211,6 @@ def _listing(
     return iterate
 
 
-async def _new_calling_thread(running: Runner) -> "CallingThread | None":
-    """Return the calling-thread calls of a client, or None if it must use the event loop.
-
-    Under gevent and eventlet, waiting on a system socket would block every greenlet. They wait for
-    the loop instead, which also batches their calls. The codecs share their packers between
-    threads, which is safe only with msgpack's C extension.
-    """
-    transport = internals_of(running.client).engine.network.transport
-    with fork_safe():  # An embedded store needs none of these.
-        from msgpack import Packer
-
-        from labrpc.grpc.transport import GrpcTransport
-        from shardkv.store.calling_thread import CallingThread
-
-        is_pure_python = Packer.__module__ == "msgpack.fallback"
-        if (
-            green_threads.is_monkey_patched()
-            or is_pure_python
-            or not isinstance(transport, GrpcTransport)
-        ):
-            return None
-        pool = transport.blocking_pool()
-        if (cached_row := internals_of(running.client).cached_row) is not None:
-            from shardkv.embedded.shared.calls import SharedCalls
-
-            assert isinstance(running, RunningStore)
-            return SharedCalls(
-                running.client,
-                pool,
-                running.run,
-                cached_row=cached_row,
-                yield_gil=running.yield_gil,
-            )
-    return CallingThread(running.client, pool, running.run)
-
-
-async def _new_embedded_calls(running: Runner) -> "CallingThread":
-    from shardkv.embedded.client import EmbeddedCalls  # Opening the store has loaded it.
-
-    assert isinstance(running, RunningStore)
-    return EmbeddedCalls(running)
-
-
 class Store:
     """A blocking client for an embedded store or a cluster, returned by `open` and `connect`.
 
@@ -286,11 +236,12 @@ class Store:
         *,
         is_client: bool = False,
         is_embedded: bool = False,
+        new_calls: "Callable[[Runner], Awaitable[CallingThread | None]] | None" = None,
         runner: Callable[[Callable[[], AbstractAsyncContextManager[AsyncStore]]], Runner]
         | None = None,
         lazy: bool = False,
         timeout: float = TIMEOUT_SECONDS,
-        shared_directory: Path | None = None,
+        pickled_as: Reduced | None = None,
         idle_clients: "IdleClients | None" = None,
     ) -> None:
         """Open the store on an event loop thread, and propagate any error.
@@ -300,14 +251,15 @@ class Store:
             what: The call that created the store, for `repr`.
             is_client: Whether this is a cluster client, which a forked process reconnects.
             is_embedded: Whether `opening` opens an embedded store.
+            new_calls: Creates, on the event loop, the calls that may run on the calling thread.
             runner: Creates a `Runner` for `opening`, to use instead of an event loop thread.
             lazy: Whether a cluster client connects at its first call instead.
             timeout: The default timeout of `opening`'s client, for a simulated test to use too.
-            shared_directory: The absolute directory of a shared store, which is what gets pickled.
+            pickled_as: For a shared store, the call that opens it in another process.
             idle_clients: Where a lazy store looks for a client, and leaves it when it is dropped.
         """
         self._what = what
-        self._shared_directory = shared_directory
+        self._pickled_as = pickled_as
         self._timeout = positive_seconds(timeout)
         handles: dict[int, StoreHandle] = {}  # By the `id` of their runner.
         self._handles = handles
@@ -321,7 +273,7 @@ class Store:
         )
         self._new_runner = partial(runner or on_thread, opening)
         self._is_client = is_client
-        self._is_embedded = is_embedded
+        self._new_calls = new_calls
         self._calls: tuple[Runner | None, CallingThread | None] = None, None
         self._connect_locks: dict[int, threading.RLock] = {}  # By process, because of forks.
         self._connect_errors = 0, ""  # The number of failed attempts, and the last one's message.
@@ -352,10 +304,10 @@ class Store:
     def __deepcopy__(self, memo: object) -> Self:
         return self
 
-    def __reduce_ex__(self, protocol: object) -> tuple[Callable[..., "Store"], tuple[str, float]]:
+    def __reduce_ex__(self, protocol: object) -> Reduced:
         """Pickle a shared store as its directory and timeout. No other store can be pickled."""
-        if self._shared_directory is not None:
-            return _unpickle_shared, (str(self._shared_directory), self._timeout)
+        if self._pickled_as is not None:
+            return self._pickled_as
         if self._is_client:
             advice = (
                 "a cluster client may hold credentials. Call shardkv.connect in each process, for "
@@ -403,7 +355,6 @@ class Store:
     persist = blocking(AsyncStore.persist)
     remaining = blocking(AsyncStore.remaining)
     get_with_ttl = blocking(AsyncStore.get_with_ttl)
-    get_living = get_with_ttl  # The older name.
     renew = blocking(AsyncStore.renew)
     holder = blocking(AsyncStore.holder)
 
@@ -713,10 +664,9 @@ class Store:
         running, calls = self._calls
         if running is None or running.process != os.getpid():  # The first call in this process.
             running = self._running_store()
-            if not self._is_client and not self._is_embedded:
+            if self._new_calls is None:
                 return None
-            new_calls = _new_embedded_calls if self._is_embedded else _new_calling_thread
-            calls = running.run(new_calls, running)
+            calls = running.run(self._new_calls, running)
             self._calls = running, calls
         return None if running.is_closed else calls
 
@@ -750,194 +700,3 @@ class Store:
 
 
 METHOD_NAMES: Final = [name for name in vars(Store) if not name.startswith("_")]
-
-
-def open(
-    path: str | PathLike[str],
-    *,
-    shards: int | None = None,
-    timeout: float = TIMEOUT_SECONDS,
-    shared: bool = False,
-) -> Store:
-    """Open an embedded store that runs inside this process, on disk or in memory.
-
-    Args:
-        path: The store's directory, which is created if it is missing. `":memory:"` opens a new,
-            private store that uses no files and is discarded when it is closed. If a non-empty
-            directory named `:memory:` exists, it is opened instead, and a warning is logged. A
-            leading `~` stands for the home directory.
-        shards: The number of shards of a new store. Defaults to 64.
-        timeout: The default timeout for operations, in seconds.
-        shared: Let any number of processes use the store at once. The first one starts a
-            background node, which exits soon after the last one has closed the store.
-
-    Raises:
-        StoreInUse: The store is already open, and that call or this one lacks `shared=True`.
-        DataUnusable: The directory does not contain a store, or damage was found. Nothing was
-            changed. Most data of a large store is verified only after it has opened.
-        InvalidArgument: `shards` is out of range or differs from that of the existing store, or
-            this process needs `shared=True` because its parent opened a store before the fork.
-    """
-    if shared:
-        # A forked child opens the store again, perhaps in another working directory.
-        directory = aio.shared_store_class().to_open(path, shards).directory
-        return Store(
-            partial(aio.open, directory, shards=shards, timeout=timeout, shared=True),
-            f"open({str(path)!r}, shared=True)",
-            is_client=True,
-            lazy=simulation_hooks.defers_connections(),
-            timeout=timeout,
-            shared_directory=directory,
-        )
-    opening = partial(aio.open, path, shards=shards, timeout=timeout)
-    return Store(opening, f"open({str(path)!r})", is_embedded=True)
-
-
-def _unpickle_shared(directory: str, timeout: float) -> Store:
-    """Return a new handle of an existing shared store. Saved pickles refer to this function.
-
-    It is lazy, because an error during unpickling kills a pool's worker and loses its task.
-    """
-    with fork_safe():  # Imported on first use.
-        from shardkv.client.idle_clients import IdleClients
-
-    return Store(
-        lambda: aio.connected(directory, timeout, None),
-        f"connect({directory!r})",
-        is_client=True,
-        lazy=True,
-        timeout=timeout,
-        shared_directory=Path(directory),
-        idle_clients=IdleClients.of(Path(directory), timeout),
-    )
-
-
-def wait_until_closed(path: str | PathLike[str], *, timeout: float = aio.CLOSED_SECONDS) -> None:
-    """Wait until no process has a store open, so that its directory can be copied or removed.
-
-    The node of a shared store exits as soon as it has no clients. This call closes no client, and
-    does not keep a program from opening the store again afterward.
-
-    Args:
-        path: The store's directory.
-        timeout: How long to wait, in seconds. Use 0 to check once.
-
-    Raises:
-        StoreInUse: The store was still open after `timeout`, in this process or another one.
-        InvalidArgument: `path` is not a directory, or contains other files but no store.
-        DataUnusable: This user cannot access the store.
-    """
-    with closing(aio.pauses_until_closed(path, timeout)) as pauses:
-        for seconds in pauses:
-            time.sleep(seconds)
-
-
-def connect(
-    endpoints: str | PathLike[str] | Sequence[str] | EllipsisType = ...,
-    *,
-    timeout: float = TIMEOUT_SECONDS,
-    tracer_provider: "TracerProvider | None" = None,
-    tls: "TlsFiles | None" = None,
-    token: str | PathLike[str] | None = None,
-    user: str | None = None,
-    password: str | None = None,
-    clear_login: bool = False,
-    lazy: bool = False,
-) -> Store:
-    """Connect to a running cluster.
-
-    Args:
-        endpoints: The client addresses (`host:port`) of one or more nodes, as a comma-separated
-            string or a sequence. The other nodes are discovered automatically. If omitted, the
-            endpoints, and any TLS files and credentials that are not passed, are found as on the
-            command line: in `SHARDKV_ENDPOINTS` or `./data/cluster.yaml`, in `SHARDKV_TLS_CA` and
-            the related variables, and in the login that `shardkv login` saved. A path such as
-            `./store` names an existing local store, as `open(path, shared=True)` would.
-        timeout: The default timeout for operations, in seconds. It also limits the wait for the
-            cluster's first response, during which refused connections are retried.
-        tracer_provider: An OpenTelemetry provider (from `opentelemetry-sdk`). Operations that its
-            sampler selects are traced, in this client and on the nodes that have tracing enabled.
-        tls: The CA certificate of the nodes and, for mutual TLS, this client's certificate. If
-            None and `endpoints` is passed, the connection is not encrypted.
-        token: An access token, or the `Path` of a file that contains one. If no credentials are
-            passed, they are read from `SHARDKV_TOKEN_FILE`, `SHARDKV_TOKEN`, or `SHARDKV_USER` and
-            `SHARDKV_PASSWORD`.
-        user: The user name for password authentication, instead of `token`.
-        password: The password of `user`.
-        clear_login: Allow credentials to be sent to other machines without TLS.
-        lazy: Return without contacting the cluster, so that a program can start while it is down.
-            The first call connects, which may add up to `timeout` to its duration. If that fails,
-            the call raises the error, and the next call tries again.
-
-    Raises:
-        InvalidArgument: `endpoints` is empty or contains an invalid address.
-        Unavailable: No node responded within `timeout`.
-        ClusterMismatch: The endpoints belong to different clusters, or not to the one that
-            `cluster.yaml` or a node's directory records.
-        Unauthenticated: The cluster requires authentication, and the credentials are missing or
-            invalid.
-        ConfigError: A file in `tls` cannot be used, or `endpoints` is omitted and the environment
-            names no cluster. This is a subclass of `InvalidArgument`.
-    """
-    with fork_safe():
-        from shardkv.client import credentials
-
-    try:
-        login, endpoints = credentials.login_from_arguments(
-            endpoints, token, user, password, clear_login=clear_login
-        )
-    except InvalidArgument:
-        endpoints = ()  # They may contain a secret, and tracebacks may show local variables.
-        raise
-    finally:
-        token = password = None
-    if isinstance(endpoints, PathLike) or named_directory(endpoints) is not None:
-        check_no_credentials(tls, login)
-        endpoints = str(named_directory(endpoints))
-    is_deferred = simulation_hooks.defers_connections()
-    if isinstance(endpoints, EllipsisType):
-        with fork_safe():
-            from shardkv.store.environment import connect_arguments
-
-        find = partial(connect_arguments, tls, login, clear_login=clear_login)
-
-        def opening() -> AbstractAsyncContextManager[AsyncStore]:
-            endpoints, tls, login = find()
-            return aio.connected(endpoints, timeout, tls, tracer_provider, login=login)
-
-        unresolved = partial(Store, opening, "connect()", is_client=True, lazy=True)
-        if simulation_hooks.simulator is not None:  # The environment names the simulated cluster.
-            return unresolved(timeout=timeout)
-        try:
-            with fork_safe():
-                endpoints, tls, login = find()
-        except InvalidArgument:
-            if not is_deferred:
-                raise
-            return unresolved(timeout=timeout)  # The first call looks again, and reports it.
-    lazy = lazy or is_deferred
-    return connected(
-        endpoints, timeout=timeout, tracer_provider=tracer_provider, tls=tls, login=login, lazy=lazy
-    )
-
-
-def connected(
-    endpoints: str | Sequence[str],
-    *,
-    timeout: float = TIMEOUT_SECONDS,
-    tracer_provider: "TracerProvider | None" = None,
-    tls: "TlsFiles | None" = None,
-    login: "Login | None" = None,
-    lazy: bool = False,
-) -> Store:
-    """Implement `connect`, with credentials that are already parsed."""
-    what = f"connect({endpoints!r})"
-    addresses = aio.parse_endpoints(endpoints)
-    return Store(
-        lambda: aio.connected(addresses, timeout, tls, tracer_provider, login=login),
-        what,
-        is_client=True,
-        lazy=lazy,
-        timeout=timeout,
-        shared_directory=named_directory(addresses),
-    )

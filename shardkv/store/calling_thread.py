@@ -240,11 +240,10 @@ class CallingThread:
         if_version: int | None = None,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
-        once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
-        options = session, idempotency_key, once, consistency, self._cluster
+        options = session, idempotency_key, consistency, self._cluster
         request = single_request(_PUT, key, value, ttl, if_version, *options)
         return KeyVersion(self._write(request, timeout).versions[0])
 
@@ -256,10 +255,9 @@ class CallingThread:
         ttl: float | timedelta | Keep | None = KEEP,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
-        once: IdempotencyKey | str | bytes | None = None,
         timeout: float | None = None,
     ) -> KeyVersion:
-        options = session, idempotency_key, once, None, self._cluster
+        options = session, idempotency_key, None, self._cluster
         request = single_request(Op.APPEND, key, value, ttl, None, *options)
         return KeyVersion(self._write(request, timeout).versions[0])
 
@@ -270,11 +268,10 @@ class CallingThread:
         if_version: int | None = None,
         session: ReadSession | None = None,
         idempotency_key: IdempotencyKey | str | bytes | None = None,
-        once: IdempotencyKey | str | bytes | None = None,
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> None:
-        options = session, idempotency_key, once, consistency, self._cluster
+        options = session, idempotency_key, consistency, self._cluster
         self._write(single_request(_DELETE, key, b"", None, if_version, *options), timeout)
 
     def add(

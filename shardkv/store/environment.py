@@ -71,7 +71,7 @@ def local_node_addresses() -> tuple[str, ...]:
     nodes = {path: str(client.text) for path, client in clients.items() if client is not None}
     if not nodes:
         return ()
-    from shardkv.node.peer_directories import endpoints_of_nodes  # This loads LevelDB.
+    from shardkv.datadir.peer_directories import endpoints_of_nodes  # This loads LevelDB.
 
     return endpoints_of_nodes(nodes.values(), nodes)
 

@@ -1,13 +1,12 @@
-"""Lists the public interface: calls, commands, routes, settings, metrics and loggers.
+"""Lists the documented interface: calls, commands, routes, settings, metrics and loggers.
 
-`python -m tests.formats.interface` prints one fact per line. `interface-N.txt` is the output for a
-released version, and `test_interface.py` checks every later version against it. Each fact is
-minimal, so that an addition to the interface never changes an existing line.
+`python -m tests.formats.interface` prints one fact per line. `interface.txt` is its output for the
+previous release, which `test_interface.py` compares with the current code. Each fact is minimal, so
+that an addition to the interface never changes an existing line.
 """
 
 import contextlib
 import enum
-import importlib
 import inspect
 import io
 import re
@@ -20,18 +19,15 @@ from typing import Any, Final
 import click
 
 import shardkv
+from docs.public_api import MEMBERS, exports
 from labs.__main__ import parser
 from shardkv.cli.main import shardkv as program
 from shardkv.http.openapi import build_document
 from shardkv.http.routes import ROUTES
-from shardkv.public_api import MEMBERS, exports
-from shardkv.util.error_codes import error_code
 from tests.formats.python_api import is_ours, members
 from tests.support.http import World, with_world
 
 ROOT: Final = Path(__file__).parents[2]
-MODULES: Final = {"shardkv": None, "shardkv.aio": None, "shardkv.tls": ("TlsFiles",)}
-"""The documented imports by module. None means everything that the module exports or defines."""
 WORDS_MAX: Final = 4
 METHODS: Final = ("get", "put", "post", "patch", "delete", "head", "options")
 LABS: Final = ("list", "run", "simulate")
@@ -39,24 +35,12 @@ LABS: Final = ("list", "run", "simulate")
 
 def facts() -> list[str]:
     """Return all facts in order."""
-    parts = (python(), public_api(), commands(), labs(), routes(), settings(), loggers(), metrics())
+    parts = (public_api(), commands(), labs(), routes(), settings(), loggers(), metrics())
     return sorted({fact for part in parts for fact in part})
 
 
-def python() -> Iterator[str]:
-    """Yield the facts about the Python API."""
-    for name, exported in MODULES.items():
-        module = importlib.import_module(name)
-        listed = exported or getattr(module, "__all__", None) or [
-            own for own, value in vars(module).items() if _is_own(name, own, value)
-        ]  # fmt: skip
-        for one in listed:
-            yield f"python {name}.{one}"
-            yield from _of_value(f"{name}.{one}", getattr(module, one))
-
-
 def public_api() -> Iterator[str]:
-    """Yield the names, members and parameters that `shardkv/public_api.py` declares public."""
+    """Yield the names, members and parameters that `docs/public_api.py` declares public."""
     exported = exports()
     for name, value in exported.items():
         yield f"python {name}"
@@ -69,7 +53,7 @@ def public_api() -> Iterator[str]:
                 relation = "is the same class as" if kind is value else "extends"
                 yield f"python {name} {relation} {other}"
         if issubclass(value, BaseException):
-            yield f"python {name} is reported as {error_code(value)}"
+            yield f"python {name}.retriable = {getattr(value, 'retriable', False)}"
         elif name not in MEMBERS or value is shardkv.TlsFiles:
             yield from _of_call(name, value)
         for own, member in members(name, value).items():
@@ -78,34 +62,6 @@ def public_api() -> Iterator[str]:
                 yield from _of_call(f"{name}.{own}", member)
             if inspect.iscoroutinefunction(member):
                 yield f"python {name}.{own} is a coroutine function"
-
-
-def _is_own(module: str, name: str, value: object) -> bool:
-    return not name.startswith("_") and getattr(value, "__module__", "") == module
-
-
-def _of_value(name: str, value: Any) -> Iterator[str]:
-    if inspect.isclass(value):
-        for base in value.__mro__[1:-1]:
-            if base.__module__ == "builtins" or base.__name__ in shardkv.__all__:
-                yield f"python {name} is a {base.__name__}"
-                yield f"python {name} is a {error_code(base)}"  # its older name
-        if issubclass(value, BaseException):
-            for policy in ("retriable", "exit_status"):
-                if hasattr(value, policy):
-                    yield f"python {name}.{policy} = {getattr(value, policy)!r}"
-        for own in dir(value):
-            if not own.startswith("_") and not _is_inherited(value, own):
-                yield f"python {name}.{own}"
-                yield from _of_call(f"{name}.{own}", inspect.getattr_static(value, own))
-        yield from _of_call(name, value)
-    else:
-        yield from _of_call(name, value)
-
-
-def _is_inherited(kind: type, name: str) -> bool:
-    """Return whether a built-in type provides the member, such as a tuple's `count`."""
-    return any(hasattr(base, name) for base in kind.__mro__ if base.__module__ == "builtins")
 
 
 def _of_call(name: str, value: Any) -> Iterator[str]:
@@ -216,8 +172,8 @@ def settings() -> Iterator[str]:
 
 def loggers() -> Iterator[str]:
     """Yield the logger names, which operators use to set levels and to search logs."""
-    for room in ("raft", "labrpc", "shardctrler", "shardkv"):
-        for path in (ROOT / room).rglob("*.py"):
+    for package in ("raft", "labrpc", "shardctrler", "shardkv"):
+        for path in (ROOT / package).rglob("*.py"):
             own = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
             for name in re.findall(r"getLogger\((__name__|\"[^\"]+\")\)", path.read_text()):
                 yield f"logger {own if name == '__name__' else name.strip(chr(34))}"
@@ -241,5 +197,15 @@ def metrics() -> Iterator[str]:
             yield f"metric {name} by {label}"
 
 
+def documented_facts() -> list[str]:
+    """Return the facts, without the loggers that the manual does not mention."""
+    manual = "".join(page.read_text() for page in (ROOT / "docs").glob("*.md"))
+    return [
+        fact
+        for fact in facts()
+        if not fact.startswith("logger ") or f"`{fact.removeprefix('logger ')}`" in manual
+    ]
+
+
 if __name__ == "__main__":
-    sys.stdout.write("\n".join(facts()) + "\n")
+    sys.stdout.write("\n".join(documented_facts()) + "\n")

@@ -1,4 +1,4 @@
-"""Inspects the public Python API that `shardkv/public_api.py` defines."""
+"""Inspects the public Python API that `docs/public_api.py` defines."""
 
 import ast
 import inspect
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any, Final
 
-from shardkv.public_api import MEMBERS
+from docs.public_api import MEMBERS
 
 PACKAGES: Final = ("shardkv", "shardctrler", "labrpc", "raft")
 SPECIAL_METHODS: Final = (

@@ -1,8 +1,8 @@
-"""Tests for backward compatibility of the public interface.
+"""Tests that the documented interface of the previous release is still provided.
 
-`interface-N.txt` lists what a program written for an earlier version may rely on (`interface.py`
-generates it). A missing line means that a call, command, route or name was removed or changed its
-meaning, and must be restored. Additions to the interface do not need a line in the file.
+`interface.txt` lists what a program may rely on (`interface.py` generates it). A missing line means
+that a call, command, route or name was removed or changed its meaning. Restore it, or add it to
+`REMOVED` and its upgrade step to `docs/upgrading.md`.
 """
 
 import re
@@ -10,12 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.formats.interface import facts
+from tests.formats.interface import ROOT, facts
 from tests.support.platforms import IS_LINUX
 
-KEPT = sorted(Path(__file__).parent.glob("interface-*.txt"))
-REMOVED = {"command shardkv restore takes --above-version, a value"}
-"""Facts that no longer hold on purpose. Each has a step in docs/upgrading.md."""
+RECORDED = Path(__file__).with_name("interface.txt").read_text().splitlines()
+REMOVED = (
+    *("once", "--request-id", "get_living", "Living", "Listed", "Done", "--above-version"),
+    *("NamesFull", "RequestNameReused", "NotAllowed", "NotLoggedIn"),
+)
+"""The names that were removed on purpose."""
+CHANGED = re.compile(r"python \S+\.([Aa]dd|[Aa]ppend) takes ttl .*, else None")
+"""The facts that were changed on purpose: these writes now keep a key's TTL by default."""
 
 
 @pytest.fixture(scope="module")
@@ -41,14 +46,20 @@ def test_a_parameter_may_become_optional_but_not_required() -> None:
     assert not any(holds(fact, required) for fact in optional)
 
 
-@pytest.mark.parametrize("kept", KEPT, ids=lambda path: path.stem)
-def test_recorded_public_interface_is_still_provided(kept: Path, today: set[str]) -> None:
-    missing = [fact for fact in kept.read_text().splitlines() if not holds(fact, today | REMOVED)]
+def names_in(fact: str) -> list[str]:
+    return re.findall(r"[\w-]+", fact)
+
+
+def test_recorded_public_interface_is_still_provided(today: set[str]) -> None:
+    kept = [fact for fact in RECORDED if set(REMOVED).isdisjoint(names_in(fact))]
+    missing = [fact for fact in kept if not holds(fact, today) and not CHANGED.fullmatch(fact)]
     if not IS_LINUX:  # The Prometheus client reads these from /proc.
         missing = [fact for fact in missing if not fact.startswith("metric process_")]
 
     assert not missing, "\n".join(missing)
 
 
-def test_recorded_interface_files_exist() -> None:
-    assert KEPT
+@pytest.mark.parametrize("name", REMOVED)
+def test_a_removed_name_has_an_upgrade_step(name: str) -> None:
+    assert any(name in names_in(fact) for fact in RECORDED)
+    assert name in names_in((ROOT / "docs" / "upgrading.md").read_text())

@@ -2,23 +2,19 @@
 
 import ast
 import inspect
+import pickle
 import re
 from pathlib import Path
 
 import pytest
 
 import shardkv
+from docs.public_api import MEMBERS, exports
 from shardkv import aio
 from shardkv.cli.failures import report_for
-from shardkv.public_api import MEMBERS, exports
-from shardkv.util.error_codes import RELEASED_CODES
 from tests.formats.python_api import annotated_types, functions, is_ours, members
-from tests.support.processes import ROOT
 
 EXPORTS = exports()
-OLDER_NAMES = {
-    "Living", "Done", "Listed", "NamesFull", "RequestNameReused", "NotAllowed", "NotLoggedIn",
-}  # fmt: skip
 
 
 def test_public_signatures_mention_only_exported_types() -> None:
@@ -86,17 +82,33 @@ def test_classes_print_under_their_documented_names() -> None:
     renamed = {
         name: value.__name__
         for name, value in EXPORTS.items()
-        if inspect.isclass(value) and (own := name.rpartition(".")[2]) not in OLDER_NAMES
-        if value.__name__ != own
+        if inspect.isclass(value) and value.__name__ != name.rpartition(".")[2]
     }
 
     assert not renamed
 
 
-@pytest.mark.parametrize(("name", "code"), RELEASED_CODES.items())
-def test_a_renamed_error_keeps_its_code(name: str, code: str) -> None:
-    """A stale entry would mean that a second rename has changed the code."""
-    sources = [path for package in ("shardkv", "labrpc") for path in (ROOT / package).rglob("*.py")]
+def test_json_output_names_an_error_by_its_class() -> None:
+    assert report_for(shardkv.PermissionDenied("message")).code == "PermissionDenied"
 
-    assert any(f"\nclass {name}(" in path.read_text() for path in sources)
-    assert report_for(type(name, (shardkv.ShardKVError,), {})("message")).code == code
+
+def test_a_shared_store_that_0_9_0_pickled_still_loads(tmp_path: Path) -> None:
+    """A task queue may hold such a pickle across an upgrade."""
+    saved = b"cshardkv.sync\n_unpickle_shared\n(V%b\nF7.0\ntR." % bytes(tmp_path)
+
+    with pickle.loads(saved) as store:
+        assert store.__reduce_ex__(2)[1] == (str(tmp_path), 7.0)
+
+
+def test_the_blocking_client_returns_the_exported_classes() -> None:
+    kv = shardkv.open(":memory:", shards=1)
+    lock: shardkv.Lock = kv.lock("lock")
+    with lock as held, kv.lease() as lease, kv.watch("w") as watch, kv.cache("c") as cache:
+        assert (type(lock), type(held)) == (shardkv.Lock, shardkv.HeldLock)
+        assert (type(lease), type(watch)) == (shardkv.Lease, shardkv.Watch)
+        assert (type(cache), type(kv.files)) == (shardkv.Cache, shardkv.Files)
+    with kv.files.open("file", "wb") as writer:
+        assert type(writer) is shardkv.FileWriter
+    with kv.files.open("file") as reader:
+        assert type(reader) is shardkv.FileReader
+    kv.close()

@@ -22,7 +22,7 @@ PLAIN: list[Call] = [
     lambda kv, key: kv.put(key, "1", if_version=0) > 0,
     lambda kv, key: kv.put(key, "2", if_version=0),
     lambda kv, key: kv.append(key, "0", timeout=0.9) == kv.get_row(key).version,
-    lambda kv, key: kv.put(key, "5", once=key) == kv.put(key, "5", once=key),
+    lambda kv, key: kv.put(key, "5", idempotency_key=key) == kv.put(key, "5", idempotency_key=key),
     lambda kv, key: kv.delete(key, if_version=0),
     lambda kv, key: kv.put(key, bytes(700_000)) and len(kv.get(key, b"")),
     lambda kv, key: kv.delete(key) or key in kv,
@@ -32,7 +32,10 @@ PLAIN: list[Call] = [
 WITH_TTL: list[Call] = [
     lambda kv, key: kv.put(key, "1", ttl=60) > 0,
     lambda kv, key: kv.put(key, "2", ttl=60, if_version=0),
-    lambda kv, key: kv.put(key, "3", ttl=60, once="t") == kv.put(key, "3", ttl=60, once="t"),
+    lambda kv, key: (
+        kv.put(key, "3", ttl=60, idempotency_key="t")
+        == kv.put(key, "3", ttl=60, idempotency_key="t")
+    ),
     lambda kv, key: kv.append(key, "0", ttl=KEEP) > 0,
     lambda kv, key: kv.add(key, 2, ttl=KEEP),
     lambda kv, key: kv.put(key, "s", ttl=60, session=(s := kv.session())) and s.mark(0) > (0, 0),
@@ -68,7 +71,7 @@ OTHERS: list[Call] = [
     lambda kv, key: kv.put(key, "v", ttl=0),
     lambda kv, key: kv.put(key, "v", if_version=-1),
     lambda kv, key: kv.put(key, "v", consistency="most"),
-    lambda kv, key: kv.delete(key, once=""),
+    lambda kv, key: kv.delete(key, idempotency_key=""),
     lambda kv, key: kv.add(key, 1.5),
 ]
 

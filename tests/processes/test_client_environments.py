@@ -339,7 +339,7 @@ NEEDED = ("grpc", "google", "msgpack", "typing_extensions")
 ALONE = """
 import sys, shardkv
 from shardkv import Add, AtLeast
-from shardkv.tls import TlsFiles
+from shardkv import TlsFiles
 
 with shardkv.connect(sys.argv[1]) as kv:
     kv.put("stock", "3")

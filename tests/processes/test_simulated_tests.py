@@ -17,8 +17,8 @@ from unittest.mock import patch
 import pytest
 
 import shardkv
+from docs.public_api import MEMBERS, exports
 from shardkv import Put, aio
-from shardkv.public_api import MEMBERS, exports
 from shardkv.testing import LocalCluster
 from simulator.applications.patches import patched
 from simulator.applications.processes import NotSimulated

@@ -94,8 +94,12 @@ def _every_operation(cluster: Cluster) -> None:
     assert "the key is at version 2" in stale
     assert ask(cluster, "put", "other", "x", "--if-version", "0") == b"version 1\n"
     for _ in range(2):  # a retry with the same idempotency key is applied once
-        assert ask(cluster, "append", "bill", "paid;", "--request-id", "4711") == b"version 1\n"
-    assert "different request" in refusal(cluster, "append", "bill", "x", "--request-id", "4711")
+        assert (
+            ask(cluster, "append", "bill", "paid;", "--idempotency-key", "4711") == b"version 1\n"
+        )
+    assert "different request" in refusal(
+        cluster, "append", "bill", "x", "--idempotency-key", "4711"
+    )
     assert "version 1" in refusal(cluster, "delete", "other", "--if-version", "7")
     assert ask(cluster, "delete", "other", "--if-version", "1") == b""
     assert ask(cluster, "delete", "other") == b""

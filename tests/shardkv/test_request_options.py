@@ -296,16 +296,15 @@ def write_needs_the_given_version(case: Case) -> None:
     assert case.value() == WRITTEN[case.operation]
 
 
-@check(WRITES, "idempotency_key once", also_with="ttl consistency if_version")
+@check(WRITES, "idempotency_key", also_with="ttl consistency if_version")
 def retry_is_not_applied_again(case: Case) -> None:
     case.prepare()
-    for option in filter(case.accepts, ("idempotency_key", "once")):
-        name = {option: case.cluster.new_name()}
-        case.send(**name)
-        version = case.kv.put(case.key, OLD)
-        case.send(**name)
-        assert case.value() == OLD
-        case.version = version
+    name = case.cluster.new_name()
+    case.send(idempotency_key=name)
+    version = case.kv.put(case.key, OLD)
+    case.send(idempotency_key=name)
+    assert case.value() == OLD
+    case.version = version
 
 
 @check(f"{WRITES} {READS} delete_range", "session", also_with="ttl consistency idempotency_key")

@@ -50,16 +50,16 @@ def test_list_iterator_can_be_abandoned_early(tmp_path: Path) -> None:
 def test_idempotent_write_is_deduplicated_across_reopen(tmp_path: Path) -> None:
     for _ in range(2):  # the second pass is a new process that does not know the outcome
         with shardkv.open(tmp_path / "store", shards=8) as kv:
-            assert kv.append("log", "paid ", once="order-4711") == 1
-            assert kv.put("lock", "mine", if_version=0, once=b"c") == 1
-            assert kv.batch([shardkv.Append("n", "1")], once="b") == [1]
-            kv.delete("gone", if_version=0, once="d")
+            assert kv.append("log", "paid ", idempotency_key="order-4711") == 1
+            assert kv.put("lock", "mine", if_version=0, idempotency_key=b"c") == 1
+            assert kv.batch([shardkv.Append("n", "1")], idempotency_key="b") == [1]
+            kv.delete("gone", if_version=0, idempotency_key="d")
     with shardkv.open(tmp_path / "store") as kv:
         assert (kv.get("log"), kv.get("n")) == (b"paid ", b"1")
         with pytest.raises(shardkv.ShardKVError, match="a different request"):
-            kv.append("log", "again ", once="order-4711")
+            kv.append("log", "again ", idempotency_key="order-4711")
         with pytest.raises(shardkv.VersionMismatch):
             kv.delete("log", if_version=7)
         for name in ("", "n" * 256):
             with pytest.raises(shardkv.InvalidArgument, match="once must be 1 to 255 bytes"):
-                kv.append("log", "x", once=name)
+                kv.append("log", "x", idempotency_key=name)

@@ -141,17 +141,6 @@ def test_replay_of_nondeterministic_seed_runs_it_twice(
     assert "FAILED H2" in failure_output(f"{again.group(1)} --shrink-seconds 0")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [("bereft", "quorum-loss"), ("extinct", "group-loss"), ("kept", "hinted-handoff")],
-)
-def test_fault_flags_accept_the_names_of_earlier_releases(old: str, new: str) -> None:
-    arguments = parser().parse_args(["simulate", "--also", old, "--faults", f"crash,{old}"])
-
-    assert (arguments.also, arguments.faults) == ((new,), ("crash", new))
-
-
 @pytest.mark.smoke("flags4")
 @pytest.mark.slow
 @pytest.mark.parametrize(

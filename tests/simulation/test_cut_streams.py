@@ -10,10 +10,10 @@ from itertools import count
 
 import pytest
 
+from docs import public_api
 from labrpc.errors import RpcError
 from labrpc.grpc import kv_pb2
 from shardctrler.errors import ShardCtrlerError
-from shardkv import public_api
 from shardkv.errors import ShardKVError
 from shardkv.http.routes import ROUTES
 from shardkv.recipes.files import Files

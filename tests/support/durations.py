@@ -5,8 +5,8 @@ import inspect
 from functools import partial
 
 import shardkv
+from docs.public_api import MEMBERS
 from shardkv import Add, Append, Put
-from shardkv.public_api import MEMBERS
 
 DURATIONS = frozenset({"timeout", "ttl", "max_age", "wait"})
 EXTREMES = {

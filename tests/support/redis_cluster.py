@@ -202,7 +202,7 @@ def run_with_gateways(
         kv, controller = await cluster.bootstrap()
         # Groups accept newer commands once all nodes report support, so wait before any is killed.
         await kv.txn([], [Put(b"%d" % at, b"", ttl=0.001) for at in range(16)])
-        await asyncio.gather(*[kv.get_living(b"%d" % at) for at in range(16)])
+        await asyncio.gather(*[kv.get_with_ttl(b"%d" % at) for at in range(16)])
         await asyncio.sleep(8)
         world = World(cluster, kv)
         for _ in range(gateways):

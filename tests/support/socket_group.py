@@ -25,6 +25,7 @@ from shardkv.protocol.kv import (
     encode_reply,
 )
 from shardkv.store.async_store import AsyncStore
+from shardkv.sync import cluster_calls
 from tests.support.fake_store import FakeStore, Fate
 from tests.support.grpc_services import Shelf
 from tests.support.processes import wait_for
@@ -53,7 +54,9 @@ class World:
         """Each runs once, after a frame was applied and before its reply is sent."""
         self.fates: deque[Fate] = deque()
         self.sessions_full = False
-        self.kv = Store(partial(self._opening, limits, options), is_client=True)
+        self.kv = Store(
+            partial(self._opening, limits, options), is_client=True, new_calls=cluster_calls
+        )
 
     @asynccontextmanager
     async def _opening(self, limits: PortLimits | None, options: Any) -> AsyncIterator[AsyncStore]:

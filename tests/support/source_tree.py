@@ -34,6 +34,7 @@ LAYERS: Final = (
         "cluster/recovery",
         "cluster/verify",
     ),
+    ("upgrade",),
     ("node",),
     ("embedded", "frontend"),
     ("http", "grpc_api", "redis", "rescue", "api"),  # "api" is `shardkv`, `shardkv.aio` and so on

@@ -23,14 +23,13 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardkv import aio
+from shardkv import aio, sync
 from shardkv.access.table import User, UserIndex, UserTable
 from shardkv.cli import siblings
 from shardkv.errors import Closed
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.protocol.list_pages import LIST
 from shardkv.redis.gateway import Gateway, NoAuthStore
-from shardkv.store import blocking_store as sync
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from tests.support.http import SimFront, silent

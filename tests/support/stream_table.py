@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from labrpc.grpc import kv_pb2 as pb
-from shardkv import filesystem
+from shardkv import filesystem, sync
 from shardkv.cli import files as cli_files
 from shardkv.cli.main import _invoke
 from shardkv.client import blocking, listing, range_delete, scan, watches
@@ -38,7 +38,6 @@ from shardkv.node.hinted_handoff.writes import sibling_key
 from shardkv.protocol.hinted_handoff import ID_BYTES
 from shardkv.recipes import file_writer
 from shardkv.store import blocking_lists
-from shardkv.store import blocking_store as sync
 from shardkv.util.rate_limit import RateLimit
 from tests.support import redis_cluster
 from tests.support.http import RecordingConnection

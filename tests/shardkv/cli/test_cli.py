@@ -231,9 +231,9 @@ def test_version_is_printed(capsys: pytest.CaptureFixture[str], arguments: list[
             pytest.param([*command, option, "1", option, "1"], f"{option} was given 2 times",
                          id=f"{command[0]} {option} twice")
             for command, option in [
-                (["put", "k", "v"], "--if-version"), (["put", "k", "v"], "--request-id"),
-                (["append", "k", "v"], "--request-id"), (["delete", "k"], "--if-version"),
-                (["delete", "k"], "--request-id"), (["import", "."], "--prefix"),
+                (["put", "k", "v"], "--if-version"), (["put", "k", "v"], "--idempotency-key"),
+                (["append", "k", "v"], "--idempotency-key"), (["delete", "k"], "--if-version"),
+                (["delete", "k"], "--idempotency-key"), (["import", "."], "--prefix"),
                 (["bench"], "--prefix"),
             ]
         ),

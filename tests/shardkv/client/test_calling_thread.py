@@ -27,7 +27,6 @@ from labrpc.limits import CLIENT, PortLimits
 from raft.types import GroupId
 from shardkv import (
     Closed,
-    InvalidArgument,
     OutcomeUnknown,
     Put,
     Store,
@@ -99,7 +98,7 @@ def test_single_key_calls_need_no_hand_off_and_one_frame_each(world: World) -> N
         with pytest.raises(VersionMismatch):
             kv.put("k", "b", if_version=version + 1)
         assert kv.get_row("k") == (b"a", version)
-        kv.append("k", "b", once="request")
+        kv.append("k", "b", idempotency_key="request")
         assert kv.get("k") == b"ab"
         kv.delete("k")
         assert kv.get("k", default=7) == 7
@@ -119,9 +118,7 @@ def test_the_calling_thread_honors_idempotency_key(world: World) -> None:
         write(idempotency_key=name)
         version = kv.put("k", "later")
 
-        write(once=name)
-        with pytest.raises(InvalidArgument, match="pass only idempotency_key"):
-            write(idempotency_key=name, once=name)
+        write(idempotency_key=name)
 
         assert kv.get_row("k") == (b"later", version)
 

@@ -551,7 +551,7 @@ class SlowLink(FakeStore):
             raise Unknown("no answer in time") from None
 
     def _ttl_reply(self, to: Address, body: bytes) -> bytes:
-        """Answer `get_living` as if no key had a TTL."""
+        """Answer `get_with_ttl` as if no key had a TTL."""
         frame = decode_frame(body, KV_TXN)
         keys = [each.key for each in frame.operations if isinstance(each, GetWithTtl)]
         reply = self.serve(to, frame._replace(operations=tuple(map(Get, keys))), None)
@@ -631,7 +631,7 @@ def test_large_values_are_read_over_a_slow_link(count: int, size: int) -> None:
         await asyncio.gather(*(clerk.put(key, bytes(size)) for key in keys))
         store._speed = 4e6 / 8
         values = await asyncio.gather(*(clerk.get(key, timeout=60) for key in keys))
-        ttl_rows = await asyncio.gather(*(clerk.get_living(key, timeout=60) for key in keys))
+        ttl_rows = await asyncio.gather(*(clerk.get_with_ttl(key, timeout=60) for key in keys))
         assert values == [row.value for row in ttl_rows] == [bytes(size)] * count
 
     with_clerk(scenario, store)

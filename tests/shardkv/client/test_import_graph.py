@@ -1,4 +1,4 @@
-"""Tests that the client's imports form no cycle and never reach the modules built on it.
+"""Tests that the imports within the client and within the HTTP API form no cycle.
 
 The sources are read, not imported, so that lazy and type-only imports count too.
 """
@@ -13,10 +13,6 @@ from typing import Final
 import pytest
 
 ROOT: Final = Path(__file__).parents[3]
-CLERK: Final = "shardkv.store.async_store"
-ABOVE: Final = frozenset(
-    {"shardkv", "shardkv.aio", "shardkv.store.blocking_store", "shardkv.public_api"}
-)
 
 
 def import_graph(sources: Mapping[str, str]) -> dict[str, set[str]]:
@@ -50,7 +46,7 @@ def package_graph(package: str) -> dict[str, set[str]]:
 def test_the_client_has_no_import_cycle() -> None:
     graph = package_graph("shardkv.client")
 
-    assert "shardkv.recipes.locks" in graph[CLERK]
+    assert "shardkv.client.write_plan" in graph["shardkv.client.writer"]
     TopologicalSorter(graph).prepare()
 
 
@@ -60,13 +56,6 @@ def test_the_http_api_has_no_import_cycle() -> None:
 
     assert "shardkv.http.usage" in graph["shardkv.http.routes"]
     TopologicalSorter(graph).prepare()
-
-
-def test_the_client_does_not_import_the_modules_that_wrap_it() -> None:
-    graph = package_graph("shardkv.client")
-
-    assert graph.keys() >= ABOVE
-    assert {module: found & ABOVE for module, found in graph.items() if found & ABOVE} == {}
 
 
 @pytest.mark.parametrize(

@@ -158,16 +158,16 @@ def test_write_with_keep_preserves_existing_ttl(tmp_path: Path, passing: list[fl
         kv.transact(lambda t: t.put("both", "3", ttl=KEEP))
         kv.add("stays", ttl=KEEP)
 
-        assert kv.get_living("stays") == (b"2", 3, None)
-        assert kv.get_living("{x}")[::2] == (b"new", None)
-        assert kv.get_living("nobody") == (None, 0, None)
+        assert kv.get_with_ttl("stays") == (b"2", 3, None)
+        assert kv.get_with_ttl("{x}")[::2] == (b"new", None)
+        assert kv.get_with_ttl("nobody") == (None, 0, None)
         for key, value, ttl in (
             ("n", b"2", 1),
             ("log", b"12", 1),
             ("both", b"3", 1),
             ("t", b"3", 2),
         ):
-            ttl_row = kv.get_living(key)
+            ttl_row = kv.get_with_ttl(key)
             assert ttl_row.value == value
             assert (
                 ttl_row.remaining is not None and (ttl - 0.1) * DAY < ttl_row.remaining <= ttl * DAY
@@ -183,9 +183,9 @@ def test_write_with_keep_preserves_existing_ttl(tmp_path: Path, passing: list[fl
 def test_millisecond_ttls_are_supported(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("k", "v", ttl=0.05)
-        assert kv.get_living("k").value in (b"v", None)
+        assert kv.get_with_ttl("k").value in (b"v", None)
         time.sleep(0.06)
-        assert kv.get_living("k") == (None, 0, None), "reading the TTL must reveal the expiry"
+        assert kv.get_with_ttl("k") == (None, 0, None), "reading the TTL must reveal the expiry"
         kv.put("k", "v")
         assert kv.expire("k", 0.001)
         time.sleep(0.005)

@@ -14,9 +14,9 @@ from shardctrler.types import Directory, NodeAddresses, ShardConfig, View, first
 from shardkv.cli.status import merge_event_logs
 from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cluster.healing.cluster_view import NodeView
+from shardkv.datadir.peer_directories import NODES_FILE, PeerDirectories
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
 from shardkv.node.event_log import EventRecorder, RecorderContext
-from shardkv.node.peer_directories import NODES_FILE, PeerDirectories
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.events import SHARE_EVENTS
 

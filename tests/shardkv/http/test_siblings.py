@@ -139,7 +139,7 @@ def test_a_merge_preserves_the_ttl(tmp_path: Path, ttl: int | None) -> None:
         seen = (await http.get("/copies/cart/7")).json()["seen"]
         assert (await http.put(f"/copies/cart/7?seen={seen}", "both")).json()["merged"] == 1
 
-        ttl_row = await there.get_living("cart/7")
+        ttl_row = await there.get_with_ttl("cart/7")
         assert (ttl_row.value, ttl_row.remaining) == (b"both", pytest.approx(ttl, abs=10))
 
     with_world(tmp_path, scenario)

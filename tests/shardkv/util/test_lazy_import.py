@@ -30,6 +30,7 @@ def test_importing_the_package_loads_no_client() -> None:
         "shardkv.util",
         "shardkv.util.import_check",
         "shardkv.util.lazy_import",
+        "shardkv.common",
         "shardkv.common.version",
     }
     # Since Python 3.14, `logging` imports `dataclasses`.
@@ -67,7 +68,7 @@ def test_submodules_are_attributes_after_a_bare_import() -> None:
 import pickle, shardkv
 assert shardkv.errors.Closed is shardkv.Closed
 assert type(pickle.loads(pickle.dumps(shardkv.Closed()))) is shardkv.Closed
-print(shardkv.store.async_store.AsyncStore.__name__, shardkv.aio.connect.__name__)
+print(shardkv.aio.Store.__name__, shardkv.aio.connect.__name__)
 """
 
     assert output_of(program) == "Store connect\n"

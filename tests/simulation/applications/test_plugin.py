@@ -23,9 +23,8 @@ import pytest
 
 import pytest_shardkv
 import shardkv
-from shardkv import aio
+from shardkv import aio, sync
 from shardkv.client import simulation_hooks
-from shardkv.store import blocking_store as sync
 from simulator.applications import calls
 from tests.support.app_examples import blocks, failing_seeds, page_tests, source
 from tests.support.ports import free_port

@@ -8,14 +8,13 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
-from shardkv import Add, Append, Delete, Put, ShardKVError
+from shardkv import Add, Append, Delete, Put, ShardKVError, sync
 from shardkv.common.limits import MIB
 from shardkv.common.transactions import AtLeast, Range, Value, Version
 from shardkv.frontend.error_types import error_type
 from shardkv.recipes import blocking_files, files
 from shardkv.recipes.fenced import Fenced
 from shardkv.records import async_view, blocking_view
-from shardkv.store import blocking_store as sync
 from shardkv.store.async_store import AsyncStore
 from shardkv.store.calling_thread import CallingThread
 from tests.support.options.cluster import ABSENT_CLAIM, Cluster, key_in_other_shard
@@ -27,7 +26,7 @@ CLASSES = {
 }
 OPERATIONS = {
     "get_row": "get", "get_many": "get", "snapshot": "get list", "get_with_ttl": "remaining",
-    "get_living": "remaining", "put_many": "put", "delete_many": "delete", "list_page": "list",
+    "put_many": "put", "delete_many": "delete", "list_page": "list",
     "delete_prefix": "delete_range", "batch": "put append delete", "transact": "put",
     "txn": "put append delete add check check_range", "files.open": "upload download",
     "view": "create",
@@ -71,7 +70,7 @@ def _variants(client: str, path: str, parameters: list[str]) -> Iterator[Endpoin
         variant = operation if len(operations) > 1 else ""
         yield Endpoint(f"{client} {path}", operation, options, send, variant)
         if client == "asyncio" and method in ("batch", "txn") and operation == "put":
-            options = {k: v for k, v in options.items() if k not in ("once", "idempotency_key")}
+            options = {k: v for k, v in options.items() if k != "idempotency_key"}
             send = partial(send, spans_shards=True)
             yield Endpoint(f"{client} {path}", operation, options, send, "across shards")
 

@@ -567,7 +567,7 @@ def test_download_fails_when_read_permission_is_revoked() -> None:
             for read in (
                 file.read,
                 lambda: reader._internals.read_row(chunk),
-                lambda: reader.get_living(chunk),
+                lambda: reader.get_with_ttl(chunk),
                 lambda: reader.txn([Value(chunk, "a guess")]),
             ):
                 with pytest.raises(PermissionDenied):

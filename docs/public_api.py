@@ -17,7 +17,7 @@ _STORE: Final = (
     *("list", "list_page", "count", "shards_of", "session", "wait_for_replicas"),
     *("delete_many", "delete_prefix", "delete_range"),
     *("txn", "add", "transact", "snapshot"),
-    *("get_with_ttl", "get_living", "remaining", "expire", "persist", "renew"),
+    *("get_with_ttl", "remaining", "expire", "persist", "renew"),
     *("usage", "hot"),
     *("import_file", "export_file"),
     *("copies", "with_copies", "merge"),
