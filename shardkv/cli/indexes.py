@@ -19,12 +19,7 @@ from shardkv.protocol.index_advice import create_call, describe_index
 from shardkv.protocol.indexes import IndexState, check_fields, check_prefix
 from shardkv.records.indexes.builds import PrefixIndexes
 from shardkv.records.indexes.reports import DROPPING, IndexReport, find_indexes, measure_indexes
-from shardkv.util.text import byte_size
-from shardkv.util.text import plural
-from shardkv.util.text import quoted
-from shardkv.util.text import shown
-from shardkv.util.text import table_text
-from shardkv.util.text import text_fields
+from shardkv.util.text import byte_size, plural, quoted, shown, table_text, text_fields
 
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore

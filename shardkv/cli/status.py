@@ -90,10 +90,8 @@ from shardkv.protocol.monitoring import (
     ReportRequest,
 )
 from shardkv.protocol.self_check import SelfCheck, has_data_file_problems
-from shardkv.util.text import duration_text
-from shardkv.util.text import plural
-from shardkv.util.text import shown
 from shardkv.upgrade.previous_release.monitoring import upgrade_warnings
+from shardkv.util.text import duration_text, plural, shown
 
 _CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
 

@@ -10,10 +10,8 @@ from typing import Final, NamedTuple
 from shardctrler.types import NO_GROUP, ShardConfig
 from shardkv.diagnosis.events import Event, unique_event
 from shardkv.protocol.admin import ReplicaStatus, ShardStatus, Statuses, leader_of
-from shardkv.util.text import byte_size
-from shardkv.util.text import duration_text
-from shardkv.util.text import plural
 from shardkv.protocol.monitoring import SentBytes
+from shardkv.util.text import byte_size, duration_text, plural
 
 STALLED_SECONDS: Final = 60.0
 """A migration is reported as stalled if none of its transfers has advanced for this long."""

@@ -22,10 +22,9 @@ from prometheus_client.registry import Collector
 from raft.histogram import BOUNDS_US, Histogram
 from raft.host.host import Host
 from raft.types import NO_REPLICA
-from shardkv.cluster.healing.summaries import STATES
 from shardctrler.setting_types import NodeState
-from shardctrler.settings import last_backup_time
-from shardctrler.settings import last_point_time
+from shardctrler.settings import last_backup_time, last_point_time
+from shardkv.cluster.healing.summaries import STATES
 from shardkv.datadir.disk_space import disk_usage
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.health import ERROR, PENDING, Finding, Kind, texts

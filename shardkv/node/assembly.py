@@ -63,16 +63,15 @@ from shardkv.node.registration import Registrar
 from shardkv.node.stored_sizes import StoredSizes
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.backup import MigratingShard
-from shardkv.protocol.commands import HINTED_FORMAT
 from shardkv.protocol.kv import KV_TXN
 from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.monitoring import Moves
 from shardkv.protocol.recovery import ShardState, ShardStates
 from shardkv.protocol.views import Page
 from shardkv.store.async_store import AsyncStore
+from shardkv.upgrade.previous_release import controller as previous_controller
 from shardkv.upgrade.previous_release import kv as previous_kv
 from shardkv.upgrade.previous_release import listings as previous_listings
-from shardkv.upgrade.previous_release import controller as previous_controller
 
 if TYPE_CHECKING:
     from shardkv.node.hinted_handoff.queue import HintedWriteQueue

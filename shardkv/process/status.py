@@ -16,8 +16,8 @@ from shardkv import __version__
 from shardkv.access.tokens import secret_fingerprint
 from shardkv.cluster.admin.auth_setup import NODE_AUTH_REQUIRED
 from shardkv.datadir.disk_space import DatabaseSizes, DiskSpace
-from shardkv.diagnosis.events import encode_event
 from shardkv.datadir.peer_directories import PeerDirectories
+from shardkv.diagnosis.events import encode_event
 from shardkv.group.server.request_metrics import node_load
 from shardkv.node.migration_monitor import sent_bytes
 from shardkv.node.rehearser import Rehearser

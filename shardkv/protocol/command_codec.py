@@ -22,21 +22,12 @@ import msgpack
 from raft.errors import StopReplica
 from shardctrler.types import ShardId
 from shardkv.common import limits
-from shardkv.common.limits import CHUNK_BYTES_MAX
-from shardkv.common.limits import KEY_BYTES_MAX
-from shardkv.common.limits import VALUE_BYTES_MAX
-from shardkv.common.types import Answer
-from shardkv.common.types import Code
-from shardkv.common.types import KeyVersion
-from shardkv.common.types import SessionId
+from shardkv.common.limits import CHUNK_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
+from shardkv.common.types import Answer, Code, KeyVersion, SessionId, stored_answer
 from shardkv.errors import BadCommand
 from shardkv.protocol import commands as c
 from shardkv.protocol import write_codec
-from shardkv.protocol.commands import Command
-from shardkv.protocol.commands import IdempotencyKey
-from shardkv.protocol.commands import Mutation
-from shardkv.protocol.commands import Op
-from shardkv.common.types import stored_answer
+from shardkv.protocol.commands import Command, IdempotencyKey, Mutation, Op
 from shardkv.protocol.fields import (
     array,
     as_tuple,

@@ -49,7 +49,6 @@ from shardkv.client.loop_thread import RunningStore, check_can_open
 from shardkv.client.scope import current_scopes
 from shardkv.client.txn.joined import JoinedListing, refusal, refuse_older_iterator
 from shardkv.client.txn.read_write_set import next_moment
-from shardkv.common.endpoints import check_no_credentials, named_directory
 from shardkv.common.limits import LEASE_SECONDS
 from shardkv.common.types import Keep
 from shardkv.common.version import __version__

@@ -29,13 +29,8 @@ from shardkv.protocol.hinted_handoff import (
     HintedRequest,
     encode_hinted_request,
 )
-from shardkv.protocol.kv import KV
-from shardkv.protocol.kv import KV_TXN
-from shardkv.protocol.kv import Get
-from shardkv.protocol.kv import encode_frame
-from shardkv.protocol.list_pages import LIST
-from shardkv.protocol.list_pages import Extra
-from shardkv.protocol.list_pages import encode_list
+from shardkv.protocol.kv import KV, KV_TXN, Get, encode_frame
+from shardkv.protocol.list_pages import LIST, Extra, encode_list
 from shardkv.protocol.locks import QUEUE, QueueRequest, encode_queue
 from shardkv.protocol.reads import READ, KeyRead, ReadFrame, encode_read
 from tests.overload import scene as data

@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 from fsspec.implementations.local import LocalFileOpener
 
-from labrpc.errors import HandshakeRejected
-from labrpc.errors import Refused
+from labrpc.errors import HandshakeRejected, Refused
 from shardctrler.settings import last_point_time
 from shardkv.cluster.backup.history import follower, pruning, remote, series_writer
 from shardkv.cluster.backup.history.targets import LocalTarget

@@ -8,8 +8,7 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv import aio
-from shardkv.protocol.lists import ListEntry
-from shardkv.protocol.lists import PermanentRow
+from shardkv.protocol.lists import ListEntry, PermanentRow
 from shardkv.transfer.row_export import with_ttls
 from simulator.cluster import SimCluster
 

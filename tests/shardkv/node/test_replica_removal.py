@@ -9,13 +9,8 @@ import pytest
 from labrpc.sim.loop import run
 from raft.host.host import Host
 from raft.types import GroupId
-from shardctrler.types import RETIRED
-from shardctrler.types import Directory
-from shardctrler.types import GroupRecord
-from shardctrler.types import NodeAddresses
-from shardkv.node.replica_removal import LEADERLESS_SECONDS
-from shardkv.node.replica_removal import ReplicaRemoval
-from shardctrler.types import DISCARDED
+from shardctrler.types import DISCARDED, RETIRED, Directory, GroupRecord, NodeAddresses
+from shardkv.node.replica_removal import LEADERLESS_SECONDS, ReplicaRemoval
 from shardkv.protocol import admin
 from shardkv.protocol.admin import MemberStatus
 from tests.support import status_reports
