@@ -406,11 +406,11 @@ async def connected(
     make: Callable[..., AsyncStore] = AsyncStore
     if lazy:
         with fork_safe():
-            from shardkv.store.lazy import Connector, LazyClerk
+            from shardkv.store.lazy import Connector, LazyStore
 
         connector = Connector(log_in)
         closing.push_async_callback(connector.close)
-        make = partial(LazyClerk, connector)
+        make = partial(LazyStore, connector)
         found = connector.stand_in(book)
     else:
         found = await log_in()

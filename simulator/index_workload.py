@@ -30,10 +30,10 @@ from typing import Any, Final
 from labrpc.sim.chance import RngStreams
 from shardkv import errors
 from shardkv.client.txn.optimistic import Transaction
-from shardkv.codec_errors import DecodeError
 from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.common.transactions import Version
 from shardkv.common.types import Delete, Put
+from shardkv.errors import DecodeError
 from shardkv.protocol.index_fields import Kind, term_for
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
 from shardkv.store.async_store import AsyncStore

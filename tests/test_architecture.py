@@ -400,7 +400,7 @@ def boundary_violations(source: str, path: str) -> list[str]:
     if own.startswith(SERVERS):
         forbidden, allowed = ("client/", "store/", *FEATURES), ("client/engine/",)
     elif own.startswith(("client/", *FEATURES)):
-        shared = ("errors", "file_errors", "codec_errors", "common/", "util/", "protocol/")
+        shared = ("errors", "common/", "util/", "protocol/")
         forbidden, allowed = ("",), (*shared, "settings/", "access/", "diagnosis/", "client/")
         allowed += FEATURES if own.startswith("transfer/") else (own.partition("/")[0],)
     else:

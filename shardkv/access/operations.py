@@ -29,7 +29,7 @@ from typing import assert_never
 
 from shardkv.access.permissions import DELETE_PREFIX, LIST, READ, WRITE, KeyPermissions
 from shardkv.access.rules import denial_error, require_permission
-from shardkv.file_errors import FileDamaged
+from shardkv.errors import FileDamaged
 from shardkv.protocol.commands import (
     Addition,
     Batch,

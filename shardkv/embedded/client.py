@@ -38,7 +38,7 @@ GETS_PER_YIELD: Final = 8
 """A blocking get lets other threads run this often, or about every 50 microseconds in a loop."""
 
 
-class EmbeddedClerk(AsyncStore):
+class EmbeddedStore(AsyncStore):
     """The asyncio client of an embedded store. The other arguments are `AsyncStore`'s."""
 
     def __init__(
@@ -116,7 +116,7 @@ class EmbeddedCalls(CallingThread):
 
     def __init__(self, running: "RunningStore[AsyncStore]") -> None:
         clerk = running.client
-        assert isinstance(clerk, EmbeddedClerk)
+        assert isinstance(clerk, EmbeddedStore)
         transport = internals_of(clerk).engine.network.transport
         assert isinstance(transport, InprocTransport)
         super().__init__(clerk, cast("BlockingPool", _OwnNode(transport, running)), running.run)

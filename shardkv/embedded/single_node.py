@@ -57,7 +57,7 @@ from shardkv.datadir.storage_inspector import TAKEN_OVER
 from shardkv.datadir.storage_monitor import StorageMonitor
 from shardkv.datadir.store_path import check_shard_range, check_shards
 from shardkv.datadir.store_path import directory_of as directory_of
-from shardkv.embedded.client import EmbeddedClerk
+from shardkv.embedded.client import EmbeddedStore
 from shardkv.embedded.reads import EmbeddedReads
 from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.group.server.group import GroupServer
@@ -430,7 +430,7 @@ async def _start_node(
     disk, cluster = storage.data_disk, storage.identity.cluster
     reads = EmbeddedReads(group.server, disk.get_from_any_thread, assembly.service.sampler)
     closing.callback(reads.close)
-    clerk = failures.clerk = EmbeddedClerk(
+    clerk = failures.clerk = EmbeddedStore(
         transport,
         assembly.client,
         rng=rng,

@@ -1,7 +1,7 @@
 """A clerk wrapper that enforces the key permissions of a restricted user.
 
 HTTP and typed gRPC use the node's own clerk, which has full access. Code that serves a restricted
-user never gets that clerk, only an `AuthorizedClerk`, which declares the keys and permission for
+user never gets that clerk, only an `AuthorizedStore`, which declares the keys and permission for
 each method. The wrapper denies by default: a method added to `AsyncStore` or `ClientInternals` is
 unavailable until it is declared here.
 """
@@ -52,15 +52,15 @@ def _requires_permission(
     need: RequiredPermission,
 ) -> Callable[
     [Callable[Concatenate[AsyncStore, Key, P], T]],
-    Callable[Concatenate["AuthorizedClerk", Key, P], T],
+    Callable[Concatenate["AuthorizedStore", Key, P], T],
 ]:
     """Wrap a store's method so that it requires permission `need` on its first argument, a key."""
 
     def guarding(
         method: Callable[Concatenate[AsyncStore, Key, P], T],
-    ) -> Callable[Concatenate["AuthorizedClerk", Key, P], T]:
+    ) -> Callable[Concatenate["AuthorizedStore", Key, P], T]:
         @wraps(method)
-        def guarded(self: "AuthorizedClerk", key: Key, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        def guarded(self: "AuthorizedStore", key: Key, /, *args: P.args, **kwargs: P.kwargs) -> T:
             self.require(need, key)
             result: T = getattr(self.clerk, method.__name__)(key, *args, **kwargs)
             return result
@@ -70,7 +70,7 @@ def _requires_permission(
     return guarding
 
 
-class AuthorizedClerk:
+class AuthorizedStore:
     """A clerk for one request of a restricted user.
 
     Each method raises `PermissionDenied`, before reading or writing anything, if the user lacks a
@@ -262,7 +262,7 @@ class AuthorizedClerk:
             self.require(need, key)
 
 
-Store = AsyncStore | AuthorizedClerk
+Store = AsyncStore | AuthorizedStore
 """The client that serves a request: the node's own clerk for full access, otherwise a wrapper."""
 
 
@@ -274,7 +274,7 @@ def store_internals(store: Store) -> "ClientInternals | AuthorizedInternals":
 class AuthorizedInternals:
     """The methods of `ClientInternals` that the endpoints may call for a restricted user."""
 
-    def __init__(self, store: AuthorizedClerk) -> None:
+    def __init__(self, store: AuthorizedStore) -> None:
         self._store = store
         self._unrestricted = internals_of(store.clerk)
 
@@ -305,7 +305,7 @@ class AuthorizedFiles:
     behalf.
     """
 
-    def __init__(self, store: AuthorizedClerk, files: Files) -> None:
+    def __init__(self, store: AuthorizedStore, files: Files) -> None:
         self._store = store
         self._files = files
 

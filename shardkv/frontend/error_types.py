@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple
 
 from shardctrler import errors as controller
-from shardkv import errors, file_errors
+from shardkv import errors
 
 
 class ErrorRow(NamedTuple):
@@ -40,11 +40,11 @@ _ROWS: Final[dict[type, ErrorRow]] = {
     errors.TokenExpired: ErrorRow("token-expired", 401, "UNAUTHENTICATED"),
     errors.TooManyLogins: ErrorRow("too-many-logins", 429, "RESOURCE_EXHAUSTED"),
     errors.IsARedisCollection: ErrorRow("is-a-redis-collection", 409, "FAILED_PRECONDITION"),
-    file_errors.IsAFile: ErrorRow("is-a-file", 409, "FAILED_PRECONDITION"),
-    file_errors.NotAFile: ErrorRow("not-a-file", 409, "FAILED_PRECONDITION"),
-    file_errors.NoSuchFile: ErrorRow("key-not-found", 404, "NOT_FOUND"),
-    file_errors.FileExists: ErrorRow("version-mismatch", 412, "FAILED_PRECONDITION"),
-    file_errors.FileDamaged: ErrorRow("file-damaged", 500, "FAILED_PRECONDITION"),
+    errors.IsAFile: ErrorRow("is-a-file", 409, "FAILED_PRECONDITION"),
+    errors.NotAFile: ErrorRow("not-a-file", 409, "FAILED_PRECONDITION"),
+    errors.NoSuchFile: ErrorRow("key-not-found", 404, "NOT_FOUND"),
+    errors.FileExists: ErrorRow("version-mismatch", 412, "FAILED_PRECONDITION"),
+    errors.FileDamaged: ErrorRow("file-damaged", 500, "FAILED_PRECONDITION"),
     controller.OutcomeUnknown: ErrorRow("outcome-unknown", 504, "DEADLINE_EXCEEDED"),
     controller.ConfigChanged: ErrorRow("configuration-changed", 409, "FAILED_PRECONDITION"),
     controller.ChangeRefused: ErrorRow("change-refused", 409, "FAILED_PRECONDITION"),

@@ -8,7 +8,7 @@ from typing import Final
 from shardkv.access.rules import AccessRule, check_access
 from shardkv.access.table import ANYBODY, OPEN, User, UserIndex
 from shardkv.errors import PermissionDenied, ShardKVError, TooManyLogins, Unavailable
-from shardkv.frontend.authorized_store import AuthorizedClerk, Store
+from shardkv.frontend.authorized_store import AuthorizedStore, Store
 from shardkv.node.auth.audit import AuditEvent, AuditLog
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.store.async_store import AsyncStore
@@ -112,7 +112,7 @@ class Principal:
                     self._authenticator.anonymous.record(
                         self.audit_event, asyncio.get_running_loop().time()
                     )
-            if type(self._clerk) is AuthorizedClerk:
+            if type(self._clerk) is AuthorizedStore:
                 self._clerk.permissions = self.user.permissions
                 self._clerk.reauthorize()
             self._checked_users = users
@@ -181,10 +181,10 @@ class Principal:
         if self._clerk is None:
             is_unrestricted = self.user.is_operator and not self.is_long_running
             self._clerk = (
-                clerk if is_unrestricted else AuthorizedClerk(clerk, self.user.permissions)
+                clerk if is_unrestricted else AuthorizedStore(clerk, self.user.permissions)
             )
         return self._clerk
 
 
-ClerkOf = Callable[[Principal], Store]
+StoreOf = Callable[[Principal], Store]
 """Returns the client for a principal, or raises while the node is starting."""

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 
 from shardkv.client.range_delete import selected_range
 from shardkv.errors import ShardKVError
-from shardkv.frontend.principal import ClerkOf
+from shardkv.frontend.principal import StoreOf
 from shardkv.frontend.range_deletes import RunningDelete
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX
 from shardkv.http.listing import bytes_field, query_flag
@@ -28,7 +28,7 @@ from shardkv.http.transactions import json_keys
 class DeleteHandlers:
     """Handlers for `DELETE /kv` and `POST /delete`."""
 
-    def __init__(self, clerk: ClerkOf) -> None:
+    def __init__(self, clerk: StoreOf) -> None:
         self._clerk = clerk
 
     async def delete_range(self, request: RequestContext) -> Reply | StreamingReply:

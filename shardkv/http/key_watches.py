@@ -21,7 +21,7 @@ from shardkv.common.limits import KIB
 from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import Closed, ShardKVError
 from shardkv.frontend.authorized_store import Store, store_internals
-from shardkv.frontend.principal import ClerkOf
+from shardkv.frontend.principal import StoreOf
 from shardkv.http.conditions import Condition
 from shardkv.http.limits import STREAMS_MAX
 from shardkv.http.listing import query_flag, row_document
@@ -45,7 +45,7 @@ _SHUTTING_DOWN: Final = not_ready("this node is shutting down; reconnect")
 class KeyWatches:
     """The watches that a node runs for its HTTP clients."""
 
-    def __init__(self, clerk: ClerkOf) -> None:
+    def __init__(self, clerk: StoreOf) -> None:
         self.count = 0
         self._clerk = clerk
         self._open: dict[Watch, None] = {}

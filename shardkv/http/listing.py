@@ -15,7 +15,7 @@ from labrpc.calls import Caller
 from shardctrler.errors import ShardCtrlerError
 from shardkv.common.limits import INTEGER_MAX, PAGE_ROWS_MAX
 from shardkv.errors import ShardKVError
-from shardkv.frontend.principal import ClerkOf
+from shardkv.frontend.principal import StoreOf
 from shardkv.http.keys import SESSION
 from shardkv.http.limits import LISTINGS_MAX
 from shardkv.http.problems import (
@@ -49,7 +49,7 @@ class ListHandler:
         encoding: The time for encoding responses that may be large.
     """
 
-    def __init__(self, clerk: ClerkOf, encoding: TimeSlice) -> None:
+    def __init__(self, clerk: StoreOf, encoding: TimeSlice) -> None:
         self._clerk = clerk
         self._encoding = encoding
         self._streams = 0

@@ -7,7 +7,7 @@ from typing import Final
 
 from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.common.limits import PAGE_ROWS_MAX
-from shardkv.frontend.principal import ClerkOf
+from shardkv.frontend.principal import StoreOf
 from shardkv.http.keys import read_value
 from shardkv.http.listing import bytes_field, row_document
 from shardkv.http.problems import BadRequest
@@ -34,7 +34,7 @@ class SiblingHandlers:
         clerk: Returns the node's clerk, or raises `Problem`.
     """
 
-    def __init__(self, clerk: ClerkOf) -> None:
+    def __init__(self, clerk: StoreOf) -> None:
         self._clerk = clerk
 
     async def keys(self, request: RequestContext) -> Reply:

@@ -15,7 +15,7 @@ from typing import Final
 from shardkv.common.types import KeyVersion
 from shardkv.errors import InvalidArgument
 from shardkv.frontend.authorized_store import store_internals
-from shardkv.frontend.principal import ClerkOf
+from shardkv.frontend.principal import StoreOf
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX, JSON_BODY_BYTES_MAX
 from shardkv.http.problems import BadRequest, key_not_found, problem_of
 from shardkv.http.replies import Reply, json_reply
@@ -44,7 +44,7 @@ class TtlHandlers:
         clerk: Returns the node's clerk, or raises `Problem`.
     """
 
-    def __init__(self, clerk: ClerkOf) -> None:
+    def __init__(self, clerk: StoreOf) -> None:
         self._clerk = clerk
 
     async def get(self, request: RequestContext) -> Reply:

@@ -3,7 +3,7 @@
 from typing import Final
 
 from shardkv.client.usage_reports import hot_document, usage_document
-from shardkv.frontend.principal import ClerkOf
+from shardkv.frontend.principal import StoreOf
 from shardkv.http.listing import bytes_field
 from shardkv.http.openapi import TIMEOUT, in_query, json_response, problems
 from shardkv.http.problems import Problem, retry_after
@@ -19,7 +19,7 @@ SCANS_MAX: Final = 2
 class UsageHandlers:
     """Handlers for the size and traffic reports."""
 
-    def __init__(self, clerk: ClerkOf) -> None:
+    def __init__(self, clerk: StoreOf) -> None:
         self._clerk = clerk
         self._scans = 0
 

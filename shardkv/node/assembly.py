@@ -273,7 +273,7 @@ class GroupServices:
         return any(replica.is_leader for replica in self.host.replicas.values())
 
     def local_reads(self) -> LocalReads:
-        """Return a reader of this node's replicas, for a `NodeClerk`."""
+        """Return a reader of this node's replicas, for a `NodeStore`."""
         return LocalReads(self.service, lambda: self.feed.view, self._routing)
 
     def start_hinted_handoff(

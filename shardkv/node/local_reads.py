@@ -148,7 +148,7 @@ def _can_read(server: GroupServer | None) -> bool:
     )
 
 
-class NodeClerk(AsyncStore):
+class NodeStore(AsyncStore):
     """A node's own client, which tries `LocalReads` first. It takes a store's arguments too."""
 
     def __init__(self, *args: Any, local: LocalReads, **kwargs: Any) -> None:

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from shardkv.common.limits import KIB
-from shardkv.file_errors import FileDamaged
+from shardkv.errors import FileDamaged
 
 HIDDEN: Final = b"\xff\xffshardkv\xff"
 """The prefix of internal keys, which are excluded from lists and watches."""

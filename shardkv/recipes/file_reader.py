@@ -13,13 +13,11 @@ from raft.host.background import cancel_and_wait, start_background_task, wait_sh
 from shardkv.client.engine.operation import consume_exception
 from shardkv.common.types import KeyVersion
 from shardkv.errors import (
+    FileDamaged,
+    FileReplaced,
     InvalidArgument,
     ShardKVError,
     TooStale,
-)
-from shardkv.file_errors import (
-    FileDamaged,
-    FileReplaced,
 )
 from shardkv.protocol.files import (
     Head,

@@ -66,15 +66,13 @@ from shardkv.common.transactions import Version
 from shardkv.common.types import KeyVersion, Put, Row
 from shardkv.errors import (
     CheckFailed,
+    FileExists,
+    FileNotWritten,
     IdempotencyKeyReused,
     OutcomeUnknown,
     PermissionDenied,
     ShardKVError,
     VersionMismatch,
-)
-from shardkv.file_errors import (
-    FileExists,
-    FileNotWritten,
 )
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import (

@@ -21,14 +21,12 @@ from shardkv.client.engine.arguments import check_version, encode_key
 from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.common.types import KeyVersion
 from shardkv.errors import (
-    InvalidArgument,
-    Unavailable,
-    VersionMismatch,
-)
-from shardkv.file_errors import (
     FileExists,
+    InvalidArgument,
     NoSuchFile,
     NotAFile,
+    Unavailable,
+    VersionMismatch,
 )
 from shardkv.protocol.commands import IdempotencyKey
 from shardkv.protocol.files import (

@@ -13,14 +13,14 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final, NoReturn
 
-from shardkv.codec_errors import Changed
+from shardkv.errors import ValueChanged
 
 _NO_FORM: Final = "has no JSON form"
 _SEQUENCES: Final = (list, tuple, deque)
 
 
 def check_equal(written: Any, read: Any, *, is_plain_json: bool = False) -> None:
-    """Raise `Changed` unless two values are equal. In plain JSON, a list stands for a tuple."""
+    """Raise `ValueChanged` unless two values are equal. In plain JSON, a list equals a tuple."""
     if (parts := _parts(written, read, is_plain_json)) is None:
         return
     ours, theirs = parts
@@ -28,15 +28,15 @@ def check_equal(written: Any, read: Any, *, is_plain_json: bool = False) -> None
         try:
             if name not in theirs:
                 is_key = isinstance(written, Mapping) and not isinstance(name, str)
-                raise Changed(
+                raise ValueChanged(
                     "would come back as a key of another type" if is_key else "would be lost"
                 )
             check_equal(each, theirs[name], is_plain_json=is_plain_json)
-        except Changed as error:
+        except ValueChanged as error:
             error.path.insert(0, name)
             raise
     if len(ours) != len(theirs):
-        raise Changed("would come back with more items")
+        raise ValueChanged("would come back with more items")
 
 
 def _parts(
@@ -64,8 +64,8 @@ def _parts(
         # It has no usable `==`, like a NumPy array, so compare what a copy is made from.
         return dict(enumerate(written.__reduce_ex__(2))), dict(enumerate(read.__reduce_ex__(2)))
     if cls is type(read):
-        raise Changed("would come back with another value")
-    raise Changed(f"would come back as {type(read).__name__} instead of {cls.__name__}")
+        raise ValueChanged("would come back with another value")
+    raise ValueChanged(f"would come back as {type(read).__name__} instead of {cls.__name__}")
 
 
 def _defines_eq(cls: type) -> bool:
@@ -101,23 +101,23 @@ def no_json_form(value: object) -> NoReturn:
 
 
 def check_encodable(value: Any, encoding_error: Exception | None) -> None:
-    """Raise `Changed` for a part of a value that explains why it could not be encoded or read."""
+    """Raise `ValueChanged` for the part of a value that kept it from being encoded or read."""
     if isinstance(value, float) and not math.isfinite(value):
-        raise Changed(f"is {value}, which JSON cannot represent")
+        raise ValueChanged(f"is {value}, which JSON cannot represent")
     if f" {type(value).__name__} {_NO_FORM}" in str(encoding_error):  # pydantic wraps the error.
-        raise Changed(f"has the type {type(value).__name__}, which {_NO_FORM}")
+        raise ValueChanged(f"has the type {type(value).__name__}, which {_NO_FORM}")
     if isinstance(value, str | bytes) and "utf-8" in str(encoding_error):
         try:
             value.encode() if isinstance(value, str) else value.decode()
         except UnicodeError:
-            raise Changed("is not valid UTF-8") from encoding_error
+            raise ValueChanged("is not valid UTF-8") from encoding_error
     parts: Any = fields_of(value) or value
     if isinstance(parts, (*_SEQUENCES, Set)):
         parts = dict(enumerate(parts))
     for name, each in parts.items() if isinstance(parts, Mapping) else ():
         try:
             check_encodable(each, encoding_error)
-        except Changed as error:
+        except ValueChanged as error:
             error.path.insert(0, name)
             raise
 

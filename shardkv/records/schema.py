@@ -15,11 +15,10 @@ from shardkv.client.engine.arguments import (
 from shardkv.client.engine.inner_forms import check_readable
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.listing import ListPage
-from shardkv.codec_errors import DecodeError, EncodeError
 from shardkv.common.coordination import Change
 from shardkv.common.limits import VALUE_BYTES_MAX
 from shardkv.common.types import Keep
-from shardkv.errors import InvalidArgument, ValueTooLong
+from shardkv.errors import DecodeError, EncodeError, InvalidArgument, ValueTooLong
 from shardkv.protocol.index_fields import Kind
 from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import check_fields

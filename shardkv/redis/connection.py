@@ -25,6 +25,7 @@ from shardkv.common.limits import BYTES_PER_COST, KIB, MIB
 from shardkv.errors import (
     DiskFull,
     InvalidCredentials,
+    IsAFile,
     NotANumber,
     OutcomeUnknown,
     Overloaded,
@@ -34,7 +35,6 @@ from shardkv.errors import (
     UniqueCheckNeeded,
     VersionMismatch,
 )
-from shardkv.file_errors import IsAFile
 from shardkv.redis import fast_path
 from shardkv.redis.accounts import Account
 from shardkv.redis.admission import Turns

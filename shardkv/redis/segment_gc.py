@@ -31,8 +31,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from shardkv.common.limits import KEY_BYTES_MAX
-from shardkv.errors import InvalidArgument, PermissionDenied, ShardKVError, VersionMismatch
-from shardkv.file_errors import IsAFile
+from shardkv.errors import InvalidArgument, IsAFile, PermissionDenied, ShardKVError, VersionMismatch
 from shardkv.protocol.internal_keys import SWEEPER_KEY
 from shardkv.protocol.redis_segments import is_home_of, key_of_home, parse_segment_key, segment_key
 from shardkv.redis.data.segments import decode_segment

@@ -13,7 +13,7 @@ from raft.ports import Rows
 from shardctrler.types import ShardId
 from shardkv.cluster.backup.settling import GENERATION
 from shardkv.common.routing import SlotRouting
-from shardkv.file_errors import FileDamaged
+from shardkv.errors import FileDamaged
 from shardkv.group.statemachine import rows as layout
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 from shardkv.protocol import files

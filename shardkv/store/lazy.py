@@ -124,7 +124,7 @@ class _LazyController:
         return await self._controller.newest()
 
 
-class LazyClerk(AsyncStore):
+class LazyStore(AsyncStore):
     """A client that learns its cluster's ID when `connector` succeeds."""
 
     def __init__(

@@ -14,8 +14,7 @@ from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.priority import prioritized
 from shardkv.client.stores import ExportSource, RowClassifier
 from shardkv.common.limits import KIB, MIB
-from shardkv.errors import InvalidArgument, Unavailable
-from shardkv.file_errors import NoSuchFile, NotAFile
+from shardkv.errors import InvalidArgument, NoSuchFile, NotAFile, Unavailable
 from shardkv.protocol.files import is_head
 from shardkv.protocol.lists import KnownTtlRow, ListEntry
 from shardkv.protocol.redis_collections import (

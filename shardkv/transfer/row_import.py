@@ -31,8 +31,14 @@ from shardkv.client.engine.inner_forms import InnerForm, allow_collection
 from shardkv.client.stores import KeyStore
 from shardkv.common.transactions import Version
 from shardkv.common.types import KeyVersion, Put
-from shardkv.errors import CheckFailed, ShardKVError, Unavailable, UniqueViolation, VersionMismatch
-from shardkv.file_errors import FileExists
+from shardkv.errors import (
+    CheckFailed,
+    FileExists,
+    ShardKVError,
+    Unavailable,
+    UniqueViolation,
+    VersionMismatch,
+)
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.redis_collections import (

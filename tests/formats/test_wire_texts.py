@@ -29,7 +29,7 @@ from shardkv.cluster.healing.cluster_view import (
 )
 from shardkv.cluster.healing.planner import plan
 from shardkv.diagnosis.events import LocalGroupView, local_events
-from shardkv.file_errors import IsAFile
+from shardkv.errors import IsAFile
 from shardkv.group.statemachine.phases import Phase
 from shardkv.http.problems import problem_of
 from shardkv.protocol.admin import NO_USER_TABLE, SUPERSEDED, HealthReport

@@ -34,7 +34,7 @@ from shardkv.node import file_gc
 from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.hinted_handoff.service import HintedHandoffService
-from shardkv.node.local_reads import NodeClerk
+from shardkv.node.local_reads import NodeStore
 from shardkv.protocol.access import Identity
 from shardkv.recipes import file_writer
 from shardkv.redis import committer, segment_gc, segment_staging
@@ -223,7 +223,7 @@ class SimulatedDeployment:
         node = self.cluster.nodes["n1"]
         assert node.assembly is not None
         front = SimFront(node, self._directory, self._table)
-        front.clerk = NodeClerk(
+        front.clerk = NodeStore(
             GatedTransport(node.transport, self.gates["node"]),
             node.assembly.client,
             rng=self.cluster.chance.rng(f"front/{node.starts}"),

@@ -10,7 +10,8 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv import errors
 from shardkv.common.types import Answer, Code
-from shardkv.errors import ShardKVError, error_of
+from shardkv.errors import ShardKVError
+from shardkv.protocol.answer_errors import error_of
 
 SHARD, GROUP = ShardId(5), GroupId(2)
 

@@ -27,8 +27,7 @@ from fsspec.tests.abstract import (
 )
 
 import shardkv
-from shardkv.errors import Closed
-from shardkv.file_errors import FileDamaged
+from shardkv.errors import Closed, FileDamaged
 from shardkv.filesystem import ShardKVFileSystem
 from shardkv.protocol.files import CHUNK_BYTES, chunk_key
 from shardkv.settings.table import ConfigError

@@ -27,6 +27,7 @@ from shardkv.common.routing import SlotRouting
 from shardkv.common.types import KEEP, LOCKED
 from shardkv.errors import (
     InvalidArgument,
+    IsAFile,
     KeyEmpty,
     KeyTooLong,
     OutcomeUnknown,
@@ -35,7 +36,6 @@ from shardkv.errors import (
     Unavailable,
     ValueTooLong,
 )
-from shardkv.file_errors import IsAFile
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.protocol import kv

@@ -8,8 +8,7 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.common.types import KeyVersion, Row
-from shardkv.errors import ShardKVError, TooStale
-from shardkv.file_errors import FileReplaced
+from shardkv.errors import FileReplaced, ShardKVError, TooStale
 from shardkv.node import file_gc
 from shardkv.protocol.files import HEAD, HIDDEN
 from shardkv.recipes import file_reader, file_writer

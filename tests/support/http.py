@@ -25,7 +25,7 @@ from shardkv.node.admin_service import AdminService
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.node.event_log import EventRecorder
-from shardkv.node.local_reads import NodeClerk
+from shardkv.node.local_reads import NodeStore
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeStatus, NodeStorage
 from shardkv.protocol.monitoring import REPORT, NodeReport, ReportRequest
@@ -276,7 +276,7 @@ class SimFront:
             warnings=warnings,
         )
         local = node.assembly.local_reads()
-        clerk = NodeClerk(node.transport, node.assembly.client, rng=Random(seed), local=local)
+        clerk = NodeStore(node.transport, node.assembly.client, rng=Random(seed), local=local)
         self._runs = RunningNode(
             starting, clerk, node.host, node.assembly, event_recorder=recorder, healer=node.healer
         )

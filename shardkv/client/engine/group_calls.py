@@ -13,6 +13,7 @@ from math import inf
 from random import Random
 from typing import ClassVar, Final, NamedTuple, TypeVar
 
+from labrpc.backoff import Backoff
 from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Address, Transport
 from raft.types import GroupId
@@ -25,7 +26,6 @@ from shardkv.common.limits import RETRY_SECONDS, SLOTS
 from shardkv.common.types import Answer, Code
 from shardkv.errors import InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.kv import BadFrame
-from shardkv.util.backoff import Backoff
 
 T = TypeVar("T")
 

@@ -7,8 +7,7 @@ original, and be lost together with it.
 from typing import Final
 
 from shardkv.common.types import Row
-from shardkv.errors import InvalidArgument, IsARedisCollection
-from shardkv.file_errors import IsAFile
+from shardkv.errors import InvalidArgument, IsAFile, IsARedisCollection
 from shardkv.protocol.files import HEAD, is_head
 from shardkv.protocol.redis_segments import MARK
 

@@ -34,7 +34,8 @@ from shardkv.client.engine.shared_state import SharedState
 from shardkv.client.engine.throttle import Throttle
 from shardkv.common.limits import BYTES_PER_COST, FRAME_BYTES_MAX, KIB, RETRY_SECONDS
 from shardkv.common.types import Answer, Code, Row
-from shardkv.errors import OF_A_TRANSACTION, OF_AN_OPERATION, InvalidArgument
+from shardkv.errors import InvalidArgument
+from shardkv.protocol.answer_errors import OF_A_TRANSACTION, OF_AN_OPERATION
 from shardkv.protocol.kv import (
     KV,
     BadFrame,

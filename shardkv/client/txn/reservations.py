@@ -13,7 +13,8 @@ from typing import Any, Final, Protocol
 from shardctrler.types import NO_GROUP, ShardId
 from shardkv.common.limits import RESERVED_RANGES_MAX
 from shardkv.common.types import DEFERRED, Answer
-from shardkv.errors import Closed, OutcomeUnknown, ShardKVError, Unavailable, error_of
+from shardkv.errors import Closed, OutcomeUnknown, ShardKVError, Unavailable
+from shardkv.protocol.answer_errors import error_of
 from shardkv.protocol.commands import Reserve, ReservedRange
 
 PAUSE_SECONDS_MIN: Final = 0.002

@@ -13,8 +13,7 @@ from typing import Final
 
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.row_reads import read_row
-from shardkv.errors import ShardKVError
-from shardkv.file_errors import FileDamaged
+from shardkv.errors import FileDamaged, ShardKVError
 from shardkv.protocol.files import decode_record, record_key_of
 from shardkv.util.singleflight import SingleFlight
 

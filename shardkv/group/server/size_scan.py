@@ -19,7 +19,7 @@ from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.common.limits import KIB, MIB
 from shardkv.common.types import Answer
-from shardkv.file_errors import FileDamaged
+from shardkv.errors import FileDamaged
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, ROW_OVERHEAD_BYTES

@@ -24,8 +24,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from shardkv.client.indexes.catalogs import IndexClient, list_rows
-from shardkv.codec_errors import DecodeError
-from shardkv.errors import NoIndex, NotIndexable
+from shardkv.errors import DecodeError, NoIndex, NotIndexable
 from shardkv.protocol.index_advice import create_call, describe_index
 from shardkv.protocol.index_terms import END, parse
 from shardkv.protocol.indexes import Index

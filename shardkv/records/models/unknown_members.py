@@ -14,7 +14,7 @@ from uuid import UUID
 import msgspec
 from msgspec import Raw
 
-from shardkv.codec_errors import Changed
+from shardkv.errors import ValueChanged
 from shardkv.records.comparison import fields_of, have_one_class, unwrapped
 
 _decode: Final = msgspec.json.Decoder(dict[str, Raw] | list[Raw] | str | float | bool | None).decode
@@ -115,7 +115,7 @@ class UnknownMembers:
                 at, part = level.parts[target]
                 try:
                     level.texts[at] = self._copy(each, level.texts[at], part, names)
-                except Changed as error:
+                except ValueChanged as error:
                     error.path.insert(0, target)
                     raise
         kept = {name: each for name, each in found.level.unknown.items() if name in names}
@@ -214,8 +214,8 @@ def _predecessors(count: int, matched: Container[int]) -> dict[int, int]:
     return found
 
 
-def _unclear(found: _Found) -> Changed:
-    return Changed(
+def _unclear(found: _Found) -> ValueChanged:
+    return ValueChanged(
         f"has changed so much that it could lose the member {found.names[0]!r}, which the model "
         "does not know"
     )

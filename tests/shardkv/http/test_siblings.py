@@ -11,7 +11,7 @@ from labrpc.errors import Refused
 from labrpc.grpc import kv_pb2 as kv
 from shardkv.access.permissions import KeyPermissions
 from shardkv.errors import PermissionDenied
-from shardkv.frontend.authorized_store import AuthorizedClerk
+from shardkv.frontend.authorized_store import AuthorizedStore
 from shardkv.grpc_api.service import TypedService
 from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.store.async_store import AsyncStore
@@ -86,7 +86,7 @@ def test_hinted_write_and_sibling_merge_over_http(tmp_path: Path) -> None:
 def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         clerk, there = await cut_off(world)
-        store = AuthorizedClerk(
+        store = AuthorizedStore(
             clerk, KeyPermissions("web", reads=(b"cart/7", b"cart/8"), writes=(b"cart/7",))
         )
         typed = TypedService(lambda: store, world.fronts[0].details)

@@ -15,8 +15,16 @@ import pytest
 
 from raft.types import GroupId
 from shardkv.common.types import KeyVersion
-from shardkv.errors import CheckFailed, OutcomeUnknown, VersionMismatch
-from shardkv.file_errors import FileExists, FileNotWritten, FileReplaced, NoSuchFile, NotAFile
+from shardkv.errors import (
+    CheckFailed,
+    FileExists,
+    FileNotWritten,
+    FileReplaced,
+    NoSuchFile,
+    NotAFile,
+    OutcomeUnknown,
+    VersionMismatch,
+)
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import HIDDEN, RECORDS, chunk_key, record_key

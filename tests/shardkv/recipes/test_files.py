@@ -14,8 +14,7 @@ import pytest
 import shardkv
 from shardkv.client.internals import ClientInternals
 from shardkv.embedded.single_node import open_store
-from shardkv.errors import OutcomeUnknown, Unavailable
-from shardkv.file_errors import (
+from shardkv.errors import (
     FileDamaged,
     FileExists,
     FileNotWritten,
@@ -23,6 +22,8 @@ from shardkv.file_errors import (
     IsAFile,
     NoSuchFile,
     NotAFile,
+    OutcomeUnknown,
+    Unavailable,
 )
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector

@@ -15,8 +15,7 @@ import pytest
 
 from labrpc.sim.loop import run
 from shardkv.common.transactions import TxnResult
-from shardkv.errors import OutcomeUnknown, ShardKVError
-from shardkv.file_errors import FileExists, FileNotWritten, NoSuchFile
+from shardkv.errors import FileExists, FileNotWritten, NoSuchFile, OutcomeUnknown, ShardKVError
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.protocol.files import Record, decode_head, decode_record

@@ -1,6 +1,6 @@
 """The gRPC methods and their fields, from the descriptors of `kv.proto`.
 
-The caller is a user who is not an operator, so the options also pass through `AuthorizedClerk`.
+The caller is a user who is not an operator, so the options also pass through `AuthorizedStore`.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from typing import Any
 from labrpc.errors import RpcError
 from labrpc.grpc import kv_pb2 as kv
 from shardkv import KEEP
-from shardkv.frontend.authorized_store import AuthorizedClerk
+from shardkv.frontend.authorized_store import AuthorizedStore
 from shardkv.grpc_api.service import TypedService
 from tests.support.options.cluster import Cluster
 from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Reply
@@ -103,7 +103,7 @@ def _send(method: Any, name: str, operation: str, cluster: Cluster, given: dict[
         yield request
 
     async def call() -> None:
-        store = AuthorizedClerk(cluster.front.clerk, PERMISSIONS)
+        store = AuthorizedStore(cluster.front.clerk, PERMISSIONS)
         handler = getattr(TypedService(lambda: store, cluster.front.details), name)
         if method.client_streaming:
             replies.append(await handler(requests()))

@@ -18,7 +18,7 @@ from shardkv.client.own_writes import OwnWrites
 from shardkv.common.transactions import Add, AtLeast, Value
 from shardkv.common.types import DONE, KEEP, Answer, Code, Put
 from shardkv.errors import OutcomeUnknown
-from shardkv.frontend.authorized_store import AuthorizedClerk
+from shardkv.frontend.authorized_store import AuthorizedStore
 from shardkv.group.statemachine.rows import owner_key
 from shardkv.protocol import change_feed, kv, list_pages, locks, reads
 from shardkv.protocol.causal_tokens import NO_POSITION, ShardPosition
@@ -524,8 +524,8 @@ def test_forged_file_head_cannot_read_another_users_file() -> None:
         await world.clerk(OTHER).txn([], [Put(b"other/file", InnerForm(head))])
 
         with pytest.raises(PermissionDenied, match="may not read this file"):
-            await AuthorizedClerk(world.ops, OTHER.permissions).files.open(b"other/file")
-        async with AuthorizedClerk(world.ops, READER.permissions).files.open(b"web/file") as file:
+            await AuthorizedStore(world.ops, OTHER.permissions).files.open(b"other/file")
+        async with AuthorizedStore(world.ops, READER.permissions).files.open(b"web/file") as file:
             assert await file.read() == DATA
 
     with_users(scenario)

@@ -11,7 +11,7 @@ from shardkv.client.key_range import KeyRange
 from shardkv.common.transactions import AtLeast
 from shardkv.common.types import Put
 from shardkv.errors import PermissionDenied
-from shardkv.frontend.authorized_store import AuthorizedClerk, AuthorizedFiles, AuthorizedInternals
+from shardkv.frontend.authorized_store import AuthorizedFiles, AuthorizedInternals, AuthorizedStore
 from shardkv.recipes.files import Files
 from shardkv.store.async_store import AsyncStore
 from tests.support.one_node import in_virtual_time
@@ -28,7 +28,7 @@ NOT_OFFERED = {
     *("aclose", "close"),
 }
 """The client methods that restricted users do not get. Every new method must be added either to
-`AuthorizedClerk` or here."""
+`AuthorizedStore` or here."""
 
 
 def methods(kind: type) -> set[str]:
@@ -37,7 +37,7 @@ def methods(kind: type) -> set[str]:
 
 def test_every_clerk_method_is_authorized_or_excluded() -> None:
     assert (
-        methods(AsyncStore) == (methods(AuthorizedClerk) - {"require", "reauthorize"}) | NOT_OFFERED
+        methods(AsyncStore) == (methods(AuthorizedStore) - {"require", "reauthorize"}) | NOT_OFFERED
     )
     assert methods(Files) - methods(AuthorizedFiles) == {"stat", "delete", "names"}
 
@@ -45,7 +45,7 @@ def test_every_clerk_method_is_authorized_or_excluded() -> None:
 @in_virtual_time
 async def test_every_internal_method_checks_its_key() -> None:
     clerk = cast(Any, SimpleNamespace(_internals=None))
-    internals = AuthorizedClerk(clerk, KeyPermissions("web", (b"web/",), (b"web/",)))._internals
+    internals = AuthorizedStore(clerk, KeyPermissions("web", (b"web/",), (b"web/",)))._internals
     calls: dict[str, tuple[object, ...]] = {
         "read_row": (b"other",),
         "get_ttl": (b"other",),
@@ -61,7 +61,7 @@ async def test_every_internal_method_checks_its_key() -> None:
 
 def test_revoked_permission_ends_open_watch() -> None:
     clerk = cast(Any, SimpleNamespace(watch=lambda *_, **__: "a watch"))
-    store = AuthorizedClerk(clerk, KeyPermissions("web", (b"web/", b"shared/"), (b"web/",)))
+    store = AuthorizedStore(clerk, KeyPermissions("web", (b"web/", b"shared/"), (b"web/",)))
     assert store.watch("shared/") == "a watch"
 
     store.permissions = KeyPermissions("web", (b"shared/a",), ())
@@ -72,7 +72,7 @@ def test_revoked_permission_ends_open_watch() -> None:
 
 def test_transaction_with_one_forbidden_key_is_not_sent() -> None:
     """No part of it is applied, and its checks cannot reveal the value of a forbidden key."""
-    store = AuthorizedClerk(cast(Any, None), KeyPermissions("web", (b"web/",), (b"web/",)))
+    store = AuthorizedStore(cast(Any, None), KeyPermissions("web", (b"web/",), (b"web/",)))
     for checks, writes in (
         ([AtLeast("billing", 5)], []),
         ([], [Put("web/a", "1"), Put("billing", "1")]),

@@ -25,8 +25,7 @@ from shardkv.access.rpc_table import METHODS as RPCS
 from shardkv.access.rules import AccessRule
 from shardkv.common.transactions import Range
 from shardkv.common.types import Answer, Code, Put
-from shardkv.errors import CheckFailed, PermissionDenied
-from shardkv.file_errors import IsAFile
+from shardkv.errors import CheckFailed, IsAFile, PermissionDenied
 from shardkv.grpc_api import service as grpc_kv
 from shardkv.http.routes import ROUTES
 from shardkv.protocol import (
