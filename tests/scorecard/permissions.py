@@ -20,8 +20,9 @@ MATRIX = (
 _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     (
         "P01", "a method without a rule is open to all users",
-        Edit("shardkv.node.auth.rpc_authorizer", "rule = METHODS.get(method)",
-             "rule = METHODS.get(method, AccessRule.USER)"),
+        Edit("shardkv.node.auth.rpc_authorizer",
+             "rule = METHODS.get(ALIASES.get(method, method))",
+             "rule = METHODS.get(ALIASES.get(method, method), AccessRule.USER)"),
         ENDPOINTS + "test_every_rpc_enforces_its_permission",
     ),
     (
