@@ -51,8 +51,9 @@ from raft.types import (
 from shardctrler import codec
 from shardctrler import commands as controller
 from shardctrler.assignment import discard_groups_command
-from shardctrler.setting_types import NodeState
-from shardctrler.settings import is_filling, is_migrated, set_states_command, state_of, with_filling
+from shardctrler.old_settings import from_records, restore_command
+from shardctrler.setting_types import ClusterSettings, NodeState
+from shardctrler.settings import is_filling, is_migrated, set_states_command, state_of
 from shardctrler.types import (
     Access,
     ConfigNumber,
@@ -623,7 +624,7 @@ def _node_states() -> dict[str, Sample]:
         command = controller.decode_command(raw)
         assert isinstance(command, controller.Request)
         assert isinstance(command.change, controller.RestoreConfig)
-        directory = command.change.view.directory
+        directory = from_records(command.change.view.directory)
         return state_of(directory, "n1"), is_migrated(directory)
 
     found: dict[str, Sample] = {}
@@ -642,13 +643,12 @@ def _growth_records() -> dict[str, Sample]:
         command = controller.decode_command(raw)
         assert isinstance(command, controller.Request)
         assert isinstance(command.change, controller.RestoreConfig)
-        directory = command.change.view.directory
+        directory = from_records(command.change.view.directory)
         return is_filling(directory, 9), directory.is_discarded(9)
 
     def marked(*, filling: bool) -> controller.RestoreConfig:
-        return controller.RestoreConfig(
-            View(VIEW.config, with_filling(VIEW.directory, [9], filling=filling))
-        )
+        settings = ClusterSettings(filling={9: filling})
+        return restore_command(View(VIEW.config, replace(VIEW.directory, settings=settings)))
 
     changes = {
         "filling": (marked(filling=True), (True, False)),

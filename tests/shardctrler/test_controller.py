@@ -27,7 +27,6 @@ from shardctrler.protocol import (
     CHANGE,
     QUERY,
     WATCH,
-    WATCH_CHANGES,
     Status,
     Watch,
     decode_reply,
@@ -277,28 +276,6 @@ def test_unchanged_watch_reply_is_small_for_any_node_count() -> None:
     run(main())
 
 
-def test_watch_falls_back_to_full_views_on_an_older_server() -> None:
-    """Older servers are present during a rolling upgrade."""
-
-    async def main() -> None:
-        world = ControllerWorld(15)
-        await world.start()
-        admin, watcher = world.client(), world.client()
-        await admin.join([group(1)])
-        for node in world.nodes.values():
-            del world.network.process(node.address)._handlers[WATCH_CHANGES]
-        seen = await watcher.newest()
-
-        watch = asyncio.create_task(watcher.watch(seen))
-        await asyncio.sleep(1.0)
-        await admin.join([group(2)])
-
-        assert (await watch).config.number == 2
-        assert await watcher.watch(await watch, seconds=0.5) == await watch
-
-    run(main())
-
-
 def test_user_table_is_replaced_by_compare_and_set() -> None:
     """Of two concurrent operators, one gets a conflict, so a removed user cannot silently return. A
     watcher is woken, and receives the table only if it has changed."""
@@ -390,7 +367,7 @@ def test_malformed_requests_are_rejected_before_the_log() -> None:
         transport = world.network.transport(Address("stranger"))
         last = leader.replica.core.log.last
 
-        for method in (QUERY, CHANGE, WATCH, WATCH_CHANGES, ACCESS):
+        for method in (QUERY, CHANGE, WATCH, ACCESS):
             for body in (b"", b"\xff" * 9, b"\x93\x01\x63\x90", b"\x93\x02\x01\x90"):
                 with pytest.raises(Refused, match="INVALID_ARGUMENT"):
                     await transport.call(leader.address, method, body, timeout=1.0)

@@ -6,7 +6,8 @@ import pytest
 
 from labrpc.sim.loop import run
 from labrpc.transport import Address
-from shardctrler.settings import raise_level_command
+from shardctrler.setting_types import ClusterSettings
+from shardctrler.settings import settings_command
 from shardkv.access.table import ANYBODY, SecretKind, StoredSecret, User, UserTable
 from shardkv.cluster.admin import users
 from shardkv.cluster.admin.users import UserAdmin
@@ -67,8 +68,8 @@ async def admin_of(table: UserTable, *, asks_certificates: bool = False) -> User
     world = ControllerWorld(1)
     await world.start()
     await world.register_nodes(controller := world.client())
-    for _ in range(2):  # The first command only creates the record.
-        await controller.change(raise_level_command(await controller.newest(), NEWEST_FORMAT))
+    level = ClusterSettings(feature_level=NEWEST_FORMAT)
+    await controller.update_settings(lambda view: settings_command(view, level), None)
 
     async def reply(message: AccessStatus | TokenUsage, _: bytes) -> bytes:
         return admin.encode(message)

@@ -22,14 +22,13 @@ from shardctrler.commands import (
     encode_result,
 )
 from shardctrler.machine import dry_run
-from shardctrler.setting_types import NodeState, ReplicationFactors
+from shardctrler.setting_types import ClusterSettings, NodeState, ReplicationFactors
 from shardctrler.settings import (
-    raise_level_command,
     record_backup_command,
     set_auto_grow_command,
     set_replication_factors_command,
     set_states_command,
-    with_recovery_marker,
+    settings_command,
 )
 from shardctrler.types import ConfigNumber, View
 from shardkv.access.table import UserIndex
@@ -58,7 +57,7 @@ def with_settings() -> View:
     """Return a view with several settings, which most commands repeat without changing them."""
     view = applied(VIEW, factors(VIEW, 3, {1: 5}))
     view = applied(view, set_auto_grow_command(view, True))
-    view = applied(view, raise_level_command(view, 1))
+    view = applied(view, settings_command(view, ClusterSettings(feature_level=1)))
     return applied(view, record_backup_command(view, 500, is_point=True))
 
 
@@ -99,10 +98,10 @@ ACTIONS: dict[str, Callable[[View], Change | None]] = {
     "turn auto-grow off": lambda v: set_auto_grow_command(v, False),
     f"node states: {NODE} cordoned": lambda v: set_states_command(v, {NODE: NodeState.CORDONED}),
     f"node states: {NODE} draining": lambda v: set_states_command(v, {NODE: NodeState.DRAINING}),
-    "set the feature level to 6": lambda v: raise_level_command(v, 6),
+    "set the feature level to 6": lambda v: settings_command(v, ClusterSettings(feature_level=6)),
     "record backup time 1000": lambda v: record_backup_command(v, 1000),
-    "record controller recovery 2 as complete": lambda v: RestoreConfig(
-        View(v.config, with_recovery_marker(v.directory, 2))
+    "record controller recovery 2 as complete": lambda v: settings_command(
+        v, ClusterSettings(recoveries=2)
     ),
     f"adopt configuration {NUMBER + 1}": lambda v: move_shards_command(v, {}),
     f"move shard 0 to group {GID}": lambda _: Move(0, GID),

@@ -1,44 +1,42 @@
 """The directory records that hold metadata: their IDs and bytes are a stored format."""
 
+from dataclasses import replace
 from hashlib import sha256
-from itertools import combinations
 
 import pytest
 
-from raft.types import GroupId, NodeId
+from raft.types import NodeId
 from shardctrler.codec import encode_group
 from shardctrler.commands import Request, RestoreConfig, encode_command
-from shardctrler.setting_types import NodeState, ReplicationFactors
+from shardctrler.old_settings import restore_command
+from shardctrler.setting_types import ClusterSettings, NodeState, ReplicationFactors
 from shardctrler.settings import (
-    Reserved,
-    raise_level_command,
     record_backup_command,
     set_auto_grow_command,
     set_replication_factors_command,
     set_states_command,
-    with_filling,
-    with_recovery_marker,
+    settings_command,
 )
 from shardctrler.types import Directory, NodeAddresses, View, first_config
-from shardkv.protocol.fields import GID_MAX
 
 EMPTY = View(first_config(4), Directory(7, {}, {NodeId("n1"): NodeAddresses("n1:1", "n1:2")}))
+AT_LEVEL_1 = View(EMPTY.config, replace(EMPTY.directory, settings=ClusterSettings(feature_level=1)))
 
 
-def restoring(directory: Directory) -> RestoreConfig:
-    return RestoreConfig(View(EMPTY.config, directory))
+def restoring(settings: ClusterSettings) -> RestoreConfig:
+    return restore_command(View(EMPTY.config, replace(EMPTY.directory, settings=settings)))
 
 
 COMMANDS = {
     "factors": set_replication_factors_command(EMPTY, ReplicationFactors(5, {0: 3, 2**31 - 1: 7})),
-    "recovery": restoring(with_recovery_marker(EMPTY.directory, 2)),
+    "recovery": restoring(ClusterSettings(recoveries=2)),
     "grow": set_auto_grow_command(EMPTY, True),
     "do not grow": set_auto_grow_command(EMPTY, False),
-    "first level": raise_level_command(EMPTY, 6),
-    "level": raise_level_command(raise_level_command(EMPTY, 6).view, 6),
+    "first level": settings_command(EMPTY, ClusterSettings(feature_level=6)),
+    "level": settings_command(AT_LEVEL_1, ClusterSettings(feature_level=6)),
     "backup": record_backup_command(EMPTY, 1000),
     "point": record_backup_command(EMPTY, 1000, is_point=True),
-    "filling": restoring(with_filling(EMPTY.directory, [9], filling=True)),
+    "filling": restoring(ClusterSettings(filling={9: True})),
     "cordon": set_states_command(EMPTY, {"n1": NodeState.CORDONED}, migrated=True),
 }
 # The records by ID, and the start of the SHA-256 of the whole command. Released versions wrote
@@ -93,20 +91,3 @@ def test_metadata_is_stored_as_released_versions_store_it(name: str) -> None:
     logged = encode_command(Request(1, 1, 1, command))
 
     assert (rows, sha256(logged).hexdigest()[:16]) == STORED[name]
-
-
-def test_reserved_ranges_do_not_overlap() -> None:
-    for one, other in combinations(Reserved.__members__.values(), 2):
-        assert one.value.stop <= other.value.start or other.value.stop <= one.value.start
-
-
-def test_reserved_ranges_lie_between_real_groups_and_the_largest_stored_integer() -> None:
-    assert not is_metadata_record(GroupId(GID_MAX))
-    for kind in Reserved:
-        assert is_metadata_record(kind.gid()) and kind.value.stop <= 2**63
-
-
-def test_indexed_ranges_hold_their_largest_index() -> None:
-    assert Reserved.GROUP_FACTOR.gid(GID_MAX) in Reserved.GROUP_FACTOR.value
-    assert Reserved.FILLING.gid(GID_MAX) in Reserved.FILLING.value
-    assert Reserved.NODE_STATE.gid(2**60 - 1) in Reserved.NODE_STATE.value
