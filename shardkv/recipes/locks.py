@@ -485,7 +485,10 @@ class Claim:
     async def give_up(self) -> None:
         """Leave the queue. If the delete fails, the claim expires."""
         self._stop_renewing()
-        await _start_cleanup(_delete_claim(self._store, self.key, self.token, self._ttl))
+        await _start_cleanup(self._delete())
+
+    async def _delete(self) -> None:
+        await _delete_claim(self._store, self.key, self.token, self._ttl)
 
     async def release(self) -> bool:
         """Leave the queue, and return whether the claim still existed."""

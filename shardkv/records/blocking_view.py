@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
-from shardkv.client.blocking import Transaction, blocking, current_transaction
+from shardkv.client.blocking import LoopCaller, Transaction, blocking, current_transaction
 from shardkv.client.txn.optimistic import check_own_transaction
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.records import async_view
@@ -61,7 +61,9 @@ class View(MutableMapping[str, V]):
     def _wrapped(self) -> async_view.View[V]:
         return async_view.View(InlineStore.of(self._store), self._schema)
 
-    _on_loop = staticmethod(run_inline)
+    @property
+    def _on_loop(self) -> LoopCaller:
+        return run_inline
 
     def __repr__(self) -> str:
         return f"<shardkv.View {self._schema}>"
@@ -355,7 +357,9 @@ class TransactionView(async_view.TransactionWrites[V]):
         transaction = InlineTransaction.of(self._transaction)
         return async_view.TransactionView(transaction, self._schema, self._store)
 
-    _on_loop = staticmethod(run_inline)
+    @property
+    def _on_loop(self) -> LoopCaller:
+        return run_inline
 
     def __getitem__(self, key: str) -> V:
         value: V = or_default(key, self.get(key, MISSING), MISSING)

@@ -108,9 +108,13 @@ class InlineRows:
         raise StopAsyncIteration
 
 
+def _blocking_store(store: object) -> "BlockingViewStore | None":
+    return store.blocking if isinstance(store, InlineStore) else None
+
+
 def joined(store: "ViewStore", *, is_read: bool) -> Transaction | None:
     """Return the transaction that a call through either kind of store joins, or None."""
-    if not isinstance(store, InlineStore):
+    if _blocking_store(store) is None:
         return current_transaction(store._internals, is_read=is_read)
     found = blocking.current_transaction(store._internals, is_read=is_read)
     return None if found is None else InlineTransaction.of(found)
@@ -118,6 +122,6 @@ def joined(store: "ViewStore", *, is_read: bool) -> Transaction | None:
 
 async def on_loop(store: "ViewStore", work: Callable[..., Awaitable[T]], *arguments: object) -> T:
     """Run work that uses the client's internals, and thus needs its event loop."""
-    if isinstance(store, InlineStore):
-        return store.blocking._on_loop(work, *arguments)
+    if (blocking_store := _blocking_store(store)) is not None:
+        return blocking_store._on_loop(work, *arguments)
     return await work(*arguments)

@@ -82,7 +82,7 @@ def small_thresholds(plan: Plan) -> Iterator[pytest.MonkeyPatch]:
             # A collection that keeps its segments in a rename needs permission for its old name.
             if "users" not in plan.features and rng.random() < 0.3:
                 rename_in_place(patch)
-        for module in (files, http_files):
+        for module in (file_writer, http_files):
             patch.setattr(module, "CHUNK_BYTES", 16 * 1024)
         patch.setattr(file_writer, "INLINE_BYTES_MAX", 100)
         if rng.random() < 0.7:

@@ -18,7 +18,7 @@ from shardkv.common.transactions import TxnResult
 from shardkv.errors import FileExists, FileNotWritten, NoSuchFile, OutcomeUnknown, ShardKVError
 from shardkv.node import file_gc
 from shardkv.node.file_gc import FileGarbageCollector
-from shardkv.protocol.files import Record, decode_head, decode_record
+from shardkv.protocol.files import Record, chunk_key, decode_head, decode_record, record_key
 from shardkv.recipes import file_reader, file_writer
 from shardkv.recipes.files import FileReader, Files
 from tests.support.recipe_store import Keys
@@ -173,10 +173,10 @@ class World:
                     found = await reader.read()
                 head = decode_head(value)
                 expected.add(name)
-                expected |= {client.chunk_key(head.id, number) for number in range(head.chunks)}
+                expected |= {chunk_key(head.id, number) for number in range(head.chunks)}
                 if head.chunks:
-                    expected.add(client.record_key(head.id))
-                    record = decode_record(self.keys.ttls[client.record_key(head.id)].row.value)  # type: ignore[arg-type]
+                    expected.add(record_key(head.id))
+                    record = decode_record(self.keys.ttls[record_key(head.id)].row.value)  # type: ignore[arg-type]
                     assert record == (name, head.chunks)
             assert found in self.may_be[name][-1], name
         there = {key for key in list(self.keys.ttls) if self.keys.now(key).version}
@@ -339,7 +339,7 @@ def test_record_with_huge_chunk_count_does_not_block_file_gc(
 
     async def main() -> None:
         world = World(0, failure_rate=0.0)
-        keys, forged = world.keys, client.record_key("0" * 32)
+        keys, forged = world.keys, record_key("0" * 32)
         keys.write(forged, Record(b"b", 2**64 - 1).encode())
         cleaner = FileGarbageCollector(keys.server(), world.clerk)
         await asyncio.sleep(HOUR / 6)
