@@ -80,7 +80,6 @@ from shardkv.protocol import (
     indexes,
     kv,
     redis_segments,
-    usage,
     views,
 )
 from shardkv.protocol import commands as store
@@ -258,7 +257,6 @@ FORMAT_9: dict[str, store.Command] = {
 }  # fmt: skip
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 HINTED_REPLY = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")
-SIZES = usage.SizesReply((usage.ShardBytes(3, 70_000, 2**33),))
 ABOUT = hinted_handoff.HintQueueStatus("n1", ("cart/",), keys=3, size=640, age_ms=12_000, damaged=1)
 
 CLUSTER = bytes(range(16))
@@ -849,9 +847,6 @@ def _on_disk() -> dict[str, Sample]:
         "wire: what a node keeps": (
             admin.encode(ABOUT), lambda raw: admin.decode(hinted_handoff.HintQueueStatus, raw),
             ABOUT,
-        ),
-        "wire: shard sizes": (
-            admin.encode(SIZES), lambda raw: admin.decode_reply(usage.SizesReply, raw), SIZES
         ),
         "wire: view": (codec.encode_view(VIEW), codec.decode_view, VIEW),
         "disk: configuration that gives a group up": (
