@@ -1,1 +1,1 @@
-"""Small helpers that know nothing about the store: backoff, text, files and imports."""
+"""Small helpers that know nothing about the store: concurrency, text, files and imports."""

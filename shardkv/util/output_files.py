@@ -28,7 +28,6 @@ from labrpc.system.durability import PeriodicSync, sync_file
 from labrpc.system.files import allocate, copy_owner
 from labrpc.system.sockets import unix_family
 from raft import file_checks
-from shardkv.common.limits import KIB
 
 STANDARD_OUTPUT: Final = "-"
 PARTIAL: Final = ".partial-"
@@ -36,7 +35,7 @@ PARTIAL: Final = ".partial-"
 LINKS_MAX: Final = 40
 POLL_SECONDS: Final = 0.1
 """How often a writer that is waiting for a reader checks whether it was discarded."""
-BUFFER_BYTES: Final = 64 * KIB
+BUFFER_BYTES: Final = 64 * 1024
 
 
 class Output(ABC):

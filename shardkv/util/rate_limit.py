@@ -2,13 +2,11 @@
 
 import asyncio
 
-from shardkv.common.limits import TRANSFER_BYTES_PER_SECOND
-
 
 class RateLimit:
-    """A byte rate limit that all incoming shard transfers on one node share."""
+    """A byte rate limit that concurrent transfers share."""
 
-    def __init__(self, bytes_per_second: float = TRANSFER_BYTES_PER_SECOND) -> None:
+    def __init__(self, bytes_per_second: float) -> None:
         self._rate = bytes_per_second
         self.charged_bytes = 0  # total bytes charged
         self._free_at = 0.0  # the loop time at which the bytes charged so far are paid off

@@ -7,7 +7,7 @@ from typing import Final
 from labrpc.calls import BULK, Caller
 from raft.core.raft import Raft
 from raft.types import GroupId
-from shardkv.common.limits import TRANSFERS_MAX
+from shardkv.common.limits import TRANSFER_BYTES_PER_SECOND, TRANSFERS_MAX
 from shardkv.group.server.admission.write_pacing import WritePacer
 from shardkv.group.server.move_budget import MoveBudget
 from shardkv.util.rate_limit import RateLimit
@@ -40,7 +40,7 @@ class TransferThrottle:
         self.budget: Final = MoveBudget()
         self.writes: Final = WritePacer()
         """Paces transfers and client writes together by compaction debt."""
-        self.received: Final = RateLimit()
+        self.received: Final = RateLimit(TRANSFER_BYTES_PER_SECOND)
         """The limit on incoming shard data, which also applies to an idle node."""
         self.paused_seconds = 0.0
         """The total length of all pauses. Concurrent pauses count separately."""
