@@ -30,11 +30,13 @@ from shardkv.protocol.admin import (
     MemberStatus,
     NodeHealth,
     NodeStatus,
+    PlanSummary,
+    Remark,
     ReplicaStatus,
     Statuses,
     leader_of,
 )
-from shardkv.util.text import group_name, quoted, with_verb
+from shardkv.util.text import quoted, with_verb
 
 LAG_ENTRIES: Final = 100
 """Members that lag by more than this many entries are mentioned in explanations."""
@@ -109,6 +111,8 @@ class Explainer:
         self._config = config
         self._report = report
         self._known = gids
+        summary = (report and report.summary) or PlanSummary()
+        self._step, self._problems = summary.step or Remark(""), summary.problems
         self._health: Mapping[str, NodeHealth] = {
             node.node: node for node in (report.nodes if report is not None else ())
         }
@@ -271,8 +275,8 @@ class Explainer:
                     f"the group is idle; run `shardkv ctl join {gid}={nodes}` to assign shards "
                     "to it"
                 )
-        if self._report is not None and _mentions(self._report.step, group_name(gid)):
-            lines.append(f"next: {self._report.step}")
+        if gid in self._step.gids:
+            lines.append(f"next: {self._step.text}")
         state = "degraded" if problems else "whole"
         return Explanation(target, state, not problems, where, (*lines, *problems))
 
@@ -295,12 +299,7 @@ class Explainer:
             )
         for member in group.voters:
             lines += self._member_problems(gid, leader, group, member)
-        if self._report is not None:
-            name = group_name(gid)
-            lines += [
-                line for line in self._report.why if line.startswith(name) and _mentions(line, name)
-            ]
-        return lines
+        return lines + [one.text for one in self._problems if gid in one.gids]
 
     def _member_problems(
         self, gid: int, leader: str, group: ReplicaStatus, member: MemberStatus
@@ -366,13 +365,9 @@ class Explainer:
                 problems.append(
                     "the disk has recently been slow, so no leadership is transferred to this node"
                 )
-        if self._report is not None:
-            lines += [f"next: {self._report.step}"] if _mentions(self._report.step, node) else []
-            problems += [
-                line
-                for line in self._report.why
-                if _mentions(line, node) and not line.startswith(node)
-            ]
+        if node in self._step.nodes:
+            lines.append(f"next: {self._step.text}")
+        problems += [one.text for one in self._problems if node in one.nodes]
         healthy = not problems and state == "alive"
         return Explanation(target, state, healthy, where, (*lines, *problems))
 
@@ -431,11 +426,6 @@ def _led_gids(status: NodeStatus) -> list[int]:
 
 def _names(members: tuple[MemberStatus, ...]) -> str:
     return ", ".join(member.node for member in members)
-
-
-def _mentions(line: str, node: str) -> bool:
-    """Return whether a line mentions a node or group as a whole word, so n1 does not match n10."""
-    return re.search(rf"(?<![\w-]){re.escape(node)}(?![\w-])", line) is not None
 
 
 HEALTH_SECONDS: Final = 1.0

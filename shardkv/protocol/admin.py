@@ -460,6 +460,14 @@ class BalanceReport(NamedTuple):
     notes: tuple[str, ...]  # the next step and its reason, or why no step can help
 
 
+class Remark(NamedTuple):
+    """A reason or step of the healer, and the groups and nodes that it concerns."""
+
+    text: str
+    gids: tuple[int, ...] = ()
+    nodes: tuple[str, ...] = ()
+
+
 class PlanSummary(NamedTuple):
     """The healer's reasons and steps, sorted by what they mean, so that no reader parses them."""
 
@@ -468,6 +476,8 @@ class PlanSummary(NamedTuple):
     blocked: tuple[tuple[int, str], ...] = ()  # (gid, why the group cannot get a replica or shard)
     repairs: tuple[str, ...] = ()  # the repairs that are in progress or due
     rebalancing: tuple[str, ...] = ()  # the other steps that are in progress, due or announced
+    problems: tuple[Remark, ...] = ()  # the reasons that `ctl explain` lists under a group or node
+    step: Remark | None = None  # the next step
 
 
 class HealthReport(NamedTuple):

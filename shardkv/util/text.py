@@ -153,7 +153,6 @@ def _escape_if_needed(character: str) -> str:
 
 def group_name(gid: int) -> str:
     """Return the display name of a group."""
-    # Wire format: `shardkv explain` selects the lines of a health report that start with this name.
     return "the controller's group" if gid == CONTROLLER else f"group {gid}"
 
 

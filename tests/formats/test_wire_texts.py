@@ -188,7 +188,7 @@ def test_the_marker_of_a_group_at_risk() -> None:
     ["no leader", "too few replicas", "below its factor", "one zone", "no spare", "no quorum"],
 )
 def test_a_line_about_a_group_starts_with_its_name(problem: str, gid: int, name: str) -> None:
-    """`shardkv explain` selects the lines about a group by this prefix."""
+    """`ctl explain` of 0.9.0 selects the lines about a group by this prefix."""
     n1, n2, n3 = node("n1"), node("n2"), node("n3")
     dead2, dead3 = node("n2", 9999.0), node("n3", 9999.0)
     view = {
@@ -199,16 +199,18 @@ def test_a_line_about_a_group_starts_with_its_name(problem: str, gid: int, name:
         "no spare": cluster(n1, n2, dead3, group(gid, in_contact=("n2",))),
         "no quorum": cluster(n1, dead2, dead3, group(gid, in_contact=())),
     }[problem]
-    lines = [line for line in report(view).why if name in line]
+    found = report(view)
+    lines = [line for line in found.why if name in line]
 
     assert lines and all(re.match(rf"{name}(?![\w-])", line) for line in lines)
+    assert [one.text for one in found.summary.problems if gid in one.gids] == lines
 
 
 @pytest.mark.parametrize(("silent", "heard"), [(4.0, ()), (4.0, ("n3",)), (9999.0, ())])
 def test_a_line_about_a_silent_node_starts_with_its_name(
     silent: float, heard: tuple[str, ...]
 ) -> None:
-    """`shardkv explain` skips these lines by this prefix, because it reports the silence itself."""
+    """`ctl explain` of 0.9.0 skips these lines by this prefix, and reports the silence itself."""
     view = cluster(node("n1"), node("n2"), node("n3", silent), group(in_contact=("n2", *heard)))
 
     assert any(line.startswith("n3 ") for line in report(view).why)

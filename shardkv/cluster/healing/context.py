@@ -1,7 +1,7 @@
 """What all of the planner's rules ask about a cluster view, computed once per poll."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import TypeVar
 
@@ -21,7 +21,8 @@ from shardkv.cluster.healing.cluster_view import (
     leader_counts,
     node_health,
 )
-from shardkv.cluster.healing.step_types import HealingStep, describe
+from shardkv.cluster.healing.step_types import HealingStep, describe, nodes_of
+from shardkv.protocol.admin import Remark
 from shardkv.util.text import group_name
 
 Step = TypeVar("Step", bound=HealingStep)
@@ -32,7 +33,7 @@ class PlanningContext:
 
     Attributes:
         reasons: One reason for each problem that the rules have found so far.
-        announced, at_risk, blocked: The reasons that programs act on; see `PlanSummary`.
+        announced, at_risk, blocked, problems: The reasons that programs act on; see `PlanSummary`.
         awaits_replicas: Whether an uneven layout is only waiting for replicas to catch up.
     """
 
@@ -43,11 +44,11 @@ class PlanningContext:
         self.groups: Mapping[int, GroupView] = {group.gid: group for group in view.groups}
         self.health = {node.node: node_health(node, view, policy) for node in view.nodes}
         self.leader_counts = leader_counts(view)
-        # `ctl explain` lists a reason under the group that it starts with and the nodes in it.
         self.reasons: list[str] = []
         self.announced: list[str] = []
         self.at_risk: list[str] = []
         self.blocked: list[tuple[int, str]] = []
+        self.problems: list[Remark] = []
         self.awaits_replicas = False
         # Computed once per poll. Doing it per group would cost O(groups x nodes) every second.
         self.live_nodes = [
@@ -152,14 +153,13 @@ class PlanningContext:
                 )
         return "add a node"
 
-    def is_at_repair_limit(self, name: str) -> bool:
+    def is_at_repair_limit(self, gid: int) -> bool:
         """Return whether the limit on concurrent repairs has been reached."""
         repairs = sum(bool(other.own_learners and other.promote) for other in self.view.groups)
         if repairs < self.policy.changes_max:
             return False
-        self.reasons.append(
-            f"{name} is waiting: {self.policy.changes_max} groups are already being repaired"
-        )
+        why = f"{self.policy.changes_max} groups are already being repaired"
+        self.report(f"{group_name(gid)} is waiting: {why}", gid)
         return True
 
     def targets(
@@ -263,10 +263,15 @@ class PlanningContext:
         if seconds <= 0:
             return step
         self.announced.append(f"in {seconds:.0f} s it will {describe(step)}")
-        self.reasons.append(self.announced[-1])
+        self.report(self.announced[-1], None, nodes_of(step))
         return None
 
-    def report_blocked(self, gid: int, why: str) -> None:
+    def report(self, reason: str, gid: int | None, nodes: Iterable[str] = ()) -> None:
+        """Report a problem of a group, if any, that involves these nodes."""
+        self.reasons.append(reason)
+        self.problems.append(Remark(reason, () if gid is None else (gid,), tuple(nodes)))
+
+    def report_blocked(self, gid: int, why: str, nodes: Iterable[str] = ()) -> None:
         """Report that a group cannot get a replica or a shard. `why` continues the group's name."""
-        self.reasons.append(f"{group_name(gid)} {why}")
+        self.report(f"{group_name(gid)} {why}", gid, nodes)
         self.blocked.append((gid, self.reasons[-1]))

@@ -37,7 +37,7 @@ def next_drain_step(context: PlanningContext, group: GroupView) -> MoveReplica |
     step = _drain_move(context, group, source)
     if step is None or any(map(partial(_is_moving_for_drain, context), context.view.groups)):
         return None
-    return None if context.is_at_repair_limit(group_name(group.gid)) else step
+    return None if context.is_at_repair_limit(group.gid) else step
 
 
 def _drain_move(
@@ -66,9 +66,11 @@ def _drain_move(
         why = f"{with_verb(restarting, 'is', 'are')} not running, but may come back and take it"
     elif objections:
         why = f"{objections[0].reason}, or {context.target_advice(group)}"
-    context.reasons.append(
+    context.report(
         f"{group_name(group.gid)} cannot move its replica off the draining node {source.node}: "
-        f"{why}"
+        f"{why}",
+        group.gid,
+        [source.node, *restarting],
     )
     return None
 

@@ -30,10 +30,12 @@ def next_spreading_step(context: PlanningContext) -> MoveReplica | None:
     if step is None:
         return None
     if context.view.growth is None or automatic is None:
-        context.reasons.append(
+        context.report(
             f"{group_name(step.gid)}'s replica on {step.source} shares a failure domain with "
             f"another: {step.reason}; run `shardkv ctl replace {step.gid}:{step.source} "
-            f"{step.to}`"
+            f"{step.to}`",
+            step.gid,
+            [step.source, step.to],
         )
         return None
     remaining = context.policy.colocated_seconds - context.view.colocated_seconds
@@ -92,7 +94,7 @@ def spreading_move(context: PlanningContext, *, avoid_vacated: bool = True) -> M
                         return step
                     rejected.setdefault(group.gid, found[0].reason)
     for gid, reason in rejected.items() if avoid_vacated else ():
-        context.reasons.append(f"{group_name(gid)} cannot be spread more widely: {reason}")
+        context.report(f"{group_name(gid)} cannot be spread more widely: {reason}", gid)
     return None
 
 

@@ -23,7 +23,7 @@ def next_relief_step(context: PlanningContext, group: GroupView) -> MoveReplica 
     if blocking:
         why = f"{with_verb(blocking, 'is', 'are')} short of disk space"
         advice = "free disk space or enlarge the disks"
-        context.report_blocked(group.gid, f"cannot receive its shards: {why}; {advice}")
+        context.report_blocked(group.gid, f"cannot receive its shards: {why}; {advice}", blocking)
     full = [m for m in group.voters if m.node in blocking or not context.has_disk_space(m.node)]
     if not full or group.gid == CONTROLLER or group.changing or group.is_unjoined:
         return None
@@ -40,14 +40,18 @@ def next_relief_step(context: PlanningContext, group: GroupView) -> MoveReplica 
     step, objections = next((one for one in proposals if one.step is not None), proposals[0])
     if step is None:
         cause = f" ({objections[0].reason})" if objections else ""
-        context.reasons.append(_advice(context, group, full, cause))
+        context.report(
+            _advice(context, group, full, cause), group.gid, [member.node for member in full]
+        )
     elif context.view.growth is None or not context.is_active(step.source):
-        context.reasons.append(
+        context.report(
             f"{group_name(group.gid)}: {step.reason}; run `shardkv ctl replace "
-            f"{group.gid}:{step.source} {step.to}`"
+            f"{group.gid}:{step.source} {step.to}`",
+            group.gid,
+            [step.source, step.to],
         )
     elif not _is_giving_up_replica(context, step.source) and not context.is_at_repair_limit(
-        group_name(group.gid)
+        group.gid
     ):
         waited = context.nodes[step.source].full_seconds
         if context.has_disk_space(step.source):

@@ -141,7 +141,7 @@ def _fill_groups(context: PlanningContext, growth: GrowthView) -> MoveShards | N
             return step_for(theirs[:size])
     names = with_verb([*map(group_name, filling)], "lacks", "lack")
     cause = objections(context, step_for(moves[:1]))[0].reason
-    context.reasons.append(f"{names} {len(moves)} shards: {cause}")
+    context.report(f"{names} {len(moves)} shards: {cause}", filling[0])
     return None
 
 

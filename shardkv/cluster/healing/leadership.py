@@ -32,9 +32,11 @@ def move_off_full_disk(context: PlanningContext, group: GroupView) -> LeaderTran
     )
     reason = f"the disk of {group.leader} is full"
     if to is None:
-        context.reasons.append(
+        context.report(
             f"{group_name(group.gid)} is rejecting writes: {reason}, and no other voter can "
-            "take over as leader"
+            "take over as leader",
+            group.gid,
+            [group.leader],
         )
         return None
     return LeaderTransfer(group.gid, group.leader, to.node, to.replica, reason)

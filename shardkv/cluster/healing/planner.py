@@ -79,5 +79,10 @@ def plan(view: ClusterView, policy: HealPolicy) -> Plan:
         would = "there is nothing to do" if step is None else f"otherwise it would {describe(step)}"
         context.reasons.append(f"self-healing is disabled (heal: false); {would}")
         step = None
-    summary = PlanSummary(tuple(context.announced), tuple(context.at_risk), tuple(context.blocked))
+    summary = PlanSummary(
+        tuple(context.announced),
+        tuple(context.at_risk),
+        tuple(context.blocked),
+        problems=tuple(context.problems),
+    )
     return Plan(step, tuple(context.reasons), summary)

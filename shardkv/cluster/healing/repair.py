@@ -97,11 +97,10 @@ def replace_lost_replica(context: PlanningContext, group: GroupView) -> ReplaceR
             if where
             else "a membership change is in progress"
         )
-        context.reasons.append(f"{group_name(group.gid)}: {what}")
+        context.report(f"{group_name(group.gid)}: {what}", group.gid, where)
         return None
     if not gone:
         return None
-    name = group_name(group.gid)
     alive = [
         member.node
         for member in group.voters
@@ -113,7 +112,7 @@ def replace_lost_replica(context: PlanningContext, group: GroupView) -> ReplaceR
             "cannot be repaired yet: a membership change requires a quorum of live voters",
         )
         return None
-    if context.is_at_repair_limit(name):
+    if context.is_at_repair_limit(group.gid):
         return None
     for dead in gone:  # A replica without a target must not block the others.
         step, objections = first_allowed(context, partial(_replacement, context, group, dead))
@@ -125,7 +124,9 @@ def replace_lost_replica(context: PlanningContext, group: GroupView) -> ReplaceR
         elif not context.has_disk_space(dead.node):
             why = f"its disk is full; free disk space on {dead.node}, or"
         advice = f"{why} {context.target_advice(group)}"
-        context.report_blocked(group.gid, f"cannot replace its replica on {dead.node}: {advice}")
+        context.report_blocked(
+            group.gid, f"cannot replace its replica on {dead.node}: {advice}", [dead.node]
+        )
     return None
 
 
@@ -168,11 +169,10 @@ def add_voters(context: PlanningContext, group: GroupView) -> AddVoters | None:
         return None
     if not all(context.is_alive(member.node) for member in voters) or group.wiped:
         return None  # Wait until the voter returns or is replaced, then count again.
-    name = group_name(group.gid)
     step, objections = first_allowed(context, partial(_additions, context, group))
     if step is None and objections:
         context.report_blocked(group.gid, f"cannot get more replicas: {objections[0].reason}")
-    return None if step is None or context.is_at_repair_limit(name) else step
+    return None if step is None or context.is_at_repair_limit(group.gid) else step
 
 
 def _additions(

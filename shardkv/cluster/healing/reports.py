@@ -49,9 +49,10 @@ def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
     if group.is_unjoined:
         return  # It stores nothing, and `unjoined_groups.py` reports it.
     if not group.leader:
-        context.reasons.append(
+        context.report(
             f"{name} has no leader: if it has lost its quorum, self-healing cannot repair "
-            f"it. Run `shardkv ctl recover plan {group.gid}` to see which replicas survive"
+            f"it. Run `shardkv ctl recover plan {group.gid}` to see which replicas survive",
+            group.gid,
         )
     elif not group.changing:
         voters = {member.node for member in group.voters}
@@ -60,11 +61,11 @@ def report_under_replicated(context: PlanningContext, group: GroupView) -> None:
         if group.replication_factor:
             places = len(voters.union(context.targets(group)))
             shortfall = describe_shortfall(group.gid, len(voters), group.replication_factor, places)
-            context.reasons.append(shortfall)
+            context.report(shortfall, group.gid)
         elif risk := too_few_voters_warning(len(voters), len(voters.union(context.active))):
             more = next(iter(context.targets(group)), "NODE")
-            context.reasons.append(
-                f"{name}: {risk}; run `shardkv ctl add-replica {group.gid} {more}`"
+            context.report(
+                f"{name}: {risk}; run `shardkv ctl add-replica {group.gid} {more}`", group.gid
             )
 
 
@@ -78,4 +79,4 @@ def report_colocated(context: PlanningContext, group: GroupView) -> None:
             f"{group_name(group.gid)} stops if {where} is lost: {' and '.join(nodes)} share that "
             "failure domain, but the replicas could be spread out"
         )
-        context.reasons.append(context.at_risk[-1])
+        context.report(context.at_risk[-1], group.gid, nodes)

@@ -126,6 +126,21 @@ def gids_of(step: HealingStep) -> tuple[int, ...]:
     return (step.gid,)
 
 
+def nodes_of(step: HealingStep) -> tuple[str, ...]:
+    """Return the nodes that gain or lose a replica or a leadership in a step."""
+    if isinstance(step, ReplaceReplica):
+        return step.dead, step.to
+    if isinstance(step, MoveReplica):
+        return step.source, step.to
+    if isinstance(step, LeaderTransfer):
+        return step.leader, step.to
+    if isinstance(step, GatherLeaders):
+        return (step.to,)
+    if isinstance(step, CreateGroups):
+        return tuple([node for group in step.groups for node in group.nodes])
+    return step.to if isinstance(step, AddVoters) else ()
+
+
 def describe(step: HealingStep) -> str:
     """Return a human-readable description of a step."""
     action, reason = action_and_reason(step)

@@ -7,9 +7,9 @@ from shardkv.cluster.healing.cluster_view import ClusterView, HealPolicy
 from shardkv.cluster.healing.context import PlanningContext
 from shardkv.cluster.healing.planner import Plan
 from shardkv.cluster.healing.shard_placement import mean_of, node_totals, peak_of
-from shardkv.cluster.healing.step_types import describe, is_repair
+from shardkv.cluster.healing.step_types import describe, gids_of, is_repair, nodes_of
 from shardkv.diagnosis.balance import NEXT_STEP
-from shardkv.protocol.admin import BalanceReport, Peak, PlanSummary
+from shardkv.protocol.admin import BalanceReport, Peak, PlanSummary, Remark
 from shardkv.util.text import group_name
 
 STATES: Final = ("disabled", "idle", "active", "waiting", "blocked")
@@ -24,11 +24,13 @@ def plan_summary(view: ClusterView, plan: Plan) -> PlanSummary:
         if nodes := [one.node for one in group.learners if one.replica in group.own_learners]:
             line = f"copying a replica of {group_name(group.gid)} to {' and '.join(nodes)}"
             (rebalancing if group.moves_live_voter else repairs).append(line)
+    step = None
     if plan.step is not None:
-        (repairs if is_repair(plan.step) else rebalancing).append(describe(plan.step))
+        step = Remark(describe(plan.step), gids_of(plan.step), nodes_of(plan.step))
+        (repairs if is_repair(plan.step) else rebalancing).append(step.text)
     # Only optional steps are announced. A step that restores replicas runs as soon as it is due.
     rebalancing += plan.summary.announced
-    return plan.summary._replace(repairs=tuple(repairs), rebalancing=tuple(rebalancing))
+    return plan.summary._replace(repairs=tuple(repairs), rebalancing=tuple(rebalancing), step=step)
 
 
 def balance_report(view: ClusterView, policy: HealPolicy) -> BalanceReport:

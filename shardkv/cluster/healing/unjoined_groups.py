@@ -35,17 +35,20 @@ def _discard_when_due(context: PlanningContext, group: GroupView) -> DiscardGrou
     obstacle = _obstacle(context, group)
     name = group_name(group.gid)
     if group.may_hold_data:
-        context.reasons.append(
+        context.report(
             f"{name} has held shards, but the controller has no record of it; if the controller "
-            "was recovered, run `shardkv ctl recover plan 0`"
+            "was recovered, run `shardkv ctl recover plan 0`",
+            group.gid,
         )
         return None
     if not (obstacle or is_automatic):
         nodes = ",".join(member.node for member in group.members)
         is_few = too_few_voters_warning(len(group.members), len(context.nodes))
-        context.reasons.append(
+        context.report(
             f"{name} was created but has no shards yet; run `shardkv ctl join "
-            f"{group.gid}={nodes}{' --few-copies' if is_few else ''}`"
+            f"{group.gid}={nodes}{' --few-copies' if is_few else ''}`",
+            group.gid,
+            [member.node for member in group.members],
         )
         return None
     # An operator who is creating the group gets time to finish, and more if scaling manually.

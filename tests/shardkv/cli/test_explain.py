@@ -13,6 +13,8 @@ from shardkv.protocol.admin import (
     MemberStatus,
     NodeHealth,
     NodeStatus,
+    PlanSummary,
+    Remark,
     ReplicaStatus,
     ShardStatus,
     Statuses,
@@ -62,14 +64,12 @@ SEEN: dict[str, NodeStatus | None] = {
 }
 
 
-def report(
-    *silent: str, ms: int = 40_000, step: str = "", why: tuple[str, ...] = ()
-) -> HealthReport:
+def report(*silent: str, ms: int = 40_000) -> HealthReport:
     nodes = tuple(
         NodeHealth(name, "dead" if name in silent else "alive", ms * (name in silent), 1, 1, 0, 0)
         for name in SEEN
     )
-    return HealthReport(1, 1, 60_000, 100_000, nodes, step, why, ())
+    return HealthReport(1, 1, 60_000, 100_000, nodes, "", (), ())
 
 
 def explain(
@@ -210,12 +210,24 @@ def test_key_cannot_be_explained_if_no_node_responds() -> None:
 
 
 def test_next_healing_step_is_shown_only_for_affected_targets() -> None:
-    step = "re-create group 1's replica of n3 on n4"
-    health = report("n3", step=step, why=("n3 is dead: silent for 70 s",))
+    step = Remark("re-create a replica", (1,), ("n3", "n4"))
+    health = report("n3")._replace(summary=PlanSummary(step=step))
 
     for text in ("1", "n3", "n4"):
-        assert f"next: {step}" in explain(text, health=health).lines
-    assert not any(step in line for line in explain("n2", health=health).lines)
+        assert f"next: {step.text}" in explain(text, health=health).lines
+    for text in ("0", "n2"):
+        assert not any(step.text in line for line in explain(text, health=health).lines)
+
+
+def test_a_problem_is_listed_under_its_subjects_whatever_its_text_names() -> None:
+    problem = Remark("the controller's group on n1 is stuck", (1,), ("n2",))
+    health = report()._replace(why=(problem.text,), summary=PlanSummary(problems=(problem,)))
+
+    for text in ("1", "s0", "n2"):
+        found = explain(text, health=health)
+        assert problem.text in found.lines and not found.healthy
+    for text in ("0", "n1"):
+        assert explain(text, health=health).healthy
 
 
 def test_explanation_without_a_controller_states_what_is_unknown() -> None:
