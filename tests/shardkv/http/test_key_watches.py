@@ -125,7 +125,7 @@ def test_long_poll_waits_until_the_key_is_created(tmp_path: Path) -> None:
 
         begun = loop.time()
         assert (await http.get("/kv/b?wait=3", if_none_match='"0"')).problem == "key-not-found"
-        assert loop.time() - begun >= 3.0
+        assert loop.time() >= begun + 3.0
         assert (await http.put("/kv/b", "1", if_none_match='"0"')).status == 200, (
             "on a write, the tag has its usual meaning"
         )
