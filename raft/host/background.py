@@ -6,8 +6,6 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from labrpc.backoff import Backoff
-
 T = TypeVar("T")
 Work = Coroutine[Any, Any, None]
 
@@ -62,13 +60,13 @@ async def wait_shielded(work: "asyncio.Future[T]") -> T:
 
 
 async def _supervise(factory: Callable[[], Work], on_failure: str) -> None:
-    backoff = Backoff(None, BACKOFF_SECONDS, BACKOFF_SECONDS_MAX)
+    pause = BACKOFF_SECONDS
     while (error := await _run_catching(factory())) is not None:
-        pause = backoff.next()
         message = f"{on_failure}; retrying in {pause:g} s"
         # Omit the task. Python 3.12 would try to enter its context, which is already active.
         asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
         await asyncio.sleep(pause)
+        pause = min(2 * pause, BACKOFF_SECONDS_MAX)
 
 
 async def _run_catching(work: Work) -> Exception | None:
