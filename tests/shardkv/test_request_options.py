@@ -40,7 +40,7 @@ ENDPOINTS = [endpoint for interface in INTERFACES for endpoint in interface.endp
 TESTED_ELSEWHERE = {
     "http/test_action_options.py": r"http (POST /cluster/|GET /events )",
     "records/test_blocking_view.py": r"\w+ view\.(update (other|named)|within transaction)$",
-    "client/indexes/test_builds.py": r"\w+ view\.(create_index|drop_index|indexes|where) ",
+    "records/indexes/test_builds.py": r"\w+ view\.(create_index|drop_index|indexes|where) ",
     "http/test_key_watches.py": r"http GET /watch Last-Event-ID$",
     "http/test_users.py": r"http POST /login (name|secret)$",
 }
@@ -641,7 +641,7 @@ def merge_needs_the_state_that_was_seen(case: Case) -> None:
     add_sibling(case)
     found = case.cluster.run(read_siblings, case.cluster.kv, case.key.encode())
     if case.accepts("seen"):
-        case.fails("^(version-mismatch|not-all-seen)", seen="0" * 16)
+        case.fails("^(version-mismatch|siblings-changed)", seen="0" * 16)
         case.send(seen=found.seen)
     else:
         case.fails(MISMATCH, copies=found.copies, if_version=case.version + 1)

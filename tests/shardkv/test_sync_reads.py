@@ -61,5 +61,5 @@ def test_idempotent_write_is_deduplicated_across_reopen(tmp_path: Path) -> None:
         with pytest.raises(shardkv.VersionMismatch):
             kv.delete("log", if_version=7)
         for name in ("", "n" * 256):
-            with pytest.raises(shardkv.InvalidArgument, match="once must be 1 to 255 bytes"):
+            with pytest.raises(shardkv.InvalidArgument, match="idempotency_key must be 1 to 255"):
                 kv.append("log", "x", idempotency_key=name)
