@@ -1,8 +1,8 @@
 """Records the golden logs in `logs-1.json`: `python -m tests.formats.make_logs`.
 
 Each log exercises one rule of `statemachine/old_rules.py`, on one side of the level at which the
-rule changed, or writes one form of idle note. The named release applies the commands, and its
-results and rows are recorded with them. Recorded logs are never replaced.
+rule changed, or writes rows whose form has changed in memory. The named release applies the
+commands, and its results and rows are recorded with them. Recorded logs are never replaced.
 """
 
 import json
@@ -92,6 +92,30 @@ MISFIT = [
     commit(1, BatchWrite(Op.PUT, CATALOG_KEY, encode_catalog([INDEX])), ticket=1),
     write(2, Op.PUT, b"r/1", b'{"x": 1'),
 ]
+
+
+def unique_catalog(seq, state):
+    catalog = encode_catalog([Index(b"r/", INDEX.id, ("x",), True, state)])
+    return commit(seq, BatchWrite(Op.PUT, CATALOG_KEY, catalog), ticket=1)
+
+
+RECORD = BatchWrite(Op.PUT, b"r/1", b'{"x": 1}')
+ONCE = c.IdempotencyKey.named(b"once")
+UNVERIFIED = [
+    write(3, *RECORD[:3]),
+    write(4, *RECORD[:3])._replace(idempotency_key=ONCE),
+    write(5, *RECORD[:3])._replace(idempotency_key=ONCE),
+    c.Batch(0, 1, 6, 1, (RECORD,)),
+    commit(7, RECORD),
+    c.Prepare(0, 1, 8, 1, TRANSACTION, 1, (), (RECORD,)),
+]
+UNIQUE_CHECKS = [
+    unique_catalog(1, IndexState.BUILDING),
+    c.IndexStep(0, b"r/", INDEX.id, 16),
+    unique_catalog(2, IndexState.READY),
+    *UNVERIFIED,
+    *UNVERIFIED,  # The retries get the recorded rejections.
+]
 NOTE_SEQ = 2**60 + 60_000 * 64
 IDLE_NOTES = {
     8: [
@@ -113,6 +137,7 @@ SCRIPTS = {
     "a renewal": (RENEWAL, {8: "0.9.0", 9: None}),
     "claims of locks": (CLAIMS, {8: "0.9.0", 9: None}),
     "a record that its index cannot hold": (MISFIT, {8: "0.9.0", 9: None}),
+    "recorded demands for a unique check": (UNIQUE_CHECKS, {8: "0.9.0"}),
     "an idle note that is a session": (IDLE_NOTES[8], {8: "0.9.0"}),
     "an idle note": (IDLE_NOTES[9], {9: None}),
 }

@@ -20,8 +20,6 @@ from shardkv.access.table import (
 )
 from shardkv.datadir import token_usage_file
 from shardkv.errors import BadCommand
-from shardkv.protocol import admin
-from shardkv.protocol.access import Identity
 
 HERE = Path(__file__).parent
 TOKEN = StoredSecret(SecretKind.TOKEN, bytes(range(32)))
@@ -57,10 +55,6 @@ def test_an_exact_key_needs_a_format_that_older_versions_reject(field: str) -> N
     table = FIRST.with_user(WEB._replace(**{field: (b"tenant/1",)}))
 
     assert msgpack.unpackb(encode_table(table))[0] == 3
-
-
-def test_an_identity_without_the_backup_permission_has_the_fields_of_0_3() -> None:
-    assert admin.encode(Identity("web", 0, (), ()).compatible()) == admin.encode(("web", 0, (), ()))
 
 
 def test_last_use_times_are_read_and_written_unchanged(tmp_path: Path) -> None:

@@ -6,8 +6,7 @@ maintains these invariants:
 
 1. *Keys are authorized first.* An operation is authorized by its keys before any row is read
    (`shardkv/access/operations.py`). A denied operation is removed from its frame and the others
-   proceed, because unrelated tasks of a program share frames. A protocol version 1 client does not
-   understand the per-operation result, so its whole frame is rejected before any of it runs.
+   proceed, because unrelated tasks of a program share frames.
 2. *A user can use only their own sessions* (`session_owners.py`). This applies both to the session
    that numbers a command and to the session that identifies its transaction. A user therefore
    cannot prepare, finish, settle or forget another user's transaction. Another user's session is
@@ -42,7 +41,7 @@ from shardkv.access.operations import (
     replaced_record,
 )
 from shardkv.access.permissions import KeyPermissions, unrestricted_prefixes
-from shardkv.access.rules import denial_error, encode_denial, require_permission, to_rpc_refusal
+from shardkv.access.rules import denial_error, encode_denial, require_permission
 from shardkv.common.types import ABSENT, Answer, Code
 from shardkv.errors import PermissionDenied
 from shardkv.group.server.chunk_owners import NO_FILE, ChunkOwners
@@ -138,14 +137,8 @@ class RestrictedCaller:
         self._on_denied = on_denied
 
     def deny(self, error: PermissionDenied) -> Denied:
-        """Report a denied operation and return its result.
-
-        Raises:
-            Refused: The client's protocol version has no per-operation denial.
-        """
+        """Report a denied operation and return its result."""
         self._on_denied(error)
-        if self._version < 2:
-            raise to_rpc_refusal(error, self._version) from None
         return Denied(encode_denial(error, self._version))
 
 

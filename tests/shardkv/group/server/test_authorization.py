@@ -248,24 +248,10 @@ def test_denied_operation_does_not_fail_the_rest_of_the_frame() -> None:
     with_users(scenario)
 
 
-def test_an_older_client_has_its_whole_frame_refused() -> None:
-    """An older client cannot decode the result that denies a single operation."""
-
-    async def scenario(world: AuthorizedCluster) -> None:
-        older = world.clerk(WRITER, version=1)
-        mine = key_in(0, b"web/")
-        await older.put(mine, "0")
-        both = older.put(mine, "1"), older.get(key_in(0, b"other/"))
-        said = await asyncio.gather(*both, return_exceptions=True)
-        assert [type(each) for each in said] == [PermissionDenied, PermissionDenied]
-        assert await older.get(mine) == b"0"
-
-    with_users(scenario)
-
-
 def test_denied_requests_log_nothing_and_anonymous_must_log_in() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         leader = world.cluster.servers(world.leader_of(0)[0])[0].replica
+        await asyncio.sleep(1)  # The group raises its feature level first.
         before = leader.applied
         with pytest.raises(PermissionDenied, match="user watcher may not read or write any key"):
             await world.clerk(WATCHER).put(key_in(0, b"web/"), "1")

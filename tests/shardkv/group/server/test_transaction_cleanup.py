@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from shardkv.client.engine.operation import ControlPending, Pending
+from shardkv.client.engine.operations import Operations
 from shardkv.client.txn import transaction_runner
 from shardkv.client.txn.transaction import FinishPending
 from shardkv.client.txn.transaction_runner import FORGET_SECONDS, ControlOperations
@@ -59,7 +60,7 @@ class Commands:
 
 @pytest.fixture
 def commands(monkeypatch: pytest.MonkeyPatch) -> Commands:
-    commands, start = Commands(), ControlOperations.start
+    commands, start, run = Commands(), ControlOperations.start, Operations.run
 
     def intercept(
         self: ControlOperations,
@@ -81,7 +82,17 @@ def commands(monkeypatch: pytest.MonkeyPatch) -> Commands:
         else:
             pending.future.set_exception(failure)
 
+    async def intercept_leader(self: Operations, pending: Pending, seconds: object) -> Any:
+        if isinstance(pending, ControlPending):
+            commands.sent.append(pending.command)
+            if isinstance(failure := commands.failure_of(pending), ShardKVError):
+                raise failure
+            if failure is not None:
+                return failure
+        return await run(self, pending, seconds)
+
     monkeypatch.setattr(ControlOperations, "start", intercept)
+    monkeypatch.setattr(Operations, "run", intercept_leader)
     return commands
 
 

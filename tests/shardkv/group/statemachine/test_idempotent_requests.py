@@ -138,7 +138,7 @@ def test_a_verified_retry_replaces_the_demand_to_verify_even_in_a_full_table(sha
     ("options", "code"),
     [
         ({"checks": (Check(CheckKind.VERSION, b"claim", 7),)}, Code.CHECK_FAILED),
-        ({"verified": ()}, Code.BAD_COMMAND),
+        ({"verified": ()}, Code.UNIQUE_CHECK_NEEDED),
         ({"guard": GUARD._replace(if_version=7)}, Code.VERSION_MISMATCH),
         ({"guard": GUARD._replace(key=GUARD.key.replace(UNIQUE.id, b"1" * 16))}, Code.NO_INDEX),
     ],

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.protocol.command_codec import encode
 from tests.support.cross_group_model import run as over_groups
 from tests.support.log_replay import replay, replay_in
@@ -15,6 +16,9 @@ from tests.support.migration_model import NSHARDS, World
 from tests.support.migration_model import run as moved
 from tests.support.transaction_model import run as transacted
 from tests.support.versions import FIRST, SECOND, THIRD
+
+OLD_LOCKED = Answer(Code.SEQUENCE_OVER_WINDOW, (0,)).encode()
+"""The answer of releases up to 0.9.0 for a locked key. No row ever records it."""
 
 
 @pytest.mark.slow
@@ -35,5 +39,9 @@ def test_an_older_replica_has_the_same_rows_and_gives_the_same_answers(
         for gid, group in run_model(seed).groups.items()
     ]
 
-    assert replay_in(version, tmp_path, logs) == [replay(*log) for log in logs]
+    older = [
+        [[LOCKED.encode() if each == OLD_LOCKED else each for each in answers], rows]
+        for answers, rows in replay_in(version, tmp_path, logs)
+    ]
+    assert older == [replay(*log) for log in logs]
     assert sum(len(log) for _, _, log in logs) > 1000

@@ -63,6 +63,7 @@ NOT_FINAL = (
     Code.SHARD_NOT_LOCAL,
     Code.FEATURE_LEVEL_TOO_LOW,
     Code.SEQUENCE_OVER_WINDOW,
+    Code.KEY_LOCKED,
 )
 
 
