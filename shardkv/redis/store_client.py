@@ -21,7 +21,7 @@ from shardkv.common.transactions import Range, TxnCheck, TxnResult, TxnWrite
 from shardkv.common.types import KeyVersion, Row, RowWithTtl
 from shardkv.protocol.kv import TtlResult, TtlRow
 from shardkv.protocol.lists import ListEntry
-from shardkv.store.async_store import for_each_key as for_each_key
+from shardkv.store.keys import for_each_key as for_each_key
 
 
 class StoreInternals(Protocol):

@@ -83,7 +83,7 @@ _ROWS = (
     (
         "Z12", "closing an asyncio store leaves its directory locked",
         CLOSING + "closing_an_awaited_store_releases_its_directory[close]",
-        Edit("shardkv.store.async_store", "await self._internals.close_callback()", "pass"),
+        Edit("shardkv.store.keys", "await self._internals.close_callback()", "pass"),
     ),
 )  # fmt: skip
 

@@ -85,7 +85,7 @@ MAY_USE_LEASE = re.compile(
 )
 REVIEWED_READS = {
     # A user's get, in each interface.
-    "store/async_store.py": 5, "store/calling_thread.py": 5, "sync.py": 4, "cli/keys.py": 1,
+    "store/keys.py": 5, "store/calling_thread.py": 5, "sync.py": 4, "cli/keys.py": 1,
     "http/keys.py": 3, "grpc_api/service.py": 1, "node/local_reads.py": 2,
     "frontend/authorized_store.py": 1, "cli/bench.py": 2, "cli/demo.py": 2,
     "records/async_view.py": 5, "records/blocking_view.py": 2,
