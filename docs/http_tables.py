@@ -7,6 +7,7 @@ The rest of the page is edited directly.
 from pathlib import Path
 from typing import Any, Final
 
+from shardkv.frontend.limits import STREAMS_MAX
 from shardkv.http import limits
 from shardkv.http.openapi import STATUS_DESCRIPTIONS, build_document
 from shardkv.http.routes import ROUTES
@@ -105,8 +106,8 @@ def _limits() -> list[str]:
         "Total size of bodies being read concurrently": f"{limits.BODIES_BYTES_MAX} bytes",
         "Total size of unsent responses": f"{limits.UNSENT_BYTES_MAX} bytes; beyond that, clients "
         "that read nothing are disconnected within a second",
-        "Clients of `/events`": f"{limits.STREAMS_MAX}",
-        "Key watches and long polls (`wait`)": f"{limits.STREAMS_MAX}",
+        "Clients of `/events`": f"{STREAMS_MAX}",
+        "Key watches and long polls (`wait`)": f"{STREAMS_MAX}",
         "Concurrent streamed listings": f"{limits.LISTINGS_MAX}",
         "`timeout`": f"{limits.TIMEOUT_SECONDS_MIN:g} to {limits.TIMEOUT_SECONDS_MAX:g} s",
     }

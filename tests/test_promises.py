@@ -19,10 +19,10 @@ from shardkv.client import watch_state
 from shardkv.client.engine import shared_state
 from shardkv.common import limits
 from shardkv.common.version import __version__
+from shardkv.frontend.limits import STREAMS_MAX
 from shardkv.group.server import change_feed, session_expiry
 from shardkv.group.statemachine import idempotency
 from shardkv.grpc_api import service as grpc_kv
-from shardkv.http import limits as http
 from shardkv.protocol import commands
 from tests.support.makefiles import makefile_text
 from tools import create_venv
@@ -94,8 +94,7 @@ def test_the_table_of_limits_has_those_of_the_code() -> None:
         f"{limits.PAGE_BYTES_MAX // limits.MIB} MiB; a larger `limit` counts as that",
         "keys that one watch follows": f"{watch_state.KEYS_MAX:,}",
         "long polls at a node": f"{change_feed.PENDING_REQUESTS_MAX:,}",
-        "watches of other languages at a node": f"{http.STREAMS_MAX} by HTTP, "
-        f"{grpc_kv.WATCHES_MAX} by gRPC",
+        "watches of other languages at a node": f"{STREAMS_MAX} by HTTP, {STREAMS_MAX} by gRPC",
         "operations in flight": f"{shared_state.OPERATIONS_MAX:,} of a client, or "
         f"{pending // limits.MIB} MiB",
         "clients that write to one shard within five seconds": f"{limits.SESSIONS_MAX:,}; those of "

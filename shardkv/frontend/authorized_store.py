@@ -244,12 +244,6 @@ class AuthorizedStore:
         """Return a read session. Its token reveals no keys, so it needs no permission."""
         return self.clerk.session(token)
 
-    async def wait_for_replicas(
-        self, keys: Iterable[bytes | str | Range], *, timeout: float | None = None
-    ) -> int:
-        """Wait for the replicas of these keys. This reveals no data, so it needs no permission."""
-        return await self.clerk.wait_for_replicas(keys, timeout=timeout)
-
     def _authorize_range(self, prefix: bytes | str, options: Mapping[str, Any]) -> None:
         self.require(LIST, select(prefix, options.get("start"), options.get("end")).scope)
 

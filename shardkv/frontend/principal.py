@@ -184,7 +184,3 @@ class Principal:
                 clerk if is_unrestricted else AuthorizedStore(clerk, self.user.permissions)
             )
         return self._clerk
-
-
-StoreOf = Callable[[Principal], Store]
-"""Returns the client for a principal, or raises while the node is starting."""

@@ -6,18 +6,10 @@ be applied twice, unless both calls have the same `request_id` (`statemachine/id
 """
 
 import asyncio
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Coroutine,
-    Iterable,
-    Mapping,
-    Sequence,
-)
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial, wraps
-from typing import Any, Concatenate, Final, NoReturn, ParamSpec, TypedDict, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
@@ -32,8 +24,8 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.range_delete import selected_range
 from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.client.txn.ranges import check_key_count as check_range_key_count
-from shardkv.client.watches import Watch, split_changes
-from shardkv.common.consistency import ALL, ONE, Consistency, allows_hinted_write
+from shardkv.client.watches import split_changes
+from shardkv.common.consistency import ALL, ONE, Consistency
 from shardkv.common.coordination import Change
 from shardkv.common.limits import BYTES_PER_COST, MIB, PAGE_ROWS_MAX
 from shardkv.common.transactions import Add, AtLeast, Range, TxnCheck, TxnWrite, Value, Version
@@ -47,46 +39,59 @@ from shardkv.errors import (
     ValueTooLong,
 )
 from shardkv.frontend.authorized_store import Store, store_internals
-from shardkv.frontend.error_types import error_row, error_type
+from shardkv.frontend.error_types import error_row
+from shardkv.frontend.limits import StreamLimits
 from shardkv.frontend.principal import Principal
-from shardkv.frontend.range_deletes import RunningDelete, check_key_count
+from shardkv.frontend.writes import RENEWED_MAX, RunningDelete, check_key_count, put_or_delete
 from shardkv.group.server.request_metrics import RequestMetrics
-from shardkv.grpc_api.files import GrpcFiles
+from shardkv.grpc_api.files import get_file, put_file
 from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.change_feed import CHANGE_FEED
 from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, check_key
+from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.locks import QUEUE
 from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS
 from shardkv.store.async_store import AsyncStore
 
-WATCHES_MAX: Final = 64
-"""Maximum number of concurrent watches per node for this service."""
 SNAPSHOT_BYTES_MAX: Final = 3 * MIB
 """Limit on the values in one response. By default, gRPC clients accept messages up to 4 MiB."""
 CHANGES_PER_REPLY: Final = 100
-RENEWED_MAX: Final = 1024
-"""Maximum number of keys in one `Renew` call."""
 
 
-P = ParamSpec("P")
+Request = TypeVar("Request")
 T = TypeVar("T")
+Unary = Callable[["TypedService", Request, float], Coroutine[Any, Any, T]]
 
 
-def _translate_errors(
-    call: Callable[Concatenate["TypedService", P], Awaitable[T]],
-) -> Callable[Concatenate["TypedService", P], Coroutine[Any, Any, T]]:
-    """Wrap an RPC handler so that it raises transport errors instead of store errors."""
+def _read(call: Unary[Request, T]) -> Unary[Request, T]:
+    """Wrap a read. It may have waited, so its caller is authorized again before the reply."""
 
     @wraps(call)
-    async def translating(service: "TypedService", /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def read(service: "TypedService", request: Request, timeout: float) -> T:
         try:
-            return await call(service, *args, **kwargs)
+            reply = await call(service, request, timeout)
+            await service.ensure_authorized()
+        except ShardKVError as error:
+            service.fail(error)
+        return reply
+
+    return read
+
+
+def _write(call: Unary[Request, T]) -> Unary[Request, T]:
+    """Wrap a write. It must not ignore a field that this release does not know."""
+
+    @wraps(call)
+    async def write(service: "TypedService", request: Any, timeout: float) -> T:
+        try:
+            check_known_fields(request)
+            return await call(service, request, timeout)
         except ShardKVError as error:
             service.fail(error)
 
-    return translating
+    return write
 
 
 METHODS: Final[Mapping[str, AccessRule]] = {
@@ -112,14 +117,6 @@ def serve_typed(
     transport.server.in_flight.long_poll_methods = frozenset({CHANGE_FEED, QUEUE})
 
 
-class CallLimits:
-    """The concurrency limits shared by all callers of a node."""
-
-    def __init__(self) -> None:
-        self.watches = 0
-        self.files = GrpcFiles()
-
-
 class TypedAuthenticator:
     """Authenticates a typed call and creates its handler; implements `KvAuthorizer`.
 
@@ -137,7 +134,7 @@ class TypedAuthenticator:
         self._client = client
         self._status = status
         self._logins = logins
-        self._limits = CallLimits()
+        self._limits = StreamLimits()
 
     async def authorize(self, method: str, caller: CallerInfo) -> "TypedService":
         rule = METHODS.get(method)
@@ -153,7 +150,7 @@ class TypedAuthenticator:
                 await principal.ensure_authorized()
         except ShardKVError as error:
             principal.audit_failure(error)
-            _raise_rpc_error(error)
+            raise rpc_error(error) from error
 
         def store() -> Store | None:
             client = self._client()
@@ -186,77 +183,53 @@ class TypedService:
         self,
         store: Callable[[], Store | None],
         status: Callable[[], NodeStatus],
-        limits: CallLimits | None = None,
+        limits: StreamLimits | None = None,
         principal: Principal | None = None,
     ) -> None:
         self._get_store = store
         self._status = status
-        self._limits = limits or CallLimits()
+        self._limits = limits or StreamLimits()
         self._principal = principal
 
     def fail(self, error: ShardKVError) -> NoReturn:
         """Audit `error` and fail the call with the corresponding transport error."""
         if self._principal is not None:
             self._principal.audit_failure(error)
-        _raise_rpc_error(error)
+        raise rpc_error(error) from error
 
-    async def _ensure_authorized(self) -> None:
+    async def ensure_authorized(self) -> None:
         if self._principal is not None:
             await self._principal.ensure_authorized()
 
-    @_translate_errors
-    async def get(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
-        if request.with_ttl:
-            return await self._get_with_ttl(request, timeout)
-        session = self._session(request)
-        row = await self._store.get_row(
-            request.key, session=session, timeout=timeout, **_read_options(request)
-        )
-        await self._ensure_authorized()
-        return kv.GetReply(
-            found=row.value is not None,
-            value=row.value or b"",
-            version=row.version,
-            session=_token(session),
-        )
+    def _while_authorized(self) -> AbstractAsyncContextManager[None]:
+        return nullcontext() if self._principal is None else self._principal.while_authorized()
 
-    async def _get_with_ttl(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
+    @_read
+    async def get(self, request: kv.GetRequest, timeout: float) -> kv.GetReply:
+        if not request.with_ttl:
+            session, options = self._session(request), _read_options(request)
+            row = await self._store.get_row(
+                request.key, session=session, timeout=timeout, **options
+            )
+            return kv.GetReply(
+                found=row.value is not None,
+                value=row.value,
+                version=row.version,
+                session=_token(session),
+            )
         if request.consistency or request.HasField("session"):
             raise InvalidArgument("with_ttl requires a linearizable read without a session")
-        row = await self._store.get_with_ttl(request.key, timeout=timeout)
-        await self._ensure_authorized()
-        return kv.GetReply(
-            found=row.value is not None,
-            value=row.value or b"",
-            version=row.version,
-            ttl_seconds=row.remaining,
-        )
+        value, version, left = await self._store.get_with_ttl(request.key, timeout=timeout)
+        return kv.GetReply(found=value is not None, value=value, version=version, ttl_seconds=left)
 
-    @_translate_errors
+    @_write
     async def put(self, request: kv.PutRequest, timeout: float) -> kv.PutReply:
-        check_known_fields(request)
-        if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
-        if request.consistency and _allows_hint(request, if_version, _ttl(request), session):
-            result = await store_internals(self._store).write_with_handoff(
-                request.key, request.value, timeout=timeout
-            )
-            return kv.PutReply(version=result.version, kept_by=result.kept_by)
-        version = await self._store.put(
-            request.key,
-            request.value,
-            ttl=_ttl(request),
-            if_version=if_version,
-            session=session,
-            idempotency_key=_idempotency_key(request),
-            consistency=ALL if request.consistency == kv.ALL else None,
-            timeout=timeout,
-        )
-        return kv.PutReply(version=version, session=_token(session))
+        done = await self._put_or_delete(request, request.value, _ttl(request), session, timeout)
+        return kv.PutReply(version=done.version, kept_by=done.kept_by, session=_token(session))
 
-    @_translate_errors
+    @_write
     async def append(self, request: kv.AppendRequest, timeout: float) -> kv.AppendReply:
-        check_known_fields(request)
         session = self._session(request)
         version = await self._store.append(
             request.key,
@@ -268,31 +241,38 @@ class TypedService:
         )
         return kv.AppendReply(version=version, session=_token(session))
 
-    @_translate_errors
+    @_write
     async def delete(self, request: kv.DeleteRequest, timeout: float) -> kv.DeleteReply:
-        check_known_fields(request)
-        if_version = request.if_version if request.HasField("if_version") else None
         session = self._session(request)
-        if request.consistency and _allows_hint(request, if_version, session):
-            result = await store_internals(self._store).write_with_handoff(
-                request.key, None, timeout=timeout
-            )
-            return kv.DeleteReply(kept_by=result.kept_by)
-        await self._store.delete(
+        done = await self._put_or_delete(request, None, None, session, timeout)
+        return kv.DeleteReply(kept_by=done.kept_by, session=_token(session))
+
+    def _put_or_delete(
+        self,
+        request: kv.PutRequest | kv.DeleteRequest,
+        value: bytes | None,
+        ttl: float | Keep | None,
+        session: ReadSession | None,
+        timeout: float,
+    ) -> Awaitable[HintedWriteResult]:
+        if request.consistency not in _WRITE_LEVELS:
+            raise InvalidArgument("the consistency of a write must be LINEARIZABLE, ONE or ALL")
+        return put_or_delete(
+            self._store,
             request.key,
-            if_version=if_version,
+            value,
+            _WRITE_LEVELS[request.consistency],
+            ttl=ttl,
+            if_version=_optional(request, "if_version"),
             session=session,
             idempotency_key=_idempotency_key(request),
-            consistency=ALL if request.consistency == kv.ALL else None,
             timeout=timeout,
         )
-        return kv.DeleteReply(session=_token(session))
 
-    @_translate_errors
+    @_write
     async def delete_many(
         self, request: kv.DeleteManyRequest, timeout: float
     ) -> kv.DeleteManyReply:
-        check_known_fields(request)
         check_key_count(len(request.keys))
         existed = await self._store.delete_many(request.keys, timeout=timeout)
         return kv.DeleteManyReply(existed=[existed[key] for key in request.keys])
@@ -305,21 +285,20 @@ class TypedService:
         try:
             check_known_fields(request)
             keys = selected_range(
-                request.prefix if request.HasField("prefix") else None,
-                request.start if request.HasField("start") else None,
-                request.end if request.HasField("end") else None,
+                _optional(request, "prefix"),
+                _optional(request, "start"),
+                _optional(request, "end"),
                 all_keys=request.all_keys,
                 flag="all_keys",
             )
             if request.dry_run:
                 count = await keys.count_in(self._store, None)
-                await self._ensure_authorized()
+                await self.ensure_authorized()
                 yield kv.DeleteRangeReply(deleted=count, done=True)
                 return
             running, done = RunningDelete(self._store, keys, None), False
             while not done:
-                principal = self._principal
-                async with nullcontext() if principal is None else principal.while_authorized():
+                async with self._while_authorized():
                     done = await running.wait()
                 yield kv.DeleteRangeReply(deleted=running.deleted, done=done)
         except ShardKVError as error:
@@ -329,9 +308,9 @@ class TypedService:
             if running is not None:
                 running.stop()
 
-    @_translate_errors
+    @_write
     async def batch(self, request: kv.BatchRequest, timeout: float) -> kv.BatchReply:
-        check_known_fields(request, *request.operations)
+        check_known_fields(*request.operations)
         session = self._session(request)
         operations = [_parse_operation(at, one) for at, one in enumerate(request.operations)]
         versions = await self._store.batch(
@@ -339,9 +318,9 @@ class TypedService:
         )
         return kv.BatchReply(versions=versions, session=_token(session))
 
-    @_translate_errors
+    @_write
     async def transact(self, request: kv.TransactRequest, timeout: float) -> kv.TransactReply:
-        check_known_fields(request, *request.checks, *request.writes)
+        check_known_fields(*request.checks, *request.writes)
         session = self._session(request)
         # A request has space for far more rows than are allowed, and converting them is slow.
         check_range_key_count(sum([len(one.range.rows) for one in request.checks]))
@@ -351,72 +330,54 @@ class TypedService:
         numbers = [number or 0 for number in done.numbers]
         return kv.TransactReply(versions=done.versions, numbers=numbers, session=_token(session))
 
-    @_translate_errors
+    @_write
     async def add(self, request: kv.AddRequest, timeout: float) -> kv.AddReply:
-        check_known_fields(request)
-        number = request.number if request.HasField("number") else 1
+        write = Add(request.key, _optional(request, "number", 1), ttl=_ttl(request, KEEP))
         session = self._session(request)
-        done = await self._store.txn(
-            [],
-            [Add(request.key, number, ttl=_ttl(request, KEEP))],
-            session=session,
-            timeout=timeout,
-        )
+        done = await self._store.txn([], [write], session=session, timeout=timeout)
         (total,), (version,) = done.numbers, done.versions
         return kv.AddReply(number=total, version=version, session=_token(session))
 
-    @_translate_errors
+    @_read
     async def snapshot(self, request: kv.SnapshotRequest, timeout: float) -> kv.SnapshotReply:
-        if request.HasField("range"):
-            return await self._snapshot_range(request, timeout)
-        rows = await self._store.snapshot(request.keys, timeout=timeout)
-        await self._ensure_authorized()
-        found = [rows[key] for key in request.keys]
-        if sum(len(row.value or b"") for row in found) > SNAPSHOT_BYTES_MAX:
-            text = f"the values of a snapshot must total at most {SNAPSHOT_BYTES_MAX} bytes"
-            raise Refused("INVALID_ARGUMENT", text)
-        return kv.SnapshotReply(
-            rows=[
-                kv.ListedRow(key=key, version=row.version, value=row.value)
-                for key, row in zip(request.keys, found, strict=True)
-            ]
-        )
-
-    async def _snapshot_range(
-        self, request: kv.SnapshotRequest, timeout: float
-    ) -> kv.SnapshotReply:
-        if request.keys:
+        if not request.HasField("range"):
+            found = await self._store.snapshot(request.keys, timeout=timeout)
+            rows = [(key, found[key]) for key in request.keys]
+            size, what, advice = 0, "values", ""
+        elif request.keys:
             raise InvalidArgument("keys and range are mutually exclusive")
-        prefix, _, start, end = _parse_range(request.range)
-        rows = await self._store.snapshot(prefix=prefix, start=start, end=end, timeout=timeout)
-        await self._ensure_authorized()
-        size = sum([len(key) + len(row.value or b"") for key, row in rows.items()])
-        if size > SNAPSHOT_BYTES_MAX:
+        else:
+            prefix, _, start, end = _parse_range(request.range)
+            found = await self._store.snapshot(prefix=prefix, start=start, end=end, timeout=timeout)
+            rows = [*found.items()]
+            size, what = sum(map(len, found)), "keys and values"
+            advice = "; narrow the range, or list it and confirm its rows with a RangeCheck"
+        if size + sum([len(row.value or b"") for _, row in rows]) > SNAPSHOT_BYTES_MAX:
+            await self.ensure_authorized()  # The error reveals something about the rows too.
             raise InvalidArgument(
-                f"the keys and values of a snapshot must total at most {SNAPSHOT_BYTES_MAX} bytes; "
-                "narrow the range, or list it and confirm its rows with a RangeCheck"
+                f"the {what} of a snapshot must total at most {SNAPSHOT_BYTES_MAX} bytes{advice}"
             )
-        reply = kv.SnapshotReply(range=request.range)
-        for key, row in rows.items():
+        reply = kv.SnapshotReply(range=_optional(request, "range"))
+        for key, row in rows:
             reply.rows.add(key=key, version=row.version, value=row.value)
         return reply
 
-    @_translate_errors
+    @_read
     async def list(self, request: kv.ListRequest, timeout: float) -> kv.ListReply:
         return await self._list_page(request, timeout)
 
-    @_translate_errors
+    @_read
     async def list_range(self, request: kv.ListRangeRequest, timeout: float) -> kv.ListReply:
         return await self._list_page(
             request,
             timeout,
             start=request.start,
-            end=request.end if request.HasField("end") else None,
+            end=_optional(request, "end"),
             reverse=request.reverse,
             delimiter=request.delimiter or None,
         )
 
-    @_translate_errors
+    @_read
     async def count(self, request: kv.CountRequest, timeout: float) -> kv.CountReply:
         session = self._session(request)
         try:
@@ -424,7 +385,7 @@ class TypedService:
                 keys = await self._store.count(
                     request.prefix,
                     start=request.start,
-                    end=request.end if request.HasField("end") else None,
+                    end=_optional(request, "end"),
                     session=session,
                     timeout=timeout,
                     **_read_options(request),
@@ -432,7 +393,6 @@ class TypedService:
         except TimeoutError:
             text = "the count did not finish in time; set a later deadline or count a smaller range"
             raise _with_error_type(Refused("DEADLINE_EXCEEDED", text), "unavailable") from None
-        await self._ensure_authorized()
         return kv.CountReply(count=keys, session=_token(session))
 
     async def _list_page(
@@ -441,16 +401,15 @@ class TypedService:
         session = self._session(request)
         page = await self._store.list_page(
             request.prefix,
-            after=request.after if request.HasField("after") else None,
+            after=_optional(request, "after"),
             token=request.page_token or None,
-            limit=request.limit if request.HasField("limit") else PAGE_ROWS_MAX,
+            limit=_optional(request, "limit", PAGE_ROWS_MAX),
             values=request.values,
             session=session,
             timeout=timeout,
             **_read_options(request),
             **selection,
         )
-        await self._ensure_authorized()
         rows = [
             kv.ListedRow(key=row.key, version=row.version, value=row.value, is_prefix=row.is_prefix)
             for row in page.rows
@@ -459,62 +418,43 @@ class TypedService:
 
     async def watch(self, request: kv.WatchRequest) -> AsyncIterator[kv.WatchReply]:
         """See `AsyncStore.watch`. The stream has no end, so its status is never OK."""
-        if self._limits.watches >= WATCHES_MAX:
-            raise Refused(
-                "RESOURCE_EXHAUSTED",
-                f"this node is at its limit of {WATCHES_MAX} watches; retry later or use "
-                "another node",
-            )
-        is_exact = request.WhichOneof("keys") == "key"
-        self._limits.watches += 1
+        key, store = _optional(request, "key"), self._store
         try:
-            watching = self._store.watch(
-                b"" if is_exact else request.prefix,
-                key=request.key if is_exact else None,
-                existing=request.existing,
-            )
-            async with watching as watch:
-                while changes := await watch.initial_batch(CHANGES_PER_REPLY):
-                    for part in split_changes(changes, MIB):
-                        await self._ensure_authorized()
-                        yield _watch_reply(part)
-                yield kv.WatchReply(ready=True)
-                while True:
-                    for part in split_changes(await self._next_changes(watch), MIB):
-                        await self._ensure_authorized()
-                        yield _watch_reply(part)
-        except ShardKVError as error:
+            with self._limits.watches:
+                async with store.watch(request.prefix, key=key, existing=request.existing) as watch:
+                    while changes := await watch.initial_batch(CHANGES_PER_REPLY):
+                        for part in split_changes(changes, MIB):
+                            await self.ensure_authorized()
+                            yield _watch_reply(part)
+                    yield kv.WatchReply(ready=True)
+                    while True:
+                        async with self._while_authorized():  # The wait may take days.
+                            changes = await watch.next_batch(CHANGES_PER_REPLY)
+                        for part in split_changes(changes, MIB):
+                            await self.ensure_authorized()
+                            yield _watch_reply(part)
+        except ShardKVError as error:  # Shutdown arrives as `Closed`.
             self.fail(error)
-        finally:
-            self._limits.watches -= 1
 
-    async def _next_changes(self, watch: Watch) -> Sequence[Change]:
-        """Wait for changes, which may take days, or until the caller loses its permission."""
-        async with nullcontext() if self._principal is None else self._principal.while_authorized():
-            return await watch.next_batch(CHANGES_PER_REPLY)
-
-    @_translate_errors
+    @_write
     async def expire(self, request: kv.ExpireRequest, timeout: float) -> kv.ExpireReply:
-        check_known_fields(request)
         found = await self._store.expire(request.key, request.ttl_seconds, timeout=timeout)
         return kv.ExpireReply(found=found)
 
-    @_translate_errors
+    @_write
     async def persist(self, request: kv.PersistRequest, timeout: float) -> kv.PersistReply:
-        check_known_fields(request)
         found = await self._store.persist(request.key, timeout=timeout)
         return kv.PersistReply(found=found)
 
-    @_translate_errors
+    @_read
     async def remaining(self, request: kv.RemainingRequest, timeout: float) -> kv.RemainingReply:
         ttl_result = await store_internals(self._store).get_ttl(request.key, timeout=timeout)
-        await self._ensure_authorized()
         seconds = None if ttl_result.left_ms is None else ttl_result.left_ms / 1000
         return kv.RemainingReply(found=ttl_result.version > 0, seconds=seconds)
 
-    @_translate_errors
+    @_write
     async def renew(self, request: kv.RenewRequest, timeout: float) -> kv.RenewReply:
-        check_known_fields(request, *request.keys)
+        check_known_fields(*request.keys)
         keys = {one.key: KeyVersion(one.version) for one in request.keys}
         if not 1 <= len(request.keys) <= RENEWED_MAX:
             raise InvalidArgument(f"Renew accepts 1 to {RENEWED_MAX} keys, not {len(request.keys)}")
@@ -525,24 +465,26 @@ class TypedService:
         gone = await self._store.renew(keys, timeout=timeout)
         return kv.RenewReply(gone=gone)
 
-    @_translate_errors
     async def put_file(self, requests: AsyncIterator[kv.PutFileRequest]) -> kv.PutFileReply:
-        return await self._limits.files.put(self._store, requests, self._ensure_authorized)
+        try:
+            return await put_file(self._limits, self._store, requests, self.ensure_authorized)
+        except ShardKVError as error:
+            self.fail(error)
 
     async def get_file(self, request: kv.GetFileRequest) -> AsyncIterator[kv.GetFileReply]:
         try:
-            async for reply in self._limits.files.get(self._store, request):
-                await self._ensure_authorized()
+            async for reply in get_file(self._limits, self._store, request):
+                await self.ensure_authorized()
                 yield reply
         except ShardKVError as error:
             self.fail(error)
 
-    @_translate_errors
+    @_read
     async def copies(self, request: kv.CopiesRequest, timeout: float) -> kv.CopiesReply:
         found = await read_siblings(self._store, request.key, timeout)
-        await self._ensure_authorized()
         values = [found.row.value, *(sibling.value for sibling in found.copies)]
         if sum(len(value or b"") for value in values) > SNAPSHOT_BYTES_MAX:
+            await self.ensure_authorized()
             text = (
                 f"the key's sibling values total more than {SNAPSHOT_BYTES_MAX} bytes; use the "
                 "HTTP API instead"
@@ -557,20 +499,18 @@ class TypedService:
             seen=found.seen,
         )
 
-    @_translate_errors
+    @_write
     async def merge(self, request: kv.MergeRequest, timeout: float) -> kv.MergeReply:
-        check_known_fields(request)
         if not request.seen:
             raise InvalidArgument("seen is required: pass the value returned by Copies")
-        value = request.value if request.HasField("value") else None
+        value = _optional(request, "value")
         version, merged = await merge_seen(self._store, request.key, value, request.seen, timeout)
         return kv.MergeReply(version=version, merged=merged)
 
-    def _session(self, request: "_InSession") -> ReadSession | None:
+    def _session(self, request: Any) -> ReadSession | None:
         """Return the request's read session or None. An empty token starts a new one."""
-        if not request.HasField("session"):
-            return None
-        return self._store.session(request.session or None)
+        token = _optional(request, "session")
+        return None if token is None else self._store.session(token or None)
 
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply:
         status = self._status()
@@ -579,7 +519,7 @@ class TypedService:
         if users is not None:
             reply.salt, reply.protected = users.table.salt, users.is_protected
         try:
-            await self._ensure_authorized()
+            await self.ensure_authorized()
         except ShardKVError:
             return reply
         reply.node, reply.config_number = status.node, status.config_number
@@ -604,18 +544,6 @@ class TypedService:
         return store
 
 
-_InSession = (
-    kv.GetRequest
-    | kv.PutRequest
-    | kv.AppendRequest
-    | kv.DeleteRequest
-    | kv.BatchRequest
-    | kv.TransactRequest
-    | kv.AddRequest
-    | kv.ListRequest
-    | kv.ListRangeRequest
-    | kv.CountRequest
-)
 _CONSISTENCIES: Final[Mapping[int, Consistency | str]] = {
     kv.LINEARIZABLE: Consistency.LINEARIZABLE,
     kv.SPREAD: Consistency.SPREAD,
@@ -625,38 +553,26 @@ _CONSISTENCIES: Final[Mapping[int, Consistency | str]] = {
 }
 
 
-class _ReadOptions(TypedDict):
-    consistency: Consistency | str
-    max_age: float | None
+_WRITE_LEVELS: Final = {kv.LINEARIZABLE: None, kv.ONE: ONE, kv.ALL: ALL}
+
+
+def _optional(message: Any, field: str, default: object = None) -> Any:
+    return getattr(message, field) if message.HasField(field) else default
 
 
 def _read_options(
     request: kv.GetRequest | kv.ListRequest | kv.ListRangeRequest | kv.CountRequest,
-) -> _ReadOptions:
+) -> dict[str, Any]:
     """Return a request's read options. Raise `InvalidArgument` for an unknown consistency."""
     consistency = _CONSISTENCIES.get(request.consistency)
     if consistency is None:
         raise InvalidArgument(f"unknown consistency {int(request.consistency)}")
-    max_age = request.max_age_seconds if request.HasField("max_age_seconds") else None
-    return _ReadOptions(consistency=consistency, max_age=max_age)
-
-
-def _allows_hint(request: kv.PutRequest | kv.DeleteRequest, *terms: object) -> bool:
-    """Return whether a write with an explicit consistency may become a hinted write.
-
-    Raises:
-        InvalidArgument: The consistency is not valid for this write.
-    """
-    if request.consistency not in (kv.ONE, kv.ALL):
-        raise InvalidArgument("the consistency of a write must be LINEARIZABLE, ONE or ALL")
-    return allows_hinted_write(
-        _CONSISTENCIES[request.consistency], _idempotency_key(request), *terms
-    )
+    return {"consistency": consistency, "max_age": _optional(request, "max_age_seconds")}
 
 
 def _parse_operation(at: int, message: kv.BatchOperation) -> BatchOperation:
     """Convert a batch operation. Raise `InvalidArgument` if it is unknown or invalid."""
-    if_version = message.if_version if message.HasField("if_version") else None
+    if_version = _optional(message, "if_version")
     match message.WhichOneof("write"):
         case "put":
             return Put(message.key, message.put, if_version, _ttl(message))
@@ -675,8 +591,7 @@ def _parse_write(at: int, message: kv.BatchOperation) -> TxnWrite:
     """Convert a transaction's write, which unlike a batch operation may be an addition."""
     if message.WhichOneof("write") != "add":
         return _parse_operation(at, message)
-    if_version = message.if_version if message.HasField("if_version") else None
-    return Add(message.key, message.add, if_version, _ttl(message, KEEP))
+    return Add(message.key, message.add, _optional(message, "if_version"), _ttl(message, KEEP))
 
 
 def _ttl(
@@ -724,11 +639,7 @@ def _parse_range_check(at: int, message: kv.Check) -> Range:
 
 def _parse_range(message: kv.KeyRange) -> Range:
     check_known_fields(message)
-    return Range(
-        message.prefix,
-        start=message.start if message.HasField("start") else None,
-        end=message.end if message.HasField("end") else None,
-    )
+    return Range(message.prefix, start=_optional(message, "start"), end=_optional(message, "end"))
 
 
 def _idempotency_key(
@@ -755,28 +666,21 @@ def _token(session: ReadSession | None) -> str:
     return "" if session is None else session.token
 
 
-def _raise_rpc_error(error: ShardKVError) -> NoReturn:
-    """Raise the transport error that corresponds to a store error."""
-    failure = _with_error_type(_transport_error(error), error_type(error))
-    if isinstance(error, Overloaded):
-        failure.retry_seconds = error.retry_seconds
-    raise failure from error
-
-
 def _with_error_type(failure: RpcError, name: str) -> RpcError:
     failure.error_type = name
     return failure
 
 
-def _transport_error(error: ShardKVError) -> RpcError:
+def rpc_error(error: ShardKVError) -> RpcError:
     """Return the transport error, with its gRPC status code, that corresponds to a store error."""
-    code, text = error_row(error).grpc_code, str(error)
-    if code == "DEADLINE_EXCEEDED":
-        return Unknown(text)
-    if isinstance(error, Overloaded):  # `RequestShed` is an `Unavailable` too.
-        return Refused(code, text)
-    if isinstance(error, Unavailable | Closed):  # If the node is stopping, another one may serve.
-        return Unreachable(text)
+    (name, _, code), text = error_row(error), str(error)
     if isinstance(error, ValueTooLong):
         text += "; for larger values use PutFile, or PUT /files/KEY over HTTP"
-    return Refused(code, text)
+    failure: RpcError = Refused(code, text)
+    if code == "DEADLINE_EXCEEDED":
+        failure = Unknown(text)
+    elif isinstance(error, Overloaded):  # `RequestShed` is an `Unavailable` too.
+        failure.retry_seconds = error.retry_seconds
+    elif isinstance(error, Unavailable | Closed):  # If the node is stopping, another one may serve.
+        failure = Unreachable(text)
+    return _with_error_type(failure, name)

@@ -8,12 +8,11 @@ configuration, the action fails with 409 and has no effect.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
-from raft.types import GroupId
 from shardctrler.errors import ConfigChanged
-from shardctrler.types import ConfigNumber, ShardId
 from shardkv.cluster.admin import configuration
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.compaction import compact_nodes, compaction_report
@@ -27,19 +26,12 @@ from shardkv.cluster.admin.configuration import (
 from shardkv.cluster.admin.operator import MembersRefused
 from shardkv.cluster.admin.relocation import Relocation
 from shardkv.http.browser_origin import check_action
+from shardkv.http.context import RequestContext, require_started
 from shardkv.http.limits import ACTION_BODY_BYTES_MAX, ACTION_SECONDS
 from shardkv.http.node_view import RunningNode
 from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import (
-    RequestContext,
-    expect_json,
-    json_flag,
-    json_integer,
-    json_text,
-    parse_json,
-    parse_query,
-)
+from shardkv.http.requests import expect_json, json_flag, json_integer, json_text, parse_json
 from shardkv.protocol.compaction import COMPACT_SECONDS
 from shardkv.settings.table import ConfigError
 
@@ -48,121 +40,8 @@ log = logging.getLogger("shardkv.http.actions")
 GROUPS_MAX: Final = 64
 
 Fields = dict[str, Any]
-
-
-class ActionHandlers:
-    """Handlers for `/cluster/...`.
-
-    Args:
-        node: Returns the running node, or raises `Problem` while the node is starting.
-        allowed: The `http_actions` setting.
-    """
-
-    def __init__(self, node: Callable[[], RunningNode], allowed: str) -> None:
-        self._node = node
-        self._allowed = allowed
-
-    async def join(self, request: RequestContext) -> Reply:
-        """Add groups to the configuration, bootstrapping new groups on their nodes."""
-        fields = {"groups": _parse_groups, "few_copies": json_flag, "expect": json_integer}
-        return await self._run_action(request, "join", self._join, fields, "groups")
-
-    async def leave(self, request: RequestContext) -> Reply:
-        """Remove groups from the configuration."""
-        fields = {"gids": _parse_gids, "expect": json_integer}
-        return await self._run_action(request, "leave", self._leave, fields, "gids")
-
-    async def move(self, request: RequestContext) -> Reply:
-        """Assign a shard to a group."""
-        fields = {"shard": json_integer, "gid": _parse_gid, "expect": json_integer}
-        return await self._run_action(request, "move", self._move, fields, "shard", "gid")
-
-    async def transfer(self, request: RequestContext) -> Reply:
-        """Transfer a group's leadership to a node."""
-        fields = {"gid": json_integer, "node": json_text}
-        return await self._run_action(request, "transfer", self._transfer, fields, "gid", "node")
-
-    async def compact(self, request: RequestContext) -> Reply:
-        """Free the disk space of deleted data on one node, or on all nodes."""
-        return await self._run_action(request, "compact", self._compact, {"node": json_text})
-
-    async def _run_action(
-        self,
-        request: RequestContext,
-        action: str,
-        act: Callable[[RunningNode, Fields], Awaitable[Fields]],
-        fields: Mapping[str, Callable[[object, str], Any]],
-        *required: str,
-    ) -> Reply:
-        parse_query(request.query)
-        check_action(request.headers, request.client, action, self._allowed)
-        expect_json(request.headers)
-        given = parse_json(await request.body.read(ACTION_BODY_BYTES_MAX), fields)
-        missing = [name for name in required if name not in given]
-        if missing:
-            raise BadRequest(f"the JSON body is missing required fields: {', '.join(missing)}")
-        node = self._node()
-        log.warning("operator action requested over HTTP: %s", action, extra={"by": request.client})
-        try:
-            return json_reply(await act(node, given))
-        except (ConfigError, UnknownNode, GroupExistsElsewhere) as error:
-            raise BadRequest(str(error)) from None
-        except (MembersRefused, TooFewReplicas) as error:
-            raise Problem(409, "change-refused", str(error)) from None
-
-    async def _join(self, node: RunningNode, given: Fields) -> Fields:
-        view = await node.assembly.client.newest(timeout=ACTION_SECONDS)
-        expect = given.get("expect")
-        if expect is not None and expect != view.config.number:
-            raise ConfigChanged(view.config.number)
-        number = await configuration.join_groups(
-            node.assembly.client,
-            node.start.transport,
-            given["groups"],
-            expect=_expected_config(given),
-            few_copies=given.get("few_copies", False),
-            deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
-            progress=log.info,
-        )
-        return {"config": number}
-
-    async def _leave(self, node: RunningNode, given: Fields) -> Fields:
-        gids = [GroupId(gid) for gid in given["gids"]]
-        number = await node.assembly.client.leave(
-            gids, expect=_expected_config(given), timeout=ACTION_SECONDS
-        )
-        return {"config": number}
-
-    async def _move(self, node: RunningNode, given: Fields) -> Fields:
-        number = await node.assembly.client.move(
-            ShardId(given["shard"]),
-            GroupId(given["gid"]),
-            expect=_expected_config(given),
-            timeout=ACTION_SECONDS,
-        )
-        return {"config": number}
-
-    async def _transfer(self, node: RunningNode, given: Fields) -> Fields:
-        relocation = await Relocation.create(
-            node.assembly.client,
-            node.start.transport,
-            timeout=ACTION_SECONDS,
-            deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
-            progress=log.info,
-        )
-        await relocation.transfer_leadership(given["gid"], given["node"])
-        return {"gid": given["gid"], "leader": given["node"]}
-
-    async def _compact(self, node: RunningNode, given: Fields) -> Fields:
-        view = node.view or await node.assembly.client.newest(timeout=ACTION_SECONDS)
-        addresses = {str(name): found.client for name, found in view.directory.nodes.items()}
-        nodes = [given["node"]] if "node" in given else []
-        outcomes = compact_nodes(node.start.transport, addresses, nodes, COMPACT_SECONDS)
-        return compaction_report([outcome async for outcome in outcomes])
-
-
-def _expected_config(given: Fields) -> ConfigNumber | None:
-    return ConfigNumber(given["expect"]) if "expect" in given else None
+Act = Callable[[RunningNode, Fields], Awaitable[Fields]]
+Handler = Callable[[RequestContext], Awaitable[Reply]]
 
 
 def _parse_gid(value: object, what: str) -> int:
@@ -198,3 +77,90 @@ def _parse_groups(value: object, what: str) -> tuple[GroupSpec, ...]:
             GroupSpec(_parse_gid(int(key), what), tuple(json_text(node, what) for node in nodes))
         )
     return tuple(specs)
+
+
+def _action(
+    required: Sequence[str], **fields: Callable[[object, str], Any]
+) -> Callable[[Act], Handler]:
+    """Turn a function into the handler of the action with its name, whose body has these fields."""
+
+    async def handle(act: Act, request: RequestContext) -> Reply:
+        check_action(request.headers, request.client, act.__name__, request.state.config.actions)
+        expect_json(request.headers)
+        given = parse_json(await request.body.read(ACTION_BODY_BYTES_MAX), fields)
+        missing = [name for name in required if name not in given]
+        if missing:
+            raise BadRequest(f"the JSON body is missing required fields: {', '.join(missing)}")
+        node = require_started(request.state.node)
+        log.warning(
+            "operator action requested over HTTP: %s", act.__name__, extra={"by": request.client}
+        )
+        try:
+            return json_reply(await act(node, given))
+        except (ConfigError, UnknownNode, GroupExistsElsewhere) as error:
+            raise BadRequest(str(error)) from None
+        except (MembersRefused, TooFewReplicas) as error:
+            raise Problem(409, "change-refused", str(error)) from None
+
+    return lambda act: partial(handle, act)
+
+
+@_action(["groups"], groups=_parse_groups, few_copies=json_flag, expect=json_integer)
+async def join(node: RunningNode, given: Fields) -> Fields:
+    """Add groups to the configuration, bootstrapping new groups on their nodes."""
+    view = await node.assembly.client.newest(timeout=ACTION_SECONDS)
+    expect = given.get("expect")
+    if expect is not None and expect != view.config.number:
+        raise ConfigChanged(view.config.number)
+    number = await configuration.join_groups(
+        node.assembly.client,
+        node.start.transport,
+        given["groups"],
+        expect=given.get("expect"),
+        few_copies=given.get("few_copies", False),
+        deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
+        progress=log.info,
+    )
+    return {"config": number}
+
+
+@_action(["gids"], gids=_parse_gids, expect=json_integer)
+async def leave(node: RunningNode, given: Fields) -> Fields:
+    """Remove groups from the configuration."""
+    number = await node.assembly.client.leave(
+        given["gids"], expect=given.get("expect"), timeout=ACTION_SECONDS
+    )
+    return {"config": number}
+
+
+@_action(["shard", "gid"], shard=json_integer, gid=_parse_gid, expect=json_integer)
+async def move(node: RunningNode, given: Fields) -> Fields:
+    """Assign a shard to a group."""
+    number = await node.assembly.client.move(
+        given["shard"], given["gid"], expect=given.get("expect"), timeout=ACTION_SECONDS
+    )
+    return {"config": number}
+
+
+@_action(["gid", "node"], gid=json_integer, node=json_text)
+async def transfer(node: RunningNode, given: Fields) -> Fields:
+    """Transfer a group's leadership to a node."""
+    relocation = await Relocation.create(
+        node.assembly.client,
+        node.start.transport,
+        timeout=ACTION_SECONDS,
+        deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
+        progress=log.info,
+    )
+    await relocation.transfer_leadership(given["gid"], given["node"])
+    return {"gid": given["gid"], "leader": given["node"]}
+
+
+@_action([], node=json_text)
+async def compact(node: RunningNode, given: Fields) -> Fields:
+    """Free the disk space of deleted data on one node, or on all nodes."""
+    view = node.view or await node.assembly.client.newest(timeout=ACTION_SECONDS)
+    addresses = view.directory.client_addresses()
+    nodes = [given["node"]] if "node" in given else []
+    outcomes = compact_nodes(node.start.transport, addresses, nodes, COMPACT_SECONDS)
+    return compaction_report([outcome async for outcome in outcomes])

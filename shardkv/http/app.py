@@ -31,11 +31,11 @@ from shardkv.http.browser_origin import (
     may_be_from_browser,
     unknown_page_reply,
 )
-from shardkv.http.conditions import WEAK_MATCH_HINT, check_any, check_write, has_weak_match
+from shardkv.http.conditions import WEAK_MATCH_HINT, check_any, has_weak_match
+from shardkv.http.context import SESSION, HttpState, RequestContext
 from shardkv.http.disconnects import CancelOnDisconnect
-from shardkv.http.limits import HALF_CLOSE_SECONDS, JSON_BODY_BYTES_MAX
+from shardkv.http.limits import HALF_CLOSE_SECONDS, JSON_BODY_BYTES_MAX, PROBE_PATHS
 from shardkv.http.message import ClientGone, HalfClosed, Header, Headers, Request
-from shardkv.http.metrics import HttpMetrics
 from shardkv.http.problems import (
     BadRequest,
     Problem,
@@ -56,11 +56,11 @@ from shardkv.http.replies import (
     event_stream_retry_reply,
     problem_reply,
 )
-from shardkv.http.requests import Body, BodyBudget, RequestContext, while_connected
+from shardkv.http.requests import Body, BodyBudget, parse_query
+from shardkv.http.route import Route
 from shardkv.node.auth.audit import OK
 
 if TYPE_CHECKING:
-    from shardkv.http.route import Route
     from shardkv.node.tracing import Tracing
 
 
@@ -77,20 +77,25 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
     try:
         connection.start_stream(request, streamed.status, _stream_headers(streamed))
         if request.method != "HEAD":
-            async with while_connected(request, _half_close_seconds(streamed)):
+            request.discard_body()
+            with _cancel_on_disconnect(request, streamed.media_type):
                 async for piece in pieces:
                     await connection.write_stream(request, piece)
         connection.end_stream(request)
     finally:
-        streamed.on_close()
+        if streamed.cleanup is not None:
+            streamed.cleanup.close()
         await pieces.aclose()
 
 
-def _half_close_seconds(streamed: StreamingReply) -> float:
-    """Return for how long the end of the client's input does not end this stream."""
-    if streamed.media_type == EVENT_STREAM:
-        return 0  # It may be silent for a long time, so no write would reveal a closed connection.
-    return HALF_CLOSE_SECONDS if streamed.media_type == NDJSON else math.inf
+def _cancel_on_disconnect(request: Request, media_type: str) -> CancelOnDisconnect:
+    """End a stream at once rather than at its next write, because others may need its slot."""
+    if media_type == EVENT_STREAM:
+        # It may be silent for a long time, so no write would reveal a closed connection.
+        return CancelOnDisconnect(request, 0)
+    return CancelOnDisconnect(
+        request, None, HALF_CLOSE_SECONDS if media_type == NDJSON else math.inf
+    )
 
 
 async def _authorized_chunks(
@@ -132,20 +137,12 @@ def _stream_headers(streamed: StreamingReply) -> tuple[Header, ...]:
 
 log = logging.getLogger("shardkv.http.door")
 
-Methods: TypeAlias = "dict[str, Route]"
+Methods: TypeAlias = dict[str, Route]
 """The routes of one path, by HTTP method."""
 
 TRACEPARENT_HEADER: Final = b"traceparent"
 CLIENT_CLOSED_STATUS: Final = 499
 """Status recorded in metrics if the client disconnected before the response. It is never sent."""
-
-
-PROBE_PATHS: Final = (b"/livez", b"/readyz")
-"""Paths served without a client certificate, because probes have none and learn nothing secret.
-
-A cluster with authentication requires a user instead of a certificate, and accepts any kind of
-credential for that user.
-"""
 
 
 # Looking up an enum member is slow, and every request needs it.
@@ -163,11 +160,7 @@ class App:
     """A node's HTTP application, which implements `shardkv.http.message.Application`.
 
     Args:
-        routes: The routes, with bound handlers.
         authenticator: Identifies the sender of each request.
-        host: The configured host, against which `Host` is checked. None accepts any `Host`, for a
-            port that other machines reach under names that the node does not know.
-        tracing: The destination of request spans, or None to disable tracing.
 
     Attributes:
         admission: None until the node is running.
@@ -175,12 +168,9 @@ class App:
 
     def __init__(
         self,
-        routes: Iterable["Route"],
-        metrics: HttpMetrics,
+        routes: Iterable[Route],
+        state: HttpState,
         authenticator: RequestAuthenticator,
-        *,
-        host: str | None,
-        tracing: "Tracing | None" = None,
     ) -> None:
         self._exact: dict[bytes, Methods] = {}
         by_prefix: dict[bytes, Methods] = {}
@@ -191,10 +181,11 @@ class App:
             if route.method == "GET":
                 methods["HEAD"] = route
         self._by_prefix = tuple(by_prefix.items())
-        self._tracing = tracing
-        self._metrics = metrics
+        self._state = state
+        self._tracing = state.start_node.tracing
+        self._metrics = state.metrics
         self._authenticator = authenticator
-        self._host = host
+        self._host = None if state.config.any_host else state.config.host
         self._budget = BodyBudget()
         self.admission: HttpAdmission | None = None
 
@@ -237,7 +228,7 @@ class App:
         self,
         tracing: "Tracing",
         methods: Methods,
-        route: "Route | None",
+        route: Route | None,
         rest: bytes,
         request: Request,
     ) -> Reply | StreamingReply:
@@ -252,12 +243,13 @@ class App:
             return reply
 
     async def _handle(
-        self, methods: Methods, route: "Route | None", rest: bytes, request: Request
+        self, methods: Methods, route: Route | None, rest: bytes, request: Request
     ) -> Reply | StreamingReply:
         rule, path = (None, "*") if route is None else (route.rule, route.path)
         principal = self._authenticator.principal_for(request, rule, path)
         body = Body(request, self._budget, principal.ensure_authorized)
         turn: Turn | None = None
+        context: RequestContext | None = None
         is_measured = False
         try:
             self._check_request(request, rule)
@@ -271,9 +263,7 @@ class App:
             await principal.ensure_authorized()
             options = route.options
             if options is not None:
-                check_write(request.headers, options.headers, route.header_hint)
-                if not options.lookalikes.isdisjoint(request.headers.by_name):
-                    raise options.lookalike_error(request.headers)
+                options.check_headers(request.headers)
                 if not options.has_body and (unused := await body.read(JSON_BODY_BYTES_MAX)):
                     options.check_unused_body(unused)
             if route.priority != CONTROL and self.admission is not None:
@@ -289,29 +279,32 @@ class App:
                 body.admit_scan = turn.restart_as_scan
                 if is_open_ended:
                     turn.end(is_measured=False)
-            client = request.connection.peer.address
-            context = RequestContext(
-                request.method, rest, request.query, request.headers, body, client, principal
-            )
+            # The web UI has its own parameters.
+            has_query = request.query and route.kind != "page"
+            query = parse_query(request.query, route.query_names) if has_query else {}
+            context = RequestContext(self._state, request, rest, query, body, principal)
             if rule is _OPERATE:
                 reply = await _run_audited(route, context)
             elif route.is_read and request.is_complete and not is_open_ended:
-                reply = await _run_while_connected(route, context, request, turn)
+                reply = await _run_while_connected(route, context, turn)
             else:
                 reply = await route.handler(context)
             is_measured = True
             if isinstance(reply, StreamingReply):
                 if turn is not None and route.workload is Workload.REPORTS:
-                    reply, turn = _holding_turn(reply, turn), None
-                return reply._replace(pieces=_authorized_chunks(reply, principal))
+                    # Its work continues until the stream ends, so it keeps its place until then.
+                    context.until_end().callback(turn.end, is_measured=False)
+                    turn = None
+                cleanup, context.cleanup = context.cleanup, None
+                return reply._replace(pieces=_authorized_chunks(reply, principal), cleanup=cleanup)
             # The read may have waited a long time, so authorize again before revealing its result.
             if options is None:
                 await principal.ensure_authorized()
-            return reply
+            return reply if context.session is None else _with_session_token(reply, context)
         except (Problem, ShardKVError, ShardCtrlerError) as error:
             error_reply = _error_reply(error, route, request, principal)
             is_measured = error_reply.status in _MEASURED_ERRORS
-            return error_reply
+            return _with_session_token(error_reply, context)
         except ClientGone:
             raise
         except Exception:
@@ -319,6 +312,8 @@ class App:
             return problem_reply(internal_error())
         finally:
             body.close()
+            if context is not None and context.cleanup is not None:
+                context.cleanup.close()
             if turn is not None:
                 turn.end(is_measured)
 
@@ -346,33 +341,34 @@ class App:
                 check_known_page(headers)
 
 
-def _is_long_poll(route: "Route", request: Request) -> bool:
+def _is_long_poll(route: Route, request: Request) -> bool:
     return route.kind == "get" and b"wait=" in request.query
 
 
-def _is_bulk(route: "Route", request: Request) -> bool:
+def _is_bulk(route: Route, request: Request) -> bool:
     """Return whether a request yields to others. A streamed listing is usually an export."""
     if route.kind == "list":
         return _NDJSON in request.headers.by_name.get(b"accept", b"")
     return route.priority == BULK
 
 
-def _holding_turn(streamed: StreamingReply, turn: Turn) -> StreamingReply:
-    """Keep a request's place until its stream ends, because its work continues until then."""
+def _with_session_token(reply: Reply, context: RequestContext | None) -> Reply:
+    """Add the current token of the request's session, if it has one.
 
-    def on_close() -> None:
-        turn.end(is_measured=False)
-        streamed.on_close()
-
-    return streamed._replace(on_close=on_close)
+    An error gets it too, because it also reveals what a key holds, or that it is absent, and later
+    reads of the session must not return anything older.
+    """
+    if context is None or context.session is None:
+        return reply
+    return reply._replace(headers=(*reply.headers, (SESSION, str(context.session).encode())))
 
 
 async def _run_while_connected(
-    route: "Route", context: RequestContext, request: Request, turn: Turn | None
+    route: Route, context: RequestContext, turn: Turn | None
 ) -> Reply | StreamingReply:
     """Run a read until it ends or its client leaves."""
     try:
-        with CancelOnDisconnect(request):
+        with CancelOnDisconnect(context.raw):
             return await route.handler(context)
     except ClientGone as error:
         if turn is not None:
@@ -384,7 +380,7 @@ async def _run_while_connected(
 
 def _error_reply(
     error: Problem | ShardKVError | ShardCtrlerError,
-    route: "Route | None",
+    route: Route | None,
     request: Request,
     principal: Principal,
 ) -> Reply:
@@ -401,7 +397,7 @@ def _error_reply(
     return reply
 
 
-async def _run_audited(route: "Route", context: RequestContext) -> Reply | StreamingReply:
+async def _run_audited(route: Route, context: RequestContext) -> Reply | StreamingReply:
     """Run an operator action, and record in the audit log which user requested it.
 
     The node that applies the change audits the change itself, under this node's name.
@@ -422,7 +418,7 @@ async def _run_audited(route: "Route", context: RequestContext) -> Reply | Strea
 
 
 def _problem_with_hints(
-    error: Problem | ShardKVError | ShardCtrlerError, route: "Route | None", headers: Headers
+    error: Problem | ShardKVError | ShardCtrlerError, route: Route | None, headers: Headers
 ) -> Problem:
     """Return the problem for an error, with the advice that depends on the whole request."""
     problem = problem_of(error)

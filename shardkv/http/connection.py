@@ -30,7 +30,6 @@ from httptools import (
 
 from labrpc.grpc.direct.tls_port import SILENT_SECONDS, has_certificate
 from labrpc.grpc.keepalive import UNANSWERED_PINGS_MIN, enable_keepalive, socket_of, unacked_data
-from shardkv.http.app import PROBE_PATHS
 from shardkv.http.limits import (
     DEAD_CLIENT_SECONDS,
     HEADERS_BYTES_MAX,
@@ -38,6 +37,7 @@ from shardkv.http.limits import (
     HEADERS_SECONDS,
     KEEP_ALIVE_SECONDS,
     PIPELINE_MAX,
+    PROBE_PATHS,
     SEND_SECONDS,
     URL_BYTES_MAX,
 )

@@ -9,66 +9,52 @@ from collections.abc import AsyncIterator
 
 from shardkv.client.range_delete import selected_range
 from shardkv.errors import ShardKVError
-from shardkv.frontend.principal import StoreOf
-from shardkv.frontend.range_deletes import RunningDelete
+from shardkv.frontend.writes import RunningDelete
+from shardkv.http.context import RequestContext
+from shardkv.http.disconnects import CancelOnDisconnect
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX
-from shardkv.http.listing import bytes_field, query_flag
-from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_line, json_reply
-from shardkv.http.requests import (
-    JSON,
-    RequestContext,
-    negotiate_media_type,
-    parse_query,
-    parse_timeout,
-    read_json_request,
-)
+from shardkv.http.replies import NDJSON, Reply, StreamingReply, bytes_field, json_line, json_reply
+from shardkv.http.requests import JSON, negotiate_media_type, query_flag
 from shardkv.http.transactions import json_keys
 
 
-class DeleteHandlers:
-    """Handlers for `DELETE /kv` and `POST /delete`."""
-
-    def __init__(self, clerk: StoreOf) -> None:
-        self._clerk = clerk
-
-    async def delete_range(self, request: RequestContext) -> Reply | StreamingReply:
-        query = parse_query(
-            request.query, "prefix", "start", "end", "all_keys", "dry_run", "timeout"
-        )
-        keys = selected_range(
-            query.get("prefix"),
-            query.get("start"),
-            query.get("end"),
-            all_keys=query_flag(query, "all_keys"),
-            flag="all_keys=true",
-        )
-        form = negotiate_media_type(request.headers, JSON, NDJSON)
-        store, timeout = self._clerk(request.principal), parse_timeout(query)
-        if query_flag(query, "dry_run"):
-            count = await keys.count_in(store, timeout)
-            await request.principal.ensure_authorized()
-            return json_reply({"would_delete": count})
-        running = RunningDelete(store, keys, timeout)
-        try:
-            async with request.body.while_connected(), request.principal.while_authorized():
+async def delete_range(request: RequestContext) -> Reply | StreamingReply:
+    query = request.query
+    keys = selected_range(
+        query.get("prefix"),
+        query.get("start"),
+        query.get("end"),
+        all_keys=query_flag(query, "all_keys"),
+        flag="all_keys=true",
+    )
+    form = negotiate_media_type(request.headers, JSON, NDJSON)
+    store, timeout = request.store, request.timeout
+    if query_flag(query, "dry_run"):
+        count = await keys.count_in(store, timeout)
+        await request.principal.ensure_authorized()
+        return json_reply({"would_delete": count})
+    running = RunningDelete(store, keys, timeout)
+    request.until_end().callback(running.stop)
+    request.raw.discard_body()
+    try:
+        with CancelOnDisconnect(request.raw):
+            async with request.principal.while_authorized():
                 # Even a stream waits once, so that an early error gets its own status.
                 while not await running.wait() and form == JSON:
                     pass
-        except BaseException as error:
-            running.stop()
-            if isinstance(error, ShardKVError):
-                error.deleted = running.deleted
-            raise
-        if form == JSON:
-            return json_reply({"deleted": running.deleted})
-        return StreamingReply(NDJSON, _progress_lines(running), running.stop)
+    except ShardKVError as error:
+        error.deleted = running.deleted
+        raise
+    if form == JSON:
+        return json_reply({"deleted": running.deleted})
+    return StreamingReply(NDJSON, _progress_lines(running))
 
-    async def delete_many(self, request: RequestContext) -> Reply:
-        known = {"keys": json_keys}
-        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
-        existed = await self._clerk(request.principal).delete_many(fields["keys"], timeout=timeout)
-        rows = [{**bytes_field("key", key), "existed": found} for key, found in existed.items()]
-        return json_reply({"deleted": sum(existed.values()), "keys": rows})
+
+async def delete_many(request: RequestContext) -> Reply:
+    fields = await request.read_json(BATCH_BODY_BYTES_MAX, {"keys": json_keys}, "keys")
+    existed = await request.store.delete_many(fields["keys"], timeout=request.remaining)
+    rows = [{**bytes_field("key", key), "existed": found} for key, found in existed.items()]
+    return json_reply({"deleted": sum(existed.values()), "keys": rows})
 
 
 async def _progress_lines(running: RunningDelete) -> AsyncIterator[bytes]:

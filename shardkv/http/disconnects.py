@@ -14,23 +14,29 @@ DOUBTFUL_SECONDS: Final = 0.5
 class CancelOnDisconnect:
     """A context manager that cancels its block when the client disconnects.
 
-    It raises `ClientGone` then, or `HalfClosed` if a response can still be attempted. Unlike
-    `requests.while_connected`, it needs no second task and keeps the body. Blocks must not nest.
+    It raises `ClientGone` then, or `HalfClosed` if a response can still be attempted. Blocks
+    must not nest.
 
     Args:
         doubtful_seconds: For how long the block continues after an end of input that may be a
-            half-close (`HALF_CLOSE_SECONDS`). By default, it runs to its end.
+            half-close. By default, it runs to its end.
+        half_close_seconds: An end of input later than this is not a half-close.
     """
 
-    __slots__ = ("_doubtful_seconds", "_is_canceled", "_request", "_started_at", "_task", "_timer")
+    __slots__ = ("_doubtful_seconds", "_is_canceled", "_late_at", "_request", "_task", "_timer")
 
-    def __init__(self, request: Request, doubtful_seconds: float | None = None) -> None:
+    def __init__(
+        self,
+        request: Request,
+        doubtful_seconds: float | None = None,
+        half_close_seconds: float = HALF_CLOSE_SECONDS,
+    ) -> None:
         task = asyncio.current_task()
         assert task is not None, "a request runs in its connection's task"
         self._task = task
         self._request = request
         self._doubtful_seconds = doubtful_seconds
-        self._started_at = task.get_loop().time()
+        self._late_at = task.get_loop().time() + half_close_seconds
         self._is_canceled = False
         self._timer: asyncio.TimerHandle | None = None
 
@@ -52,8 +58,7 @@ class CancelOnDisconnect:
             raise (ClientGone if self._request.is_closed else HalfClosed) from None
 
     def _on_disconnect(self) -> None:
-        is_late = self._task.get_loop().time() >= self._started_at + HALF_CLOSE_SECONDS
-        if self._request.is_closed or is_late:
+        if self._request.is_closed or self._task.get_loop().time() >= self._late_at:
             self._cancel()
         else:
             self._doubt()

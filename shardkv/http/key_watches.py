@@ -19,15 +19,13 @@ from shardkv.client.watches import Watch, split_changes
 from shardkv.common.coordination import Change
 from shardkv.common.limits import KIB
 from shardkv.common.types import KeyVersion, Row
-from shardkv.errors import Closed, ShardKVError
+from shardkv.errors import Closed, Unavailable
 from shardkv.frontend.authorized_store import Store, store_internals
-from shardkv.frontend.principal import StoreOf
 from shardkv.http.conditions import Condition
-from shardkv.http.limits import STREAMS_MAX
-from shardkv.http.listing import query_flag, row_document
-from shardkv.http.problems import BadRequest, not_ready, overloaded, problem_of
-from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json
-from shardkv.http.requests import RequestContext, header, parse_query, parse_timeout
+from shardkv.http.context import RequestContext
+from shardkv.http.problems import BadRequest
+from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json, row_document
+from shardkv.http.requests import header, query_flag
 from shardkv.protocol.lists import ListEntry
 
 KEEPALIVE_SECONDS: Final = 10.0
@@ -39,103 +37,70 @@ READY: Final = b"event: ready\nid: 1\ndata: {}\n\n"
 RESET: Final = b"event: reset\ndata: {}\n\n"
 _START: Final = b"retry: %d\nid: 0\n\n" % RETRY_MS
 """The only purpose of the event IDs is to make a client send `Last-Event-ID`."""
-_SHUTTING_DOWN: Final = not_ready("this node is shutting down; reconnect")
 
 
-class KeyWatches:
-    """The watches that a node runs for its HTTP clients."""
+async def stream(request: RequestContext) -> StreamingReply:
+    """Handle `GET /watch?prefix=` and `GET /watch?key=`."""
+    query = request.query
+    is_resumed = header(request.headers, b"last-event-id") is not None
+    existing = query_flag(query, "existing") or is_resumed
+    prefix, key = query.get("prefix", b""), query.get("key")
+    if key is not None and prefix:
+        raise BadRequest("specify either prefix or key, not both")
+    state, store = request.state, request.store
+    request.until_end().enter_context(state.watches)
+    watch = await store.watch(prefix, key=key, existing=existing, timeout=request.timeout)
+    state.open_watches[watch] = None
+    request.until_end().callback(state.open_watches.pop, watch)
+    return StreamingReply(EVENT_STREAM, _stream_events(watch, key, is_resumed))
 
-    def __init__(self, clerk: StoreOf) -> None:
-        self.count = 0
-        self._clerk = clerk
-        self._open: dict[Watch, None] = {}
 
-    async def watch(self, request: RequestContext) -> StreamingReply:
-        """Handle `GET /watch?prefix=` and `GET /watch?key=`."""
-        query = parse_query(request.query, "prefix", "key", "existing", "timeout")
-        is_resumed = header(request.headers, b"last-event-id") is not None
-        existing = query_flag(query, "existing") or is_resumed
-        timeout = parse_timeout(query)
-        prefix, key = query.get("prefix", b""), query.get("key")
-        if key is not None and prefix:
-            raise BadRequest("specify either prefix or key, not both")
-        clerk = self._clerk(request.principal)
-        self._acquire_slot()
+async def _stream_events(watch: Watch, key: bytes | None, is_resumed: bool) -> AsyncIterator[bytes]:
+    async with watch:
+        yield _START + RESET if is_resumed else _START
         try:
-            watch = await clerk.watch(prefix, key=key, existing=existing, timeout=timeout)
-        except BaseException:
-            self.count -= 1
-            raise
-        self._open[watch] = None
+            missing = key if is_resumed else None
+            while changes := await watch.initial_batch(CHANGE_BATCH_SIZE):
+                missing = None
+                for part in split_changes(changes, PART_BYTES):
+                    yield b"".join(map(_encode_event, part))
+            if missing is not None:
+                yield _encode_event(Change(missing, None, KeyVersion(0)))
+            yield READY
+            while True:
+                try:
+                    async with asyncio.timeout(KEEPALIVE_SECONDS):
+                        changes = await watch.next_batch(CHANGE_BATCH_SIZE)
+                except TimeoutError:
+                    yield b": still here\n\n"
+                    continue
+                for part in split_changes(changes, PART_BYTES):
+                    yield b"".join(map(_encode_event, part))
+        except Closed:
+            raise Unavailable("this node is shutting down; reconnect") from None
 
-        def ended() -> None:
-            self.count -= 1
-            self._open.pop(watch, None)
 
-        return StreamingReply(EVENT_STREAM, self._stream_events(watch, key, is_resumed), ended)
+async def wait_for_change(
+    store: Store, key: bytes, condition: Condition, seconds: float, timeout: float
+) -> Row:
+    """Wait until the key is deleted or has a version that `condition` awaits, and return it.
 
-    async def _stream_events(
-        self, watch: Watch, key: bytes | None, is_resumed: bool
-    ) -> AsyncIterator[bytes]:
-        async with watch:
-            yield _START + RESET if is_resumed else _START
+    After `seconds`, return the key's current state.
+    """
+    until = asyncio.get_running_loop().time() + seconds
+    row = value_row(key, await store_internals(store).read_row(key, timeout))
+    if condition.ends_long_poll(row.version):
+        return row
+    async with store.watch(key=key, timeout=timeout) as watch:
+        row = value_row(key, await store_internals(store).read_row(key, timeout))
+        while not condition.ends_long_poll(row.version):
             try:
-                missing = key if is_resumed else None
-                while changes := await watch.initial_batch(CHANGE_BATCH_SIZE):
-                    missing = None
-                    for part in split_changes(changes, PART_BYTES):
-                        yield b"".join(map(_encode_event, part))
-                if missing is not None:
-                    yield _encode_event(Change(missing, None, KeyVersion(0)))
-                yield READY
-                while True:
-                    try:
-                        async with asyncio.timeout(KEEPALIVE_SECONDS):
-                            changes = await watch.next_batch(CHANGE_BATCH_SIZE)
-                    except TimeoutError:
-                        yield b": still here\n\n"
-                        continue
-                    for part in split_changes(changes, PART_BYTES):
-                        yield b"".join(map(_encode_event, part))
-            except ShardKVError as error:
-                cause = _SHUTTING_DOWN if isinstance(error, Closed) else error
-                yield b"event: problem\ndata: %b\n\n" % problem_of(cause).body()
-
-    async def wait_for_change(
-        self, clerk: Store, key: bytes, condition: Condition, seconds: float, timeout: float
-    ) -> Row:
-        """Wait until the key is deleted or has a version that `condition` awaits, and return it.
-
-        After `seconds`, return the key's current state.
-        """
-        until = asyncio.get_running_loop().time() + seconds
-        self._acquire_slot()
-        try:
-            row = value_row(key, await store_internals(clerk).read_row(key, timeout))
-            if condition.ends_long_poll(row.version):
+                async with asyncio.timeout_at(until):
+                    (change,) = await watch.next_batch(1)
+            except TimeoutError:
                 return row
-            async with clerk.watch(key=key, timeout=timeout) as watch:
-                row = value_row(key, await store_internals(clerk).read_row(key, timeout))
-                while not condition.ends_long_poll(row.version):
-                    try:
-                        async with asyncio.timeout_at(until):
-                            (change,) = await watch.next_batch(1)
-                    except TimeoutError:
-                        return row
-                    row = Row(change.value, change.version)
-                return row
-        finally:
-            self.count -= 1
-
-    def _acquire_slot(self) -> None:
-        if self.count >= STREAMS_MAX:
-            raise overloaded(STREAMS_MAX, "watches")
-        self.count += 1
-
-    async def close(self) -> None:
-        """End all streams, so that shutdown does not wait for them."""
-        for watch in list(self._open):
-            await watch.aclose()
+            row = Row(change.value, change.version)
+        return row
 
 
 def _encode_event(change: Change) -> bytes:

@@ -57,10 +57,10 @@ STOP_SECONDS: Final = 1.0
 PIPELINE_MAX: Final = 256
 """Maximum number of pipelined requests that may be queued on one connection."""
 CONNECTIONS_MAX: Final = 1024
-STREAMS_MAX: Final = 64
-"""Maximum number of `/events` clients and, separately, of key watches and long polls."""
 LISTINGS_MAX: Final = 16
 """Maximum number of concurrent streamed lists."""
+SCANS_MAX: Final = 2
+"""Maximum number of concurrent size scans. Each holds up to 10,000 prefixes in memory."""
 
 TIMEOUT_SECONDS_DEFAULT: Final = 10.0
 TIMEOUT_SECONDS_MAX: Final = 60.0
@@ -68,3 +68,9 @@ TIMEOUT_SECONDS_MIN: Final = 0.001
 ACTION_SECONDS: Final = 30.0
 RETRY_SECONDS: Final = 1
 """Default value of `Retry-After`, which allows only whole seconds."""
+PROBE_PATHS: Final = (b"/livez", b"/readyz")
+"""Paths served without a client certificate, because probes have none and learn nothing secret.
+
+A cluster with authentication requires a user instead of a certificate, and accepts any kind of
+credential for that user.
+"""

@@ -6,34 +6,23 @@ JSON object per line. Its last line reports either completion (`{"end":true,...}
 """
 
 import json
-from base64 import b64encode
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from labrpc.admission.time_slice import TimeSlice
 from labrpc.calls import Caller
 from shardctrler.errors import ShardCtrlerError
 from shardkv.common.limits import INTEGER_MAX, PAGE_ROWS_MAX
 from shardkv.errors import ShardKVError
-from shardkv.frontend.principal import StoreOf
-from shardkv.http.keys import SESSION
-from shardkv.http.limits import LISTINGS_MAX
-from shardkv.http.problems import (
-    BadRequest,
-    Problem,
-    internal_error,
-    overloaded,
-    problem_of,
-)
-from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_line, json_reply
+from shardkv.http.context import SESSION, RequestContext
+from shardkv.http.problems import BadRequest, Problem, internal_error, problem_of
+from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_line, json_reply, row_document
 from shardkv.http.requests import (
     JSON,
-    RequestContext,
     decode_text,
     header,
     negotiate_media_type,
-    parse_query,
     parse_read_options,
+    query_flag,
     query_integer,
 )
 from shardkv.protocol.lists import ListEntry
@@ -42,133 +31,77 @@ _PIECE_BYTES: Final = 16 * 1024
 """Lines are buffered until they reach this size, and then sent together."""
 
 
-class ListHandler:
-    """Handlers for `GET /kv` and `GET /count`.
+async def list_(request: RequestContext) -> Reply | StreamingReply:
+    """Handle `GET /kv`."""
+    query = request.query
+    options: dict[str, Any] = {
+        **_range_options(request, "listing"),
+        "reverse": query_flag(query, "reverse"),
+        "delimiter": query.get("delimiter"),
+        "after": query.get("after"),
+        "values": query_flag(query, "values"),
+    }
+    limit, token = query_integer(query, "limit", 0, 1, INTEGER_MAX), query.get("token")
+    if negotiate_media_type(request.headers, JSON, NDJSON) == NDJSON:
+        if token is not None:
+            raise BadRequest("a streamed list does not accept a token; use after=KEY")
+        rows = request.store.list(limit=limit or None, timeout=request.timeout, **options)
+        request.until_end().enter_context(request.state.listings)
+        # Fetch the first key up front, so that an early error gets its status.
+        return StreamingReply(NDJSON, _iter_lines(await anext(rows, None), rows))
+    page = await request.store.list_page(
+        token=None if token is None else decode_text(token, "token"),
+        limit=min(limit or PAGE_ROWS_MAX, PAGE_ROWS_MAX),
+        timeout=request.remaining,
+        **options,
+    )
 
-    Args:
-        encoding: The time for encoding responses that may be large.
-    """
+    def encode() -> Reply:
+        return json_reply({"keys": [_entry_json(row) for row in page.rows], "token": page.token})
 
-    def __init__(self, clerk: StoreOf, encoding: TimeSlice) -> None:
-        self._clerk = clerk
-        self._encoding = encoding
-        self._streams = 0
+    return await request.state.encoding.run(encode, Caller(request.client))
 
-    async def list_(self, request: RequestContext) -> Reply | StreamingReply:
-        query = parse_query(
-            request.query,
-            *("prefix", "start", "end", "reverse", "delimiter"),
-            *("after", "limit", "token", "values"),
-            *("consistency", "max_age", "timeout"),
-        )
-        consistency, max_age, timeout = parse_read_options(query)
-        values = query_flag(query, "values")
-        form = negotiate_media_type(request.headers, JSON, NDJSON)
-        if header(request.headers, SESSION) is not None:
-            raise BadRequest("listing keys over HTTP does not support sessions")
-        prefix, after = query.get("prefix", b""), query.get("after")
-        start = query.get("start")
-        end = query.get("end")
-        delimiter = query.get("delimiter")
-        reverse = query_flag(query, "reverse")
-        clerk = self._clerk(request.principal)
-        if form == NDJSON:
-            if "token" in query:
-                raise BadRequest("a streamed list does not accept a token; use after=KEY")
-            limit = query_integer(query, "limit", 0, 1, INTEGER_MAX) or None
-            rows = clerk.list(
-                prefix,
-                start=start,
-                end=end,
-                reverse=reverse,
-                delimiter=delimiter,
-                after=after,
-                limit=limit,
-                values=values,
-                consistency=consistency,
-                max_age=max_age,
-                timeout=timeout,
-            )
-            return await self._stream(rows)
-        token = query.get("token")
-        page = await clerk.list_page(
-            prefix,
-            start=start,
-            end=end,
-            reverse=reverse,
-            delimiter=delimiter,
-            after=after,
-            token=None if token is None else decode_text(token, "token"),
-            limit=min(query_integer(query, "limit", PAGE_ROWS_MAX, 1, INTEGER_MAX), PAGE_ROWS_MAX),
-            values=values,
-            consistency=consistency,
-            max_age=max_age,
-            timeout=request.body.remaining(timeout),
-        )
 
-        def encode() -> Reply:
-            keys = [_entry_json(row) for row in page.rows]
-            return json_reply({"keys": keys, "token": page.token})
+async def count(request: RequestContext) -> Reply:
+    """Handle `GET /count`."""
+    options = _range_options(request, "counting")
+    negotiate_media_type(request.headers, JSON)
+    return json_reply({"count": await request.store.count(timeout=request.remaining, **options)})
 
-        return await self._encoding.run(encode, Caller(request.client))
 
-    async def count(self, request: RequestContext) -> Reply:
-        query = parse_query(
-            request.query, "prefix", "start", "end", "consistency", "max_age", "timeout"
-        )
-        consistency, max_age, timeout = parse_read_options(query)
-        negotiate_media_type(request.headers, JSON)
-        if header(request.headers, SESSION) is not None:
-            raise BadRequest("counting keys over HTTP does not support sessions")
-        keys = await self._clerk(request.principal).count(
-            query.get("prefix", b""),
-            start=query.get("start"),
-            end=query.get("end"),
-            consistency=consistency,
-            max_age=max_age,
-            timeout=request.body.remaining(timeout),
-        )
-        return json_reply({"count": keys})
+def _range_options(request: RequestContext, action: str) -> dict[str, Any]:
+    """Return the store's arguments that select the keys and the consistency."""
+    if header(request.headers, SESSION) is not None:
+        raise BadRequest(f"{action} keys over HTTP does not support sessions")
+    query = request.query
+    bounds = {name: query[name] for name in ("prefix", "start", "end") if name in query}
+    return bounds | parse_read_options(query)
 
-    async def _stream(self, rows: AsyncIterator[ListEntry]) -> StreamingReply:
-        """Stream a list, fetching the first key up front so that an early error gets its status."""
-        if self._streams >= LISTINGS_MAX:
-            raise overloaded(LISTINGS_MAX, "streamed lists")
-        self._streams += 1
-        try:
-            first = await anext(rows, None)
-        except BaseException:
-            self._streams -= 1
-            raise
-        return StreamingReply(NDJSON, self._iter_lines(first, rows), self._on_stream_closed)
 
-    def _on_stream_closed(self) -> None:
-        self._streams -= 1
-
-    async def _iter_lines(
-        self, first: ListEntry | None, rows: AsyncIterator[ListEntry]
-    ) -> AsyncIterator[bytes]:
-        count = 0
-        lines: list[bytes] = []
-        size = 0
-        try:
-            row = first
-            while row is not None:
-                line = json_line(_entry_json(row))
-                lines.append(line)
-                count, size = count + 1, size + len(line)
-                if size >= _PIECE_BYTES:
-                    yield b"".join(lines)
-                    lines, size = [], 0
-                row = await anext(rows, None)
-            lines.append(json_line({"end": True, "keys": count}))
-        except (Problem, ShardKVError, ShardCtrlerError) as error:
-            lines.append(json_line({"problem": json.loads(problem_of(error).body())}))
-        except Exception:
-            lines.append(json_line({"problem": json.loads(internal_error().body())}))
-            yield b"".join(lines)
-            raise
+async def _iter_lines(
+    first: ListEntry | None, rows: AsyncIterator[ListEntry]
+) -> AsyncIterator[bytes]:
+    count = 0
+    lines: list[bytes] = []
+    size = 0
+    try:
+        row = first
+        while row is not None:
+            line = json_line(_entry_json(row))
+            lines.append(line)
+            count, size = count + 1, size + len(line)
+            if size >= _PIECE_BYTES:
+                yield b"".join(lines)
+                lines, size = [], 0
+            row = await anext(rows, None)
+        lines.append(json_line({"end": True, "keys": count}))
+    except (Problem, ShardKVError, ShardCtrlerError) as error:
+        lines.append(json_line({"problem": json.loads(problem_of(error).body())}))
+    except Exception:
+        lines.append(json_line({"problem": json.loads(internal_error().body())}))
         yield b"".join(lines)
+        raise
+    yield b"".join(lines)
 
 
 def _entry_json(row: ListEntry) -> dict[str, Any]:
@@ -177,27 +110,3 @@ def _entry_json(row: ListEntry) -> dict[str, Any]:
     if row.is_prefix:
         document["is_prefix"] = True
     return document
-
-
-def row_document(row: ListEntry) -> dict[str, Any]:
-    """Return one list entry as a JSON object."""
-    document: dict[str, Any] = {**bytes_field("key", row.key), "version": row.version}
-    if row.value is not None:
-        document |= bytes_field("value", row.value)
-    return document
-
-
-def bytes_field(name: str, data: bytes) -> dict[str, str]:
-    """Return a JSON field `name` for UTF-8 data, or `name_base64` for other data."""
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": b64encode(data).decode()}
-
-
-def query_flag(query: Mapping[str, bytes], name: str) -> bool:
-    """Parse a Boolean query parameter that defaults to false."""
-    raw = query.get(name, b"false").lower()
-    if raw not in {b"true", b"false"}:
-        raise BadRequest(f"{name} must be true or false")
-    return raw == b"true"

@@ -1,4 +1,4 @@
-"""Web UI login sessions: `POST /login`, `POST /logout` and `GET /whoami`.
+"""Web UI login sessions.
 
 A browser sends a cookie to every port of a host, so any other service on that host can read it. The
 cookie alone therefore grants only a view of the cluster (`/events` and `/cluster`, which the page
@@ -11,18 +11,14 @@ its user's credentials change, or when the token that it was made with expires.
 
 import hmac
 from base64 import urlsafe_b64encode
-from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from shardkv.access.table import User
 from shardkv.access.tokens import Credential, parse_token
 from shardkv.errors import InvalidCredentials, TokenExpired, Unauthenticated
 from shardkv.http.browser_origin import PAGE_HEADER
-from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.message import Headers
-from shardkv.http.problems import BadRequest
-from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import RequestContext, expect_json, json_text, parse_json, parse_query
+from shardkv.http.replies import Headers as ReplyHeaders
 from shardkv.node.auth.logins import CredentialVerifier
 
 LOGIN_SECONDS: Final = 12 * 3600
@@ -45,7 +41,7 @@ class UiSession(NamedTuple):
 
 
 class UiSessions:
-    """This node's web UI login sessions and their handlers.
+    """This node's web UI login sessions.
 
     Args:
         port: The node's HTTP port. It is part of the cookie's name, because browsers share cookies
@@ -86,36 +82,22 @@ class UiSessions:
             del self._sessions[self._read_cookie(headers)]
             raise Unauthenticated(str(error)) from None
 
-    async def login(self, request: RequestContext) -> Reply:
-        """Handle `POST /login`, which takes a user name and a password or token."""
-        parse_query(request.query)
-        expect_json(request.headers)
-        fields = {"name": json_text, "secret": json_text}
-        given = parse_json(await request.body.read(JSON_BODY_BYTES_MAX), fields)
-        if len(given) < len(fields):
-            raise BadRequest('the JSON body must have the fields "name" and "secret"')
-        user = await self._logins.verify_login(given["name"], given["secret"], request.client)
+    async def log_in(self, name: str, secret: str, client: str) -> tuple[UiSession, ReplyHeaders]:
+        """Start a session with a password or token, and return it with the cookie's header."""
+        user = await self._logins.verify_login(name, secret, client)
         # A cluster without authentication accepts any login, but as the anonymous user.
-        if user.name != given["name"]:
+        if user.name != name:
             raise InvalidCredentials
-        request.principal.audit_login(user)
         cookie, page = self._new_secret(), self._new_secret()
         self._evict_logins()
         ends = self._logins.now() + LOGIN_SECONDS
-        self._sessions[cookie] = UiSession(user, page, ends, parse_token(given["secret"]))
-        document = {**_user_document(user), "page": page}
-        return json_reply(document, headers=self._set_cookie_header(cookie, LOGIN_SECONDS))
+        session = self._sessions[cookie] = UiSession(user, page, ends, parse_token(secret))
+        return session, self._set_cookie_header(cookie, LOGIN_SECONDS)
 
-    async def logout(self, request: RequestContext) -> Reply:
-        """Handle `POST /logout`."""
-        parse_query(request.query)
-        self._sessions.pop(self._read_cookie(request.headers), None)
-        return Reply(204, b"", self._set_cookie_header("", 0))
-
-    async def whoami(self, request: RequestContext) -> Reply:
-        """Handle `GET /whoami`: return the current user and the user's permissions."""
-        parse_query(request.query)
-        return json_reply(_user_document(request.principal.user))
+    def log_out(self, headers: Headers) -> ReplyHeaders:
+        """End a request's session, and return the header that deletes its cookie."""
+        self._sessions.pop(self._read_cookie(headers), None)
+        return self._set_cookie_header("", 0)
 
     def _read_cookie(self, headers: Headers) -> str:
         for name, value in headers:
@@ -126,7 +108,7 @@ class UiSessions:
                         return content
         return ""
 
-    def _set_cookie_header(self, cookie: str, seconds: int) -> tuple[tuple[bytes, bytes], ...]:
+    def _set_cookie_header(self, cookie: str, seconds: int) -> ReplyHeaders:
         text = f"{self._name}={cookie}; Max-Age={seconds}; {self._cookie_attributes}"
         return ((b"set-cookie", text.encode()),)
 
@@ -139,18 +121,3 @@ class UiSessions:
             del self._sessions[cookie]
         if len(self._sessions) >= LOGINS_MAX:
             del self._sessions[next(iter(self._sessions))]
-
-
-def _user_document(user: User) -> dict[str, Any]:
-    return {
-        "name": user.name,
-        "operate": user.is_operator,
-        "read": _texts(user.reads),
-        "write": _texts(user.writes),
-        "read_keys": _texts(user.read_keys),
-        "write_keys": _texts(user.write_keys),
-    }
-
-
-def _texts(prefixes: Iterable[bytes]) -> list[str]:
-    return [prefix.decode("utf-8", "replace") for prefix in prefixes]

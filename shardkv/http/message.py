@@ -113,6 +113,7 @@ class Request:
 
     __slots__ = (
         "_buffer",
+        "_is_discarding",
         "_waiter",
         "body_bytes",
         "connection",
@@ -152,6 +153,7 @@ class Request:
         self.waited = 0.0
         self.on_disconnect: Callable[[], None] | None = None
         self._buffer = bytearray()
+        self._is_discarding = False
         self._waiter: asyncio.Future[None] | None = None
 
     async def receive(self, seconds: float) -> bytes:
@@ -179,29 +181,18 @@ class Request:
         self._buffer.clear()
         return piece
 
-    async def wait_closed(self, half_close_seconds: float = 0) -> None:
-        """Return when the client has disconnected. The rest of the body is discarded.
-
-        Args:
-            half_close_seconds: A client that stops sending within this time is assumed to be still
-                reading. One that stops later counts as disconnected.
-        """
-        loop = asyncio.get_running_loop()
-        deadline, is_reading = loop.time() + half_close_seconds, False
-        while not self.is_closed:
-            if self.is_half_closed and not is_reading:
-                if loop.time() >= deadline:
-                    return
-                is_reading = True
-            self._buffer.clear()
-            self.connection.want_input(self)
-            self._waiter = loop.create_future()
-            await self._waiter
+    def discard_body(self) -> None:
+        """Drop the rest of the body and keep reading, so that a disconnect is noticed."""
+        self._is_discarding = True
+        self._buffer.clear()
+        self.connection.want_input(self)
 
     # The server calls the following methods.
 
     def feed(self, piece: bytes) -> bool:
         """Buffer a chunk of the body, and return whether the buffer can take more."""
+        if self._is_discarding:
+            return True
         self._buffer += piece
         self.body_bytes += len(piece)
         if self._waiter is not None:
@@ -219,7 +210,6 @@ class Request:
         self.is_half_closed = True
         if self.on_disconnect is not None:
             self.on_disconnect()
-        self._wake()
 
     def close(self) -> None:
         """Record that the response has been sent or that the client has disconnected."""

@@ -7,17 +7,19 @@ unauthenticated.
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.core import (
     CounterMetricFamily,
     GaugeMetricFamily,
     HistogramMetricFamily,
+    Metric,
 )
-from prometheus_client.registry import Collector
 
 from raft.histogram import BOUNDS_US, Histogram
 from raft.host.host import Host
@@ -34,7 +36,7 @@ from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import AUDIT_ENDPOINTS
 from shardkv.node.compaction import Compactor
 from shardkv.node.hinted_handoff.queue import HintedWriteQueue
-from shardkv.protocol.admin import BalanceReport, NodeStatus, ReplicaStatus
+from shardkv.protocol.admin import BalanceReport, NodeStatus, NodeStorage, ReplicaStatus
 from shardkv.protocol.monitoring import DEBT_CAUSES
 
 
@@ -97,112 +99,93 @@ class HttpStats(NamedTuple):
     watchers: int
 
 
-class NodeMetrics:
-    """Renders the body of `/metrics`.
-
-    Args:
-        running: Returns the running node, or None while the node is starting.
-    """
-
-    def __init__(
-        self,
-        node: StartingNode,
-        running: Callable[[], RunningNode | None],
-        http: Callable[[], HttpStats],
-    ) -> None:
-        self._storage = node.storage
-        self._sizes: dict[str, int] = {}
-        self._registry = CollectorRegistry(auto_describe=False)
-        self._registry.register(_NodeCollector(node, running, http, self._sizes))
-        ProcessCollector(registry=self._registry)
-
-    async def render(self) -> bytes:
-        stored = await self._storage()
-        self._sizes.update(log=stored.log_bytes, data=stored.data_bytes)
-        return generate_latest(self._registry)
+async def render_metrics(start: StartingNode, node: RunningNode | None, http: HttpStats) -> bytes:
+    """Return the body of `/metrics`. `node` is None while the node is starting."""
+    stored = await start.storage()
+    status = start.status()
+    families = [
+        *_node_metrics(status, findings_of(status, node)),
+        *_http(http),
+        *_starting_metrics(start, status),
+        *_disk_metrics(start, stored),
+    ]
+    if node is not None:
+        families += _running_metrics(node, status)
+    return generate_latest(_Families([*families, *ProcessCollector(registry=None).collect()]))
 
 
-class _NodeCollector(Collector):
-    def __init__(
-        self,
-        node: StartingNode,
-        running: Callable[[], RunningNode | None],
-        http: Callable[[], HttpStats],
-        sizes: Mapping[str, int],
-    ) -> None:
-        self._start = node
-        self._running = running
-        self._http = http
-        self._sizes = sizes
+class _Families(list[Metric]):
+    """Collected metrics, in the form that `generate_latest` takes."""
 
-    def collect(self) -> Iterator[Family]:
-        start = self._start
-        status = self._start.status()
-        node = self._running()
-        yield from _node_metrics(status, findings_of(status, node))
-        yield from _http(self._http())
-        yield from _access_metrics(start.access())
-        yield from _replica_metrics(status)
-        yield _frame_metric(start.frames())
-        yield from _direct_connection_metrics(start)
-        yield from _disk_metrics(start, self._sizes)
-        if start.tls_not_after is not None:
-            yield _gauge(
-                "shardkv_tls_not_after_seconds",
-                "Earliest expiry time of the node's certificates, including its CA's, in "
-                "seconds since the epoch.",
-                start.tls_not_after(),
-            )
-        if node is not None:
-            yield from _operation_metrics(node)
-            yield from _pacing_metrics(node)
-            yield from _raft_metrics(node.host)
-            yield _desired_voters_metric(status, node.replication_factor_of)
-            queue = node.assembly.hint_queue
-            hints = None if queue is None else queue.status()
-            yield _placement_metric(placement_of(node.view, status.node, hints))
-            balance = node.healer.balance_report() if node.healer is not None else None
-            yield from _balance_metrics(balance)
-            yield from _shard_metrics(status, node)
-            yield from _transaction_metrics(node.assembly)
-            yield _feature_level_metric(node.assembly)
-            yield from _lock_metrics(node.assembly)
-            yield from _key_index_metrics(node.assembly)
-            yield from _usage_metrics(node.assembly)
-            yield from _database_metrics(node.databases)
-            yield from _compaction_metrics(node.compactor)
-            if queue is not None:
-                yield from _hinted_write_metrics(queue)
-            yield from _scrubber_metrics(*node.scrubber.counts if node.scrubber else (0, 0))
-            if node.view is not None:
-                yield _gauge(
-                    "shardkv_last_backup_timestamp_seconds",
-                    "Time at which the cluster's last successful backup finished, in seconds "
-                    "since the epoch; 0 if none is recorded.",
-                    last_backup_time(node.view.directory),
-                )
-                yield _gauge(
-                    "shardkv_last_backup_point_timestamp_seconds",
-                    "Time at which a continuous backup last recorded a durable point, which it "
-                    "does once a minute, in seconds since the epoch; 0 if none has.",
-                    last_point_time(node.view.directory),
-                )
+    def collect(self) -> Iterable[Metric]:
+        return self
+
+
+def _starting_metrics(start: StartingNode, status: NodeStatus) -> Iterator[Family]:
+    yield from _access_metrics(start.access())
+    yield from _replica_metrics(status)
+    yield _frame_metric(start.frames())
+    yield from _direct_connection_metrics(start)
+    if start.tls_not_after is not None:
+        yield _gauge(
+            "shardkv_tls_not_after_seconds",
+            "Earliest expiry time of the node's certificates, including its CA's, in "
+            "seconds since the epoch.",
+            start.tls_not_after(),
+        )
+
+
+def _running_metrics(node: RunningNode, status: NodeStatus) -> Iterator[Family]:
+    yield from _operation_metrics(node)
+    yield from _pacing_metrics(node)
+    yield from _raft_metrics(node.host)
+    yield _desired_voters_metric(status, node.replication_factor_of)
+    queue = node.assembly.hint_queue
+    hints = None if queue is None else queue.status()
+    yield _placement_metric(placement_of(node.view, status.node, hints))
+    balance = node.healer.balance_report() if node.healer is not None else None
+    yield from _balance_metrics(balance)
+    yield from _shard_metrics(status, node)
+    yield from _transaction_metrics(node.assembly)
+    yield _feature_level_metric(node.assembly)
+    yield from _lock_metrics(node.assembly)
+    yield from _key_index_metrics(node.assembly)
+    yield from _usage_metrics(node.assembly)
+    yield from _database_metrics(node.databases)
+    yield from _compaction_metrics(node.compactor)
+    if queue is not None:
+        yield from _hinted_write_metrics(queue)
+    yield from _scrubber_metrics(*node.scrubber.counts if node.scrubber else (0, 0))
+    if node.view is not None:
+        yield _gauge(
+            "shardkv_last_backup_timestamp_seconds",
+            "Time at which the cluster's last successful backup finished, in seconds "
+            "since the epoch; 0 if none is recorded.",
+            last_backup_time(node.view.directory),
+        )
+        yield _gauge(
+            "shardkv_last_backup_point_timestamp_seconds",
+            "Time at which a continuous backup last recorded a durable point, which it "
+            "does once a minute, in seconds since the epoch; 0 if none has.",
+            last_point_time(node.view.directory),
+        )
 
 
 def _node_metrics(status: NodeStatus, findings: list[Finding]) -> Iterator[Family]:
-    info = GaugeMetricFamily(
+    yield _gauge(
         "shardkv_node_info",
         "Node name, cluster ID and version, as labels; the value is always 1.",
-        labels=("node", "cluster", "version"),
+        [(status.node, status.cluster.hex(), status.version, 1)],
+        "node",
+        "cluster",
+        "version",
     )
-    info.add_metric((status.node, status.cluster.hex(), status.version), 1)
-    yield info
     stalled = {one.group for one in findings if one.kind is Kind.LOG_STALLED}
-    yield _gauges(
+    yield _gauge(
         "shardkv_raft_log_stalled",
         "1 if this replica leads its group and an entry has waited 10 seconds to be applied.",
-        "group",
         [(one.gid, int(one.gid in stalled)) for one in status.replicas],
+        "group",
     )
     kinds = {one.kind for one in findings}
     yield _gauge(
@@ -246,11 +229,11 @@ def _access_metrics(access: AccessStats) -> Iterator[Family]:
         "the user table.",
         access.age,
     )  # fmt: skip
-    yield _counters(
+    yield _counter(
         "shardkv_access_refusals",
         "Rejected logins and calls, by endpoint (door); audit.log has the details.",
-        "door",
         [(endpoint, access.refusals.get(endpoint, 0)) for endpoint in AUDIT_ENDPOINTS],
+        "door",
     )
     yield _counter(
         "shardkv_audit_lost", "Lines of audit.log lost because the disk was too slow or the "
@@ -279,12 +262,12 @@ def _hinted_write_metrics(hint_queue: HintedWriteQueue) -> Iterator[Family]:
         "Number of hinted writes that are corrupt and cannot be read.",
         status.damaged,
     )
-    yield _counters(
+    yield _counter(
         "shardkv_kept_writes",
         "Hinted writes accepted by this node (kept), applied to their key (delivered) or "
         "stored as siblings (copied), and the deletes among those siblings (dropped).",
-        "what",
         hint_queue.counts.items(),
+        "what",
     )
 
 
@@ -303,14 +286,13 @@ def _scrubber_metrics(compared: int, differing: int) -> Iterator[Family]:
 
 def _http(http: HttpStats) -> Iterator[Family]:
     metrics = http.metrics
-    requests = CounterMetricFamily(
-        "shardkv_http_requests", "Completed HTTP requests; status 499 means that the client "
-        "disconnected first.",
-        labels=("kind", "status"),
-    )  # fmt: skip
-    for (kind, status), count in sorted(metrics.requests.items()):
-        requests.add_metric((kind, str(status)), count)
-    yield requests
+    yield _counter(
+        "shardkv_http_requests",
+        "Completed HTTP requests; status 499 means that the client disconnected first.",
+        [(*labels, count) for labels, count in sorted(metrics.requests.items())],
+        "kind",
+        "status",
+    )
     yield _histograms(
         "shardkv_http_request_seconds", "HTTP request latency, from receiving the headers to the "
         "end of the response.",
@@ -320,12 +302,12 @@ def _http(http: HttpStats) -> Iterator[Family]:
         "shardkv_http_requests_under_way", "Number of HTTP requests in flight.", metrics.in_flight
     )
     yield _gauge("shardkv_http_connections", "Number of open HTTP connections.", http.connections)
-    yield _counters(
+    yield _counter(
         "shardkv_http_refused_connections",
         "HTTP connections that the server rejected or evicted before handling a request, by "
         "reason.",
-        "why",
         sorted({"bad-request": 0, **http.refused}.items()),
+        "why",
     )
     yield _gauge("shardkv_http_watchers", "Number of clients reading /events.", http.watchers)
 
@@ -337,11 +319,11 @@ _REJECTION_REASONS: Final = ("expired", "group_late", "no_room", "overloaded")
 def _operation_metrics(node: RunningNode) -> Iterator[Family]:
     service = node.assembly.service
     meter = service.metrics
-    yield _counters(
+    yield _counter(
         "shardkv_operations",
         "Operations completed by the groups on this node, for clients of any protocol.",
-        "kind",
         zip(("read", "write"), meter.operations, strict=True),
+        "kind",
     )
     yield _histograms(
         "shardkv_operation_seconds",
@@ -368,17 +350,17 @@ def _operation_metrics(node: RunningNode) -> Iterator[Family]:
         "this node leads.",
         node.assembly.change_feed.pending,
     )
-    yield _gauges(
+    yield _gauge(
         "shardkv_proposals_waiting",
         "Number of proposals waiting to be committed and applied.",
-        "group",
         [(gid, group.server.rsm.pending) for gid, group in sorted(node.assembly.groups.items())],
+        "group",
     )
-    yield _counters(
+    yield _counter(
         "shardkv_operations_rejected",
         "Operations rejected before they had any effect, by reason.",
-        "why",
         sorted((dict.fromkeys(_REJECTION_REASONS, 0) | meter.rejected).items()),
+        "why",
     )
     yield _histograms(
         "shardkv_apply_seconds",
@@ -413,12 +395,12 @@ def _pacing_metrics(node: RunningNode) -> Iterator[Family]:
         "How close this node's LevelDB is to blocking writes, from 0 to 1.",
         node.host.debt_monitor.measure()[0],
     )
-    yield _gauges(
+    yield _gauge(
         "shardkv_pacing_writes",
         "1 if the node has delayed writes within the last few seconds, by the cause of its own or "
         "a follower's compaction debt.",
-        "why",
         [(cause, int(cause == pacer.reason.cause)) for cause in DEBT_CAUSES],
+        "why",
     )
     yield _counter(
         "shardkv_pacing_seconds",
@@ -428,42 +410,38 @@ def _pacing_metrics(node: RunningNode) -> Iterator[Family]:
 
 
 def _placement_metric(current: str | None) -> Family:
-    return _gauges(
+    return _gauge(
         "shardkv_node_placement",
         "1 for this node's placement state, 0 for the others; all 0 until it has registered.",
-        "state",
         {state.label: int(state.label == current) for state in NodeState}.items(),
+        "state",
     )
 
 
 def _balance_metrics(report: BalanceReport | None) -> Iterator[Family]:
-    peaks = GaugeMetricFamily(
+    yield _gauge(
         "shardkv_balance_peak_ratio",
         "Largest share of the shards, load or data that any node has, divided by an equal share; "
         "reported by the controller's leader.",
-        labels=("kind", "peak_node"),
+        [(peak.kind, peak.node, peak.ratio / 1000) for peak in report.peaks] if report else (),
+        "kind",
+        "peak_node",
     )
-    states = GaugeMetricFamily(
+    yield _gauge(
         "shardkv_rebalancing_state",
         "1 for the current state of rebalancing, 0 for the others; reported by the controller's "
         "leader. `shardkv ctl plan` shows the reason.",
-        labels=("state",),
+        [(state, int(state == report.state)) for state in STATES] if report else (),
+        "state",
     )
-    if report is not None:
-        for peak in report.peaks:
-            peaks.add_metric((peak.kind, peak.node), peak.ratio / 1000)
-        for state in STATES:
-            states.add_metric((state,), int(state == report.state))
-    yield peaks
-    yield states
 
 
 def _desired_voters_metric(status: NodeStatus, replication_factor: Callable[[int], int]) -> Family:
-    return _gauges(
+    return _gauge(
         "shardkv_raft_voters_wished",
         "Desired number of voters in the group (replication factor); 0 if not set.",
-        "group",
         [(one.gid, replication_factor(one.gid)) for one in status.replicas if not one.superseded],
+        "group",
     )
 
 
@@ -471,37 +449,37 @@ def _replica_metrics(status: NodeStatus) -> Iterator[Family]:
     current = [replica for replica in status.replicas if not replica.superseded]
     for name, help_text, value in _RAFT:
         values = [(replica.gid, value(replica)) for replica in current]
-        yield _gauges(f"shardkv_raft_{name}", help_text, "group", values)
+        yield _gauge(f"shardkv_raft_{name}", help_text, values, "group")
 
 
 def _raft_metrics(host: Host) -> Iterator[Family]:
     replicas = sorted(host.replicas.items())
-    yield _counters(
+    yield _counter(
         "shardkv_raft_elections_won",
         "Number of times this replica has become leader.",
-        "group",
         [(gid, own.elections_won) for gid, own in replicas],
+        "group",
     )
-    yield _counters(
+    yield _counter(
         "shardkv_raft_leased_reads",
         "Number of gets that this replica served under a read lease, without a heartbeat round.",
-        "group",
         [(gid, own.leased_reads) for gid, own in replicas],
+        "group",
     )
-    behind = GaugeMetricFamily(
+    behind = [
+        (gid, member.node, own.core.log.last.index - progress.match)
+        for gid, own in replicas
+        if own.is_leader
+        for id_, progress in sorted(own.core.progress.items())
+        if id_ not in (NO_REPLICA, own.id) and (member := own.member(id_)) is not None
+    ]
+    yield _gauge(
         "shardkv_raft_follower_lag_entries",
         "Number of entries that a member has not acknowledged; reported by the leader.",
-        labels=("group", "member"),
+        behind,
+        "group",
+        "member",
     )
-    for gid, own in replicas:
-        if not own.is_leader:
-            continue
-        last = own.core.log.last.index
-        for id_, progress in sorted(own.core.progress.items()):
-            member = own.member(id_)
-            if id_ not in (NO_REPLICA, own.id) and member is not None:
-                behind.add_metric((str(gid), str(member.node)), last - progress.match)
-    yield behind
     yield _counter(
         "shardkv_raft_frames_sent", "Frames sent to other nodes; each frame can batch the "
         "messages of many groups.",
@@ -510,77 +488,74 @@ def _raft_metrics(host: Host) -> Iterator[Family]:
     yield _counter(
         "shardkv_raft_messages_sent", "Raft messages sent to other nodes.", host.messages_sent
     )
-    reads = CounterMetricFamily(
+    logs = [(gid, own.core.log) for gid, own in replicas]
+    yield _counter(
         "shardkv_raft_log_reads",
         "Raft log reads, served from memory (hit) or from disk (miss).",
-        labels=("group", "result"),
+        [(gid, "hit", log.reads - log.disk_reads) for gid, log in logs]
+        + [(gid, "miss", log.disk_reads) for gid, log in logs],
+        "group",
+        "result",
     )
-    for gid, own in replicas:
-        read = own.core.log
-        reads.add_metric((str(gid), "hit"), read.reads - read.disk_reads)
-        reads.add_metric((str(gid), "miss"), read.disk_reads)
-    yield reads
-    yield _counters(
+    yield _counter(
         "shardkv_raft_messages_dropped",
         "Raft messages from other nodes that were dropped, by reason.",
-        "why",
         sorted({"no such replica": 0, **host.messages_dropped()}.items())[:50],
+        "why",
     )
 
 
 def _frame_metric(counts: Mapping[str, int]) -> Family:
-    return _counters(
+    return _counter(
         "shardkv_peer_frames",
         "Frames exchanged with other nodes: sent, dropped (the channel was full or "
         "disconnected), received, and received but failed (a bug on either side; see the log).",
-        "outcome",
         sorted(counts.items()),
+        "outcome",
     )
 
 
 def _direct_connection_metrics(start: StartingNode) -> Iterator[Family]:
-    yield _gauges(
+    yield _gauge(
         "shardkv_direct_fallback_streams",
         "Number of open streams that use gRPC because they could not open a direct connection.",
-        "port",
         start.fallback_streams().items(),
+        "port",
     )
-    yield _counters(
+    yield _counter(
         "shardkv_direct_offers_missed",
         "Offers of a direct connection that the caller waited for but did not accept, usually "
         "because a firewall blocks the port.",
-        "port",
         start.offers_missed().items(),
+        "port",
     )
 
 
 def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
-    shards = GaugeMetricFamily(
-        "shardkv_shards", "Number of shards in each phase, as seen by this replica of the group.",
-        labels=("group", "phase"),
-    )  # fmt: skip
-    for replica in status.replicas:
-        phases: dict[str, int] = {"serving": 0} if replica.gid else {}
-        for shard in replica.shards:
-            phases[shard.phase] = phases.get(shard.phase, 0) + 1
-        for phase, count in sorted(phases.items()):
-            shards.add_metric((str(replica.gid), phase), count)
-    yield shards
+    phases = Counter({(one.gid, "serving"): 0 for one in status.replicas if one.gid})
+    phases.update((one.gid, shard.phase) for one in status.replicas for shard in one.shards)
+    yield _gauge(
+        "shardkv_shards",
+        "Number of shards in each phase, as seen by this replica of the group.",
+        [(*labels, count) for labels, count in sorted(phases.items())],
+        "group",
+        "phase",
+    )
     if node.view is not None:
         config = node.view.config
-        yield _gauges(
+        yield _gauge(
             "shardkv_shards_assigned",
             "Number of shards that the latest configuration assigns to the group. Every node "
             "reports every group, even one whose replicas are all down.",
-            "group",
             [(0, 0), *((gid, config.shards.count(gid)) for gid in config.groups)],
+            "group",
         )
-    yield _gauges(
+    yield _gauge(
         "shardkv_shards_not_served",
         "Number of shards that the latest configuration assigns to the group but that it is "
         "neither serving nor receiving; reported by the leader.",
-        "group",
         [(gid, len(unserved)) for gid, unserved in sorted(node.unserved_shards().items())],
+        "group",
     )
     yield _counter(
         "shardkv_migration_received_bytes", "Bytes of shard data received by groups that this "
@@ -604,105 +579,108 @@ def _shard_metrics(status: NodeStatus, node: RunningNode) -> Iterator[Family]:
     )  # fmt: skip
 
 
-_UNFINISHED: Final = {
-    "parts": "Number of prepared participants of cross-group transactions that hold key locks.",
-    "outcomes": "Number of committed transactions that not all participants have finished.",
-    "unheard": "Number of prepared participants whose keys stay locked because the home shard "
-    "(coordinator) is not responding.",
-}
-
-
 def _transaction_metrics(assembly: GroupServices) -> Iterator[Family]:
-    families = {
-        name: GaugeMetricFamily(f"shardkv_transaction_{name}", help_text, labels=("group",))
-        for name, help_text in _UNFINISHED.items()
-    }
-    settled = CounterMetricFamily(
+    groups = sorted(assembly.groups.items())
+    yield _gauge(
+        "shardkv_transaction_parts",
+        "Number of prepared participants of cross-group transactions that hold key locks.",
+        [(gid, len([*group.server.machine.prepared_parts()])) for gid, group in groups],
+        "group",
+    )
+    yield _gauge(
+        "shardkv_transaction_outcomes",
+        "Number of committed transactions that not all participants have finished.",
+        [(gid, len([*group.server.machine.commit_records()])) for gid, group in groups],
+        "group",
+    )
+    yield _gauge(
+        "shardkv_transaction_unheard",
+        "Number of prepared participants whose keys stay locked because the home shard "
+        "(coordinator) is not responding.",
+        [(gid, len(group.resolver.unresponsive)) for gid, group in groups],
+        "group",
+    )
+    yield _counter(
         "shardkv_transactions_settled",
         "Transactions that leaders on this node resolved because the client did not finish them.",
-        labels=("group",),
+        [(gid, group.resolver.resolved) for gid, group in groups],
+        "group",
     )
-    for gid, group in sorted(assembly.groups.items()):
-        machine, label = group.server.machine, (str(gid),)
-        families["parts"].add_metric(label, sum(1 for _ in machine.prepared_parts()))
-        families["outcomes"].add_metric(label, sum(1 for _ in machine.commit_records()))
-        families["unheard"].add_metric(label, len(group.resolver.unresponsive))
-        settled.add_metric(label, group.resolver.resolved)
-    yield from families.values()
-    yield settled
 
 
 def _feature_level_metric(assembly: GroupServices) -> Family:
-    return _gauges(
+    return _gauge(
         "shardkv_command_format",
         "Feature level (newest command format) of the group; releases that do not support it "
         "can no longer run the group.",
-        "group",
         [(gid, group.server.machine.level) for gid, group in sorted(assembly.groups.items())],
+        "group",
     )
 
 
 def _database_metrics(databases: NodeDatabases | None) -> Iterator[Family]:
-    waiting = GaugeMetricFamily(
-        "shardkv_fsync_waiting", "Number of write batches waiting for fsync.", labels=("database",)
+    log = None if databases is None else databases.log_disk.synced
+    data = None if databases is None else databases.data_disk
+    yield _gauge(
+        "shardkv_fsync_waiting",
+        "Number of write batches waiting for fsync.",
+        () if log is None else [("log", log.pending)],
+        "database",
     )
-    syncs: dict[str, Histogram] = {}
-    reads = CounterMetricFamily(
-        "shardkv_row_reads",
-        "Single-record reads by state machines, served from the in-memory write buffer or "
-        "from LevelDB.",
-        labels=("source",),
-    )
-    if databases is not None:
-        waiting.add_metric(("log",), databases.log_disk.synced.pending)
-        syncs["log"] = databases.log_disk.synced.latency
-        reads.add_metric(("leveldb",), databases.data_disk.table_reads)
-        reads.add_metric(("memory",), databases.data_disk.buffer_reads)
-    yield waiting
+    syncs = {} if log is None else {"log": log.latency}
     yield _histograms(
         "shardkv_fsync_seconds", "Time to write and fsync a batch.", "database", syncs
     )
-    yield reads
+    yield _counter(
+        "shardkv_row_reads",
+        "Single-record reads by state machines, served from the in-memory write buffer or "
+        "from LevelDB.",
+        () if data is None else [("leveldb", data.table_reads), ("memory", data.buffer_reads)],
+        "source",
+    )
 
 
 def _compaction_metrics(compactor: Compactor | None) -> Iterator[Family]:
-    dead = GaugeMetricFamily(
+    databases = () if compactor is None else compactor.databases.items()
+    yield _gauge(
         "shardkv_database_dead_bytes",
         "Estimated space that deleted and overwritten data occupies in a database's tables.",
-        labels=("database",),
+        [(name, one.dead_bytes + one.space.dead_file_bytes) for name, one in databases],
+        "database",
     )
-    deferred = GaugeMetricFamily(
+    yield _gauge(
         "shardkv_compaction_deferred",
         "1 while a compaction waits for free disk space or for an open snapshot.",
-        labels=("database",),
+        [(name, int(bool(one.deferred))) for name, one in databases],
+        "database",
     )
-    runs = CounterMetricFamily(
-        "shardkv_compactions", "Compactions, automatic or requested.", labels=("database",)
+    yield _counter(
+        "shardkv_compactions",
+        "Compactions, automatic or requested.",
+        [(name, one.compactions) for name, one in databases],
+        "database",
     )
-    freed = CounterMetricFamily(
+    yield _counter(
         "shardkv_compaction_freed_bytes",
         "Bytes by which those compactions shrank the tables.",
-        labels=("database",),
+        [(name, one.freed_bytes) for name, one in databases],
+        "database",
     )
-    seconds = CounterMetricFamily(
-        "shardkv_compaction_seconds", "Time spent in those compactions.", labels=("database",)
+    yield _counter(
+        "shardkv_compaction_seconds",
+        "Time spent in those compactions.",
+        [(name, one.seconds) for name, one in databases],
+        "database",
     )
-    for name, database in compactor.databases.items() if compactor is not None else ():
-        dead.add_metric((name,), database.dead_bytes + database.space.dead_file_bytes)
-        deferred.add_metric((name,), int(bool(database.deferred)))
-        runs.add_metric((name,), database.compactions)
-        freed.add_metric((name,), database.freed_bytes)
-        seconds.add_metric((name,), database.seconds)
-    yield from (dead, deferred, runs, freed, seconds)
 
 
-def _disk_metrics(node: StartingNode, database_bytes: Mapping[str, int]) -> Iterator[Family]:
-    yield _gauges(
+def _disk_metrics(node: StartingNode, stored: NodeStorage) -> Iterator[Family]:
+    yield _gauge(
         "shardkv_database_bytes",
         "Size of a database's files, up to 1 minute old. Large values shared by both "
         "databases count toward each.",
+        [("data", stored.data_bytes), ("log", stored.log_bytes)],
         "database",
-        sorted(database_bytes.items()),
     )
     yield _gauge(
         "shardkv_disk_full",
@@ -716,17 +694,17 @@ def _disk_metrics(node: StartingNode, database_bytes: Mapping[str, int]) -> Iter
 
 def _lock_metrics(assembly: GroupServices) -> Iterator[Family]:
     by_group = sorted(assembly.locks().items())
-    yield _gauges(
+    yield _gauge(
         "shardkv_locks_held",
         "Number of locks held; reported by the group's leader.",
-        "group",
         [(gid, len(locks)) for gid, locks in by_group],
+        "group",
     )
-    yield _gauges(
+    yield _gauge(
         "shardkv_locks_waiting",
         "Number of clients waiting for a lock; reported by the group's leader.",
-        "group",
         [(gid, sum(lock.waiting for lock in locks)) for gid, locks in by_group],
+        "group",
     )
 
 
@@ -737,52 +715,49 @@ def _key_index_metrics(assembly: GroupServices) -> Iterator[Family]:
         "Memory used by the ordered key indexes of all replicas on this node.",
         sum(index.pages.size for _, index in indexes),
     )
-    yield _counters(
+    yield _counter(
         "shardkv_key_index_hits",
         "Lookups for listings and lock queues that the key index answered.",
+        [(gid, index.hits) for gid, index in indexes],
         "group",
-        [(str(gid), index.hits) for gid, index in indexes],
     )
-    yield _counters(
+    yield _counter(
         "shardkv_key_index_misses",
         "Lookups for listings and lock queues in ranges that were not indexed.",
+        [(gid, index.misses) for gid, index in indexes],
         "group",
-        [(str(gid), index.misses) for gid, index in indexes],
     )
 
 
 def _usage_metrics(assembly: GroupServices) -> Iterator[Family]:
-    sampler = assembly.service.sampler
-    operations = CounterMetricFamily(
+    sampler, sizes = assembly.service.sampler, assembly.shard_sizes.latest()
+    traffic = (("read", sampler.reads), ("write", sampler.writes))
+    yield _counter(
         "shardkv_shard_operations",
         "Keys of a shard that this node has read or written for clients, estimated by sampling.",
-        labels=("shard", "kind"),
+        [(shard, kind, n) for kind, one in traffic for shard, n in sorted(one.totals.items())],
+        "shard",
+        "kind",
     )
-    hottest = GaugeMetricFamily(
+    yield _gauge(
         "shardkv_hottest_key_operations_per_second",
         "Estimated rate of this node's busiest key; `shardkv hot` shows its name.",
-        labels=("kind",),
+        [(kind, sum(rate for _, rate in sampler.key_rates(one, 1))) for kind, one in traffic],
+        "kind",
     )
-    for kind, traffic in (("read", sampler.reads), ("write", sampler.writes)):
-        for shard, count in sorted(traffic.totals.items()):
-            operations.add_metric((str(shard), kind), count)
-        hottest.add_metric((kind,), sum(rate for _, rate in sampler.key_rates(traffic, 1)))
-    keys = GaugeMetricFamily(
+    yield _gauge(
         "shardkv_shard_keys",
         "Number of keys in a shard at the last background scan; reported by the leader.",
-        labels=("shard",),
+        [(shard, size.keys) for shard, size in sorted(sizes.items())],
+        "shard",
     )
-    stored = GaugeMetricFamily(
+    yield _gauge(
         "shardkv_shard_bytes",
         "Size of a shard's keys and values at the last background scan, without the chunks of "
         "files; reported by the leader.",
-        labels=("shard",),
+        [(shard, size.size) for shard, size in sorted(sizes.items())],
+        "shard",
     )
-    sizes = assembly.shard_sizes.latest()
-    for shard, size in sorted(sizes.items()):
-        keys.add_metric((str(shard),), size.keys)
-        stored.add_metric((str(shard),), size.size)
-    yield from (operations, hottest, keys, stored)
     yield _gauge(
         "shardkv_file_chunk_bytes",
         "Size of the chunked files whose keys are in the shards that this node leads.",
@@ -795,30 +770,25 @@ def _usage_metrics(assembly: GroupServices) -> Iterator[Family]:
     )
 
 
-def _gauge(name: str, help_text: str, value: float) -> GaugeMetricFamily:
-    return GaugeMetricFamily(name, help_text, value=value)
+Samples = float | Iterable[Sequence[Any]]
+"""The value of a metric without labels, or rows of label values that each end with the value."""
 
 
-def _counter(name: str, help_text: str, value: float) -> CounterMetricFamily:
-    return CounterMetricFamily(name, help_text, value=value)
-
-
-def _gauges(
-    name: str, help_text: str, label: str, values: Iterable[tuple[object, float]]
+def _family(
+    kind: type[GaugeMetricFamily | CounterMetricFamily],
+    name: str,
+    help_text: str,
+    samples: Samples,
+    *labels: str,
 ) -> Family:
-    family = GaugeMetricFamily(name, help_text, labels=(label,))
-    for key, value in values:
-        family.add_metric((str(key),), value)
+    family = kind(name, help_text, labels=labels)
+    for *values, number in samples if isinstance(samples, Iterable) else [(samples,)]:
+        family.add_metric([*map(str, values)], number)
     return family
 
 
-def _counters(
-    name: str, help_text: str, label: str, values: Iterable[tuple[object, float]]
-) -> Family:
-    family = CounterMetricFamily(name, help_text, labels=(label,))
-    for key, value in values:
-        family.add_metric((str(key),), value)
-    return family
+_gauge: Final = partial(_family, GaugeMetricFamily)
+_counter: Final = partial(_family, CounterMetricFamily)
 
 
 def _histograms(

@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
+from shardkv.http.conditions import check_write
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, UnknownOption
 from shardkv.http.requests import JSON, TTL_HEADER_HINT
@@ -58,8 +59,6 @@ class WriteOptions:
         instead: A hint on how to get the effect of a safety option that the route does not have.
 
     Attributes:
-        headers: The headers that the route accepts.
-        lookalikes: The headers that are named after an option but have no effect.
         has_body: Whether the route takes a body.
     """
 
@@ -71,10 +70,11 @@ class WriteOptions:
         body = spec.get("requestBody", {}).get("content", {}).get(JSON, {}).get("schema", {})
         fields = dict(_properties(body))
         self.has_body = "requestBody" in spec
-        self.headers = frozenset([name.lower().encode() for name in headers])
+        self._headers = frozenset([name.lower().encode() for name in headers])
         # `Expect` is a standard header as well as a field of operator actions.
         names = {*self._query, *fields, *GUARDS, *(f"x_{name}" for name in GUARDS)} - {"expect"}
-        self.lookalikes = frozenset(_header_spellings(sorted(names))) - self.headers
+        # The headers that are named after an option but have no effect.
+        self._lookalikes = frozenset(_header_spellings(sorted(names))) - self._headers
         places = {
             name: f'the field "{name}" of an item in "{field}"'
             for field, schema in fields.items()
@@ -96,10 +96,12 @@ class WriteOptions:
             return _NO_DRY_RUN
         return (self._instead or _SYNONYMS[synonyms]) if synonyms else ""
 
-    def lookalike_error(self, headers: Headers) -> UnknownOption:
-        """Return the error for a request that has one of the headers in `lookalikes`."""
-        name = next(name for name in headers.by_name if name in self.lookalikes).decode()
-        return UnknownOption(name, f"this route does not accept the header {name.title()}")
+    def check_headers(self, headers: Headers) -> None:
+        """Raise `Problem` for a header that the route does not implement, or that has no effect."""
+        check_write(headers, self._headers, self._instead)
+        if not self._lookalikes.isdisjoint(headers.by_name):
+            name = next(name for name in headers.by_name if name in self._lookalikes).decode()
+            raise UnknownOption(name, f"this route does not accept the header {name.title()}")
 
     def check_unused_body(self, body: bytes) -> None:
         """Raise `BadRequest` if a route that takes no body got one that may contain options.

@@ -1,4 +1,4 @@
-"""Serves the web UI at `/` from prebuilt files that ship with the package and are cached in memory.
+"""The web UI at `/`: its logins, and its prebuilt files, which ship with the package.
 
 The sources are in `web/`, and `make web` builds them into `shardkv/http/static/`. A file in
 `assets/` has a content hash in its name, so browsers may cache it forever. Browsers revalidate the
@@ -9,17 +9,21 @@ also forbids framing and any scripts other than the page's own files. The page t
 over when its node stops: another node is another origin, and nodes reject cross-origin requests.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Iterable, Mapping
+from functools import cache
 from gzip import compress
 from hashlib import blake2b
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from shardkv.access.table import User
 from shardkv.http.conditions import PreconditionResult, ResourceState, parse_condition
+from shardkv.http.context import RequestContext
+from shardkv.http.limits import JSON_BODY_BYTES_MAX
 from shardkv.http.message import Headers as RequestHeaders
-from shardkv.http.problems import Problem, no_such_path
-from shardkv.http.replies import Headers, Reply
-from shardkv.http.requests import RequestContext, accepts_gzip
+from shardkv.http.problems import BadRequest, Problem, no_such_path
+from shardkv.http.replies import Headers, Reply, json_reply
+from shardkv.http.requests import accepts_gzip, expect_json, json_text, parse_json
 
 STATIC: Final = Path(__file__).parent / "static"
 INDEX: Final = "index.html"
@@ -55,6 +59,7 @@ class Asset(NamedTuple):
     zipped_tag: bytes  # The compressed form needs its own ETag (RFC 9110, section 8.8.3.3).
 
 
+@cache
 def bundled_assets() -> dict[str, bytes]:
     """Return the built files by relative path, such as `index.html`. Empty if none were built."""
     return {
@@ -64,65 +69,41 @@ def bundled_assets() -> dict[str, bytes]:
     }
 
 
-class WebUiHandlers:
-    """Handlers for the web UI's static files.
+async def static_file(request: RequestContext) -> Reply:
+    name = request.raw.path.decode("latin-1").removeprefix("/")
+    return file_reply(name or INDEX, request.headers)
 
-    Args:
-        files: Reads all files. It is called once, on the first request.
+
+def file_reply(name: str, headers: RequestHeaders) -> Reply:
+    """Return the response to a request for a file.
+
+    Raises:
+        Problem: With status 404 if the file does not exist.
     """
-
-    def __init__(self, files: Callable[[], Mapping[str, bytes]] = bundled_assets) -> None:
-        self._files = files
-        self._contents: Mapping[str, bytes] | None = None
-        self._assets: dict[str, Asset] = {}
-
-    async def index(self, request: RequestContext) -> Reply:
-        return self.reply(INDEX, request.headers)
-
-    async def icon(self, request: RequestContext) -> Reply:
-        return self.reply("favicon.svg", request.headers)
-
-    async def asset(self, request: RequestContext) -> Reply:
-        """Serve a file from `assets/`, whose name contains its content hash."""
-        return self.reply(ASSETS_PREFIX + request.rest.decode("latin-1"), request.headers)
-
-    def reply(self, name: str, headers: RequestHeaders) -> Reply:
-        """Return the response to a request for a file.
-
-        Raises:
-            Problem: With status 404 if the file does not exist.
-        """
-        asset = self._asset(name)
-        if asset is None:
-            raise no_such_path()
-        is_zipped = accepts_gzip(headers)
-        tag = asset.zipped_tag if is_zipped else asset.tag
-        sent = (*asset.headers, (b"etag", tag), *_COMMON_HEADERS)
-        match parse_condition(headers, reads=True).evaluate(
-            ResourceState((tag.strip(b'"'),)), reads=True
-        ):
-            case PreconditionResult.NOT_MODIFIED:
-                return Reply(304, b"", sent, cacheable=True)
-            case PreconditionResult.FAILED:
-                raise Problem(
-                    412, "version-mismatch", f"precondition failed: the ETag is {tag.decode()}"
-                )
-        if is_zipped:
-            return Reply(200, asset.zipped, (*sent, (b"content-encoding", b"gzip")), cacheable=True)
-        return Reply(200, asset.body, sent, cacheable=True)
-
-    def _asset(self, name: str) -> Asset | None:
-        if self._contents is None:
-            self._contents = self._files()
-        asset = self._assets.get(name)
-        body = self._contents.get(name)
-        if asset is None and body is not None:
-            asset = self._assets[name] = build_asset(name, body)
-        return asset
+    if name not in bundled_assets():
+        raise no_such_path()
+    asset = _build_asset(name)
+    is_zipped = accepts_gzip(headers)
+    tag = asset.zipped_tag if is_zipped else asset.tag
+    sent = (*asset.headers, (b"etag", tag), *_COMMON_HEADERS)
+    match parse_condition(headers, reads=True).evaluate(
+        ResourceState((tag.strip(b'"'),)), reads=True
+    ):
+        case PreconditionResult.NOT_MODIFIED:
+            return Reply(304, b"", sent, cacheable=True)
+        case PreconditionResult.FAILED:
+            raise Problem(
+                412, "version-mismatch", f"precondition failed: the ETag is {tag.decode()}"
+            )
+    if is_zipped:
+        return Reply(200, asset.zipped, (*sent, (b"content-encoding", b"gzip")), cacheable=True)
+    return Reply(200, asset.body, sent, cacheable=True)
 
 
-def build_asset(name: str, body: bytes) -> Asset:
+@cache
+def _build_asset(name: str) -> Asset:
     """Compress a file, and compute its headers and ETags."""
+    body = bundled_assets()[name]
     digest = blake2b(body, digest_size=12).hexdigest().encode()
     cache_control = (
         b"public, max-age=31536000, immutable" if name.startswith(ASSETS_PREFIX) else b"no-cache"
@@ -137,3 +118,38 @@ def build_asset(name: str, body: bytes) -> Asset:
         b'"%b"' % digest,
         b'"%b-gzip"' % digest,
     )
+
+
+async def login(request: RequestContext) -> Reply:
+    """Handle `POST /login`, which takes a user name and a password or token."""
+    expect_json(request.headers)
+    fields = {"name": json_text, "secret": json_text}
+    given = parse_json(await request.body.read(JSON_BODY_BYTES_MAX), fields)
+    if len(given) < len(fields):
+        raise BadRequest('the JSON body must have the fields "name" and "secret"')
+    session, cookie = await request.state.ui_sessions.log_in(**given, client=request.client)
+    request.principal.audit_login(session.user)
+    return json_reply({**_user_document(session.user), "page": session.page}, headers=cookie)
+
+
+async def logout(request: RequestContext) -> Reply:
+    return Reply(204, b"", request.state.ui_sessions.log_out(request.headers))
+
+
+async def whoami(request: RequestContext) -> Reply:
+    return json_reply(_user_document(request.principal.user))
+
+
+def _user_document(user: User) -> dict[str, Any]:
+    return {
+        "name": user.name,
+        "operate": user.is_operator,
+        "read": _texts(user.reads),
+        "write": _texts(user.writes),
+        "read_keys": _texts(user.read_keys),
+        "write_keys": _texts(user.write_keys),
+    }
+
+
+def _texts(prefixes: Iterable[bytes]) -> list[str]:
+    return [prefix.decode("utf-8", "replace") for prefix in prefixes]

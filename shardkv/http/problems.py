@@ -6,6 +6,7 @@ nothing about an internal error.
 """
 
 import json
+from http import HTTPStatus
 from typing import Final
 
 from shardctrler.errors import ShardCtrlerError
@@ -22,33 +23,12 @@ Keys older than 24 hours are dropped once a minute.
 """
 DETAIL_CHARACTERS_MAX: Final = 400
 
-TITLES: Final = {
-    400: "Bad Request",
-    401: "Unauthorized",
-    403: "Forbidden",
-    404: "Not Found",
-    405: "Method Not Allowed",
-    406: "Not Acceptable",
-    408: "Request Timeout",
-    409: "Conflict",
-    411: "Length Required",
-    412: "Precondition Failed",
+TITLES: Final = {status.value: status.phrase for status in HTTPStatus} | {
     413: "Content Too Large",
     414: "URI Too Long",
-    415: "Unsupported Media Type",
     416: "Range Not Satisfiable",
-    417: "Expectation Failed",
-    421: "Misdirected Request",
-    428: "Precondition Required",
-    429: "Too Many Requests",
-    431: "Request Header Fields Too Large",
-    500: "Internal Server Error",
-    501: "Not Implemented",
-    503: "Service Unavailable",
-    504: "Gateway Timeout",
-    505: "HTTP Version Not Supported",
-    507: "Insufficient Storage",
 }
+"""The names of RFC 9110. Before Python 3.13, `HTTPStatus` has older names for three of them."""
 
 
 _CHALLENGE: Final = b'Bearer realm="shardkv"'
@@ -137,12 +117,6 @@ def retry_after(seconds: float = RETRY_SECONDS) -> tuple[tuple[bytes, bytes], ..
 def not_ready(detail: str) -> Problem:
     """Return the 503 problem for a request that cannot be served now and had no effect."""
     return Problem(503, "unavailable", detail, retry_after())
-
-
-def overloaded(limit: int, what: str) -> Problem:
-    """Return the 429 problem for a request that would exceed a limit on concurrent `what`."""
-    detail = f"the limit of {limit} concurrent {what} has been reached; retry later"
-    return Problem(429, "overloaded", detail, retry_after())
 
 
 def shed(retry_seconds: float = RETRY_SECONDS) -> Problem:

@@ -1,14 +1,17 @@
 """Construction of HTTP responses, including those that carry keys and values."""
 
 import json
-from collections.abc import AsyncIterator, Callable
+from base64 import b64encode
+from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from json.encoder import encode_basestring as _quoted
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from shardkv.common.types import Row, RowWithTtl
 from shardkv.http.problems import MEDIA_TYPE, Problem, key_not_found
 from shardkv.http.requests import JSON, OCTETS
 from shardkv.protocol.hinted_handoff import HintedWriteResult
+from shardkv.protocol.lists import ListEntry
 
 Headers = tuple[tuple[bytes, bytes], ...]
 
@@ -44,9 +47,9 @@ class StreamingReply(NamedTuple):
 
     media_type: str
     pieces: AsyncIterator[bytes]
-    on_close: Callable[[], None]  # Called once, when the response has ended.
     status: int = 200
     headers: Headers = ()
+    cleanup: ExitStack | None = None  # Set by the application; see `RequestContext.until_end`.
 
 
 class Reply(NamedTuple):
@@ -160,13 +163,22 @@ def row_with_ttl_reply(key: bytes, row_with_ttl: RowWithTtl, form: str) -> Reply
     return reply._replace(headers=(*reply.headers, (b"shardkv-ttl", b"%.3f" % remaining)))
 
 
-def written_reply(key: bytes, form: str, version: int, message: str, value: bytes | None) -> Reply:
-    """Return the response to a successful write.
+def written_reply(
+    key: bytes, form: str, result: HintedWriteResult, message: str, value: bytes | None = None
+) -> Reply:
+    """Return the response to a successful write, whose status is 202 if the write was hinted.
 
     Args:
-        version: The key's new version, or 0 if the key was deleted.
         value: The written value to echo in a JSON response, or None to omit it.
     """
+    version, holder = result
+    if holder:
+        headers = ((b"shardkv-kept-by", holder.encode()),)
+        if form == OCTETS:
+            return Reply(202, b"", headers)
+        return json_reply(
+            {"key": key_text(key), "kept_by": holder, "message": HINTED}, 202, headers
+        )
     tag = etag(version) if version else ()
     if form == OCTETS:
         return Reply(204, b"", tag)
@@ -178,14 +190,17 @@ def written_reply(key: bytes, form: str, version: int, message: str, value: byte
     return Reply(200, f'{body},"message":{_quoted(message)}}}'.encode(), (*_JSON_HEADERS, *tag))
 
 
-def hinted_write_reply(
-    key: bytes, form: str, result: HintedWriteResult, message: str, value: bytes | None
-) -> Reply:
-    """Return the response to a `consistency=one` write: 202 if hinted, otherwise as usual."""
-    if not result.kept_by:
-        return written_reply(key, form, result.version, message, value)
-    headers = ((b"shardkv-kept-by", result.kept_by.encode()),)
-    if form == OCTETS:
-        return Reply(202, b"", headers)
-    document = {"key": key_text(key), "kept_by": result.kept_by, "message": HINTED}
-    return json_reply(document, 202, headers)
+def row_document(row: ListEntry) -> dict[str, Any]:
+    """Return one list entry as a JSON object."""
+    document: dict[str, Any] = {**bytes_field("key", row.key), "version": row.version}
+    if row.value is not None:
+        document |= bytes_field("value", row.value)
+    return document
+
+
+def bytes_field(name: str, data: bytes) -> dict[str, str]:
+    """Return a JSON field `name` for UTF-8 data, or `name_base64` for other data."""
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": b64encode(data).decode()}

@@ -11,38 +11,27 @@ is too long or too slow is rejected while it is still arriving.
 import asyncio
 import json
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NoReturn
 
 from shardkv.client.engine.arguments import new_ttl_ms
-from shardkv.common.consistency import ONE, Consistency, reading
+from shardkv.common.consistency import ONE, reading
 from shardkv.common.limits import INTEGER_MAX
 from shardkv.common.types import KEEP, Keep
 from shardkv.errors import InvalidArgument
-from shardkv.frontend.principal import Principal
 from shardkv.http.limits import (
     BODIES_BYTES_MAX,
     BODY_RATE_MIN,
     BODY_SECONDS,
     FILE_SECONDS,
-    HALF_CLOSE_SECONDS,
     TIMEOUT_SECONDS_DEFAULT,
     TIMEOUT_SECONDS_MAX,
     TIMEOUT_SECONDS_MIN,
-    URL_BYTES_MAX,
 )
-from shardkv.http.message import CLOSE, ClientGone, HalfClosed, Headers, Request
-from shardkv.http.problems import (
-    USE_FILES_HINT,
-    BadRequest,
-    Problem,
-    UnknownOption,
-    problem_of,
-    retry_after,
-)
-from shardkv.protocol.commands import check_key
+from shardkv.http.message import CLOSE, Headers, Request
+from shardkv.http.problems import USE_FILES_HINT, BadRequest, Problem, UnknownOption, retry_after
+from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey
 from shardkv.util.text import quoted
 
 JSON: Final = "application/json"
@@ -63,14 +52,6 @@ TTL_HEADER_HINT: Final = (
 )
 
 
-class ReadOptions(NamedTuple):
-    """The consistency level and timeout of a read."""
-
-    consistency: Consistency | str = Consistency.LINEARIZABLE
-    max_age: float | None = None  # Maximum age of a stale read, in seconds.
-    timeout: float = TIMEOUT_SECONDS_DEFAULT
-
-
 def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
     """Percent-decode once. Raise `BadRequest` if a `%` lacks its two hexadecimal digits."""
     if _PERCENT not in raw:
@@ -88,33 +69,12 @@ def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
     return _HEX.sub(byte, raw)
 
 
-def parse_key(raw: bytes) -> bytes:
-    """Decode and validate the key in a path.
-
-    Args:
-        raw: The part of the raw path after the route's prefix.
-
-    Raises:
-        Problem: The key is empty, too long or incorrectly encoded.
-    """
-    key = percent_decoded(raw)
-    try:
-        check_key(key)
-    except InvalidArgument as error:
-        raise problem_of(error) from None
-    return key
-
-
-def parse_query(raw: bytes, *known: str) -> dict[str, bytes]:
+def parse_query(raw: bytes, known: Sequence[str]) -> dict[str, bytes]:
     """Parse a query string, in which `+` means a space.
 
     Raises:
         BadRequest: A parameter is not in `known`, or is duplicated.
     """
-    if not raw:
-        return {}
-    if len(raw) > URL_BYTES_MAX:
-        raise Problem(414, "url-too-long", f"the URL exceeds the limit of {URL_BYTES_MAX} bytes")
     found: dict[str, bytes] = {}
     for part in raw.split(b"&"):
         if not part:
@@ -173,22 +133,15 @@ def parse_seconds(raw: bytes, what: str) -> float:
     return float(text)
 
 
-def parse_read_options(query: Mapping[str, bytes]) -> ReadOptions:
-    """Parse the `consistency`, `max_age` and `timeout` parameters of a read."""
-    if not query:
-        return _DEFAULT_READ_OPTIONS
-    timeout = parse_timeout(query)
+def parse_read_options(query: Mapping[str, bytes]) -> dict[str, Any]:
+    """Parse the `consistency` and `max_age` parameters into the store's arguments for a read."""
+    if "consistency" not in query and "max_age" not in query:
+        return {}
     age = query.get("max_age")
     max_age = None if age is None else parse_seconds(age, "max_age")
     name = decode_text(query.get("consistency", b"linearizable").lower(), "consistency")
-    try:
-        chosen = reading(name, max_age)
-    except InvalidArgument as error:
-        raise BadRequest(str(error)) from None
-    return ReadOptions(ONE if name == ONE else chosen.consistency, max_age, timeout)
-
-
-_DEFAULT_READ_OPTIONS: Final = ReadOptions()
+    chosen = reading(name, max_age)
+    return {"consistency": ONE if name == ONE else chosen.consistency, "max_age": max_age}
 
 
 def header(headers: Headers, name: bytes) -> bytes | None:
@@ -384,6 +337,14 @@ def parse_put_body(body: bytes) -> bytes:
     return value.encode()
 
 
+def query_flag(query: Mapping[str, bytes], name: str) -> bool:
+    """Parse a Boolean query parameter that defaults to false."""
+    raw = query.get(name, b"false").lower()
+    if raw not in {b"true", b"false"}:
+        raise BadRequest(f"{name} must be true or false")
+    return raw == b"true"
+
+
 def query_integer(
     query: Mapping[str, bytes], name: str, default: int, minimum: int, maximum: int
 ) -> int:
@@ -397,43 +358,6 @@ def query_integer(
             f"{name} must be an integer from {minimum} to {maximum}, not {quoted(text)}"
         )
     return int(text)
-
-
-@asynccontextmanager
-async def while_connected(request: Request, half_close_seconds: float) -> AsyncIterator[None]:
-    """Cancel the enclosed block when the client disconnects, discarding any further input.
-
-    The block is canceled immediately rather than at its next write, because other clients may be
-    waiting for its slot.
-
-    Args:
-        half_close_seconds: See `Request.wait_closed`.
-
-    Raises:
-        ClientGone: The client disconnected.
-        HalfClosed: The client stopped sending, and a response can still be attempted.
-    """
-    loop = asyncio.get_running_loop()
-    disconnected = loop.create_task(request.wait_closed(half_close_seconds))
-    is_running = True
-    try:
-        async with asyncio.timeout(None) as scope:
-
-            def on_disconnect(_: object) -> None:
-                if is_running:  # A disconnect can coincide with the end of the block.
-                    scope.reschedule(loop.time())
-
-            disconnected.add_done_callback(on_disconnect)
-            try:
-                yield
-            finally:
-                is_running = False
-    except TimeoutError:
-        if scope.expired():
-            raise (ClientGone if request.is_closed else HalfClosed) from None
-        raise
-    finally:
-        disconnected.cancel()
 
 
 class BodyBudget:
@@ -508,11 +432,6 @@ class Body:
             await self.admit()
         return b"".join(pieces)
 
-    def remaining(self, timeout: float) -> float:
-        """Return what the wait for admission has left of a timeout. Call this after `read`."""
-        waited = self._request.waited
-        return max(timeout - waited, TIMEOUT_SECONDS_MIN) if waited else timeout
-
     async def pieces(self) -> AsyncIterator[bytes]:
         """Yield the body's chunks as they arrive, with no size limit.
 
@@ -528,12 +447,6 @@ class Body:
             piece, is_last = await self._next_chunk(FILE_SECONDS)
             if piece:
                 yield piece
-
-    def while_connected(
-        self, half_close_seconds: float = HALF_CLOSE_SECONDS
-    ) -> AbstractAsyncContextManager[None]:
-        """Return `while_connected` for this request. The rest of the body is discarded."""
-        return while_connected(self._request, half_close_seconds)
 
     def close(self) -> None:
         if self._reserved:
@@ -583,7 +496,7 @@ def parse_ttl(headers: Headers) -> float | Keep | None:
         raise BadRequest(
             f"Shardkv-Ttl must be `keep` or a number of seconds such as 60, not {quoted(text)}"
         )
-    return checked_ttl(float(text))
+    return json_new_ttl(float(text), "Shardkv-Ttl")
 
 
 def json_ttl(value: object, what: str) -> float | Keep:
@@ -595,57 +508,32 @@ def json_new_ttl(value: object, what: str) -> float:
     """Parse a TTL in seconds for an existing key. Raise `BadRequest` if it is invalid."""
     if type(value) is not int and type(value) is not float:
         raise BadRequest(f"field {quoted(what)} must be a number of seconds")
-    return checked_ttl(value)
-
-
-def checked_ttl(seconds: float) -> float:
     try:
-        new_ttl_ms(seconds)
+        new_ttl_ms(value)
     except InvalidArgument as error:
         raise BadRequest(str(error)) from None
-    return seconds
+    return value
 
 
-class RequestContext(NamedTuple):
-    """A request as the application passes it to a handler."""
-
-    method: str
-    rest: bytes  # The part of the raw path after the route's prefix.
-    query: bytes
-    headers: Headers
-    body: Body
-    client: str  # The source address.
-    principal: Principal
+_IDEMPOTENCY_KEY: Final = re.compile(rb"[\x21-\x7e]([\x20-\x7e]{0,253}[\x21-\x7e])?")
 
 
-def parse_key_request(request: RequestContext) -> tuple[bytes, float]:
-    """Return the key and the timeout, the only query parameter, of a route that returns JSON."""
-    key = parse_key(request.rest)
-    timeout = parse_timeout(parse_query(request.query, "timeout"))
-    negotiate_media_type(request.headers, JSON)
-    return key, timeout
+def parse_idempotency_key(headers: Headers) -> IdempotencyKey | None:
+    """Parse the `Idempotency-Key` header, or return None if it is absent.
 
+    `"order-7"` and `order-7` are the same idempotency key, because the quotes are string syntax
+    (RFC 9651, section 3.3.3).
 
-async def read_json_request(
-    request: RequestContext,
-    bytes_max: int,
-    fields: Mapping[str, Callable[[object, str], Any]],
-    needed: str = "",
-    scan_pattern: re.Pattern[bytes] | None = None,
-) -> tuple[dict[str, Any], float]:
-    """Return the body's fields (see `parse_json`) and the timeout, the only query parameter.
-
-    The query and the media types are validated before the body is read.
-
-    Args:
-        scan_pattern: If the body contains this, the request waits for admission as a scan. It is
-            parsed afterward, so that it holds no more than its bytes meanwhile.
+    Raises:
+        BadRequest: The key is empty, too long or not printable.
     """
-    timeout = parse_timeout(parse_query(request.query, "timeout"))
-    negotiate_media_type(request.headers, JSON)
-    expect_json(request.headers)
-    body = await request.body.read(bytes_max)
-    admit_scan = request.body.admit_scan
-    if scan_pattern is not None and admit_scan is not None and scan_pattern.search(body):
-        await admit_scan()
-    return parse_json(body, fields, needed), request.body.remaining(timeout)
+    given = header(headers, b"idempotency-key")
+    if given is None:
+        return None
+    is_quoted = len(given) > 2 and given.startswith(b'"') and given.endswith(b'"')
+    name = given[1:-1] if is_quoted else given
+    if not _IDEMPOTENCY_KEY.fullmatch(name):
+        raise BadRequest(
+            f"Idempotency-Key must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} printable ASCII characters"
+        )
+    return IdempotencyKey.named(name)

@@ -1,20 +1,21 @@
 """One entry of the route table in `routes.py`."""
 
-from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import KW_ONLY, dataclass, field
 from functools import cached_property
-from typing import Any, Final
+from typing import Final
 
 from labrpc.admission.control import Workload
 from labrpc.calls import BULK, CONTROL, NORMAL
 from shardkv.access.rules import AccessRule
 from shardkv.http.options import WriteOptions
 from shardkv.http.replies import Reply, StreamingReply
+from shardkv.http.schemas import Spec
 
 _BULK_KINDS: Final = frozenset({"delete_range", "file", "usage"})
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Route:
     """One method of one path. A GET route also handles HEAD."""
 
@@ -26,14 +27,28 @@ class Route:
     kind: str
     """The route's label in metrics."""
     handler: Callable[..., Awaitable[Reply | StreamingReply]]
-    rule: AccessRule | None = None
-    """The required access level. If None, only operators may use the route."""
-    tag: str = ""
     summary: str = ""
-    spec: Mapping[str, Any] | None = None
-    """The OpenAPI operation, or None to omit the route from the document."""
-    header_hint: str = ""
+    """Without one, the route is omitted from the OpenAPI document."""
+    _: KW_ONLY
+    rule: AccessRule = AccessRule.KEYS
+    tag: str = "keys"
+    parameters: Sequence[Spec] = ()
+    body: Spec | None = None
+    responses: Spec = field(default_factory=dict)
+    problems: Sequence[int] = ()
+    """The statuses of the route's errors, besides those that any route can return."""
+    hint: str = ""
     """For a write, the hint that is shown when a request has an unsupported safety option."""
+
+    @cached_property
+    def spec(self) -> Spec:
+        """The part of the OpenAPI operation that describes a request."""
+        parts = {"parameters": self.parameters, "requestBody": self.body}
+        return {name: part for name, part in parts.items() if part}
+
+    @cached_property
+    def query_names(self) -> Sequence[str]:
+        return [each["name"] for each in self.parameters if each["in"] == "query"]
 
     @cached_property
     def priority(self) -> int:
@@ -65,4 +80,4 @@ class Route:
     def options(self) -> WriteOptions | None:
         """The options that a write route accepts, or None for a read-only route."""
         is_read = self.method == "GET" and self.kind != "put"  # `GET /set` is a write.
-        return None if is_read else WriteOptions(self.spec or {}, self.header_hint)
+        return None if is_read else WriteOptions(self.spec, self.hint)

@@ -380,7 +380,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         activity={
             "type": ["object", "null"],
             "description": "The steps that are in progress, due or announced. Null if the "
-            "controller has no leader, or its leader runs 0.5.0 or older.",
+            "controller has no leader.",
             "required": ["state", "repairs", "rebalancing"],
             "properties": {
                 "state": {
@@ -406,8 +406,7 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         },
         balance={
             "type": ["object", "null"],
-            "description": "How even the nodes are. Null if the controller has no leader, or "
-            "its leader runs 0.4.0 or older.",
+            "description": "How even the nodes are. Null if the controller has no leader.",
             "required": ["enabled", "peaks", "notes"],
             "properties": {
                 "enabled": {"type": "boolean", "description": "Whether rebalancing is on."},

@@ -1,19 +1,17 @@
 """Monitoring endpoints: `/status`, the health probes, `/cluster`, `/events` and `/metrics`."""
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from shardkv.access.rules import AccessRule, is_allowed
 from shardkv.diagnosis.health import ERROR, PENDING, WARNING, Finding, texts
-from shardkv.http.cluster_events import ClusterMonitor
-from shardkv.http.limits import STREAMS_MAX
-from shardkv.http.load_history import LoadHistory
-from shardkv.http.metrics import MEDIA_TYPE
-from shardkv.http.node_view import RunningNode, findings_of
-from shardkv.http.problems import BadRequest, overloaded
+from shardkv.http.context import RequestContext, require_started
+from shardkv.http.metrics import MEDIA_TYPE, render_metrics
+from shardkv.http.node_view import findings_of
+from shardkv.http.problems import BadRequest
 from shardkv.http.replies import EVENT_STREAM, Reply, StreamingReply, json_reply, text_reply
-from shardkv.http.requests import RequestContext, header, parse_query
+from shardkv.http.requests import header
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus
 
 
@@ -73,83 +71,48 @@ def replica_document(replica: ReplicaStatus) -> dict[str, Any]:
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,14}")
 
 
-Warnings = Callable[[bool], tuple[str, ...]]
+async def node_status(request: RequestContext) -> Reply:
+    status = request.state.start_node.status()
+    return json_reply(status_document(status, findings_of(status, request.state.node)))
 
 
-def no_warnings(_: bool) -> tuple[str, ...]:
-    return ()
+async def health(request: RequestContext) -> Reply:
+    node, status = request.state.node, request.state.start_node.status()
+    is_operator = request.principal.user.is_operator
+    warnings = request.state.warnings(is_operator)
+    if node is not None:
+        warnings += node.warnings()
+    findings = findings_of(status, node, warnings, show_details=is_operator)
+    document = health_document(status, findings)
+    code = 503 if document["reasons"] else 200
+    # An unauthenticated probe gets no details.
+    if not is_allowed(AccessRule.USER, request.principal.user):
+        document |= {"reasons": [], "warnings": []}
+    return json_reply(document, code)
 
 
-class StatusHandlers:
-    """Handlers for the monitoring endpoints.
+async def alive(request: RequestContext) -> Reply:
+    return text_reply(b"alive\n")
 
-    Args:
-        running: Returns the running node, or None while the node is starting.
-        monitor: Returns the cluster monitor, or raises `Problem` while the node is starting.
-        history: Returns the load history, or raises `Problem` while the node is starting.
-        metrics: Renders the body of `/metrics`.
-        warnings: Returns the warnings that `/health` shows in addition to those of `RunningNode`.
-            Its argument says whether they may mention keys.
-    """
 
-    def __init__(
-        self,
-        status: Callable[[], NodeStatus],
-        running: Callable[[], RunningNode | None],
-        monitor: Callable[[], ClusterMonitor],
-        history: Callable[[], LoadHistory],
-        metrics: Callable[[], Awaitable[bytes]],
-        warnings: Warnings = no_warnings,
-    ) -> None:
-        self._status = status
-        self._running = running
-        self._monitor = monitor
-        self._history = history
-        self._metrics = metrics
-        self._warnings = warnings
+async def metrics(request: RequestContext) -> Reply:
+    state = request.state
+    body = await render_metrics(state.start_node, state.node, state.http_stats())
+    return Reply(200, body, ((b"content-type", MEDIA_TYPE.encode()),))
 
-    async def status(self, request: RequestContext) -> Reply:
-        parse_query(request.query)
-        status = self._status()
-        return json_reply(status_document(status, findings_of(status, self._running())))
 
-    async def health(self, request: RequestContext) -> Reply:
-        parse_query(request.query)
-        node, status = self._running(), self._status()
-        is_operator = request.principal.user.is_operator
-        warnings = self._warnings(is_operator)
-        if node is not None:
-            warnings += node.warnings()
-        findings = findings_of(status, node, warnings, show_details=is_operator)
-        document = health_document(status, findings)
-        code = 503 if document["reasons"] else 200
-        # An unauthenticated probe gets no details.
-        if not is_allowed(AccessRule.USER, request.principal.user):
-            document |= {"reasons": [], "warnings": []}
-        return json_reply(document, code)
+async def cluster(request: RequestContext) -> Reply:
+    return json_reply(await require_started(request.state.monitor).document())
 
-    async def alive(self, request: RequestContext) -> Reply:
-        parse_query(request.query)
-        return text_reply(b"alive\n")
 
-    async def metrics(self, request: RequestContext) -> Reply:
-        parse_query(request.query)
-        return Reply(200, await self._metrics(), ((b"content-type", MEDIA_TYPE.encode()),))
+async def events(request: RequestContext) -> StreamingReply:
+    raw = header(request.headers, b"last-event-id") or b"0"
+    if not _NUMBER.fullmatch(raw):
+        raise BadRequest("Last-Event-ID must be an event number")
+    monitor = require_started(request.state.monitor)
+    request.until_end().enter_context(request.state.event_streams)
+    return StreamingReply(EVENT_STREAM, monitor.stream(int(raw)))
 
-    async def cluster(self, request: RequestContext) -> Reply:
-        parse_query(request.query)
-        return json_reply(await self._monitor().document())
 
-    async def events(self, request: RequestContext) -> StreamingReply:
-        parse_query(request.query)
-        raw = header(request.headers, b"last-event-id") or b"0"
-        if not _NUMBER.fullmatch(raw):
-            raise BadRequest("Last-Event-ID must be an event number")
-        monitor = self._monitor()
-        if monitor.watchers >= STREAMS_MAX:
-            raise overloaded(STREAMS_MAX, "event streams")
-        return StreamingReply(EVENT_STREAM, monitor.stream(int(raw)), lambda: None)
-
-    async def history(self, request: RequestContext) -> Reply:
-        parse_query(request.query)
-        return json_reply(await self._history().document())
+async def history(request: RequestContext) -> Reply:
+    return json_reply(await require_started(request.state.history).document())

@@ -10,85 +10,53 @@ The client writes its keys with a TTL and renews them every few seconds, passing
 each write returned.
 """
 
-from typing import Final
-
 from shardkv.common.types import KeyVersion
-from shardkv.errors import InvalidArgument
 from shardkv.frontend.authorized_store import store_internals
-from shardkv.frontend.principal import StoreOf
+from shardkv.frontend.writes import RENEWED_MAX
+from shardkv.http.context import RequestContext
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX, JSON_BODY_BYTES_MAX
-from shardkv.http.problems import BadRequest, key_not_found, problem_of
+from shardkv.http.problems import BadRequest, key_not_found
 from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import (
-    RequestContext,
-    expect_json,
-    json_fields,
-    json_integer,
-    json_new_ttl,
-    parse_json,
-    parse_key_request,
-    read_json_request,
-)
-from shardkv.http.transactions import KEY_FIELDS, bytes_from_field
+from shardkv.http.requests import JSON, json_integer, json_new_ttl, negotiate_media_type
+from shardkv.http.transactions import json_key
 from shardkv.protocol.commands import check_key
 from shardkv.util.text import quoted
 
-RENEWED_MAX: Final = 1024
-"""Maximum number of keys in one renewal."""
+
+async def get(request: RequestContext) -> Reply:
+    """Return the remaining TTL in seconds, or null if the key does not expire."""
+    key = request.key()
+    negotiate_media_type(request.headers, JSON)
+    ttl_result = await store_internals(request.store).get_ttl(key, timeout=request.remaining)
+    if not ttl_result.version:
+        raise key_not_found()
+    return json_reply({"ttl": None if ttl_result.left_ms is None else ttl_result.left_ms / 1000})
 
 
-class TtlHandlers:
-    """Handlers for `/ttl/{key}` and `/renew`.
-
-    Args:
-        clerk: Returns the node's clerk, or raises `Problem`.
-    """
-
-    def __init__(self, clerk: StoreOf) -> None:
-        self._clerk = clerk
-
-    async def get(self, request: RequestContext) -> Reply:
-        """Return the remaining TTL in seconds, or null if the key does not expire."""
-        key, timeout = parse_key_request(request)
-        timeout = request.body.remaining(timeout)
-        clerk = self._clerk(request.principal)
-        ttl_result = await store_internals(clerk).get_ttl(key, timeout=timeout)
-        if not ttl_result.version:
-            raise key_not_found()
-        return _ttl_reply(None if ttl_result.left_ms is None else ttl_result.left_ms / 1000)
-
-    async def put(self, request: RequestContext) -> Reply:
-        """Set the key's TTL, replacing any existing TTL."""
-        key, timeout = parse_key_request(request)
-        expect_json(request.headers)
-        fields = parse_json(
-            await request.body.read(JSON_BODY_BYTES_MAX), {"ttl": json_new_ttl}, "ttl"
-        )
-        ttl: float = fields["ttl"]
-        timeout = request.body.remaining(timeout)
-        if not await self._clerk(request.principal).expire(key, ttl, timeout=timeout):
-            raise key_not_found()
-        return _ttl_reply(ttl)
-
-    async def delete(self, request: RequestContext) -> Reply:
-        """Remove the key's TTL."""
-        key, timeout = parse_key_request(request)
-        timeout = request.body.remaining(timeout)
-        if not await self._clerk(request.principal).persist(key, timeout=timeout):
-            raise key_not_found()
-        return _ttl_reply(None)
-
-    async def renew(self, request: RequestContext) -> Reply:
-        """Reset the TTL of each key to its full duration."""
-        known = {"keys": _parse_renewals}
-        fields, timeout = await read_json_request(request, BATCH_BODY_BYTES_MAX, known, "keys")
-        keys: dict[bytes, KeyVersion] = fields["keys"]
-        gone = frozenset(await self._clerk(request.principal).renew(keys, timeout=timeout))
-        return json_reply({"gone": [at for at, key in enumerate(keys) if key in gone]})
+async def put(request: RequestContext) -> Reply:
+    """Set the key's TTL, replacing any existing TTL."""
+    key = request.key()
+    ttl = (await request.read_json(JSON_BODY_BYTES_MAX, {"ttl": json_new_ttl}, "ttl"))["ttl"]
+    if not await request.store.expire(key, ttl, timeout=request.remaining):
+        raise key_not_found()
+    return json_reply({"ttl": ttl})
 
 
-def _ttl_reply(seconds: float | None) -> Reply:
-    return json_reply({"ttl": seconds})
+async def delete(request: RequestContext) -> Reply:
+    """Remove the key's TTL."""
+    key = request.key()
+    negotiate_media_type(request.headers, JSON)
+    if not await request.store.persist(key, timeout=request.remaining):
+        raise key_not_found()
+    return json_reply({"ttl": None})
+
+
+async def renew(request: RequestContext) -> Reply:
+    """Reset the TTL of each key to its full duration."""
+    fields = await request.read_json(BATCH_BODY_BYTES_MAX, {"keys": _parse_renewals}, "keys")
+    keys: dict[bytes, KeyVersion] = fields["keys"]
+    gone = frozenset(await request.store.renew(keys, timeout=request.remaining))
+    return json_reply({"gone": [at for at, key in enumerate(keys) if key in gone]})
 
 
 def _parse_renewals(value: object, what: str) -> dict[bytes, KeyVersion]:
@@ -98,15 +66,8 @@ def _parse_renewals(value: object, what: str) -> dict[bytes, KeyVersion]:
     for at, pair in enumerate(value):
         if type(pair) is not list or len(pair) != 2:
             raise BadRequest(f"key {at} must be a pair of a key and its version, such as [KEY, 3]")
-        name, version = pair
-        if type(name) is dict:  # A binary key.
-            key = bytes_from_field(json_fields(name, KEY_FIELDS), "key")
-        else:
-            key = KEY_FIELDS["key"](name, f"key {at}")
-        try:
-            check_key(key)
-        except InvalidArgument as error:
-            raise problem_of(error) from None
+        key, version = json_key(at, pair[0]), pair[1]
+        check_key(key)
         if key in found:
             raise BadRequest(f"key {at} is a duplicate")
         if json_integer(version, f"version of key {at}") == 0:

@@ -12,7 +12,7 @@ from labrpc.grpc.server.kv_admission import AdmissionHooks, KvAdmission
 from labrpc.limits import PortLimits
 from shardkv.client.siblings import read_siblings
 from shardkv.common.limits import BATCH_OPERATIONS_MAX, BYTES_PER_COST, RENEW_KEYS_MAX
-from shardkv.frontend.range_deletes import MANY_KEYS_MAX
+from shardkv.frontend.writes import MANY_KEYS_MAX
 from shardkv.grpc_api.service import TypedAuthenticator
 from tests.overload import scene as data
 from tests.overload.costs import ENCODE, spend

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from shardkv.access.rules import AccessRule
 from shardkv.client.siblings import read_siblings
 from shardkv.common.limits import BATCH_OPERATIONS_MAX, RENEW_KEYS_MAX
-from shardkv.frontend.range_deletes import MANY_KEYS_MAX
+from shardkv.frontend.writes import MANY_KEYS_MAX
 from shardkv.http.message import Headers, Peer, Request
 from shardkv.http.routes import ROUTES
 from tests.overload.costs import ENCODE, spend

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 import pytest
 
 from shardkv.errors import LockLost, OutcomeUnknown, ShardKVError
-from shardkv.frontend.error_types import error_type
+from shardkv.frontend.error_types import error_row
 from shardkv.store.async_store import AsyncStore
 from shardkv.transfer.formats import native, writers
 from simulator.watchdog import RunHung, task_stacks
@@ -282,7 +282,7 @@ class Runner:
         except OutcomeUnknown:
             return UNKNOWN
         except ShardKVError as error:
-            name = "lock-lost" if isinstance(error, LockLost) else error_type(error)
+            name = "lock-lost" if isinstance(error, LockLost) else error_row(error).name
         return MISMATCH if name == "check-failed" else Error(name)
 
     async def _audit(self) -> None:

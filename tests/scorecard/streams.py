@@ -34,9 +34,8 @@ _ROWS = (
     (
         "Z03", "a gRPC watch ends with the status OK at shutdown",
         _cut("grpc Watch-shutdown"),
-        Edit("shardkv.grpc_api.service", "            self.fail(error)\n        finally:\n"
-             "            self._limits.watches", "            pass\n        finally:\n"
-             "            self._limits.watches"),
+        Edit("shardkv.grpc_api.service", "`Closed`.\n            self.fail(error)",
+             "`Closed`.\n            pass"),
     ),
     (
         "Z04", "the cluster event stream ends without a problem event at shutdown",

@@ -16,11 +16,11 @@ from shardkv.access.table import OPEN, UserIndex, UserTable
 from shardkv.diagnosis.events import EventLog
 from shardkv.group.server.request_metrics import node_load
 from shardkv.http.authentication import RequestAuthenticator
+from shardkv.http.context import HttpConfig, Warnings
 from shardkv.http.login import UiSessions
 from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
 from shardkv.http.node_view import RunningNode, StartingNode
-from shardkv.http.setup import HttpConfig, NodeHttp
-from shardkv.http.status import Warnings, no_warnings
+from shardkv.http.setup import NodeHttp
 from shardkv.node.admin_service import AdminService
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.logins import CredentialVerifier
@@ -240,7 +240,7 @@ class SimFront:
         node: SimNode,
         directory: Path,
         table: UserTable = OPEN,
-        warnings: Warnings = no_warnings,
+        warnings: Warnings = lambda _: (),
         seed: int = 1,
         recorder: EventRecorder | None = None,
         **settings: Any,

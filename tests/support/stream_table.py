@@ -25,7 +25,7 @@ from shardkv.client import blocking, listing, range_delete, scan, watches
 from shardkv.cluster.backup import service as backup_service
 from shardkv.cluster.backup.create import BackupCreator
 from shardkv.errors import PermissionDenied
-from shardkv.frontend import range_deletes
+from shardkv.frontend import writes
 from shardkv.group.server import listing as served_listing
 from shardkv.group.server import size_scan
 from shardkv.grpc_api import files as grpc_files
@@ -67,7 +67,7 @@ def use_small_pages(patch: pytest.MonkeyPatch) -> None:
         (size_scan, "STEP_ROWS_MAX", 2),
         (range_delete, "FIRST_STEP_KEYS", 1),
         (range_delete, "STEP_KEYS", 2),
-        (range_deletes, "REPORT_SECONDS", 0.005),
+        (writes, "REPORT_SECONDS", 0.005),
         (watches, "READS_MAX", 1),
         (watches, "PAGE_SECONDS", 1.0),
         (key_watches, "CHANGE_BATCH_SIZE", 3),

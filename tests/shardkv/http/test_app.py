@@ -8,17 +8,29 @@ from typing import Any, cast
 import pytest
 
 from shardkv.http.app import TRACEPARENT_HEADER, App
-from shardkv.http.metrics import HttpMetrics
+from shardkv.http.context import HttpConfig
+from shardkv.http.node_view import StartingNode
 from shardkv.http.replies import DEFAULT_HEADERS, Reply
 from shardkv.http.route import Route
-from tests.support.http import Answer, answer_to, request_authenticator
+from shardkv.http.setup import NodeHttp
+from tests.support.http import Answer, answer_to, credential_verifier, request_authenticator
+
+
+def app_with(handler: Any, tracing: Any = None) -> App:
+    """Return the application of a node that is starting, with this handler serving `/docs`."""
+    node = StartingNode(*cast(Any, [None] * 6), tracing=tracing)
+    config = HttpConfig("127.0.0.1", 7402)
+    http = NodeHttp(config, node, credential_verifier(), clock=float, wall_clock=float)
+    return App([Route("GET", "/docs", "get", handler)], http, request_authenticator())
 
 
 def through(handler: Any, path: bytes = b"/docs") -> Answer:
     """Return the application's response to a request, with this handler serving `/docs`."""
-    routes = [Route("GET", "/docs", "get", handler)]
-    app = App(routes, HttpMetrics(lambda: 0.0), request_authenticator(), host=None)
-    return asyncio.run(answer_to(app, path))
+
+    async def main() -> Answer:
+        return await answer_to(app_with(handler), path)
+
+    return asyncio.run(main())
 
 
 def test_handler_exception_is_logged_and_hidden_behind_a_500(
@@ -56,10 +68,7 @@ def test_duplicate_traceparent_headers_are_ignored() -> None:
         return Reply(204)
 
     async def main() -> None:
-        routes = [Route("GET", "/docs", "get", handler)]
-        tracing = cast(Any, SimpleNamespace(request=request))
-        measures = HttpMetrics(lambda: 0.0)
-        app = App(routes, measures, request_authenticator(), host=None, tracing=tracing)
+        app = app_with(handler, SimpleNamespace(request=request))
         for count in range(3):
             answer = await answer_to(app, b"/docs", [(TRACEPARENT_HEADER, b"00-1-1-01")] * count)
             assert answer.status == 204

@@ -10,17 +10,17 @@ import pytest
 
 from shardkv.common.limits import BATCH_OPERATIONS_MAX, INTEGER_MAX, KIB, TRANSACTION_OPERATIONS_MAX
 from shardkv.http.files import parse_range
-from shardkv.http.idempotency_key import parse_idempotency_key
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest, Problem
-from shardkv.http.transactions import json_keys, parse_batch
+from shardkv.http.requests import parse_idempotency_key
+from shardkv.http.transactions import json_keys, parse_operations
 from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX
 from tests.support.http import JSON, Answer, World, with_world
 
 
 def deletes(count: int, **fields: int) -> object:
     operations = [{"op": "delete", "key": "k", **fields}] * count
-    return parse_batch(json.dumps({"operations": operations}).encode())
+    return parse_operations(json.loads(json.dumps(operations)), "operations")
 
 
 def idempotency_key(value: bytes) -> object:

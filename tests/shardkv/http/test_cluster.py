@@ -164,7 +164,7 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
         http, front = world.http, world.fronts[0].front
         watching = asyncio.ensure_future(http.ask("GET", "/events", read_seconds=6.0))
         await asyncio.sleep(1.5)
-        assert front._stats().watchers == 1
+        assert front.http_stats().watchers == 1
         owner = (await http.get("/cluster")).json()["shards"][0]["owner"]
         assert (await http.act("move", shard=0, gid=3 - owner)).json() == {"config": 2}
         answer = await watching
@@ -186,7 +186,7 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
         again = await http.ask("GET", "/events", headers={"last-event-id": "1"}, read_seconds=0.5)
         resumed = [data["number"] for kind, data in messages(again.body) if kind == "log"]
         assert resumed[0] == 2
-        assert front._stats().watchers == 0
+        assert front.http_stats().watchers == 0
         watcher = front._monitor
         assert watcher is not None
         await asyncio.sleep(LINGER_SECONDS + 2)

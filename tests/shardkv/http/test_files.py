@@ -200,7 +200,7 @@ def test_small_files_round_trip(tmp_path: Path, size: int) -> None:
 
 
 def test_concurrent_downloads_cannot_exceed_the_limit(tmp_path, monkeypatch):
-    monkeypatch.setattr("shardkv.http.files.STREAMS_MAX", 2)
+    monkeypatch.setattr("shardkv.frontend.limits.STREAMS_MAX", 2)
 
     async def scenario(world):
         assert (await world.http.ask("PUT", "/files/f", DATA)).status == 200

@@ -14,8 +14,7 @@ from labrpc.sim.loop import run
 from shardkv.access.table import UserIndex
 from shardkv.http.message import ClientGone, Headers, Peer, Request
 from shardkv.http.routes import URGENT_PATHS
-from shardkv.http.server import HttpService
-from shardkv.http.server_state import ServerState
+from shardkv.http.server import HttpServer
 from tests.support.http import JSON, OCTETS, RecordingConnection, with_world
 from tests.support.users import TABLE
 
@@ -239,7 +238,7 @@ def test_a_request_is_authorized_again_after_its_wait(tmp_path):
 def test_new_connections_are_sorted_by_their_path_and_rejected_with_429():
     async def main():
         loop = asyncio.get_running_loop()
-        service = HttpService(None, ServerState(loop, loop.time), lambda: None, URGENT_PATHS)
+        service = HttpServer(None, loop.time, urgent_paths=URGENT_PATHS)
 
         for head in (b"GET /readyz?verbose HTTP/1.1", b"POST /renew H", b"POST /cluster/move H"):
             assert service.classify(head) == URGENT

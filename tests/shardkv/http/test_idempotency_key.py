@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from shardkv.http.idempotency_key import parse_idempotency_key
 from shardkv.http.message import Headers
 from shardkv.http.problems import BadRequest
+from shardkv.http.requests import parse_idempotency_key
 from shardkv.protocol.commands import IdempotencyKey
 from tests.support.http import OCTETS, World, with_world
 

@@ -12,7 +12,7 @@ import pytest
 from shardkv.client.watches import split_changes
 from shardkv.common.coordination import Change
 from shardkv.common.types import KeyVersion
-from shardkv.http.limits import STREAMS_MAX
+from shardkv.frontend.limits import STREAMS_MAX
 from shardkv.http.message import ClientGone
 from tests.support.http import Answer, World, with_world
 
@@ -161,7 +161,7 @@ def test_disconnect_releases_the_watch_slot_immediately(tmp_path: Path) -> None:
             with contextlib.suppress(ClientGone):  # the client disconnected before the response
                 await http.ask("GET", target, headers=known, read_seconds=3.0)
             assert loop.time() - begun < 3.1
-            assert world.fronts[0].front._watches.count == 0
+            assert world.fronts[0].front.watches.count == 0
 
     with_world(tmp_path, scenario)
 

@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from shardkv.http.message import Headers
-from shardkv.http.page import CONTENT_SECURITY_POLICY, INDEX, STATIC, WebUiHandlers, bundled_assets
+from shardkv.http.page import CONTENT_SECURITY_POLICY, INDEX, STATIC, bundled_assets, file_reply
 from shardkv.http.problems import Problem
 from shardkv.http.replies import Reply
 from tests.support.http import World, with_world
 
-FILES = {"index.html": b"<!doctype html>", "assets/app-1a2b.js": b"go()" * 100}
+FILES = bundled_assets()
+SCRIPT = next(name for name in FILES if name.endswith(".js") and name.startswith("assets/"))
 
 
 def found(reply: Reply) -> tuple[int, bytes, dict[str, str]]:
@@ -20,10 +21,8 @@ def found(reply: Reply) -> tuple[int, bytes, dict[str, str]]:
 
 
 def test_index_is_revalidated_and_assets_are_cached_forever() -> None:
-    page = WebUiHandlers(lambda: FILES)
-
-    status, body, headers = found(page.reply(INDEX, Headers()))
-    _, _, script = found(page.reply("assets/app-1a2b.js", Headers()))
+    status, body, headers = found(file_reply(INDEX, Headers()))
+    _, _, script = found(file_reply(SCRIPT, Headers()))
 
     assert (status, body) == (200, FILES["index.html"])
     assert headers["content-type"] == "text/html; charset=utf-8"
@@ -32,46 +31,30 @@ def test_index_is_revalidated_and_assets_are_cached_forever() -> None:
     assert script["content-type"] == "text/javascript; charset=utf-8"
     assert script["cache-control"] == "public, max-age=31536000, immutable"
     status, body, again = found(
-        page.reply(INDEX, Headers([(b"if-none-match", headers["etag"].encode())]))
+        file_reply(INDEX, Headers([(b"if-none-match", headers["etag"].encode())]))
     )
     assert (status, body, again["etag"]) == (304, b"", headers["etag"])
-    assert found(page.reply(INDEX, Headers([(b"if-none-match", b'"other"')])))[0] == 200
+    assert found(file_reply(INDEX, Headers([(b"if-none-match", b'"other"')])))[0] == 200
 
 
 def test_assets_are_gzipped_if_accepted() -> None:
-    status, body, headers = found(
-        WebUiHandlers(lambda: FILES).reply(
-            "assets/app-1a2b.js", Headers([(b"accept-encoding", b"gzip, br")])
-        )
-    )
+    status, body, headers = found(file_reply(SCRIPT, Headers([(b"accept-encoding", b"gzip, br")])))
 
     assert (status, headers["content-encoding"]) == (200, "gzip")
-    assert decompress(body) == FILES["assets/app-1a2b.js"]
-    assert len(body) < 100 and headers["vary"] == "accept-encoding"
+    assert decompress(body) == FILES[SCRIPT]
+    assert len(body) < len(FILES[SCRIPT]) / 2 and headers["vary"] == "accept-encoding"
 
 
 def test_unknown_asset_paths_are_not_found() -> None:
-    page = WebUiHandlers(lambda: FILES)
-
     for name in ("assets/", "assets/../page.py", "/index.html", "assets/app-9.js", ""):
         with pytest.raises(Problem, match="this path does not exist"):
-            page.reply(name, Headers())
+            file_reply(name, Headers())
 
 
-def test_assets_are_loaded_once_on_the_first_request() -> None:
-    reads = 0
+def test_an_asset_is_compressed_only_once() -> None:
+    gzip = Headers([(b"accept-encoding", b"gzip")])
 
-    def files() -> dict[str, bytes]:
-        nonlocal reads
-        reads += 1
-        return FILES
-
-    page = WebUiHandlers(files)
-    assert reads == 0
-    page.reply(INDEX, Headers())
-    page.reply(INDEX, Headers())
-
-    assert reads == 1
+    assert file_reply(INDEX, gzip).body is file_reply(INDEX, gzip).body
 
 
 def test_bundled_page_is_complete_and_self_contained() -> None:

@@ -11,6 +11,7 @@ import struct
 import time
 import tracemalloc
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,6 +20,7 @@ import pytest
 from shardctrler.types import ShardId
 from shardkv.cli.nodes import SHARDS_MAX
 from shardkv.client.engine.read_session import ReadSession
+from shardkv.http.disconnects import CancelOnDisconnect
 from shardkv.http.limits import PIPELINE_MAX, URL_BYTES_MAX
 from shardkv.http.lingering import LingeringTransport
 from shardkv.http.message import BUFFER_BYTES_MAX, CLOSE, ClientGone, Headers, Request
@@ -516,13 +518,20 @@ def test_a_client_that_does_not_read_is_cut_off_when_the_transport_has_no_socket
     test_a_client_that_does_not_read_is_cut_off(monkeypatch)
 
 
+async def disconnect_of(request: Request) -> None:
+    """Wait as the application does while a stream is silent."""
+    request.discard_body()
+    with suppress(ClientGone), CancelOnDisconnect(request, 0):
+        await asyncio.Event().wait()
+
+
 def test_disconnect_ends_a_stream_with_a_pipelined_request_behind_it() -> None:
     ended: list[str] = []
 
     async def stream(request: Request) -> None:
         request.connection.start_stream(request, 200, ())
         await request.connection.write_stream(request, b"news")
-        await request.wait_closed()
+        await disconnect_of(request)
         ended.append("disconnected")
 
     async def scenario(server: HttpServer, port: int) -> None:
@@ -558,7 +567,7 @@ def test_stream_ends_when_the_client_host_stops_responding(
         await request.connection.write_stream(request, b"ready")
         await has_vanished.wait()
         await request.connection.write_stream(request, b"still here")
-        await request.wait_closed()
+        await disconnect_of(request)
         ended.put_nowait("disconnected")
 
     async def scenario(server: HttpServer, port: int) -> None:

@@ -10,7 +10,7 @@ from labrpc.errors import RpcError
 from labrpc.grpc.server.kv import _to_status
 from shardctrler.errors import ShardCtrlerError
 from shardkv import errors
-from shardkv.grpc_api.service import _raise_rpc_error
+from shardkv.grpc_api.service import rpc_error
 from shardkv.http.problems import problem_of
 from tests.support.processes import ROOT
 
@@ -190,7 +190,7 @@ def answers(error: Any) -> str:
         details.append("HTTP " + problem.detail.replace(str(error), "..."))
     if isinstance(error, errors.ShardKVError):
         with pytest.raises(RpcError) as caught:
-            _raise_rpc_error(error)
+            raise rpc_error(error)
         code, text = _to_status(caught.value)
         assert caught.value.error_type == problem.name
         parts += [code.name, type(caught.value).__name__]

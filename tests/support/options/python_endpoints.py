@@ -11,7 +11,7 @@ from typing import Any
 from shardkv import Add, Append, Delete, Put, ShardKVError, sync
 from shardkv.common.limits import MIB
 from shardkv.common.transactions import AtLeast, Range, Value, Version
-from shardkv.frontend.error_types import error_type
+from shardkv.frontend.error_types import error_row
 from shardkv.recipes import blocking_files, files
 from shardkv.recipes.fenced import Fenced
 from shardkv.records import async_view, blocking_view
@@ -179,7 +179,7 @@ def _send(
     try:
         reply = _parse(_invoke(client, getattr(target, name), operation, given))
     except ShardKVError as error:
-        raise Rejected(f"{error_type(error)}: {error!r}") from error
+        raise Rejected(f"{error_row(error).name}: {error!r}") from error
     reply.session = given["session"].token if "session" in given else None
     return reply
 

@@ -1,17 +1,48 @@
-"""Range deletes that a node runs for an HTTP or typed gRPC caller."""
+"""Writes that a node runs in the same way for an HTTP and a typed gRPC caller."""
 
 import asyncio
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from shardkv.client.key_range import KeyRange
+from shardkv.common.consistency import ALL, allows_hinted_write
+from shardkv.common.types import Keep, KeyVersion
 from shardkv.errors import InvalidArgument
-from shardkv.frontend.authorized_store import Store
+from shardkv.frontend.authorized_store import Store, store_internals
+from shardkv.protocol.hinted_handoff import HintedWriteResult
 
 REPORT_SECONDS: Final = 0.5
 """Interval between progress messages, which also keep proxies from closing the connection."""
 MANY_KEYS_MAX: Final = 512
 """Maximum number of keys in one request to delete a list of keys."""
+RENEWED_MAX: Final = 1024
+"""Maximum number of keys in one renewal."""
+
+
+async def put_or_delete(
+    store: Store,
+    key: bytes,
+    value: bytes | None,
+    level: str | None,
+    *,
+    ttl: float | Keep | None = None,
+    timeout: float,
+    **terms: Any,
+) -> HintedWriteResult:
+    """Write a key at a consistency level, or delete it if `value` is None.
+
+    Unlike the store's methods, this reports which node holds a hinted write.
+
+    Args:
+        terms: The store's arguments `if_version`, `session` and `idempotency_key`.
+    """
+    if level is not None and allows_hinted_write(level, ttl, *terms.values()):
+        return await store_internals(store).write_with_handoff(key, value, timeout=timeout)
+    terms["consistency"] = ALL if level == ALL else None
+    if value is None:
+        await store.delete(key, timeout=timeout, **terms)
+        return HintedWriteResult(KeyVersion(0))
+    return HintedWriteResult(await store.put(key, value, ttl=ttl, timeout=timeout, **terms))
 
 
 def check_key_count(count: int) -> None:
