@@ -358,7 +358,7 @@ def up(
     if shards is not None:
         given["shards"] = str(shards)
     shards = check_shareable(file, sources.environment(), given)
-    prefixes = given.get("hinted_handoff_prefixes", given.get(HINTED_HANDOFF_KEY))
+    prefixes = given.get(HINTED_HANDOFF_KEY, given.get("keep_writes"))
     with location_check.as_data_unusable(data):
         is_new = not file_checks.exists(data / cluster_file.NAME)
     location_check.check(data, new=is_new, nodes=nodes or NODES_DEFAULT)

@@ -28,8 +28,6 @@ GROWING: Final = "growing"
 """
 BOOTSTRAPPED: Final = "founded"
 """A marker file next to the cluster file once `up` has finished the bootstrap."""
-RESTORED: Final = "restored"
-"""An empty file in each node directory that `shardkv restore` created."""
 FORMAT: Final = 1
 _ID: Final = re.compile(r"([0-9a-fA-F]{32})?", re.ASCII)
 """Matches a cluster ID, which is empty before the bootstrap."""

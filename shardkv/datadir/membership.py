@@ -7,6 +7,7 @@ nodes. A node that was down may have an outdated list, so only the controller ca
 from pathlib import Path
 from typing import NamedTuple
 
+from raft import file_checks
 from raft.errors import DataUnusable
 from shardkv.datadir import cluster_file, location_check, node_directory
 from shardkv.datadir.cluster_file import ClusterFile
@@ -48,10 +49,13 @@ def holds_node(directory: Path, name: str, cluster: str) -> bool:
 
 def _registered(directory: Path, cluster: str) -> dict[str, str]:
     """Return the client addresses that a node of this cluster has saved, or {} for other paths."""
+    file = directory / node_directory.NODES_FILE
     try:
-        lines = (directory / node_directory.NODES_FILE).read_text(encoding="utf-8").splitlines()
-        if node_directory.identity(directory).cluster.hex() != cluster:
+        if (
+            not file_checks.exists(file)
+            or node_directory.identity(directory).cluster.hex() != cluster
+        ):
             return {}
-    except (OSError, UnicodeDecodeError, DataUnusable):
+    except (OSError, DataUnusable):
         return {}  # The list is only a cache, and a damaged node reports its own errors.
-    return {words[0]: "".join(words[1:2]) for line in lines if (words := line.split())}
+    return {node: "".join(at[:1]) for node, at in node_directory.read_nodes_file(file).items()}

@@ -8,12 +8,11 @@
     data/                 the data database: state machines; Raft log replay restores lost writes
     promise-a, promise-b  the promise (state that must never be lost), written alternately
     shards                the number of shards (`shard_count.py`); re-created if lost
-    endpoints             the last known addresses of the cluster's nodes; may be lost
     node.secret           the shared secret for node authentication (`node_secret.py`)
     secret-required       exists once this node requires that secret from the others
     access                the last user table from the controller (`access_file.py`)
     token-usage           when each token was last used here (`token_usage_file.py`); may be lost
-    nodes                 the last list of nodes from the controller; may be lost
+    nodes                 the nodes and their addresses, last heard from the controller; may be lost
     restarts              the number of recent restarts; may be lost
     founder               empty; exists if the cluster ID was generated here (`shardkv auto`)
     new                   empty; exists until the node gets its first replica
@@ -29,7 +28,7 @@ import os
 import shutil
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -80,6 +79,7 @@ from shardkv.settings import sources, table, values
 from shardkv.settings.sources import SETTINGS_FILE as SETTINGS_FILE
 from shardkv.settings.table import ConfigError
 from shardkv.upgrade.directory import upgrade_directory
+from shardkv.upgrade.settings import ENDPOINTS_FILE
 
 log = logging.getLogger("shardkv.nodedir")
 
@@ -90,7 +90,6 @@ LOCK_FILE: Final = "LOCK"
 LOCK_TRIES: Final = 3
 LOCK_PAUSE_SECONDS: Final = 0.005
 """Delay between lock attempts. `running_pid` holds the lock briefly to check for a running node."""
-ENDPOINTS_FILE: Final = "endpoints"
 NODES_FILE: Final = "nodes"
 RESTARTS_FILE: Final = "restarts"
 RESTARTS_SECONDS: Final = 3600.0
@@ -337,18 +336,6 @@ class PromiseFiles:
             slot.close()
 
 
-def save_endpoints(directory: Path, addresses: Sequence[str]) -> None:
-    """Persist the client addresses of the cluster's nodes.
-
-    They are needed at startup if all the nodes in `node.yaml` are gone by then. A failure is only
-    logged.
-    """
-    try:
-        replace_file(directory / ENDPOINTS_FILE, "".join(f"{to}\n" for to in addresses))
-    except OSError as error:
-        log.warning("failed to write %s: %s", directory / ENDPOINTS_FILE, error)
-
-
 def read_nodes_file(file: Path) -> dict[str, tuple[str, ...]]:
     """Return each node's saved addresses, the client address first, or {} if the file is lost."""
     try:
@@ -362,19 +349,15 @@ def read_nodes_file(file: Path) -> dict[str, tuple[str, ...]]:
 
 
 def load_endpoints(directory: Path) -> list[str]:
-    """Return the addresses saved by `save_endpoints`, skipping invalid lines."""
-    try:
-        lines = (directory / ENDPOINTS_FILE).read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        if not isinstance(error, FileNotFoundError):
-            log.warning("failed to read %s: %s", directory / ENDPOINTS_FILE, error)
-        return []
+    """Return the valid client addresses among those that the node has saved.
+
+    They are needed at startup if all the nodes in `node.yaml` are gone by then.
+    """
+    saved = [at[0] for at in read_nodes_file(directory / NODES_FILE).values() if at]
     found = []
-    for line in lines:
-        try:
-            found.append(values.address(line))
-        except ValueError as error:
-            log.warning("%s: %r %s", directory / ENDPOINTS_FILE, line[:64], error)
+    for address in saved or read_nodes_file(directory / ENDPOINTS_FILE):
+        with suppress(ValueError):  # It is damaged, or the in-process address of an embedded store.
+            found.append(values.address(address))
     return found
 
 

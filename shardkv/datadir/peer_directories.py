@@ -11,7 +11,7 @@ from pathlib import Path
 from raft.errors import DataUnusable
 from shardkv.common.endpoints import RecordedEndpoints
 from shardkv.datadir import cluster_file, node_directory
-from shardkv.datadir.node_directory import NODES_FILE as NODES_FILE
+from shardkv.datadir.node_directory import NODES_FILE
 from shardkv.protocol.data_directories import NodeLocation
 from shardkv.settings.table import ConfigError
 
@@ -61,13 +61,7 @@ class PeerDirectories:
         if self._known is None:  # read lazily, because a healthy cluster never needs it
             self._known = known_locations(*self._given)
         names = {location.node for location in self._known}
-        return (*self._known, *(one for one in self._registered() if one.node not in names))
-
-    def _registered(self) -> list[NodeLocation]:
-        """Return the nodes that the controller last reported, possibly before a restart."""
-        try:
-            lines = (self._given[0] / NODES_FILE).read_text(encoding="utf-8").splitlines()
-        except (OSError, UnicodeDecodeError):
-            return []
-        found = [line.split() for line in lines]
-        return [NodeLocation(words[0], words[1], "") for words in found if len(words) > 1]
+        # The controller last reported these, possibly before a restart.
+        saved = node_directory.read_nodes_file(self._given[0] / NODES_FILE).items()
+        others = [NodeLocation(node, at[0], "") for node, at in saved if at and node not in names]
+        return (*self._known, *others)

@@ -14,13 +14,12 @@ available of these sources:
 2. The controller's rows. They rank below the groups because this node may have written them using a
    wrong setting. If the local groups disagree with them, only the controller replica stops, and it
    reports why.
-3. The running nodes, if they agree.
-4. The settings, which the first configuration received must then confirm.
+3. The settings, which the first configuration received must then confirm.
 """
 
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -57,8 +56,6 @@ _ORIGIN_NAMES: Final = {
     "environment": sources.variable("shards"),
     "file": "the settings file",
 }
-
-StatusQuery = Callable[[], Awaitable[Iterable[NodeStatus | None]]]
 
 
 class KnownShardCount(NamedTuple):
@@ -119,16 +116,9 @@ def check_saved(directory: Path, saved: int | None, in_data: int | None) -> None
 
 
 async def determine(
-    directory: Path,
-    settings: Settings,
-    log_store: LogStore,
-    data_disk: Disk,
-    query_nodes: StatusQuery | None = None,
+    directory: Path, settings: Settings, log_store: LogStore, data_disk: Disk
 ) -> KnownShardCount:
     """Determine the number of shards, check the settings against it, and persist it.
-
-    Args:
-        query_nodes: Returns the status of other nodes.
 
     Raises:
         ConfigError: The settings specify a different number.
@@ -138,8 +128,6 @@ async def determine(
     found = await _count_from_replicas(log_store, data_disk, logs_too=known is None)
     check_saved(directory, known, found)
     nshards = found if known is None else known
-    if nshards is None and query_nodes is not None:
-        nshards = agreed_count(await query_nodes())
     if nshards is None:
         return KnownShardCount(settings.config.shards, certain=False)
     check(directory, settings, nshards)

@@ -1,6 +1,5 @@
 """The checks of an embedded store's path and options that need none of the server's code."""
 
-import logging
 import os
 from os import PathLike
 from pathlib import Path
@@ -13,8 +12,6 @@ from shardkv.datadir import LOG_DATABASE
 from shardkv.errors import DataUnusable, InvalidArgument
 from shardkv.settings import SETTINGS_FILE
 
-log = logging.getLogger("shardkv.embedded")
-
 MEMORY: Final = ":memory:"
 """The path that selects an in-memory store, as in SQLite."""
 PLACEHOLDERS: Final = frozenset(
@@ -25,30 +22,10 @@ _OWN_PREFIX: Final = ".shardkv-"
 
 
 def directory_of(path: str | PathLike[str]) -> Path | None:
-    """Return the absolute directory that a path names, or None if it asks for an in-memory store.
-
-    Before 0.4.0, `:memory:` was an ordinary directory name. A non-empty directory of that name
-    therefore takes precedence, so that its owner never gets an empty store in its place.
-    """
-    if os.fspath(path) != MEMORY:
-        return resolve(_expand_home(path))
-    try:
-        if not file_checks.is_dir(MEMORY):
-            return None
-    except PermissionError:  # An in-memory store must work in an inaccessible working directory.
+    """Return the absolute directory that a path names, or None for an in-memory store."""
+    if os.fspath(path) == MEMORY:
         return None
-    except OSError as error:
-        raise DataUnusable(f"./{MEMORY}: cannot be read: {error.strerror}") from error
-    if os.access(MEMORY, os.R_OK) and not any(Path(MEMORY).iterdir()):
-        return None
-    directory = Path(MEMORY).absolute()
-    log.warning(
-        "opening the existing directory %s, so this store is on disk and not in memory. Move or "
-        "delete the directory to get an in-memory store, or open './%s' to keep using it",
-        directory,
-        MEMORY,
-    )
-    return directory
+    return resolve(Path(os.path.expanduser(path)))  # noqa: PTH111 - pathlib would expand `./~` too
 
 
 def resolve(directory: Path) -> Path:
@@ -73,30 +50,6 @@ def resolve(directory: Path) -> Path:
         return resolve(directory.parent) / directory.name
 
 
-def _expand_home(path: str | PathLike[str]) -> Path:
-    """Expand a leading `~`, unless a version before 0.8.0 has created a store under that name."""
-    literal = Path(path)
-    expanded = Path(os.path.expanduser(path))  # noqa: PTH111 - pathlib would expand `./~` too
-    if expanded == literal or not os.access(".", os.X_OK):
-        return expanded
-    try:
-        if not _has_store_files(literal):
-            return expanded
-    except OSError as error:
-        raise DataUnusable(f"./{literal}: cannot be read: {error.strerror}") from error
-    log.warning(
-        "opening the existing store %s instead of %s. Move it there, or open './%s' to keep it",
-        literal.absolute(),
-        expanded,
-        literal,
-    )
-    return literal
-
-
-def _has_store_files(directory: Path) -> bool:
-    return any(file_checks.exists(directory / name) for name in (SETTINGS_FILE, LOG_DATABASE))
-
-
 def prepare_directory(directory: Path) -> None:
     """Create a missing directory, and reject one that has nothing to do with shardkv.
 
@@ -113,7 +66,7 @@ def prepare_directory(directory: Path) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         sync_directory(directory.parent)
     names = {entry.name for entry in file_checks.entries(directory)} - PLACEHOLDERS
-    is_ours = any(name.startswith(_OWN_PREFIX) for name in names) or _has_store_files(directory)
+    is_ours = any(n.startswith(_OWN_PREFIX) or n in (SETTINGS_FILE, LOG_DATABASE) for n in names)
     if names and not is_ours:
         raise DataUnusable(
             f"{directory}: is not empty and does not contain a node; nothing was changed. "

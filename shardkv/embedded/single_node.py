@@ -246,7 +246,7 @@ def _in_use_error(directory: Path, error: DataInUse) -> StoreInUse:
             f"the store is already open in {holder}. Close it there, or pass shared=True to every "
             "shardkv.open of it"
         )
-        if addresses := promotion.client_addresses(directory):
+        if addresses := node_directory.load_endpoints(directory):
             reason += f". If that is `shardkv node`, connect to {','.join(addresses)} instead"
     return StoreInUse(os.fspath(directory), reason)
 

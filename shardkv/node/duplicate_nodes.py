@@ -5,7 +5,7 @@ votes as the same node. A group may then elect two leaders in one term and lose 
 The directory lock keeps two processes out of one directory, but does not cover a copy.
 
 - *At startup.* A node whose address has changed since its last run has either moved or been copied.
-  Before it participates, it queries the addresses in `DIR/endpoints`, including its own previous
+  Before it participates, it queries the addresses in `DIR/nodes`, including its own previous
   one. If a process responds under its name, it does not start.
 - *At runtime.* Both processes register with the controller, each overwriting the other's address.
   Each therefore sees its name at another address and queries that address. The process that started

@@ -18,12 +18,13 @@ from raft.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, Term
 from shardctrler.types import CONTROLLER
 from shardkv.datadir import location_check, node_directory, node_secret
 from shardkv.datadir.atomic_file import replace_file
-from shardkv.datadir.node_directory import ENDPOINTS_FILE, NODES_FILE, RESTARTS_FILE, SETTINGS_FILE
+from shardkv.datadir.node_directory import NODES_FILE, RESTARTS_FILE, SETTINGS_FILE
 from shardkv.datadir.offline import last_membership
 from shardkv.errors import DataUnusable
 from shardkv.settings import sources
 from shardkv.settings.sources import RawValue, Settings
 from shardkv.settings.table import ConfigError, NodeConfig
+from shardkv.upgrade.settings import ENDPOINTS_FILE
 from shardkv.util.pem import Pem
 
 log = logging.getLogger("shardkv.promotion")
@@ -202,15 +203,8 @@ def check_sole_member(directory: Path, log_store: LogStore) -> None:
             raise _in_cluster_error(directory)
 
 
-def client_addresses(directory: Path) -> list[str]:
-    """Return the last known client addresses of all nodes in the directory's cluster."""
-    registered = node_directory.read_nodes_file(directory / NODES_FILE).values()
-    known = [addresses[0] for addresses in registered if addresses and addresses[0] != NODE]
-    return known or node_directory.load_endpoints(directory)
-
-
 def _in_cluster_error(directory: Path, nodes: Iterable[str] = ()) -> DataUnusable:
-    if endpoints := ",".join(client_addresses(directory)):
+    if endpoints := ",".join(node_directory.load_endpoints(directory)):
         where = f'use shardkv.connect("{endpoints}") or SHARDKV_ENDPOINTS={endpoints}'
     else:
         where = f"connect to the client addresses of its nodes {', '.join(sorted(nodes))}".strip()
@@ -221,7 +215,7 @@ def _in_cluster_error(directory: Path, nodes: Iterable[str] = ()) -> DataUnusabl
 
 
 def _knows_other_nodes(directory: Path) -> bool:
-    return len(client_addresses(directory)) > 1
+    return len(node_directory.load_endpoints(directory)) > 1
 
 
 def _has_run_as_node(directory: Path) -> bool:

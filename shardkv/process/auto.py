@@ -18,7 +18,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from random import Random
 from typing import TYPE_CHECKING, Final
 
 from labrpc.errors import Refused, RpcError
@@ -41,8 +40,8 @@ from shardkv.cluster.admin.auth_setup import (
     check_join_auth,
     read_admin_password,
 )
-from shardkv.cluster.admin.bootstrap import Wait
-from shardkv.cluster.admin.configuration import endpoints_of, join_initial_groups
+from shardkv.cluster.admin.bootstrap import GroupSpec, Wait
+from shardkv.cluster.admin.configuration import join_initial_groups
 from shardkv.cluster.admin.operator import Operator
 from shardkv.cluster.admin.replication_factor import record_initial_replication
 from shardkv.common.version import __version__
@@ -66,14 +65,14 @@ from shardkv.process.cluster_formation import (
     next_for_new_node,
 )
 from shardkv.process.event_loop import loop_factory
-from shardkv.process.node_auth import load_tls, run_in_thread, transport_as_node
+from shardkv.process.node_auth import acting_as_node, load_tls
 from shardkv.process.run import run as run_node
 from shardkv.process.startup import restore_sigterm
 from shardkv.process.status import http_address
 from shardkv.protocol import admin
 from shardkv.protocol.admin import NodeStatus
 from shardkv.settings import sources, values
-from shardkv.settings.shared import addresses
+from shardkv.settings.shared import UNIQUE_KEYS
 from shardkv.settings.sources import PORT_OFFSETS, Settings, variable
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.settings.values import host_of
@@ -119,14 +118,14 @@ def run(
         directory: The node's directory. If it does not exist, it is created, and its parent must be
             writable.
         flags: The settings given on the command line.
-        file: A settings file to use instead of the directory's `node.yaml`.
+        file: A settings file that overrides the directory's `node.yaml`.
         lifeline: See `process.run`. An uninitialized node starts watching it only once it has a
             directory.
 
     Raises:
         ConfigError, DataUnusable, DataInUse, CannotListen: As for `shardkv node`.
     """
-    _, settings = _load_settings(flags, file)
+    _, settings = load_own_settings(flags, file)
     node_directory.reject_mount_point(directory)
     location_check.check(directory, new=not node_directory.exists(directory))
     permissions.check_owner_keeps_access(directory)
@@ -148,16 +147,19 @@ def run(
             file=file,
             lifeline=lifeline,
             background=background,
-            derive_flags=lambda: _load_settings(flags, file)[0],
+            derive_flags=lambda: load_own_settings(flags, file)[0],
         )
     finally:
         os.close(lock)
 
 
-def _load_settings(flags: Mapping[str, str], file: Path | None) -> tuple[dict[str, str], Settings]:
+def load_own_settings(
+    flags: Mapping[str, str], file: Path | None
+) -> tuple[dict[str, str], Settings]:
     """Return the flags with all addresses, and the settings that apply without `node.yaml`."""
     environment = sources.environment()
-    named = {} if file is None else addresses(file, environment)
+    found = sources.collect(environment=environment, file=file)
+    named = {k: one.joined for k, one in found.items() if k in UNIQUE_KEYS and one.origin == "file"}
     given = with_default_addresses(named | dict(flags), environment)
     settings = sources.load(flags=given, environment=environment, file=file)
     if not settings.config.seeds:
@@ -256,7 +258,7 @@ class _UninitializedNode:
         transport.serve(admin.STATUS, status)
         authenticator = Authenticator(None, _noop)  # Without a cluster, there are no users.
         logins = CredentialVerifier(
-            authenticator, run_in_thread, time.monotonic, secrets.token_bytes
+            authenticator, asyncio.to_thread, time.monotonic, secrets.token_bytes
         )
         transport.serve_kv(TypedAuthenticator(lambda: None, self._status, logins))
         close_http = await self._open_http()
@@ -267,7 +269,7 @@ class _UninitializedNode:
         finally:
             await close_http()
             await transport.close()
-        await run_in_thread(create_directory)
+        await asyncio.to_thread(create_directory)
 
     def _status(self) -> NodeStatus:
         settings = self._config
@@ -469,51 +471,48 @@ async def _noop() -> None:
 
 
 async def _bootstrap(directory: Path, options: BootstrapOptions, settings: NodeConfig) -> None:
-    """Bootstrap the cluster with the running node's settings, which include its `node.yaml`."""
-    await _Bootstrapper(settings, directory, options).run()
+    """Run the first seed's task, which creates the initial groups and configuration 1 if missing.
 
-
-class _Bootstrapper:
-    """The first seed's task, which creates the initial groups and configuration 1 if missing."""
-
-    def __init__(self, settings: NodeConfig, directory: Path, bootstrap: BootstrapOptions) -> None:
-        self._settings = settings
-        self._directory = directory
-        self._bootstrap = bootstrap
-
-    async def run(self) -> None:
-        """Retry until the cluster is bootstrapped and its replication factor is recorded."""
-        transport = transport_as_node(self._directory, self._settings)
-        seeds = self._settings.seeds
-        client = ControllerClient(transport, endpoints_of(seeds), Random(secrets.randbits(64)))
-        try:
-            reported = ""
-            while not (is_bootstrapped := await self._is_bootstrapped(client)):
-                responds = is_bootstrapped is not None
-                reason = await self._try_bootstrap(client, transport, answers=responds)
-                if reason and reason != reported:
-                    reported = reason
-                    log.info("bootstrap: %s", reason)
-                await asyncio.sleep(POLL_SECONDS)
-            await self._record_replication(client, transport)
-        finally:
-            await client.close()
-            await transport.close()
-
-    async def _record_replication(self, client: ControllerClient, transport: GrpcTransport) -> None:
-        """Record the requested replication factor in the controller.
-
-        If there are fewer seeds than that, the remaining replicas are added as nodes join.
-        """
-        # An embedded store began with one node, however many seeds it has now.
-        is_promoted = self._settings.node == promotion.NODE
+    It retries until the cluster is bootstrapped and its replication factor is recorded. If there
+    are fewer seeds than that factor, the remaining replicas are added as nodes join.
+    """
+    seeds = settings.seeds
+    async with acting_as_node(directory, settings, seeds) as (client, transport):
+        reported = ""
+        while not (is_bootstrapped := await _is_bootstrapped(client)):
+            # An unresponsive controller may belong to a cluster that was bootstrapped long ago and
+            # has since moved to other nodes. It must itself confirm that it has no configuration.
+            seen = await Operator(transport, {address: address for address in seeds}).observe()
+            step = next_for_bootstrap_node(
+                seeds,
+                seen,
+                answers=is_bootstrapped is not None,
+                generated_id=node_directory.generated_cluster_id(directory),
+                groups=options.groups,
+                replicas=options.replicas,
+            )
+            if isinstance(step, Wait | Conflict):
+                reason = step.reason
+            else:
+                names = {status.node: at for at, status in seen.items() if status is not None}
+                reason = await _create_groups(client, Operator(transport, names), step)
+            if reason and reason != reported:
+                reported = reason
+                log.info("bootstrap: %s", reason)
+            elif not reason:
+                log.info(
+                    "cluster bootstrap complete",
+                    extra={"groups": len(step) - 1, "nodes": len(seeds)},
+                )
+            await asyncio.sleep(POLL_SECONDS)
         while True:
             try:
                 if await record_initial_replication(
                     client,
                     Operator(transport, {}),
-                    requested=self._bootstrap.replicas,
-                    initial_nodes=1 if is_promoted else len(self._settings.seeds),
+                    requested=options.replicas,
+                    # An embedded store began with one node, however many seeds it has now.
+                    initial_nodes=1 if settings.node == promotion.NODE else len(seeds),
                     timeout=BOOTSTRAP_SECONDS,
                 ):
                     return
@@ -521,46 +520,26 @@ class _Bootstrapper:
                 log.debug("failed to record the replication factor: %s", error)
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _is_bootstrapped(self, client: ControllerClient) -> bool | None:
-        """Return whether configuration 1 exists, or None if the controller does not respond."""
-        try:
-            view = await client.newest(timeout=CONTROLLER_SECONDS)
-        except ShardCtrlerError as error:
-            log.debug("no controller yet: %s", error)
-            return None
-        return view.config.number > 0
 
-    async def _try_bootstrap(
-        self, client: ControllerClient, transport: GrpcTransport, *, answers: bool
-    ) -> str:
-        """Make one bootstrap attempt and return what it is waiting for, or "" on success.
+async def _is_bootstrapped(client: ControllerClient) -> bool | None:
+    """Return whether configuration 1 exists, or None if the controller does not respond."""
+    try:
+        view = await client.newest(timeout=CONTROLLER_SECONDS)
+    except ShardCtrlerError as error:
+        log.debug("no controller yet: %s", error)
+        return None
+    return view.config.number > 0
 
-        An existing but unresponsive controller may belong to a cluster that was bootstrapped long
-        ago and has since moved to other nodes. The controller itself must therefore confirm that
-        there is no configuration yet.
-        """
-        seeds = self._settings.seeds
-        seen = await Operator(transport, {address: address for address in seeds}).observe()
-        step = next_for_bootstrap_node(
-            seeds,
-            seen,
-            answers=answers,
-            generated_id=node_directory.generated_cluster_id(self._directory),
-            groups=self._bootstrap.groups,
-            replicas=self._bootstrap.replicas,
-        )
-        if isinstance(step, Wait | Conflict):
-            return step.reason
-        names = {status.node: address for address, status in seen.items() if status is not None}
-        operator = Operator(transport, names)
-        deadline = asyncio.get_running_loop().time() + BOOTSTRAP_SECONDS
-        controller, *initial_groups = step
-        try:
-            await operator.bootstrap_groups([controller], deadline=deadline)
-            await join_initial_groups(client, operator, initial_groups, deadline=deadline)
-        except (ShardKVError, ShardCtrlerError, RpcError, ConfigError) as error:
-            return str(error)
-        log.info(
-            "cluster bootstrap complete", extra={"groups": len(initial_groups), "nodes": len(names)}
-        )
-        return ""
+
+async def _create_groups(
+    client: ControllerClient, operator: Operator, groups: Sequence[GroupSpec]
+) -> str:
+    """Create the controller group and then the others. Return the error, or "" on success."""
+    deadline = asyncio.get_running_loop().time() + BOOTSTRAP_SECONDS
+    controller, *initial_groups = groups
+    try:
+        await operator.bootstrap_groups([controller], deadline=deadline)
+        await join_initial_groups(client, operator, initial_groups, deadline=deadline)
+    except (ShardKVError, ShardCtrlerError, RpcError, ConfigError) as error:
+        return str(error)
+    return ""

@@ -18,10 +18,9 @@ from typing import Final
 
 from shardkv.client.credentials import without_logins
 from shardkv.datadir import node_directory
-from shardkv.process.auto import with_default_addresses
+from shardkv.process.auto import load_own_settings
 from shardkv.protocol.monitoring import SIBLINGS_VARIABLE
 from shardkv.settings import sources, values
-from shardkv.settings.shared import addresses
 from shardkv.settings.table import NodeConfig
 
 PORT_STEP: Final = 10
@@ -132,9 +131,7 @@ def run(
         ConfigError: As for `auto.run`, or a node's port would be out of range or its name too long.
     """
     environment = sources.environment()
-    named = {} if file is None else addresses(file, environment)
-    settings = with_default_addresses(named | dict(flags), environment)
-    config = sources.load(flags=settings, environment=environment, file=file).config
+    settings, (config, *_) = load_own_settings(flags, file)
     node_directory.reject_mount_point(directory)
     commands = {}
     for number in range(1, processes + 1):

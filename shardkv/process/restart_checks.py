@@ -8,6 +8,7 @@ one twice, so `datadir/storage_monitor.py` inspects their files instead.
 `node/rehearser.py` decides when this runs.
 """
 
+import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -26,7 +27,7 @@ from shardkv.node.auth.node_tls import advertised_addresses
 from shardkv.process import checks
 from shardkv.process.components import Components, ProcessState
 from shardkv.process.connection_checks import ConnectionChecks
-from shardkv.process.node_auth import Credentials, NodeAuth, load_credentials, run_in_thread
+from shardkv.process.node_auth import Credentials, NodeAuth, load_credentials
 from shardkv.protocol.self_check import DATA_FILES, Problem, Rehearsal
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import ConfigError, NodeConfig
@@ -74,7 +75,7 @@ class RestartChecks:
         is_restoring = False
         result = Rehearsal()
         with _reporting(SETTINGS, problems):
-            config, is_restoring = await run_in_thread(self._check_directory)
+            config, is_restoring = await asyncio.to_thread(self._check_directory)
             await self._check_new_ports(config)
             with _reporting(CREDENTIALS, problems):
                 credentials = await self._load_credentials(config)
@@ -97,7 +98,7 @@ class RestartChecks:
             and not tls.covers(config.http)
         ):
             config = replace(config, http=OFF)
-        return await run_in_thread(lambda: load_credentials(self.directory, config))
+        return await asyncio.to_thread(lambda: load_credentials(self.directory, config))
 
     def _check_needs_no_secret(self, config: NodeConfig) -> None:
         if self.auth.secret:

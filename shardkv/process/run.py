@@ -10,39 +10,32 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from raft.disk.records import NodeIdentity
-from raft.host.background import cancel_and_wait
+from raft.host.background import Work, cancel_and_wait, start_background_task
 from shardkv import __version__
-from shardkv.datadir import node_directory, permissions, store_path
+from shardkv.cluster.backup.replication import complete_restore, pending_plan
+from shardkv.datadir import cluster_file, location_check, node_directory, permissions, store_path
 from shardkv.node import promotion
-from shardkv.process import logs, restored
+from shardkv.process import logs
 from shardkv.process.checks import check_start
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
 from shardkv.process.node import Node
+from shardkv.process.node_auth import acting_as_node
 from shardkv.settings import sources
-from shardkv.settings.shared import check_nothing_dropped, own_settings
 from shardkv.settings.sources import Settings
-from shardkv.settings.table import TABLE, ConfigError, NodeConfig
+from shardkv.settings.table import ConfigError, NodeConfig
+from shardkv.upgrade.settings import FIXED_PORTS
 
 log = logging.getLogger("shardkv.node")
 
 CLOSE_SECONDS: Final = 4.0
 """The shutdown timeout. Aborting a shutdown is safe."""
-FIXED_PORTS: Final = {
-    key: sources.RawValue(TABLE[key].default, key, "default") for key in sources.PORT_OFFSETS
-}
-"""The addresses of an existing node whose settings omit them.
-
-Before 0.8.0, they did not follow the client address, and an upgrade must not move a node's ports.
-"""
-
-BackgroundWork = Callable[[NodeConfig], Awaitable[None]]
+BackgroundWork = Callable[[NodeConfig], Work]
 
 
 def run(
@@ -52,17 +45,17 @@ def run(
     file: Path | None = None,
     lifeline: int | None = None,
     background: BackgroundWork | None = None,
-    derive_flags: Callable[[], Mapping[str, str]] | None = None,
+    derive_flags: Callable[[], Mapping[str, str]] = dict,
 ) -> int:
     """Run the node in a directory until SIGINT or SIGTERM, and return the exit status.
 
     Args:
         flags: The settings given on the command line.
-        file: A settings file to use instead of the directory's `node.yaml`.
+        file: A settings file that overrides the directory's `node.yaml`.
         lifeline: The read end of a pipe held by the parent. The node stops when the pipe closes.
         background: A background task to start, with the node's settings, once the node is running.
         derive_flags: Returns further flags that depend on files, so every restart rehearsal calls
-            it again. By default, they are the settings in `node.yaml` that `file` does not replace.
+            it again.
 
     Raises:
         DataUnusable, DataInUse, ConfigError, CannotListen: The node failed to start.
@@ -70,8 +63,7 @@ def run(
     directory = store_path.resolve(directory)
 
     def load() -> Settings:
-        derived = _own_flags(directory, file) if derive_flags is None else derive_flags()
-        return load_settings(directory, {**derived, **flags}, file)
+        return load_settings(directory, {**derive_flags(), **flags}, file)
 
     permissions.check_owner_keeps_access(directory)
     lock = node_directory.NodeLock(directory)
@@ -82,58 +74,45 @@ def run(
             promotion.ensure_secret(directory, settings.config)
         if lifeline is None:  # Otherwise `up` reports on its nodes.
             _print_log_path(directory, settings.config)
-        if restored.must_complete_restore(directory, is_child=lifeline is not None):
+        growing = directory.parent / cluster_file.GROWING  # `up` completes its own restore.
+        is_left_to_up = lifeline is not None and location_check.is_present(growing)
+        if not is_left_to_up and pending_plan(directory) is not None:
             # A restored cluster is already bootstrapped, so this replaces the bootstrap task.
-            background = partial(restored.replicate, directory)
-        return _run_logged(directory, settings, identity, load, lifeline, background)
+            background = partial(_replicate_restored, directory)
+        try:
+            with asyncio.Runner(loop_factory=loop_factory()) as runner:
+                work = _run_node(directory, settings, identity, load, lifeline, background)
+                return runner.run(work)
+        except BaseException as error:
+            log.error("the node is exiting: %s: %s", type(error).__name__, error)
+            raise
     finally:
         lock.release()
-
-
-def _own_flags(directory: Path, file: Path | None) -> Mapping[str, str]:
-    if file is None:
-        return {}
-    return own_settings(directory / node_directory.SETTINGS_FILE, file, sources.environment())
 
 
 def load_settings(directory: Path, flags: Mapping[str, str], file: Path | None) -> Settings:
     """Return the settings of the node in a directory. Every command's nodes start with these.
 
     Raises:
-        ConfigError: A setting is invalid, or would be ignored.
+        ConfigError: A setting is invalid.
     """
-    own = directory / node_directory.SETTINGS_FILE
-    fallback = restored.inherited_settings(directory)
+    own, environment = directory / node_directory.SETTINGS_FILE, sources.environment()
+    fallback = sources.read_file(own) if location_check.is_present(own) else {}
+    if file is not None and "node" in fallback and sources.variable("node") not in environment:
+        flags = {"node": fallback["node"].joined, **flags}  # A shared file names no node.
     if promotion.manages_settings(directory):
-        given = sources.collect(flags=flags, environment=sources.environment(), file=file or own)
+        given = sources.collect(flags=flags, environment=environment, file=file or own)
         flags = {**flags, **promotion.moved_ports(directory, given)}
     else:
-        fallback |= FIXED_PORTS
-    settings = sources.load(
-        flags=flags,
-        environment=sources.environment(),
-        file=file or own,
-        fallback=fallback,
-    )
-    if file is not None:
-        check_nothing_dropped(own, file, settings)
-    return settings
+        ports = {key: sources.RawValue(at, key, "default") for key, at in FIXED_PORTS.items()}
+        fallback = ports | fallback
+    return sources.load(flags=flags, environment=environment, file=file or own, fallback=fallback)
 
 
-def _run_logged(
-    directory: Path,
-    settings: Settings,
-    identity: NodeIdentity,
-    load: Callable[[], Settings],
-    lifeline: int | None,
-    background: BackgroundWork | None,
-) -> int:
-    try:
-        with asyncio.Runner(loop_factory=loop_factory()) as runner:
-            return runner.run(_run_node(directory, settings, identity, load, lifeline, background))
-    except BaseException as error:
-        log.error("the node is exiting: %s: %s", type(error).__name__, error)
-        raise
+async def _replicate_restored(directory: Path, config: NodeConfig) -> None:
+    """Give the restored groups their replicas. The plan is on the controller's first node."""
+    async with acting_as_node(directory, config, (config.client,)) as (client, transport):
+        await complete_restore(directory, client, transport)
 
 
 def _open_log(directory: Path, settings: Settings) -> None:
@@ -203,8 +182,12 @@ async def _run_node(
         if not stopping.done():
             log.info("running", extra={"client": settings.config.client})
             tune_garbage_collector()
-            async with _in_background(background, settings.config):
+            failure = "the background bootstrap or restore task failed"
+            task = background and start_background_task(background(settings.config), failure)
+            try:
                 await stopping
+            finally:
+                await cancel_and_wait(task)
         why = stopping.result()  # Raises the error passed to `end`, if any.
         log.info("stopping", extra={"by": why})
     except BaseException:
@@ -227,26 +210,6 @@ async def _run_node(
         os._exit(0)
     log.info("stopped")
     return 0
-
-
-@asynccontextmanager
-async def _in_background(work: BackgroundWork | None, config: NodeConfig) -> AsyncIterator[None]:
-    """Run `work` in the background during the block. A failure is only logged."""
-    if work is None:
-        yield
-        return
-
-    async def run_and_log() -> None:
-        try:
-            await work(config)
-        except Exception:
-            log.exception("the background bootstrap or restore task failed")
-
-    task = asyncio.create_task(run_and_log())
-    try:
-        yield
-    finally:
-        await cancel_and_wait(task)
 
 
 async def _run_until_stopped(stopping: "asyncio.Future[str]", work: Awaitable[None]) -> None:

@@ -10,11 +10,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
-from shardkv.settings.table import HINTED_HANDOFF_KEY, TABLE, NodeConfig
+from shardkv.settings.table import KEY_BY_NAME, TABLE, NodeConfig
 from shardkv.settings.values import EVERY_KEY
 
+_PREFIXES: Final = "keep_writes"
+"""The name of `hinted_handoff_prefixes` in the backup format."""
 SAVED_KEYS: Final = (
-    HINTED_HANDOFF_KEY,
+    _PREFIXES,
     "write_quorum",
     "rights_age_max_seconds",
     "http_actions",
@@ -37,8 +39,8 @@ def settings_for_backup(config: NodeConfig) -> BackupSettings:
     """Return the settings of one node that a backup records."""
     found = {}
     for key in SAVED_KEYS:
-        value = getattr(config, key)
-        if value == TABLE[key].default:
+        value = getattr(config, KEY_BY_NAME[key])
+        if value == TABLE[KEY_BY_NAME[key]].default:
             continue
         if isinstance(value, tuple):
             found[key] = tuple(prefix or EVERY_KEY for prefix in value)
@@ -54,13 +56,13 @@ def merge_settings(nodes: Sequence[BackupSettings]) -> BackupSettings:
     limit on stale permissions. The other settings constrain each other, so they are taken together
     from the largest set of nodes that agree on them.
     """
-    merged_separately = (HINTED_HANDOFF_KEY, "write_quorum", "rights_age_max_seconds")
+    merged_separately = (_PREFIXES, "write_quorum", "rights_age_max_seconds")
     votes = Counter(
         tuple(sorted(i for i in node.items() if i[0] not in merged_separately)) for node in nodes
     )
     found = dict(votes.most_common(1)[0][0]) if votes else {}
-    if prefixes := {prefix for node in nodes for prefix in node.get(HINTED_HANDOFF_KEY, ())}:
-        found[HINTED_HANDOFF_KEY] = tuple(sorted(prefixes))
+    if prefixes := {prefix for node in nodes for prefix in node.get(_PREFIXES, ())}:
+        found[_PREFIXES] = tuple(sorted(prefixes))
     quorums = [int(node.get("write_quorum", ("0",))[0]) for node in nodes]
     if quorums and all(quorums):  # The default of 0 requires every replica.
         found["write_quorum"] = (str(max(quorums)),)
@@ -79,11 +81,11 @@ def validate_settings(settings: BackupSettings) -> dict[str, str | tuple[str, ..
     texts: dict[str, str | tuple[str, ...]] = {}
     values = {}
     for key in (key for key in SAVED_KEYS if key in settings):
-        items = settings[key]
-        is_list = TABLE[key].kind.is_list or len(items) != 1
+        items, row = settings[key], TABLE[KEY_BY_NAME[key]]
+        is_list = row.kind.is_list or len(items) != 1
         texts[key] = items if is_list else items[0]
         try:
-            values[key] = TABLE[key].read(list(items) if is_list else items[0])
+            values[KEY_BY_NAME[key]] = row.read(list(items) if is_list else items[0])
         except ValueError as error:
             raise ValueError(f"{key} {error}") from error
     NodeConfig(node="n1", **values).check()

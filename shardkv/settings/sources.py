@@ -147,8 +147,8 @@ def _by_key(named: Mapping[str, RawValue]) -> dict[str, RawValue]:
         row = TABLE[key]
         if first is not one and not _is_same(row, _parse_value(row, first), _parse_value(row, one)):
             raise ConfigError(
-                f"{first.where} and {one.where} give different values for one setting: {key} is "
-                f"the older name of {names_of(key)[0]}. Remove one of them"
+                f"{first.where} and {one.where} give different values for one setting: "
+                f"{names_of(key)[-1]} is the older name of {key}. Remove one of them"
             )
     return given
 
@@ -268,9 +268,8 @@ def _to_yaml(value: object) -> str:
 
 def render(values: Mapping[str, object], heading: str) -> str:
     """Return the text of a configuration file with `values`, which `load` can read back."""
-    unknown = [key for key in values if key not in TABLE]
-    assert not unknown, unknown
-    return "\n".join([f"# {heading}", *(f"{k}: {_to_yaml(v)}" for k, v in values.items()), ""])
+    lines = [f"{KEY_BY_NAME[name]}: {_to_yaml(value)}" for name, value in values.items()]
+    return "\n".join([f"# {heading}", *lines, ""])
 
 
 if __name__ == "__main__":

@@ -38,6 +38,7 @@ from shardkv.settings.values import (
     path_or_off,
 )
 from shardkv.settings.values import ConfigError as ConfigError
+from shardkv.upgrade.settings import RENAMED as RENAMED
 from shardkv.util.pem import REDACTED, Pem, is_text, parse_source
 from shardkv.util.text import quoted
 
@@ -236,8 +237,7 @@ class NodeConfig:
         "does not need a snapshot. Limited to what fits in half of raft_log_bytes_max",
             default=2_000, low=0, high=10_000_000)
     )  # fmt: skip
-    # The field has the setting's stored key (see `RENAMED`). Read `hinted_handoff_prefixes`.
-    keep_writes: tuple[str, ...] = _key(
+    hinted_handoff_prefixes: tuple[str, ...] = _key(
         Key(PREFIXES, "key prefixes for hinted handoff (* for all keys). Without a quorum, this "
         "node stores writes with consistency one on its own disk and delivers them later. "
         "Until then, they are lost if that disk fails", default=())
@@ -370,9 +370,8 @@ class NodeConfig:
                 f"tls_client_auth is off: anyone who can reach the client or HTTP port {AUTH_HINT}"
             )
         warnings += [
-            f"hinted_handoff_prefixes (keep_writes) takes key prefixes, so {quoted(prefix)} "
-            "selects the keys that start with that text. Use * for every key, or remove the "
-            "setting for none"
+            f"hinted_handoff_prefixes takes key prefixes, so {quoted(prefix)} selects the keys "
+            "that start with that text. Use * for every key, or remove the setting for none"
             for prefix in self.hinted_handoff_prefixes
             if len(prefix) > 1 and boolean(prefix) is not None
         ]
@@ -382,10 +381,6 @@ class NodeConfig:
                 f"heartbeat_ms ({self.heartbeat_ms})"
             )
         return warnings
-
-    @property
-    def hinted_handoff_prefixes(self) -> tuple[str, ...]:
-        return self.keep_writes
 
     @property
     def tls(self) -> bool:
@@ -424,21 +419,13 @@ TABLE: Final[Mapping[str, Key]] = {
     field.name: field.metadata["key"] for field in dataclasses.fields(NodeConfig)
 }
 
-HINTED_HANDOFF_KEY: Final = "keep_writes"
-RENAMED: Final[Mapping[str, str]] = {HINTED_HANDOFF_KEY: "hinted_handoff_prefixes"}
-"""The current names of settings that were renamed, by their keys in `TABLE`.
-
-Help shows the current name, and every source accepts both. The key stays the original name, because
-it is written to `node.yaml`, backups and RPC responses, which older releases must be able to read.
-"""
+HINTED_HANDOFF_KEY: Final = "hinted_handoff_prefixes"
+KEY_BY_NAME: Final[Mapping[str, str]] = {key: key for key in TABLE} | RENAMED
 
 
-def names_of(key: str) -> tuple[str, ...]:
+def names_of(key: str) -> list[str]:
     """Return the names that a setting is accepted under, the current one first."""
-    return (RENAMED[key], key) if key in RENAMED else (key,)
-
-
-KEY_BY_NAME: Final[Mapping[str, str]] = {name: key for key in TABLE for name in names_of(key)}
+    return [name for name, its_key in KEY_BY_NAME.items() if its_key == key]
 
 
 def quote_value(text: str) -> str:

@@ -19,7 +19,7 @@ DIRECTORY: Final = "."
 CONTENTS: Final = "[!.]*"
 """What a shell makes of `store/*`."""
 _ONLY_ON_NODES: Final = (
-    *("node.log", "audit.log", "events.jsonl", "ballast", "founder", "endpoints", "nodes"),
+    *("node.log", "audit.log", "events.jsonl", "ballast", "founder", "nodes"),
     *("restarts", "token-usage", inventory.SECRET_FILE),
 )
 STORE_KINDS: Final = (

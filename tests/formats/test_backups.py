@@ -15,7 +15,7 @@ from shardkv.cluster.backup.files import read_manifest
 from shardkv.cluster.backup.replication import PLAN_FILE, RestorePlan, pending_plan
 from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 from shardkv.cluster.backup.rows import BackupDamaged
-from shardkv.process.restored import inherited_settings
+from shardkv.process.run import load_settings
 from shardkv.settings import sources
 from shardkv.settings.backup_settings import BackupSettings, merge_settings, settings_for_backup
 from shardkv.settings.table import ConfigError, NodeConfig
@@ -106,7 +106,9 @@ def test_unusable_names_are_refused_before_anything_is_written(
 def test_any_prefixes_are_restored_and_survive_a_shared_settings_file(
     prefixes: tuple[str, ...], tmp_path: Path
 ) -> None:
-    old = NodeConfig(node="kv-0", keep_writes=prefixes, heal=False, heal_grace_seconds=77)
+    old = NodeConfig(
+        node="kv-0", hinted_handoff_prefixes=prefixes, heal=False, heal_grace_seconds=77
+    )
     shared = tmp_path / "config.yaml"
     shared.write_text("node: kv-0\nheal_grace_seconds: 88\n")
 
@@ -117,16 +119,10 @@ def test_any_prefixes_are_restored_and_survive_a_shared_settings_file(
         print,
     )
 
-    loaded = sources.load(file=shared, fallback=inherited_settings(tmp_path / "new" / "kv-0"))
-    assert loaded.config == replace(old, heal_grace_seconds=88)
-
-
-def test_a_node_that_was_not_restored_inherits_only_keep_writes(tmp_path: Path) -> None:
-    (tmp_path / "node.yaml").write_text("node: n1\nkeep_writes: [cart/]\nheal: false\n")
-
-    loaded = sources.load(flags={"node": "n1"}, fallback=inherited_settings(tmp_path))
-
-    assert loaded.config == NodeConfig(node="n1", keep_writes=("cart/",))
+    loaded = load_settings(tmp_path / "new" / "kv-0", {}, shared)
+    assert settings_for_backup(loaded.config) == settings_for_backup(
+        replace(old, heal_grace_seconds=88)
+    )
 
 
 def test_a_setting_that_this_version_does_not_restore_is_reported(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.datadir.node_directory import ENDPOINTS_FILE
+from shardkv.datadir.node_directory import NODES_FILE
 from tests.support.processes import Cluster, free_base_port, run, running, wait_for
 
 
@@ -35,7 +35,7 @@ def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
             await kv.put("k", "v")
             await asyncio.to_thread(
                 wait_for,
-                lambda: node.client in (node.data / ENDPOINTS_FILE).read_text().split(),
+                lambda: node.client in (node.data / NODES_FILE).read_text().split(),
                 "n3 remembers where it is",
             )
             cluster.send("n3", signal.SIGTERM)
@@ -43,7 +43,7 @@ def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
             copies = [tmp_path / "n3-copy", tmp_path / "n3-blind"]
             for copy in copies:
                 await asyncio.to_thread(shutil.copytree, node.data, copy)
-            (copies[1] / ENDPOINTS_FILE).unlink()
+            (copies[1] / NODES_FILE).unlink()
             await asyncio.to_thread(cluster.restart, "n3")
             await poller.wait_caught_up()
 

@@ -11,7 +11,6 @@ import pytest
 
 import shardkv
 from shardkv.datadir import node_directory
-from shardkv.node import promotion
 from tests.support.console_blocks import Command
 from tests.support.documented_procedures import Reader
 from tests.support.processes import PROGRAM, SOON, Cluster, environment, wait_for
@@ -149,8 +148,6 @@ def test_a_store_that_0_7_promoted_is_refused_and_still_runs_as_a_node(cluster: 
     kill(first)
     check_refused(store, cluster.endpoints)
     (store / node_directory.NODES_FILE).unlink()
-    check_refused(store, cluster.endpoints)
-    (store / node_directory.ENDPOINTS_FILE).unlink()
     check_refused(store, ["n2", "n3"])
 
     cluster.start_node(store, *flags)
@@ -165,7 +162,7 @@ def test_a_store_that_ran_as_a_single_node_can_move_and_still_opens(cluster: Clu
     for address, flags in ((one, ["--client", one]), (other, ["--client", other]), (other, [])):
         node = cluster.start_node(store, *flags)
         assert cluster.cli("get", "key", "--endpoints", address, "--timeout", "30").status == 0
-        wait_for(lambda at=address: promotion.client_addresses(store) == [at], "registration")
+        wait_for(lambda at=address: node_directory.load_endpoints(store) == [at], "registration")
         with pytest.raises(shardkv.StoreInUse, match=f"connect to {address}"):
             shardkv.open(store)
         kill(node)

@@ -28,7 +28,7 @@ STATE_FILES: Final = ("node.yaml", "promise-a", "promise-b", "access", "shards",
 SECRET_FILE: Final = "node.secret"
 AUXILIARY_FILES: Final = (
     *("node.log", "audit.log", "events.jsonl", "ballast", "founder"),
-    *("endpoints", "nodes", "restarts", "token-usage", "data/set-aside/*"),
+    *("nodes", "restarts", "token-usage", "data/set-aside/*"),
     *("data/SPLITS-CHECKED", "secret-required"),
     *_in_databases("LOG", "LOG.old", "LOCK", "OWNER"),
 )

@@ -21,7 +21,7 @@ from shardkv.cli.request import known_locations
 from shardkv.client import credentials
 from shardkv.cluster.backup import files, retention
 from shardkv.datadir import cluster_file, node_directory
-from shardkv.process.restored import inherited_settings
+from shardkv.process.run import load_settings
 from shardkv.settings.values import ConfigError
 from shardkv.store.environment import find_endpoints
 
@@ -65,13 +65,6 @@ def test_an_embedded_store_is_not_created_again() -> None:
     assert list(link.parent.iterdir()) == [link]
 
 
-def test_a_store_named_memory_is_not_replaced_by_an_empty_one() -> None:
-    loop(":memory:")
-
-    with pytest.raises(shardkv.DataUnusable, match=f"cannot be read: {LOOP}"):
-        shardkv.open(":memory:")
-
-
 def test_up_does_not_bootstrap_a_second_cluster(capsys: pytest.CaptureFixture[str]) -> None:
     link = loop(f"data/{cluster_file.NAME}")
 
@@ -84,7 +77,7 @@ def test_a_node_does_not_drop_its_settings() -> None:
     link = loop(f"n1/{node_directory.SETTINGS_FILE}")
 
     with pytest.raises(DataUnusable, match=f"{link}: cannot be read: {LOOP}"):
-        inherited_settings(link.parent)
+        load_settings(link.parent, {}, Path("shared.yaml"))
 
 
 def test_a_backup_does_not_look_absent() -> None:

@@ -234,7 +234,7 @@ def check_hinted_handoff(plan: ClusterOptions, found: ClusterFile) -> None:
         if set(stored) != set(plan.hinted_handoff_prefixes):
             raise ConfigError(
                 f"--hinted-handoff-prefixes applies only to a new cluster, and {file} has a "
-                "different value; change keep_writes (hinted_handoff_prefixes) in that file and "
+                "different value; change hinted_handoff_prefixes in that file and "
                 "in the files of the other nodes"
             )
 

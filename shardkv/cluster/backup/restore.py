@@ -323,7 +323,6 @@ def _populate_nodes(
         if settings:
             carried_over = sources.render(settings, "Settings restored from the backup.")
             replace_file(own, own.read_text("utf-8") + carried_over)
-        replace_file(staging / name / cluster_file.RESTORED, "")
     bootstraps = {
         GroupId(gid): _group_bootstrap(GroupId(gid), nodes[0], file)
         for gid, nodes in ((0, file.controller), *file.groups.items())

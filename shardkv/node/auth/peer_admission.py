@@ -59,7 +59,6 @@ from shardctrler.commands import RegisterNode, Request, UpdateMembers, decode_co
 from shardkv.access.rpc_table import NODES_ONLY
 from shardkv.datadir.atomic_file import replace_file
 from shardkv.datadir.node_directory import read_nodes_file
-from shardkv.datadir.peer_directories import NODES_FILE as NODES_FILE
 from shardkv.settings.tls_contexts import covers
 from shardkv.settings.values import host_of
 from shardkv.util.text import shown

@@ -247,14 +247,17 @@ def test_remembered_endpoints_tolerate_missing_or_corrupt_file(tmp_path: Path) -
     remains."""
     assert node_directory.load_endpoints(tmp_path) == []
 
-    node_directory.save_endpoints(tmp_path, ["127.0.0.1:7400", "n4.local:7430"])
-    assert node_directory.load_endpoints(tmp_path) == ["127.0.0.1:7400", "n4.local:7430"]
+    (tmp_path / "endpoints").write_text("old:7400\n")
+    assert node_directory.load_endpoints(tmp_path) == ["old:7400"], "the list of the first releases"
 
-    (tmp_path / node_directory.ENDPOINTS_FILE).write_text("127.0.0.1:7400\nn4.lo\n")
+    file = tmp_path / node_directory.NODES_FILE
+    file.write_text("n1 127.0.0.1:7400 127.0.0.1:7401\nn4 n4.local:7430\n")
+    assert node_directory.load_endpoints(tmp_path) == ["127.0.0.1:7400", "n4.local:7430"]
+    file.write_text("n1 127.0.0.1:7400\nn3\nn4 n4.lo\n")
     assert node_directory.load_endpoints(tmp_path) == ["127.0.0.1:7400"]
-    (tmp_path / node_directory.ENDPOINTS_FILE).write_bytes(b"\xff\xfe")
+    (tmp_path / "endpoints").unlink()
+    file.write_bytes(b"\xff\xfe")
     assert node_directory.load_endpoints(tmp_path) == []
-    node_directory.save_endpoints(tmp_path / "gone", ["127.0.0.1:7400"])  # no exception
 
 
 def test_the_lock_names_the_process(made: Path) -> None:

@@ -14,7 +14,8 @@ from shardctrler.types import Directory, NodeAddresses, ShardConfig, View, first
 from shardkv.cli.status import merge_event_logs
 from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.cluster.healing.cluster_view import NodeView
-from shardkv.datadir.peer_directories import NODES_FILE, PeerDirectories
+from shardkv.datadir.node_directory import NODES_FILE
+from shardkv.datadir.peer_directories import PeerDirectories
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
 from shardkv.node.event_log import EventRecorder, RecorderContext
 from shardkv.protocol.data_directories import NodeLocation

@@ -118,14 +118,14 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch) -> None:
 
 
 @pytest.mark.slow
-def test_a_store_under_a_literal_tilde_still_opens(tmp_path: Path, monkeypatch, caplog) -> None:
-    """Versions before 0.8.0 created it there."""
+def test_a_store_under_a_literal_tilde_opens_by_its_relative_path(
+    tmp_path: Path, monkeypatch
+) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
 
-    assert [visit("./~/store"), visit("~/store")] == [1, 2]
-    assert str(tmp_path / "home/store") in caplog.text
-    assert os.listdir() == ["~"]
+    assert [visit("./~/store"), visit("~/store"), visit("./~/store")] == [1, 1, 2]
+    assert sorted(os.listdir()) == ["home", "~"]
 
 
 def test_an_open_store_is_in_use_even_if_its_lock_file_was_deleted(tmp_path: Path) -> None:

@@ -1,7 +1,6 @@
 """Tests that `open(":memory:")` provides a complete store that uses no files."""
 
 import asyncio
-import logging
 import os
 import tracemalloc
 from pathlib import Path
@@ -66,22 +65,12 @@ def test_it_needs_no_working_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_directory_of_that_name_is_still_opened_with_a_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_directory_of_that_name_is_opened_only_by_its_relative_path() -> None:
     with shardkv.open("./:memory:") as kv:
         kv.put("a", "stored")
-    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
-    with shardkv.open(":memory:") as kv:
-        assert kv.get("a") == b"stored"
-    assert str(tmp_path / ":memory:") in caplog.text and "not in memory" in caplog.text
-
-
-def test_a_damaged_directory_of_that_name_is_not_replaced_by_an_empty_store(tmp_path: Path) -> None:
-    (tmp_path / ":memory:" / "data").mkdir(parents=True)
-    with pytest.raises(shardkv.DataUnusable):
-        shardkv.open(":memory:")
+    with shardkv.open(":memory:") as in_memory, shardkv.open("./:memory:") as kv:
+        assert (in_memory.get("a"), kv.get("a")) == (None, b"stored")
 
 
 @pytest.mark.slow

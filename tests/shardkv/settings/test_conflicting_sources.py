@@ -7,7 +7,6 @@ import pytest
 
 from shardkv.cli.main import run
 from shardkv.process.run import load_settings
-from shardkv.settings.table import ConfigError
 
 
 @pytest.fixture(autouse=True)
@@ -28,10 +27,8 @@ def test_a_shared_file_does_not_drop_a_setting_of_a_node(
     own.write_text(f"node: n1\n{key}: {value}\nlog_level: info\nshards: 8\n")
     shared.write_text("node: n1\n")
 
-    with pytest.raises(ConfigError, match=f"line 2: {key} has no effect"):
-        load_settings(tmp_path, {}, shared)
-    shared.write_text(f"node: n1\n{key}: {value}\n")
-    assert load_settings(tmp_path, {}, shared).warnings == ()
+    assert load_settings(tmp_path, {}, shared).config == load_settings(tmp_path, {}, None).config
+    assert load_settings(tmp_path, {}, shared).origins[key] == "file"
 
 
 @pytest.mark.parametrize("command", [["up"], ["auto", "--data=data", "--client=127.0.0.1:29000"]])

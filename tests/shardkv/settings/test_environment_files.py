@@ -10,7 +10,7 @@ from shardkv.settings.values import ConfigError
 
 LISTS = {
     "seeds": ("127.0.0.1:7400", "127.0.0.1:7410"),
-    "keep_writes": ("cart/", "draft/"),
+    "hinted_handoff_prefixes": ("cart/", "draft/"),
 }
 
 
@@ -35,7 +35,9 @@ def test_quoted_list_is_rejected(name, form):
 
 def test_a_stored_prefix_with_quotes_is_still_read(tmp_path):
     file = tmp_path / "node.yaml"
-    file.write_text(sources.render({"node": "n1", "keep_writes": ('"cart/"', "[a]")}, ""))
+    file.write_text(
+        sources.render({"node": "n1", "hinted_handoff_prefixes": ('"cart/"', "[a]")}, "")
+    )
 
     assert sources.load(file=file).config.hinted_handoff_prefixes == ('"cart/"', "[a]")
 

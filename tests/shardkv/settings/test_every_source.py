@@ -172,7 +172,7 @@ def expected_refusals(command: str, source: str) -> set[str]:
         return {"node", "shards"} if source == "flag" else {"shards"}
     per_node = {*ADDRESSES, "node"} if source == "environment" else {*ADDRESSES, *TLS, "seeds"}
     if command == "up":
-        return set(TABLE) - {"shards", "keep_writes"} if source == "flag" else per_node
+        return set(TABLE) - {"shards", "hinted_handoff_prefixes"} if source == "flag" else per_node
     is_flag = source in ("flag", "--config")
     return set(TABLE) if is_flag else per_node | {"shards", "admin_password_file"}
 

@@ -36,7 +36,10 @@ def test_every_source_accepts_both_names(
 ) -> None:
     settings = sources.load(**arguments(source, values, tmp_path))
 
-    assert (settings.config.keep_writes, settings.origins[OLD]) == (("a/", "b/"), source)
+    assert (settings.config.hinted_handoff_prefixes, settings.origins[NEW]) == (
+        ("a/", "b/"),
+        source,
+    )
     assert settings.warnings == ()
 
 
@@ -58,16 +61,16 @@ def test_precedence_does_not_depend_on_the_name(
         **arguments("environment", {overriding: "b/"}, tmp_path),
     )
 
-    assert settings.config.keep_writes == ("b/",)
+    assert settings.config.hinted_handoff_prefixes == ("b/",)
 
 
-def test_backups_and_restored_nodes_store_the_name_that_older_releases_read() -> None:
+def test_backups_store_the_older_name_and_restored_nodes_the_current_one() -> None:
     recorded = settings_for_backup(sources.load(flags={"node": "n1", NEW: "a/"}).config)
 
     assert recorded == {OLD: ("a/",)}
     assert (
         sources.render(validate_settings(recorded), "Restored.")
-        == '# Restored.\nkeep_writes: ["a/"]\n'
+        == '# Restored.\nhinted_handoff_prefixes: ["a/"]\n'
     )
 
 

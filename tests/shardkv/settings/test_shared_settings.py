@@ -7,9 +7,11 @@ import pytest
 
 from shardkv.cli.main import run
 from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
+from shardkv.process.auto import load_own_settings
+from shardkv.process.run import load_settings
 from shardkv.process.up import ChildProcess
 from shardkv.settings import sources
-from shardkv.settings.shared import addresses, check_shareable, own_settings
+from shardkv.settings.shared import check_shareable
 from shardkv.settings.table import ConfigError
 
 ROOT = Path(__file__).parents[3]
@@ -39,26 +41,26 @@ def shared(tmp_path: Path) -> Path:
 def test_shared_example_file_keeps_node_specific_addresses(own: Path, shared: Path) -> None:
     """The example has `node: n1` and no address, which must not override a node's name or
     address."""
-    flags = own_settings(own, shared, {})
+    found = load_settings(own.parent, {}, shared).config
 
-    found = sources.load(flags=flags, file=shared).config
     assert (found.node, found.client, found.http) == ("n2", "127.0.0.1:9000", "off")
     assert (found.seeds, found.shards) == (("127.0.0.1:8990", "127.0.0.1:9000"), 8)
-    assert (found.heartbeat_ms, found.heal) == (50, True), (
-        "other settings come from the shared file"
-    )
+    assert (found.heartbeat_ms, found.heal) == (50, False), "both files apply"
 
 
-def test_shared_file_and_environment_override_node_addresses(own: Path, shared: Path) -> None:
-    shared.write_text(shared.read_text() + "client: 127.0.0.1:1\n")
-    environment = {"SHARDKV_PEER": "127.0.0.1:2"}
+def test_shared_file_and_environment_override_the_node_file(
+    own: Path, shared: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared.write_text(shared.read_text() + "client: 127.0.0.1:1\nheal: true\nseeds: ['h:1']\n")
+    monkeypatch.setenv("SHARDKV_PEER", "127.0.0.1:2")
 
-    flags = own_settings(own, shared, environment)
+    found = load_settings(own.parent, {}, shared).config
 
-    found = sources.load(flags=flags, environment=environment, file=shared).config
     assert (found.client, found.peer, found.http) == ("127.0.0.1:1", "127.0.0.1:2", "off")
-    assert addresses(shared, environment) == {"client": "127.0.0.1:1"}
-    assert addresses(shared, {"SHARDKV_CLIENT": "h:1"}) == {}
+    assert found.heal
+    assert load_own_settings({}, shared)[0]["client"] == "127.0.0.1:1"
+    monkeypatch.setenv("SHARDKV_CLIENT", "127.0.0.1:9")
+    assert load_own_settings({}, shared)[1].config.client == "127.0.0.1:9"
 
 
 @pytest.mark.parametrize(
@@ -115,9 +117,9 @@ def test_auto_takes_its_address_from_the_file(
 
 
 def test_node_without_own_file_uses_only_shared_settings(shared: Path) -> None:
-    assert own_settings(shared.with_name("gone.yaml"), shared, {}) == {}
+    assert load_settings(shared.parent, {}, shared).config.heartbeat_ms == 50
     with pytest.raises(ConfigError, match="cannot be read"):
-        own_settings(shared, shared.with_name("gone.yaml"), {})
+        load_settings(shared.parent, {}, shared.with_name("gone.yaml"))
 
 
 def test_settings_may_come_through_a_pipe(own: Path) -> None:
@@ -128,7 +130,7 @@ def test_settings_may_come_through_a_pipe(own: Path) -> None:
     os.close(writing)
     pipe = Path(f"/dev/fd/{reading}")
 
-    own_settings(own, pipe, {})
+    load_settings(own.parent, {}, pipe)
     settings = sources.load(flags={"node": "n2"}, file=pipe).config
 
     assert settings.heartbeat_ms == 50
