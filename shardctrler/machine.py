@@ -71,7 +71,7 @@ from shardctrler.commands import (
     decode_result,
     encode_result,
 )
-from shardctrler.old_settings import SETTINGS_LEVEL, from_records
+from shardctrler.old_settings import SETTINGS_LEVEL, from_records, has_fields
 from shardctrler.rebalance import balance, move
 from shardctrler.setting_types import NO_SETTINGS, ClusterSettings
 from shardctrler.types import (
@@ -488,6 +488,8 @@ class ControllerMachine:
         }
         groups = {**named, **earlier.groups, **later.groups}
         settings = earlier.settings.updated(later.settings)
+        if has_fields(later.settings):  # It has no state for a node that was forgotten meanwhile.
+            settings = settings._replace(node_states=later.settings.node_states)
         return _view(config, later.version + VERSIONS_SKIPPED, groups, later.nodes, settings)
 
     def _with_directory(

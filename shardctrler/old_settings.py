@@ -14,6 +14,12 @@ Replies also still carry them, because clients of 0.9.0 reject a view with setti
 3. *No setting is lost or reverted.* Records that arrive after the conversion are translated, and
    then take precedence exactly when they would have before: if the directory has not changed since
    their writer read it. Every writer retries until it reads its own value back.
+   Snapshots and backups copy the settings' row like any other. A recovery merges the settings of
+   the survivor and of the nodes, in whichever encoding each has them. A restore sets the default
+   replication factor and automatic scale-out again; the other settings describe the old nodes.
+4. *Clients of 0.9.0 still route.* Every view that leaves a node passes `encode_reply_view`.
+
+`tests/shardctrler/test_settings_encodings.py` checks each of these.
 """
 
 from collections.abc import Mapping
@@ -111,14 +117,14 @@ def restore_command(view: View) -> RestoreConfig:
     """Return the command that adopts a view, in the encoding that its feature level allows."""
     config, directory = view
     return RestoreConfig(
-        view if _has_fields(directory.settings) else View(config, to_records(directory))
+        view if has_fields(directory.settings) else View(config, to_records(directory))
     )
 
 
 def update_command(view: View, changes: ClusterSettings) -> UpdateSettings | RestoreConfig:
     """Return the command that changes settings, in the encoding that the feature level allows."""
     config, directory = view
-    if _has_fields(directory.settings.updated(changes)):
+    if has_fields(directory.settings.updated(changes)):
         return UpdateSettings(directory.version, changes)
     if changes.feature_level and directory.settings.feature_level is None:
         # A new record is added even if a node has registered meanwhile, so only create it for now.
@@ -126,7 +132,8 @@ def update_command(view: View, changes: ClusterSettings) -> UpdateSettings | Res
     return restore_command(View(config, Directory(directory.version, {}, directory.nodes, changes)))
 
 
-def _has_fields(settings: ClusterSettings) -> bool:
+def has_fields(settings: ClusterSettings) -> bool:
+    """Return whether the feature level allows these settings to be stored as fields."""
     return (settings.feature_level or 0) >= SETTINGS_LEVEL
 
 
