@@ -162,7 +162,7 @@ class RetainLogs(NamedTuple):
 
 
 class BackupDone(NamedTuple):
-    is_point: int  # 1 for a point of a continuous backup
+    is_point: int = 0  # 1 for a point of a continuous backup
 
 
 class NodeSettings(NamedTuple):

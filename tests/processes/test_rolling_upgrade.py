@@ -199,8 +199,15 @@ class RollingUpgrade:
                     )
                     for node in self.http
                 }
-                command(self.cluster, "ctl", "health", version=version)
+                command(self.cluster, "ctl", "plan", version=version)
             assert replication_factors(self.cluster) == self.factors
+
+    def compare_replicas(self, version: Sequence[str]) -> None:
+        """Check that all three replicas of every group are compared, and are identical."""
+        with self.stage("comparing the replicas"):
+            report = command(self.cluster, "ctl", "verify", "--json", version=version)
+            groups = json.loads(report)["groups"]
+            assert [sorted(group["compared"]) for group in groups] == [sorted(self.http)] * 3
 
     def _rounds(self) -> dict[str, int]:
         assert self._load.poll() is None, "the load has failed; see load.log below"
@@ -234,11 +241,13 @@ def test_a_rolling_upgrade_under_load_keeps_all_data_and_settings(tmp_path: Path
             upgrade.replace("n1")
             upgrade.lead_from("n2")  # The new node's client talks to old leaders.
             check()
+            upgrade.compare_replicas(old)
         with upgrade.following(PROGRAM):
             upgrade.replace("n2")
             upgrade.lead_from("n1")  # The old node follows new leaders.
             upgrade.set_factor_and_cordon("1", "n2", PROGRAM)
             check()
+            upgrade.compare_replicas(old)
 
         recorded, stopped_at = min(upgrade.backup_times()), time.time()
         upgrade.replace("n3")
@@ -248,8 +257,8 @@ def test_a_rolling_upgrade_under_load_keeps_all_data_and_settings(tmp_path: Path
         check()
         with upgrade.stage("checking the time of the last backup"):
             assert all(recorded <= one <= stopped_at for one in upgrade.backup_times())
-        with upgrade.following(PROGRAM), upgrade.stage("comparing the replicas"):
-            command(cluster, "ctl", "verify")
+        with upgrade.following(PROGRAM):
+            upgrade.compare_replicas(PROGRAM)
         with upgrade.stage("checking that the history has no gap"):
             assert len(upgrade.history.series) == 1
             command(cluster, "backup", "verify", str(upgrade.history.directory))

@@ -29,11 +29,13 @@ from shardkv.node.auth.authenticator import Authenticator
 from shardkv.node.auth.rpc_authorizer import RpcAuthorizer
 from shardkv.protocol import admin
 from shardkv.protocol import backup as backups
+from shardkv.upgrade.previous_release.aliases import ALIASES, with_aliases
 from shardkv.util.text import quoted, shown
 
 NODE_PREFIX: Final = "node "
 """Prefix of the name of a caller that authenticated as a node. User names contain no spaces."""
 _OMITTED_FIELDS: Final = ("boot", "uuid", "groups", "misses", "pins")
+_AUDITED: Final = frozenset(with_aliases(AUDITED))
 _BACKUP_METHODS: Final = (backups.POINT, backups.OPEN, backups.DONE)
 
 
@@ -122,7 +124,7 @@ class _AuditedPeer:
                     self._authenticator, self._audit_event._replace(what=method), refused
                 )
                 raise
-        return partial(self._call_audited, method, default) if method in AUDITED else default
+        return partial(self._call_audited, method, default) if method in _AUDITED else default
 
     def reauthorize_response(self, method: str, body: bytes, response: bytes) -> bytes:
         if self._caller is None:
@@ -134,6 +136,7 @@ class _AuditedPeer:
             raise
 
     async def _call_audited(self, method: str, handler: CallHandler, body: bytes) -> bytes:
+        method = ALIASES.get(method, method)
         before = self._authenticator.users.table if self._authenticator.has_table else OPEN
         outcome: str | None = "unknown"  # in case the node stops during the call
         try:
