@@ -4,6 +4,7 @@ import asyncio
 import re
 import sys
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -100,6 +101,53 @@ def test_migration_calls_the_functions_of_the_tour_in_order():
     stops = tour_stops("One shard migration")
 
     assert len(stops) >= 6
+    assert missed_stops(stops, run(scenario(), seed=1)) == []
+
+
+@needs_sources
+def test_transaction_calls_the_functions_of_the_tour_in_order():
+    async def scenario():
+        _, clerk, admin = await start_cluster()
+        keys = [f"key{number}" for number in range(20)]
+        owners = map(clerk._internals.config.owner, await clerk.shards_of(keys))
+        a, b = dict(zip(owners, keys, strict=True)).values()
+
+        async def swap(t):
+            first, second = await t.get(a), await t.get(b)
+            t.put(a, second or "a")
+            t.put(b, first or "b")
+
+        with recorded_calls() as calls:
+            await clerk.transact(swap)
+            await asyncio.sleep(1)
+        await close_clients(clerk, admin)
+        return calls
+
+    stops = tour_stops("One transaction")
+
+    assert len(stops) >= 8
+    assert missed_stops(stops, run(scenario(), seed=1)) == []
+
+
+@needs_sources
+def test_query_calls_the_functions_of_the_tour_in_order():
+    @dataclass
+    class User:
+        age: int
+
+    async def scenario():
+        _, clerk, admin = await start_cluster()
+        users = clerk.view("user/", User)
+        await users.create_index("age")
+        with recorded_calls() as calls:
+            await users.put("ada", User(30))
+            assert [item async for item in users.where(age=30)] == [("ada", User(30))]
+        await close_clients(clerk, admin)
+        return calls
+
+    stops = tour_stops("One query")
+
+    assert len(stops) >= 8
     assert missed_stops(stops, run(scenario(), seed=1)) == []
 
 

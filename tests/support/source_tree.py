@@ -22,7 +22,7 @@ MAY_IMPORT: Final[Mapping[str, frozenset[str]]] = {
 LAYERS: Final = (
     ("errors", "common", "util"),
     ("protocol", "settings"),
-    ("access", "diagnosis"),
+    ("access", "diagnosis", "upgrade"),
     ("client", "group/statemachine"),
     ("records", "recipes", "transfer/formats", "datadir", "group/server"),
     ("transfer", "cluster/admin", "group/migration"),
@@ -34,7 +34,7 @@ LAYERS: Final = (
         "cluster/recovery",
         "cluster/verify",
     ),
-    ("upgrade",),
+    ("upgrade/previous_release",),
     ("node",),
     ("embedded", "frontend"),
     ("http", "grpc_api", "redis", "rescue", "api"),  # "api" is `shardkv`, `shardkv.aio` and so on
