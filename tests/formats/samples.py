@@ -52,7 +52,7 @@ from shardctrler import codec
 from shardctrler import commands as controller
 from shardctrler.assignment import discard_groups_command
 from shardctrler.old_settings import from_records, restore_command
-from shardctrler.setting_types import ClusterSettings, NodeState
+from shardctrler.setting_types import ClusterSettings, NodeRecord, NodeState
 from shardctrler.settings import is_filling, is_migrated, set_states_command, state_of
 from shardctrler.types import (
     Access,
@@ -445,6 +445,9 @@ FINE: tuple[store.Command, ...] = (
 )
 """Commands of format 4."""
 GROUP = controller.JoiningGroup(G1, UUID, (GroupMember(NodeId("n1"), "a:1"),), 2)
+EVERY_SETTING = ClusterSettings(
+    9, 3, {1: 5}, True, {2: False}, {"n1": NodeRecord(NodeState.CORDONED, 2)}, True, 60, 50, 1
+)
 CONTROLLER: tuple[controller.Command, ...] = (
     controller.Request(1, 2, 1, controller.Join((GROUP,)), ConfigNumber(3)),
     controller.Request(1, 2, 1, controller.Leave((G1,))),
@@ -461,6 +464,7 @@ CONTROLLER: tuple[controller.Command, ...] = (
     controller.Request(1, 2, 1, controller.ForgetNode(NodeId("n1"))),
     controller.Request(1, 2, 1, controller.RestoreConfig(VIEW), ConfigNumber(2)),
     controller.Request(1, 2, 1, controller.SetAccess(4, b"table")),
+    controller.Request(1, 2, 1, controller.UpdateSettings(4, EVERY_SETTING)),
 )
 OWNED = store.OpenSessionFor(ShardId(3), "web")
 DOWNTIME = (

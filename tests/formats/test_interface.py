@@ -16,14 +16,8 @@ from tests.support.platforms import IS_LINUX
 RECORDED = Path(__file__).with_name("interface.txt").read_text().splitlines()
 REMOVED = (
     *("once", "--request-id", "get_living", "Living", "Listed", "Done", "--above-version"),
-    *(
-        "NamesFull",
-        "RequestNameReused",
-        "NotAllowed",
-        "NotLoggedIn",
-        "--skip-incomplete",
-        "skip_incomplete",
-    ),
+    *("NamesFull", "RequestNameReused", "NotAllowed", "NotLoggedIn", "--lose-kept"),
+    *("--skip-incomplete", "skip_incomplete"),
 )
 """The names that were removed on purpose."""
 CHANGED = re.compile(r"python \S+\.([Aa]dd|[Aa]ppend) takes ttl .*, else None")

@@ -72,25 +72,19 @@ NOT_LOGGED_IN = "this cluster asks who you are: `shardkv login NAME`, or give a 
 WRONG_LOGIN = "no user has this name and secret"
 
 
-def test_an_expired_token_is_recognized_by_its_text() -> None:
-    sent = rules.to_rpc_refusal(errors.TokenExpired(), 2)
+def test_a_node_sends_0_9_the_authentication_texts() -> None:
+    expired = rules.to_rpc_refusal(errors.TokenExpired(), 2)
 
-    assert sent.message == "the token has expired; ask an operator for a new one"
-    assert type(rules.from_rpc_refusal(sent)) is errors.TokenExpired
-
-
-def test_a_node_sends_the_authentication_texts() -> None:
+    assert expired.message == "the token has expired; ask an operator for a new one"
     assert str(rules.denial_error(ANYBODY, "write", b"key")) == NOT_LOGGED_IN
     assert rules.to_rpc_refusal(errors.InvalidCredentials(), 2).message == WRONG_LOGIN
 
 
-def test_a_client_chooses_its_exception_by_the_authentication_texts() -> None:
-    assert type(rules.parse_denial(NOT_LOGGED_IN)) is errors.Unauthenticated
-    assert type(rules.parse_denial(WRONG_LOGIN)) is errors.InvalidCredentials
-    assert (
-        type(rules.from_rpc_refusal(Refused("UNAUTHENTICATED", WRONG_LOGIN)))
-        is errors.InvalidCredentials
-    )
+@pytest.mark.parametrize(
+    "kind", [errors.Unauthenticated, errors.InvalidCredentials, errors.TokenExpired]
+)
+def test_a_current_client_chooses_its_exception_by_a_code(kind: type[errors.ShardKVError]) -> None:
+    assert type(rules.from_rpc_refusal(rules.to_rpc_refusal(kind(), 3))) is kind
 
 
 # Handshake

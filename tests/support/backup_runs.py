@@ -15,7 +15,7 @@ from shardctrler.errors import ShardCtrlerError
 from shardkv.cluster.backup.cluster import ClusterAccess
 from shardkv.cluster.backup.create import BackupCreator
 from shardkv.cluster.healing.cluster_view import HealPolicy
-from shardkv.protocol.backup import HOLD, OPEN, PIN, POINT, RELEASE
+from shardkv.protocol.backup import HOLD, OPEN, POINT, RELEASE
 from shardkv.store.async_store import AsyncStore
 from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
@@ -45,7 +45,7 @@ class Stalling:
 
     async def call(self, to, method, body, *, timeout):
         self.methods.append(method)
-        if method in (PIN, POINT) and self.stall_rate and self._rng.random() < 0.5:
+        if method == POINT and self.stall_rate and self._rng.random() < 0.5:
             raise Refused("UNIMPLEMENTED", f"unknown method {method}")
         if method in (HOLD, OPEN, RELEASE) and self._rng.random() < self.stall_rate:
             await asyncio.sleep(self._rng.uniform(0, 0.7))
