@@ -5,15 +5,16 @@ from tests.scorecard.trials import Row, tests
 
 MACHINE = "shardkv.group.statemachine.store_machine"
 TRANSACTIONS = "shardkv.group.statemachine.transactions"
-TWO_PHASE_COMMIT = "shardkv.group.statemachine.two_phase_commit"
 TTL_COMMANDS = "shardkv.group.statemachine.ttl_commands"
 CHANGE_LOG = "shardkv.group.statemachine.change_log"
 FILE = "tests/shardkv/group/migration/test_commands_during_move.py::"
 TRACKED = "self.track_changes(held, rows)"
 
 
-def untracked(text: str) -> Edit:
-    return Edit(MACHINE, text, text.replace(TRACKED, "rows"))
+def untracked(condition: str) -> Edit:
+    return Edit(
+        MACHINE, f"{TRACKED}\n        match", f"rows if {condition} else {TRACKED}\n        match"
+    )
 
 
 def cases(group: str) -> str:
@@ -23,12 +24,12 @@ def cases(group: str) -> str:
 _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     (
         "H20", "a hinted write is not tracked during a move",
-        untracked(f"rows = {TRACKED}\n        session, seq, floor, digest"),
+        untracked("type(command) is HintedWrite"),
         cases("HintedWrite"),
     ),
     (
         "H21", "a range delete is not tracked during a move",
-        untracked(f"rows, digest = {TRACKED}"),
+        untracked("type(command) is DeleteRange"),
         cases("DeleteRange"),
     ),
     (
@@ -39,20 +40,18 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "H23", "the pieces of a large transaction are not tracked during a move",
-        Edit(TWO_PHASE_COMMIT, "machine.track_changes(held, rows)\n    part =",
-             "rows if command.id in held.txns.pieces else machine.track_changes(held, rows)\n"
-             "    part ="),
+        untracked("type(command) is Finish and command.id in held.txns.pieces"),
         cases("Finish"),
     ),
     (
         "H24", "a TTL change is not tracked during a move",
-        Edit(TTL_COMMANDS, "ttls.change_ttl(tracked,", "ttls.change_ttl(rows,"),
+        untracked("type(command) is RenewTtls"),
         cases("RenewTtls"),
     ),
     (
         "H25", "the version of an expired key is not tracked during a move",
-        Edit(TTL_COMMANDS, "record_deleted_version(version, tracked)",
-             "record_deleted_version(version, rows)"),
+        Edit(TTL_COMMANDS, "record_deleted_version(version, rows)",
+             "record_deleted_version(version, getattr(rows, '_rows', rows))"),
         cases("ExpireKeys"),
     ),
     (
@@ -63,8 +62,8 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "H27", "a frozen shard accepts a range delete",
-        Edit(MACHINE, "return self.not_served(held)\n        rows, digest",
-             "pass\n        rows, digest"),
+        Edit(MACHINE, "return DONE\n        if not held.serves:",
+             "return DONE\n        if not held.serves and type(command) is not DeleteRange:"),
         cases("DeleteRange"),
     ),
     (

@@ -47,7 +47,7 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
         Edit(AUTHORIZATION, "        if not rejected and not unchecked:",
              "        for at in [*rejected] if len(frame.operations) == 1 else ():\n"
              "            if not isinstance(frame.operations[at], Proposal):\n"
-             "                (row,) = decode_reply(await self._service.kv(body)).results or (0,)\n"
+             "                (row,) = (await self._service.run(frame)).results or (0,)\n"
              "                rejected = rejected if getattr(row, 'version', 1) else {}\n"
              "        if not rejected and not unchecked:"),
         MODEL,

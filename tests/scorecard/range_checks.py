@@ -52,7 +52,7 @@ _ROWS = (
     (
         "RC5", "a key expires in a locked range",
         Edit(
-            MACHINE + "ttl_commands", "held.is_locked(tracked, key)",
+            MACHINE + "ttl_commands", "held.is_locked(rows, key)",
             "key in held.txns.write_locks",
         ),
     ),

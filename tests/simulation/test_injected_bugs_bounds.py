@@ -152,11 +152,11 @@ def whoever_has_given_up_is_still_worked_for(patch: Patch) -> None:
     answer = StoreService.handle_frame
     free_at: dict[tuple[StoreService, GroupId], float] = {}
 
-    async def broken(self: StoreService, frame: Frame, method: str, caller: object) -> Reply:
+    async def broken(self: StoreService, frame: Frame, caller: object) -> Reply:
         now, replica = asyncio.get_running_loop().time(), (self, frame.gid)
         free_at[replica] = max(free_at.get(replica, 0.0), now) + 0.25
         await asyncio.sleep(free_at[replica] - now)
-        return await answer(self, frame, method)  # Without a caller, there is no admission control.
+        return await answer(self, frame)  # Without a caller, there is no admission control.
 
     patch.setattr(StoreService, "handle_frame", broken)
 

@@ -46,7 +46,6 @@ from shardkv.common.types import ABSENT, Answer, Code
 from shardkv.errors import PermissionDenied
 from shardkv.group.server.chunk_owners import NO_FILE, ChunkOwners
 from shardkv.group.server.group import GroupServer, shards_with_epochs
-from shardkv.group.server.invalid_operations import serve_valid_part, valid_part
 from shardkv.group.server.read_service import ReadService
 from shardkv.group.server.service import StoreService, decode_or_refuse
 from shardkv.group.server.session_owners import Session, SessionOwners
@@ -68,7 +67,6 @@ from shardkv.protocol.files import is_chunk_key
 from shardkv.protocol.hinted_handoff import HINT, HintedOp, decode_hinted_request
 from shardkv.protocol.kv import (
     FRAME_METHODS,
-    BadFrame,
     Denied,
     FailureReason,
     Frame,
@@ -174,22 +172,21 @@ class AuthorizingService:
             frame = await self._service.decode(body, method)
         except Shed:
             return self._service.reject_undecoded()
-        except BadFrame as error:
-            handler = partial(self._handle_kv, caller, method)
-            return await serve_valid_part(method, body, str(error), handler)
+        return encode_reply(await self._run(caller, frame))
+
+    async def _run(self, caller: RestrictedCaller, frame: Frame) -> Reply:
         rejected, unchecked, chunks = self._authorize(caller, frame.operations)
         if chunks:
             rejected |= await self._authorize_chunks(caller, chunks, ABSENT, FailureReason.BUSY)
         if not rejected and not unchecked:
-            return await self._service.kv(body, method, frame)
+            return await self._service.run(frame)
         operations = [*frame.operations]
         if unchecked:
             server = self._service.groups.get(frame.gid)
             if server is None:
-                return encode_reply(Reply(Status.NO_SUCH_GROUP))
+                return Reply(Status.NO_SUCH_GROUP)
             if not server.rsm.is_leader:
-                number = server.machine.config_number
-                return encode_reply(Reply(Status.NOT_LEADER, number, server.leader()))
+                return Reply(Status.NOT_LEADER, server.machine.config_number, server.leader())
             server.refresh_config(frame.config_number)
             rejected |= await self._check_owners(caller, server, unchecked)
             for at, command in unchecked.items():
@@ -197,7 +194,7 @@ class AuthorizingService:
                     owned = OpenSessionFor(command.shard, caller.permissions.name)
                     operations[at] = Proposal(encode(owned), owned)
         frame = frame._replace(operations=tuple(operations))
-        return await self._run_permitted(method, frame, rejected)
+        return await self._run_permitted(frame, rejected)
 
     def _authorize(
         self, caller: RestrictedCaller, operations: Sequence[Operation]
@@ -284,22 +281,19 @@ class AuthorizingService:
                 rejected[at] = rejected[at] or _check_file_record(caller, server, put)
         return {at: result for at, result in rejected.items() if result is not None}
 
-    async def _run_permitted(
-        self, method: str, frame: Frame, rejected: Mapping[int, Result]
-    ) -> bytes:
+    async def _run_permitted(self, frame: Frame, rejected: Mapping[int, Result]) -> Reply:
         """Run the operations without a result in `rejected`, and return the whole frame's reply."""
         if not rejected:
-            return await self._service.kv(b"", method, frame)
+            return await self._service.run(frame)
         positions = [at for at in range(len(frame.operations)) if at not in rejected]
         operations = [frame.operations[at] for at in positions]
         traces = [(positions.index(at), span) for at, span in frame.traces if at not in rejected]
         rest = frame._replace(operations=tuple(operations), traces=tuple(traces))
         reply = Reply(Status.ANSWERED)
         if positions:
-            body = await self._service.kv(b"", method, rest)
-            reply = decode_reply(body, _epoch_count(rest.operations))
+            reply = await self._service.run(rest)
             if reply.status is not Status.ANSWERED:
-                return body
+                return reply
         results = _merge_results(rejected, reply.results)
         epochs: list[int] = []
         if frame.wants_epochs:
@@ -307,14 +301,10 @@ class AuthorizingService:
             for at, operation in enumerate(frame.operations):
                 count = _epoch_count([operation])
                 epochs += [0 if at in rejected else next(remaining_epochs) for _ in range(count)]
-        return encode_reply(reply._replace(results=results, epochs=tuple(epochs)))
+        return reply._replace(results=results, epochs=tuple(epochs))
 
     async def _handle_read(self, caller: RestrictedCaller, body: bytes) -> bytes:
-        try:
-            frame = decode_read(body)
-        except BadFrame as error:
-            serve = partial(self._handle_read, caller)
-            return await serve_valid_part(READ, body, str(error), serve)
+        frame = decode_or_refuse(decode_read, body)
         rejected: dict[int, ReadResult] = {}
         own = caller.reads
         if others := [at for at, (key, _) in enumerate(frame.reads) if not key.startswith(own)]:
@@ -323,11 +313,11 @@ class AuthorizingService:
             chunks = {at: key for at, key in keys.items() if is_chunk_key(key)}
             rejected |= await self._authorize_chunks(caller, chunks, _NO_CHUNK, _UNCONFIRMED)
         if not rejected:
-            return await self._reads.read_frame(frame)
+            return encode_read_reply(await self._reads.read_frame(frame))
         rest = tuple([each for at, each in enumerate(frame.reads) if at not in rejected])
         reply = ReadReply(Status.ANSWERED)
         if rest:
-            reply = decode_read_reply(await self._reads.read_frame(frame._replace(reads=rest)))
+            reply = await self._reads.read_frame(frame._replace(reads=rest))
         if reply.status is Status.ANSWERED:
             reply = reply._replace(results=_merge_results(rejected, reply.results))
         return encode_read_reply(reply)
@@ -339,10 +329,8 @@ def filter_reply(caller: RestrictedCaller, method: str, body: bytes, answer: byt
     Raises:
         PermissionDenied, Refused: No part of the response may be sent.
     """
-    if (method in FRAME_METHODS or method == READ) and (part := valid_part(method, body)):
-        return part.full_reply(filter_reply(caller, method, part.body, part.partial_reply(answer)))
     if method in FRAME_METHODS:
-        operations = decode_frame(body, method).operations
+        operations = decode_or_refuse(partial(decode_frame, method=method), body).operations
         reply = decode_reply(answer, _epoch_count(operations))
         results = [*reply.results]
         for at, operation in enumerate(operations if results else ()):
