@@ -4,12 +4,13 @@ The encoding is canonical: equal values produce equal bytes on every replica. De
 type and range of every field.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgpack
 
-from raft.types import GroupId, GroupUuid, NodeId
+from raft.types import GroupId
 from shardctrler.setting_types import NO_SETTINGS, ClusterSettings, NodeRecord, NodeState
 from shardctrler.types import (
     Access,
@@ -30,95 +31,19 @@ UUID_BYTES: Final = 16
 TEXT_BYTES_MAX: Final = 256  # limit for a node name or an address
 _GID_MAX: Final = 2**32 - 1
 _REVISION_MAX: Final = 2**60 - 1
-_Value = TypeVar("_Value")
+_T = TypeVar("_T")
+Parser = Callable[[Any], _T]
+"""Converts an unpacked msgpack value, or raises `BadConfig`."""
 
 
 class BadConfig(Exception):
     """The data is corrupt, invalid or in another format. The message gives the reason."""
 
 
-def encode_config(config: ShardConfig) -> bytes:
-    return pack_fields(_config_fields(config))
-
-
-def decode_config(data: bytes) -> ShardConfig:
-    """Decode a configuration, or raise `BadConfig`."""
-    return _parse_config(unpack_fields(data))
-
-
-def encode_group(record: GroupRecord) -> bytes:
-    return pack_fields([record.uuid, record.version, members_fields(record.members)])
-
-
-def decode_group(data: bytes) -> GroupRecord:
-    """Decode a group record, or raise `BadConfig`."""
-    return _parse_group(unpack_fields(data, 3))
-
-
-def encode_addresses(addresses: NodeAddresses) -> bytes:
-    return pack_fields(list(addresses))
-
-
-def decode_addresses(data: bytes) -> NodeAddresses:
-    """Decode a node's addresses, or raise `BadConfig`."""
-    return _parse_addresses(unpack_fields(data, 3))
-
-
-def encode_access(access: Access) -> bytes:
-    return pack_fields([access.version, access.table])
-
-
-def decode_access(data: bytes) -> Access:
-    """Decode the user table and its version, or raise `BadConfig`."""
-    version, table = unpack_fields(data, 2)
-    if type(table) is not bytes:
-        raise BadConfig("the user table must be bytes")
-    return Access(parse_int(version), table)
-
-
-def encode_settings(settings: ClusterSettings) -> bytes:
-    """Encode settings as a map from the names of those that are set to their values."""
-    states = {node: (one.state.value, one.revision) for node, one in settings.node_states.items()}
-    fields: dict[str, Any] = {**settings._asdict(), "node_states": states}
-    for name in ("group_factors", "filling", "node_states"):
-        fields[name] = sorted(fields[name].items()) or None
-    return pack_fields([{name: value for name, value in fields.items() if value is not None}])
-
-
-def decode_settings(data: object) -> ClusterSettings:
-    """Decode settings, or raise `BadConfig`."""
-    fields = unpack_fields(data, 1)[0] if isinstance(data, bytes) else None
-    if not isinstance(fields, dict):
-        raise BadConfig("expected a map of settings")
-    return ClusterSettings(**{name: _parse_setting(name, value) for name, value in fields.items()})
-
-
-def encode_view(view: View) -> bytes:
-    directory = view.directory
-    groups = [
-        [gid, record.uuid, record.version, members_fields(record.members)]
-        for gid, record in directory.groups.items()
-    ]
-    nodes = [[node, *addresses] for node, addresses in directory.nodes.items()]
-    settings = [] if directory.settings == NO_SETTINGS else [encode_settings(directory.settings)]
-    return pack_fields([_config_fields(view.config), directory.version, groups, nodes, *settings])
-
-
-def decode_view(data: bytes) -> View:
-    """Decode a view, or raise `BadConfig`."""
-    fields = unpack_fields(data)
-    settings = decode_settings(fields.pop()) if len(fields) == 5 else NO_SETTINGS
-    config, version, groups, nodes = parse_list(fields, 4)
-    directory = Directory(
-        parse_int(version),
-        parse_mapping(groups, 4, lambda f: (parse_group_id(f[0]), _parse_group(f[1:]))),
-        parse_mapping(nodes, 4, lambda f: (parse_node_id(f[0]), _parse_addresses(f[1:]))),
-        settings,
-    )
-    return View(_parse_config(parse_list(config)), directory)
-
-
-# Field decoders, also used by `commands.py`
+def pack_fields(values: Sequence[Any]) -> bytes:
+    """Encode the format byte and these fields. Named tuples become arrays."""
+    packed: bytes = msgpack.packb([FORMAT, *values])
+    return packed
 
 
 def unpack_fields(data: bytes, count: int | None = None) -> list[Any]:
@@ -140,6 +65,9 @@ def unpack_fields(data: bytes, count: int | None = None) -> list[Any]:
     return parse_list(unpacked[1:], count)
 
 
+# Parsers, also used by `commands.py`
+
+
 def parse_list(value: object, count: int | None = None) -> list[Any]:
     if not isinstance(value, list) or (count is not None and len(value) != count):
         raise BadConfig(
@@ -148,20 +76,15 @@ def parse_list(value: object, count: int | None = None) -> list[Any]:
     return value
 
 
-def parse_mapping(
-    value: object, count: int, entry: Callable[[list[Any]], tuple[Any, _Value]]
-) -> dict[Any, _Value]:
-    """Decode rows of `count` fields each into a dict, rejecting duplicate keys."""
-    rows = [entry(parse_list(row, count)) for row in parse_list(value)]
-    result = dict(rows)
-    if len(result) != len(rows):
-        raise BadConfig("duplicate key")
-    return result
-
-
 def parse_int(value: object, lo: int = 0, hi: int = INTEGER_MAX) -> int:
     if type(value) is not int or not lo <= value <= hi:
         raise BadConfig(f"expected an integer in [{lo}, {hi}], got {value!r:.32}")
+    return value
+
+
+def parse_bytes(value: object, lo: int = 0, hi: int = INTEGER_MAX) -> bytes:
+    if not isinstance(value, bytes) or not lo <= len(value) <= hi:
+        raise BadConfig(f"expected {lo} to {hi} bytes")
     return value
 
 
@@ -171,112 +94,187 @@ def parse_str(value: object) -> str:
     return value
 
 
-def parse_uuid(value: object) -> GroupUuid:
-    if not isinstance(value, bytes) or len(value) != UUID_BYTES:
-        raise BadConfig(f"expected a UUID of {UUID_BYTES} bytes")
-    return GroupUuid(value)
-
-
-def parse_node_id(value: object) -> NodeId:
-    return NodeId(parse_str(value))
-
-
-def parse_group_id(value: object) -> GroupId:
-    return GroupId(parse_int(value))
-
-
-def members_fields(members: tuple[GroupMember, ...]) -> list[list[str]]:
-    return [[member.node, member.address] for member in members]
-
-
-def parse_members(value: object) -> tuple[GroupMember, ...]:
-    pairs = (parse_list(pair, 2) for pair in parse_list(value))
-    return tuple(GroupMember(parse_node_id(node), parse_str(address)) for node, address in pairs)
-
-
-def pack_fields(values: list[Any]) -> bytes:
-    """Encode the format byte and these fields; the inverse of `unpack_fields`."""
-    packed = msgpack.packb([FORMAT, *values])
-    assert isinstance(packed, bytes)
-    return packed
-
-
-def _config_fields(config: ShardConfig) -> list[Any]:
-    common = [
-        config.number,
-        list(config.shards),
-        _infos_fields(config.groups),
-        list(config.previous),
-        _infos_fields(config.departed),
-    ]
-    if not config.abandoned and not config.lost:  # the common case
-        return common
-    return [*common, list(config.abandoned), list(config.lost)]
-
-
-def _infos_fields(infos: Mapping[GroupId, GroupInfo]) -> list[list[Any]]:
-    return [[gid, info.uuid, members_fields(info.members)] for gid, info in infos.items()]
-
-
-def _parse_config(values: list[Any]) -> ShardConfig:
-    if len(values) not in (5, 7):
-        raise BadConfig("wrong number of fields in a configuration")
-    fields: list[Any] = [*values, [], []]
-    number, shards, groups, previous, departed, abandoned, lost = fields[:7]
-    owners = tuple(parse_group_id(gid) for gid in parse_list(shards))
-    holders = tuple(parse_group_id(gid) for gid in parse_list(previous, len(owners)))
-    active = _parse_group_infos(groups)
-    departed_groups = _parse_group_infos(departed)
-    if not owners or any(gid and gid not in active for gid in owners):
-        raise BadConfig("a shard's owner is not among the groups")
-    if any(gid in active for gid in departed_groups):
-        raise BadConfig("a group is listed as both departed and active")
-    return ShardConfig(
-        ConfigNumber(parse_int(number)),
-        owners,
-        active,
-        holders,
-        departed_groups,
-        tuple(parse_group_id(gid) for gid in parse_list(abandoned)),
-        tuple(ShardId(parse_int(shard, 0, len(owners) - 1)) for shard in parse_list(lost)),
-    )
-
-
-def _parse_setting(name: object, value: object) -> Any:
-    if name == "group_factors":
-        return parse_mapping(value, 2, lambda f: (parse_int(f[0], 0, _GID_MAX), parse_int(f[1])))
-    if name == "filling":
-        return parse_mapping(value, 2, lambda f: (parse_int(f[0], 0, _GID_MAX), _parse_bool(f[1])))
-    if name == "node_states":
-        return parse_mapping(value, 2, lambda f: (parse_str(f[0]), _parse_node_record(f[1])))
-    if name not in ClusterSettings._fields:
-        raise BadConfig(f"unknown setting {name!r:.32}")
-    return _parse_bool(value) if name in ("auto_grow", "states_migrated") else parse_int(value)
-
-
 def _parse_bool(value: object) -> bool:
     if not isinstance(value, bool):
         raise BadConfig(f"expected true or false, got {value!r:.32}")
     return value
 
 
-def _parse_node_record(value: object) -> NodeRecord:
-    state, revision = parse_list(value, 2)
-    return NodeRecord(
-        NodeState(parse_int(state, 0, len(NodeState) - 1)), parse_int(revision, 0, _REVISION_MAX)
-    )
+def items(parse: Parser[_T]) -> Parser[tuple[_T, ...]]:
+    """Return the parser of an array of any length."""
+    return lambda value: tuple([parse(item) for item in parse_list(value)])
 
 
-def _parse_group_infos(value: object) -> dict[GroupId, GroupInfo]:
-    return parse_mapping(
-        value, 3, lambda f: (parse_group_id(f[0]), GroupInfo(parse_uuid(f[1]), parse_members(f[2])))
-    )
+def record(make: Callable[..., _T], *fields: Parser[Any], optional: int = 0) -> Parser[_T]:
+    """Return the parser of an array of `make`'s arguments.
+
+    Args:
+        optional: The number of last fields that may be omitted together.
+    """
+
+    def parse(value: object) -> _T:
+        if len(parse_list(value)) != len(fields) - optional:
+            parse_list(value, len(fields))
+        return make(*[field(one) for field, one in zip(fields, parse_list(value), strict=False)])
+
+    return parse
 
 
-def _parse_group(values: list[Any]) -> GroupRecord:
-    return GroupRecord(parse_uuid(values[0]), parse_int(values[1]), parse_members(values[2]))
+def pair(first: Parser[Any], second: Parser[Any]) -> Parser[tuple[Any, ...]]:
+    return record(lambda *both: both, first, second)
 
 
-def _parse_addresses(values: list[Any]) -> NodeAddresses:
-    client, peer, http = (parse_str(value) for value in values)
-    return NodeAddresses(client, peer, http)
+def _mapping(
+    key: Parser[Any], make: Callable[..., _T], *fields: Parser[Any]
+) -> Parser[dict[Any, _T]]:
+    """Return the parser of the result of `_rows`. It rejects duplicate keys."""
+    parse_rows = items(record(lambda name, *values: (name, make(*values)), key, *fields))
+
+    def parse(value: object) -> dict[Any, _T]:
+        rows = parse_rows(value)
+        if len(result := dict(rows)) != len(rows):
+            raise BadConfig("duplicate key")
+        return result
+
+    return parse
+
+
+def _rows(mapping: Mapping[Any, tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+    return [(key, *fields) for key, fields in mapping.items()]
+
+
+parse_uuid: Final = partial(parse_bytes, lo=UUID_BYTES, hi=UUID_BYTES)
+parse_member: Final = record(GroupMember, parse_str, parse_str)
+parse_members: Final = items(parse_member)
+_parse_ints: Final = items(parse_int)
+_parse_infos: Final = _mapping(parse_int, GroupInfo, parse_uuid, parse_members)
+_GROUP_FIELDS: Final = (parse_uuid, parse_int, parse_members)
+ADDRESS_FIELDS: Final = (parse_str, parse_str, parse_str)
+
+
+# Configurations
+
+
+def encode_config(config: ShardConfig) -> bytes:
+    return pack_fields(_config_fields(config))
+
+
+def decode_config(data: bytes) -> ShardConfig:
+    """Decode a configuration, or raise `BadConfig`."""
+    return _parse_config(unpack_fields(data))
+
+
+def _config_fields(config: ShardConfig) -> list[Any]:
+    groups, departed = _rows(config.groups), _rows(config.departed)
+    common = [config.number, config.shards, groups, config.previous, departed]
+    return [*common, config.abandoned, config.lost] if config.abandoned or config.lost else common
+
+
+def _checked_config(
+    number: ConfigNumber,
+    shards: tuple[GroupId, ...],
+    groups: Mapping[GroupId, GroupInfo],
+    previous: tuple[GroupId, ...],
+    departed: Mapping[GroupId, GroupInfo],
+    abandoned: tuple[GroupId, ...] = (),
+    lost: tuple[ShardId, ...] = (),
+) -> ShardConfig:
+    if len(previous) != len(shards) or any(shard >= len(shards) for shard in lost):
+        raise BadConfig("the previous owners or the lost shards do not match the shards")
+    if not shards or any(gid and gid not in groups for gid in shards):
+        raise BadConfig("a shard's owner is not among the groups")
+    if any(gid in groups for gid in departed):
+        raise BadConfig("a group is listed as both departed and active")
+    return ShardConfig(number, shards, groups, previous, departed, abandoned, lost)
+
+
+_parse_config: Final = record(
+    _checked_config,
+    parse_int,
+    _parse_ints,
+    _parse_infos,
+    _parse_ints,
+    _parse_infos,
+    _parse_ints,
+    _parse_ints,
+    optional=2,
+)
+
+
+# The other rows of the state
+
+
+def decode_group(data: bytes) -> GroupRecord:
+    """Decode a group record, or raise `BadConfig`."""
+    return record(GroupRecord, *_GROUP_FIELDS)(unpack_fields(data))
+
+
+def decode_addresses(data: bytes) -> NodeAddresses:
+    """Decode a node's addresses, or raise `BadConfig`."""
+    return record(NodeAddresses, *ADDRESS_FIELDS)(unpack_fields(data))
+
+
+def decode_access(data: bytes) -> Access:
+    """Decode the user table and its version, or raise `BadConfig`."""
+    return record(Access, parse_int, parse_bytes)(unpack_fields(data))
+
+
+encode_group: Final[Callable[[GroupRecord], bytes]] = pack_fields
+encode_addresses: Final[Callable[[NodeAddresses], bytes]] = pack_fields
+encode_access: Final[Callable[[Access], bytes]] = pack_fields
+
+_parse_gid: Final = partial(parse_int, hi=_GID_MAX)
+_SETTINGS: Final[Mapping[str, Parser[Any]]] = {
+    **dict.fromkeys(ClusterSettings._fields, parse_int),
+    **dict.fromkeys(("auto_grow", "states_migrated"), _parse_bool),
+    "group_factors": _mapping(_parse_gid, int, parse_int),
+    "filling": _mapping(_parse_gid, bool, _parse_bool),
+    "node_states": _mapping(
+        parse_str,
+        lambda fields: NodeRecord(NodeState(fields[0]), fields[1]),
+        pair(partial(parse_int, hi=len(NodeState) - 1), partial(parse_int, hi=_REVISION_MAX)),
+    ),
+}
+
+
+def encode_settings(settings: ClusterSettings) -> bytes:
+    """Encode settings as a map from the names of those that are set to their values."""
+    states = {node: (one.state.value, one.revision) for node, one in settings.node_states.items()}
+    fields: dict[str, Any] = {**settings._asdict(), "node_states": states}
+    for name in ("group_factors", "filling", "node_states"):
+        fields[name] = sorted(fields[name].items()) or None
+    return pack_fields([{name: value for name, value in fields.items() if value is not None}])
+
+
+def decode_settings(data: object) -> ClusterSettings:
+    """Decode settings, or raise `BadConfig`."""
+    (fields,) = unpack_fields(parse_bytes(data), 1)
+    if not isinstance(fields, dict) or not fields.keys() <= _SETTINGS.keys():
+        raise BadConfig("expected a map of known settings")
+    return ClusterSettings(**{name: _SETTINGS[name](value) for name, value in fields.items()})
+
+
+# Views
+
+
+def encode_view(view: View) -> bytes:
+    config, directory = view
+    fields = [directory.version, _rows(directory.groups), _rows(directory.nodes)]
+    settings = [] if directory.settings == NO_SETTINGS else [encode_settings(directory.settings)]
+    return pack_fields([_config_fields(config), *fields, *settings])
+
+
+def decode_view(data: object) -> View:
+    """Decode a view, or raise `BadConfig`."""
+    return _parse_view(unpack_fields(parse_bytes(data)))
+
+
+_parse_view: Final = record(
+    lambda config, *directory: View(config, Directory(*directory)),
+    _parse_config,
+    parse_int,
+    _mapping(parse_int, GroupRecord, *_GROUP_FIELDS),
+    _mapping(parse_str, NodeAddresses, *ADDRESS_FIELDS),
+    decode_settings,
+    optional=1,
+)

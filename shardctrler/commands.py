@@ -6,26 +6,33 @@ out-of-range gids and shards pass the decoder, so that the state machine can rej
 specific error.
 """
 
+from collections.abc import Sequence
 from enum import IntEnum
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raft.errors import StopReplica
 from raft.host.sessions import digest
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.codec import (
+    ADDRESS_FIELDS,
     BadConfig,
+    Parser,
     decode_settings,
     decode_view,
     encode_settings,
     encode_view,
-    members_fields,
+    items,
     pack_fields,
+    pair,
+    parse_bytes,
     parse_int,
     parse_list,
+    parse_member,
     parse_members,
-    parse_node_id,
     parse_str,
     parse_uuid,
+    record,
     unpack_fields,
 )
 from shardctrler.setting_types import ClusterSettings
@@ -35,7 +42,6 @@ FORMAT: Final = 1
 COMMAND_BYTES_MAX: Final = 256 * 1024
 ACCESS_BYTES_MAX: Final = 192 * 1024
 """Maximum size of the user table."""
-_INTEGER_MIN: Final = -(2**63)
 NO_UUID: Final = GroupUuid(b"")
 NO_NUMBER: Final = -1  # encodes `expect=None`
 
@@ -190,7 +196,7 @@ class Request(NamedTuple):
     @property
     def digest(self) -> bytes:
         """An 8-byte digest that detects a different change with the same session and `seq`."""
-        return digest(pack_fields([_change_fields(self.change), _expect_field(self.expect)]))
+        return digest(pack_fields([_kind_and_fields(self.change), _expect_field(self.expect)]))
 
 
 class OpenSession(NamedTuple):
@@ -260,7 +266,7 @@ class CommandResult(NamedTuple):
 
 def encode_result(result: CommandResult) -> bytes:
     """Encode a result. It must fit in 64 bytes, because sessions store it."""
-    return pack_fields([int(result.code), list(result.details)])
+    return pack_fields(result)
 
 
 def decode_result(data: bytes) -> CommandResult:
@@ -270,40 +276,11 @@ def decode_result(data: bytes) -> CommandResult:
         known = Code(parse_int(code))
     except ValueError as error:
         raise BadConfig(f"unknown result code {code!r:.32}") from error
-    return CommandResult(known, tuple(parse_int(n, _INTEGER_MIN) for n in parse_list(details)))
-
-
-class _Kind(IntEnum):
-    """The kinds of commands and changes. The values are stored on disk and must not change."""
-
-    REQUEST = 1
-    OPEN_SESSION = 2
-    CLOSE_SESSION = 3
-    EXPIRE_SESSIONS = 4
-    JOIN = 10
-    LEAVE = 11
-    MOVE = 12
-    UPDATE_MEMBERS = 13
-    REGISTER_NODE = 14
-    RECOVER = 15
-    ABANDON = 16
-    FORGET_NODE = 17
-    ADOPT = 18
-    SET_ACCESS = 19
-    UPDATE_SETTINGS = 20
+    return CommandResult(known, items(_signed)(details))
 
 
 def encode_command(command: Command) -> bytes:
-    match command:
-        case Request(session, seq, floor, change, expect):
-            body = [session, seq, floor, _change_fields(change), _expect_field(expect)]
-            return pack_fields([_Kind.REQUEST, body])
-        case OpenSession():
-            return pack_fields([_Kind.OPEN_SESSION, []])
-        case CloseSession(session):
-            return pack_fields([_Kind.CLOSE_SESSION, [session]])
-        case ExpireSessions(idle):
-            return pack_fields([_Kind.EXPIRE_SESSIONS, [list(pair) for pair in idle]])
+    return pack_fields(_kind_and_fields(command))
 
 
 def decode_command(data: bytes) -> Command:
@@ -316,139 +293,92 @@ def decode_command(data: bytes) -> Command:
     """
     if len(data) > 1 and data[0] == 0x93 and FORMAT < data[1] < 0x80:
         raise StopReplica(f"command has format {data[1]}, but this version reads format {FORMAT}")
-    kind, body = unpack_fields(data, 2)
-    match kind:
-        case _Kind.REQUEST:
-            session, seq, floor, change, expect = parse_list(body, 5)
-            number = parse_int(expect, NO_NUMBER)
-            return Request(
-                parse_int(session),
-                parse_int(seq),
-                parse_int(floor),
-                _parse_change(parse_list(change, 2)),
-                None if number == NO_NUMBER else ConfigNumber(number),
-            )
-        case _Kind.OPEN_SESSION:
-            return OpenSession()
-        case _Kind.CLOSE_SESSION:
-            return CloseSession(parse_int(parse_list(body, 1)[0]))
-        case _Kind.EXPIRE_SESSIONS:
-            pairs = (parse_list(pair, 2) for pair in parse_list(body))
-            sessions = tuple((parse_int(session), parse_int(seq)) for session, seq in pairs)
-            return ExpireSessions(sessions)
-        case _:
-            _stop_if_newer(kind)
-            raise BadConfig(f"unknown command kind {kind!r:.32}")
+    command: Command = _parse_kind(_COMMANDS, unpack_fields(data))
+    return command
 
 
-def _change_fields(change: Change) -> list[Any]:
-    match change:
-        case Join(groups):
-            rows = [[g.gid, g.uuid, members_fields(g.members), g.version] for g in groups]
-            return [_Kind.JOIN, rows]
-        case Leave(gids):
-            return [_Kind.LEAVE, list(gids)]
-        case Move(shard, gid):
-            return [_Kind.MOVE, [shard, gid]]
-        case UpdateMembers(gid, version, member_list, sender_uuid):
-            more = [sender_uuid] if sender_uuid else []
-            return [_Kind.UPDATE_MEMBERS, [gid, version, members_fields(member_list), *more]]
-        case Recover(gid, expected, new, member):
-            return [_Kind.RECOVER, [gid, expected, new, members_fields((member,))]]
-        case Abandon(gid, expected, kept, lost):
-            pairs = [list(pair) for pair in kept]
-            return [_Kind.ABANDON, [gid, expected, pairs, list(lost)]]
-        case RestoreConfig(view):
-            return [_Kind.ADOPT, [encode_view(view)]]
-        case ForgetNode(node):
-            return [_Kind.FORGET_NODE, [node]]
-        case RegisterNode(node, addresses):
-            return [_Kind.REGISTER_NODE, [node, *addresses]]
-        case SetAccess(expected_version, table):
-            return [_Kind.SET_ACCESS, [expected_version, table]]
-        case UpdateSettings(version, changes):
-            return [_Kind.UPDATE_SETTINGS, [version, encode_settings(changes)]]
-
-
-def _parse_change(kind_and_body: list[Any]) -> Change:
-    kind, body = kind_and_body
-    match kind:
-        case _Kind.JOIN:
-            return Join(tuple(_parse_joining_group(parse_list(row, 4)) for row in parse_list(body)))
-        case _Kind.LEAVE:
-            return Leave(tuple(_parse_gid(gid) for gid in parse_list(body)))
-        case _Kind.MOVE:
-            shard, gid = parse_list(body, 2)
-            return Move(ShardId(parse_int(shard, _INTEGER_MIN)), _parse_gid(gid))
-        case _Kind.UPDATE_MEMBERS:
-            if len(parse_list(body)) not in (3, 4):
-                raise BadConfig("a membership update must have 3 or 4 fields")
-            gid, version, member_list, *sender_uuid = parse_list(body)
-            return UpdateMembers(
-                _parse_gid(gid),
-                parse_int(version),
-                parse_members(member_list),
-                parse_uuid(sender_uuid[0]) if sender_uuid else NO_UUID,
-            )
-        case _Kind.RECOVER:
-            gid, expected, new, member_list = parse_list(body, 4)
-            (member,) = parse_members(parse_list(member_list, 1))
-            return Recover(_parse_gid(gid), parse_uuid(expected), parse_uuid(new), member)
-        case _Kind.ABANDON:
-            gid, expected, kept, lost = parse_list(body, 4)
-            pairs = (parse_list(pair, 2) for pair in parse_list(kept))
-            return Abandon(
-                _parse_gid(gid),
-                parse_uuid(expected),
-                tuple((ShardId(parse_int(shard)), _parse_gid(holder)) for shard, holder in pairs),
-                tuple(ShardId(parse_int(shard)) for shard in parse_list(lost)),
-            )
-        case _Kind.REGISTER_NODE:
-            node, client, peer, http = parse_list(body, 4)
-            return RegisterNode(
-                parse_node_id(node),
-                NodeAddresses(parse_str(client), parse_str(peer), parse_str(http)),
-            )
-        case _Kind.ADOPT:
-            (view,) = parse_list(body, 1)
-            if type(view) is not bytes:
-                raise BadConfig("the view must be bytes")
-            return RestoreConfig(decode_view(view))
-        case _Kind.FORGET_NODE:
-            return ForgetNode(parse_node_id(parse_list(body, 1)[0]))
-        case _Kind.SET_ACCESS:
-            expected_version, table = parse_list(body, 2)
-            if type(table) is not bytes or not 0 < len(table) <= ACCESS_BYTES_MAX:
-                raise BadConfig(f"the user table must be 1 to {ACCESS_BYTES_MAX} bytes long")
-            return SetAccess(parse_int(expected_version), table)
-        case _Kind.UPDATE_SETTINGS:
-            version, changes = parse_list(body, 2)
-            return UpdateSettings(parse_int(version), decode_settings(changes))
-        case _:
-            _stop_if_newer(kind)
-            raise BadConfig(f"unknown change kind {kind!r:.32}")
-
-
-def _stop_if_newer(kind: object) -> None:
-    """Raise `StopReplica` if `kind` is newer than this version.
-
-    A leader never accepts a kind that it does not know. Such a command in the log therefore came
-    from a newer leader, and other replicas have applied it.
-    """
-    if type(kind) is int and kind > max(_Kind):
-        raise StopReplica(
-            f"command has kind {kind}, but this version supports only kinds up to {max(_Kind)}"
-        )
-
-
-def _parse_joining_group(row: list[Any]) -> JoiningGroup:
-    gid, uuid, nodes, version = row
-    return JoiningGroup(_parse_gid(gid), parse_uuid(uuid), parse_members(nodes), parse_int(version))
-
-
-def _parse_gid(value: object) -> GroupId:
-    return GroupId(parse_int(value, _INTEGER_MIN))
+def _kind_and_fields(message: Command | Change) -> list[Any]:
+    """Return a command's kind and fields. Most are stored as their class declares them."""
+    fields: Sequence[Any] = message
+    if isinstance(message, Request):
+        fields = [*message[:3], _kind_and_fields(message.change), _expect_field(message.expect)]
+    elif isinstance(message, (Join, Leave, ExpireSessions)):
+        fields = message[0]
+    elif isinstance(message, UpdateMembers) and not message.uuid:
+        fields = message[:3]
+    elif isinstance(message, Recover):
+        fields = [*message[:3], [message.member]]
+    elif isinstance(message, RegisterNode):
+        fields = [message.node, *message.addresses]
+    elif isinstance(message, RestoreConfig):
+        fields = [encode_view(message.view)]
+    elif isinstance(message, UpdateSettings):
+        fields = [message.directory_version, encode_settings(message.changes)]
+    return [_KINDS[type(message)], fields]
 
 
 def _expect_field(expect: ConfigNumber | None) -> int:
     return NO_NUMBER if expect is None else expect
+
+
+def _parse_expect(value: object) -> int | None:
+    return None if parse_int(value, NO_NUMBER) == NO_NUMBER else parse_int(value)
+
+
+def _parse_kind(table: "_Table", value: object) -> Any:
+    """Parse the result of `_kind_and_fields`.
+
+    A leader never accepts a kind that it does not know. A newer kind in the log therefore came from
+    a newer leader, and other replicas have applied it, so this one must stop.
+    """
+    kind, fields = parse_list(value, 2)
+    for known, _, parse in table:
+        if kind == known:
+            return parse(fields)
+    if type(kind) is int and kind > (newest := max(_KINDS.values())):
+        raise StopReplica(
+            f"command has kind {kind}, but this version supports only kinds up to {newest}"
+        )
+    raise BadConfig(f"unknown command kind {kind!r:.32}")
+
+
+_Table = Sequence[tuple[int, type, Parser[Any]]]
+"""The kind, class and parser of commands. The kinds are stored on disk and must not change."""
+
+
+def _row(kind: int, make: type, *fields: Parser[Any]) -> tuple[int, type, Parser[Any]]:
+    return kind, make, record(make, *fields)
+
+
+def _list_row(kind: int, make: type, item: Parser[Any]) -> tuple[int, type, Parser[Any]]:
+    """Return the row of a command whose fields are the items of one list."""
+    return kind, make, lambda fields: make(items(item)(fields))
+
+
+def _register_node(node: NodeId, *addresses: str) -> RegisterNode:
+    return RegisterNode(node, NodeAddresses(*addresses))
+
+
+_signed: Final = partial(parse_int, lo=-(2**63))
+_update: Final = record(UpdateMembers, _signed, parse_int, parse_members, parse_uuid, optional=1)
+_CHANGES: Final[_Table] = (
+    _list_row(10, Join, record(JoiningGroup, _signed, parse_uuid, parse_members, parse_int)),
+    _list_row(11, Leave, _signed),
+    _row(12, Move, _signed, _signed),
+    (13, UpdateMembers, _update),
+    (14, RegisterNode, record(_register_node, parse_str, *ADDRESS_FIELDS)),
+    _row(15, Recover, _signed, parse_uuid, parse_uuid, record(GroupMember._make, parse_member)),
+    _row(16, Abandon, _signed, parse_uuid, items(pair(parse_int, _signed)), items(parse_int)),
+    _row(17, ForgetNode, parse_str),
+    _row(18, RestoreConfig, decode_view),
+    _row(19, SetAccess, parse_int, partial(parse_bytes, lo=1, hi=ACCESS_BYTES_MAX)),
+    _row(20, UpdateSettings, parse_int, decode_settings),
+)
+_parse_change: Final = partial(_parse_kind, _CHANGES)
+_COMMANDS: Final[_Table] = (
+    _row(1, Request, parse_int, parse_int, parse_int, _parse_change, _parse_expect),
+    (2, OpenSession, lambda _: OpenSession()),
+    _row(3, CloseSession, parse_int),
+    _list_row(4, ExpireSessions, pair(parse_int, parse_int)),
+)
+_KINDS: Final = {make: kind for kind, make, _ in (*_COMMANDS, *_CHANGES)}

@@ -142,7 +142,7 @@ class ControllerMachine:
         self.view = self._stored
         self.access = NO_ACCESS
         self.sessions = SessionTable(_SESSIONS)
-        self.on_change: Callable[[], None] = _ignore_change
+        self.on_change: Callable[[], None] = lambda: None
         self._last_may_leave = last_may_leave
         self._groups_max = groups_max
         self._rows: Reader | None = None
@@ -330,7 +330,7 @@ class ControllerMachine:
                 records[gid] = GroupRecord(uuid, version, members)
         view = self._with_directory(groups=records)
         active = [*config.groups, *gids]
-        return _next_view(view, _rebalance(config, active), active)
+        return _next_view(view, balance(config.shards, active, config.holders), active)
 
     def _leave(self, leave: Leave) -> CommandResult | View:
         config = self._stored.config
@@ -342,7 +342,7 @@ class ControllerMachine:
         staying = [gid for gid in config.groups if gid not in leave.gids]
         if not staying and not self._last_may_leave:
             return CommandResult(Code.LAST_GROUP, (max(leave.gids),))
-        return _next_view(self._stored, _rebalance(config, staying), staying)
+        return _next_view(self._stored, balance(config.shards, staying, config.holders), staying)
 
     def _move(self, change: Move) -> CommandResult | View:
         config = self._stored.config
@@ -476,7 +476,7 @@ class ControllerMachine:
             config = newest
         elif config.number != newest.number + 1:
             return CommandResult(Code.CONFIG_CHANGED, (newest.number,))
-        elif not config.abandoned and config.previous != _holders(newest):
+        elif not config.abandoned and config.previous != newest.holders:
             return CommandResult(Code.HISTORY_DIFFERS, (config.number,))
         if directory.settings != NO_SETTINGS or local.settings != NO_SETTINGS:
             directory, local = from_records(directory), from_records(local)
@@ -641,15 +641,6 @@ def _restored_info(gid: GroupId, info: GroupInfo, groups: Mapping[GroupId, Group
     return groups.get(gid, GroupInfo(info.uuid, ()))
 
 
-def _rebalance(config: ShardConfig, groups: list[GroupId]) -> tuple[GroupId, ...]:
-    """Return the shard owners after rebalancing `config` across `groups`. See `balance`."""
-    return balance(config.shards, groups, _holders(config))
-
-
-def _holders(config: ShardConfig) -> tuple[GroupId, ...]:
-    return tuple(config.holder(ShardId(shard)) for shard in range(len(config.shards)))
-
-
 def _next_view(view: View, shards: tuple[GroupId, ...], active: list[GroupId]) -> View:
     """Return the view with the next configuration, using each group's current addresses."""
     config, directory = view
@@ -663,7 +654,3 @@ def _group_info(directory: Directory, gid: GroupId) -> GroupInfo:
 
 def _config_key(number: int) -> bytes:
     return b"c" + _NUMBER.pack(number)
-
-
-def _ignore_change() -> None:
-    """Do nothing. This is the default `on_change` until a server sets its own."""

@@ -7,11 +7,13 @@ request may have been applied, and may name the replica to try next.
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from shardctrler.codec import BadConfig, pack_fields, parse_int, unpack_fields
+from shardctrler.codec import pack_fields, parse_bytes, parse_int, unpack_fields
 from shardctrler.types import ConfigNumber
 
 QUERY: Final = "ctrl.query"
-"""Linearizable read of a configuration. Takes a `Query` and returns a view."""
+"""Linearizable read of a configuration. Takes its number and returns a view. `NEWEST`, or a
+number beyond it, selects the newest.
+"""
 WATCH: Final = "ctrl.news"
 """Long poll for a view newer than the client's. Takes a `Watch` and returns a view, or an empty
 payload if nothing changed.
@@ -26,12 +28,6 @@ version, so `WATCH` signals when to call this.
 
 NEWEST: Final = -1
 WAIT_SECONDS_MAX: Final = 30.0
-
-
-class Query(NamedTuple):
-    """A request for a configuration. `NEWEST`, or a number beyond it, selects the newest."""
-
-    number: int
 
 
 class Watch(NamedTuple):
@@ -56,17 +52,13 @@ class Reply(NamedTuple):
     payload: bytes = b""
 
 
-def encode_query(query: Query) -> bytes:
-    return pack_fields([query.number])
-
-
-def decode_query(data: bytes) -> Query:
-    """Decode a query, or raise `BadConfig`."""
-    return Query(parse_int(unpack_fields(data, 1)[0], NEWEST))
+def decode_number(data: bytes, lowest: int) -> int:
+    """Decode the request of `QUERY` or `ACCESS`, or raise `BadConfig`."""
+    return parse_int(unpack_fields(data, 1)[0], lowest)
 
 
 def encode_watch(watch: Watch) -> bytes:
-    return pack_fields([*watch])
+    return pack_fields(watch)
 
 
 def decode_watch(data: bytes) -> Watch:
@@ -78,22 +70,11 @@ def decode_watch(data: bytes) -> Watch:
     )
 
 
-def encode_access_version(version: int) -> bytes:
-    return pack_fields([version])
-
-
-def decode_access_version(data: bytes) -> int:
-    """Decode the client's version of the user table, or raise `BadConfig`."""
-    return parse_int(unpack_fields(data, 1)[0])
-
-
 def encode_reply(reply: Reply) -> bytes:
-    return pack_fields([int(reply.status), reply.payload])
+    return pack_fields(reply)
 
 
 def decode_reply(data: bytes) -> Reply:
     """Decode a reply, or raise `BadConfig`."""
     status, payload = unpack_fields(data, 2)
-    if not isinstance(payload, bytes):
-        raise BadConfig("the reply payload must be bytes")
-    return Reply(Status(parse_int(status, 0, max(Status))), payload)
+    return Reply(Status(parse_int(status, 0, max(Status))), parse_bytes(payload))

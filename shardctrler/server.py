@@ -9,7 +9,8 @@ receives no updates.
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -39,18 +40,19 @@ from shardctrler.old_settings import encode_reply_view
 from shardctrler.protocol import (
     ACCESS,
     CHANGE,
+    NEWEST,
     QUERY,
     WATCH,
     Reply,
     Status,
-    decode_access_version,
-    decode_query,
+    decode_number,
     decode_watch,
     encode_reply,
 )
 from shardctrler.types import View
 
 log = logging.getLogger(__name__)
+_T = TypeVar("_T")
 
 HANDLER_SECONDS: Final = 10.0
 """Timeout for a query or a change. The client will have retried elsewhere long before."""
@@ -119,20 +121,14 @@ class ControllerServer:
     # RPC handlers
 
     async def _handle_query(self, body: bytes) -> bytes:
-        try:
-            query = decode_query(body)
-        except BadConfig as bad:
-            raise Refused("INVALID_ARGUMENT", f"invalid query: {bad}") from bad
+        number = _decoded(partial(decode_number, lowest=NEWEST), body)
         if refusal := await self._read_barrier():
             return refusal
-        view = View(self._machine.config(query.number), self._machine.view.directory)
+        view = View(self._machine.config(number), self._machine.view.directory)
         return encode_reply(Reply(Status.OK, encode_reply_view(view)))
 
     async def _handle_access(self, body: bytes) -> bytes:
-        try:
-            known = decode_access_version(body)
-        except BadConfig as bad:
-            raise Refused("INVALID_ARGUMENT", f"invalid version: {bad}") from bad
+        known = _decoded(partial(decode_number, lowest=0), body)
         if refusal := await self._read_barrier():
             return refusal
         access = self._machine.access
@@ -152,10 +148,7 @@ class ControllerServer:
     async def _handle_change(self, body: bytes) -> bytes:
         if len(body) > COMMAND_BYTES_MAX:
             raise Refused("INVALID_ARGUMENT", f"commands are limited to {COMMAND_BYTES_MAX} bytes")
-        try:
-            decode_command(body)
-        except (BadConfig, StopReplica) as bad:
-            raise Refused("INVALID_ARGUMENT", f"invalid command: {bad}") from bad
+        _decoded(decode_command, body)
         try:
             async with asyncio.timeout(HANDLER_SECONDS):
                 result = await self._rsm.submit(body)
@@ -167,10 +160,7 @@ class ControllerServer:
         return encode_reply(Reply(Status.OK, encode_result(result)))
 
     async def _handle_watch(self, body: bytes) -> bytes:
-        try:
-            watch = decode_watch(body)
-        except BadConfig as error:
-            raise Refused("INVALID_ARGUMENT", f"invalid watch request: {error}") from error
+        watch = _decoded(decode_watch, body)
         deadline = self._loop.time() + watch.wait_ms / 1000
         while True:
             if self._closed or not self._rsm.is_leader:
@@ -246,6 +236,13 @@ class ControllerServer:
                 await self._rsm.submit(encode_command(command))
             except RaftError as error:  # the next check finds them again
                 log.info("could not expire sessions: %s", error)
+
+
+def _decoded(decode: Callable[[bytes], _T], body: bytes) -> _T:
+    try:
+        return decode(body)
+    except (BadConfig, StopReplica) as bad:
+        raise Refused("INVALID_ARGUMENT", f"invalid request: {bad}") from bad
 
 
 def _wake(woken: "asyncio.Future[None]") -> None:

@@ -89,6 +89,11 @@ class ShardConfig:
         """
         return self.shards[shard] or self.previous[shard]
 
+    @property
+    def holders(self) -> tuple[GroupId, ...]:
+        """The `holder` of each shard."""
+        return tuple(self.holder(ShardId(shard)) for shard in range(len(self.shards)))
+
     def group(self, gid: GroupId) -> GroupInfo | None:
         """Return a current or departed group, or None for any other gid."""
         return self.groups.get(gid) or self.departed.get(gid)
@@ -196,7 +201,7 @@ def next_config(
         known: Every group that has ever joined. Those that have left but still hold shards become
             `departed`.
     """
-    holders = tuple(config.holder(ShardId(shard)) for shard in range(len(config.shards)))
+    holders = config.holders
     departed = sorted({gid for gid in holders if gid != NO_GROUP and gid not in groups})
     return ShardConfig(
         ConfigNumber(config.number + 1),

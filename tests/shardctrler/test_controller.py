@@ -291,7 +291,7 @@ def test_user_table_is_replaced_by_compare_and_set() -> None:
         with pytest.raises(AccessChanged) as lost:
             await other.set_access(b"two", expected=0)
 
-        assert lost.value.version == first.version == (await watch).directory.version
+        assert lost.value.details[0] == first.version == (await watch).directory.version
         assert await node.access() == first == Access(first.version, b"one")
         bytes_before = world.network.counts.call_bytes
         assert await node.access(first) is first

@@ -542,5 +542,5 @@ def test_a_membership_update_with_a_wrong_number_of_fields_is_invalid(count):
     _, _, (_, _, _, encoded_change, _) = command
     encoded_change[1] = [1] * count
 
-    with pytest.raises(BadConfig, match="3 or 4 fields"):
+    with pytest.raises(BadConfig, match="4 fields"):
         decode_command(msgpack.packb(command))
