@@ -90,7 +90,7 @@ async def measure(me: GrpcTransport, to: Address, body: bytes, seconds: float) -
                 if sent % 64 == 0:
                     await asyncio.sleep(0)
             else:
-                await channel.drained()
+                await asyncio.sleep(0.001)
         arrived = before
         while arrived < before + sent:
             arrived = int(await me.call(to, "counted", b"", timeout=PATIENCE))

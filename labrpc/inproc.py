@@ -1,7 +1,7 @@
 """The in-process transport that an embedded store uses to call itself.
 
-It serves the same handlers as a network transport. A call runs its handler in a task, and a frame
-is delivered in the next event loop iteration. Nothing is lost, reordered or delayed.
+It serves the same handlers as a network transport. A call runs its handler in a task, and nothing
+is lost or delayed.
 """
 
 import asyncio
@@ -9,20 +9,18 @@ import logging
 
 from labrpc.calls import CALLER, OWN_PROCESS, Caller, describe_caller, useful_seconds
 from labrpc.errors import Refused, Unknown, Unreachable
-from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
+from labrpc.transport import Address, CallHandler
 
 log = logging.getLogger(__name__)
 
 
 class InprocTransport:
-    """A transport for a single address. Calls to other addresses fail, and frames are dropped."""
+    """A transport for a single address. Calls to other addresses fail."""
 
     def __init__(self, address: Address) -> None:
         self.address = address
         self._loop = asyncio.get_running_loop()
         self.handlers: dict[str, CallHandler] = {}
-        self._listener: FrameHandler | None = None
-        self._channels: dict[tuple[Address, bool], InprocChannel] = {}
         self._running: dict[asyncio.Task[bytes], None] = {}
         self._closed = False
 
@@ -86,30 +84,9 @@ class InprocTransport:
         if not task.cancelled():
             task.exception()  # retrieve it, so that asyncio does not log it if the caller has left
 
-    def channel(self, to: Address, *, bulk: bool = False) -> "InprocChannel":
-        """See `labrpc.transport.Transport`."""
-        channel = self._channels.get((to, bulk))
-        if channel is None:
-            channel = self._channels[to, bulk] = InprocChannel(self, to)
-        return channel
-
     def serve(self, method: str, handler: CallHandler) -> None:
         """See `labrpc.transport.Transport`."""
         self.handlers[method] = handler
-
-    def listen(self, handler: FrameHandler) -> None:
-        """See `labrpc.transport.Transport`."""
-        self._listener = handler
-
-    def on_peer_down(self, handler: PeerDownHandler) -> None:
-        """Never call `handler`, because this transport has no peers."""
-
-    def deliver_frame(self, to: Address, frame: bytes) -> bool:
-        """Deliver a frame to this process's listener. Return False if it is for another address."""
-        if self._closed or to != self.address or self._listener is None:
-            return False
-        self._loop.call_soon(self._listener, frame)
-        return True
 
     async def close(self) -> None:
         """Cancel the running handlers. Later calls raise `Unreachable`."""
@@ -118,19 +95,3 @@ class InprocTransport:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-class InprocChannel:
-    """A channel from this process to itself; see `labrpc.transport.Channel`."""
-
-    def __init__(self, transport: InprocTransport, to: Address) -> None:
-        self._transport = transport
-        self._to = to
-
-    queued_bytes = 0  # frames are never queued
-
-    def send(self, frame: bytes) -> bool:
-        return self._transport.deliver_frame(self._to, frame)
-
-    async def drained(self) -> None:
-        return

@@ -25,10 +25,9 @@ from typing import ClassVar, Final
 
 from raft.types import Index, Member
 
-# Wire format: other nodes and the CLI compare a replica's stop reason with this text.
+# These two reasons are also codes: nodes send them as they are, and compare them as a whole.
 LOST_DATA: Final = "it lost acknowledged log entries, as when an old copy of its disk is restored"
 """The stop reason of a fenced replica (rule 5 in `raft/host/replica.py`)."""
-# Wire format: other nodes and the CLI compare a replica's stop reason with this text.
 UNREADABLE_DATA: Final = "a value in its data is unreadable; the node's log names the file"
 """The stop reason of a replica that has met an `UnreadableValue` (rule 6 in the same file)."""
 NEEDS_REPLACEMENT: Final = (LOST_DATA, UNREADABLE_DATA)

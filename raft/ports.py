@@ -150,10 +150,6 @@ class Outbox(Protocol):
         """Queue a frame. Return False if it was dropped for lack of a connection or queue space."""
         ...
 
-    async def drained(self) -> None:
-        """Wait until the queue has capacity again or the connection is lost."""
-        ...
-
 
 class Rows(Reader, Protocol):
     """A state machine's read/write view while it applies entries. Reads see earlier writes."""

@@ -64,7 +64,7 @@ class Acceptor:
         self._loop = asyncio.get_running_loop()
         self._tls: TlsPort | None = None
         if tls is not None:
-            self._tls = TlsPort(service.new_connection, tls, handshakes_max=handshakes_max)
+            self._tls = TlsPort(tls, handshakes_max=handshakes_max)
         self._lag = LoopLag()
         self._handshake_at = -inf
         self._connecting: dict[socket.socket, asyncio.Task[None]] = {}

@@ -18,7 +18,10 @@ had any effect.
 """
 
 import asyncio
+import contextlib
+import errno
 import logging
+import os
 import socket
 import time
 from collections.abc import Callable
@@ -28,6 +31,7 @@ from typing import Final, Protocol
 
 from labrpc.admission.flood import FloodState
 from labrpc.admission.pending_connections import PendingConnection, PendingConnections, Queue
+from labrpc.grpc.addresses import resolve
 from labrpc.system.accepting import accept, has_peer_left, send_farewell, to_socket
 from labrpc.system.syn_filter import filter_syns
 
@@ -112,7 +116,7 @@ class Listener:
 
     async def open(self, host: str | None, port: int, *, backlog: int) -> None:
         """Listen on all addresses of `host` (None for this machine), or raise `OSError`."""
-        self.sockets = await listen(host, port, backlog)
+        self.sockets = await _listen(host, port, backlog)
         self._families = {listening: int(listening.family) for listening in self.sockets}
         self._backlog = backlog
         self._watch_sockets()
@@ -292,32 +296,21 @@ class Listener:
         return served
 
 
-async def listen(host: str | None, port: int, backlog: int) -> list[socket.socket]:
+async def _listen(host: str | None, port: int, backlog: int) -> list[socket.socket]:
     """Return a non-blocking listening socket for each address of `host`, or raise `OSError`."""
-    loop = asyncio.get_running_loop()
-    found = await loop.getaddrinfo(
-        host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-    )
     sockets: list[socket.socket] = []
-    unsupported: OSError | None = None
-    try:
-        for family, _, _, _, address in dict.fromkeys(found):
+    with contextlib.ExitStack() as opened:
+        for address in await resolve(host or None, port):
             try:
-                listening = socket.socket(family, socket.SOCK_STREAM)
-            except OSError as error:  # A name may have an IPv6 address on a kernel without IPv6.
-                unsupported = error
-                continue
-            sockets.append(listening)
+                listening = opened.enter_context(address.bind(socket.SOCK_STREAM))
+            except OSError as error:
+                if error.errno == errno.EAFNOSUPPORT:  # an IPv6 address on a kernel without IPv6
+                    continue
+                raise
             listening.setblocking(False)
-            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            if family == socket.AF_INET6:
-                listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            listening.bind(address)
             listening.listen(backlog)
-    except OSError:
-        for listening in sockets:
-            listening.close()
-        raise
-    if not sockets and unsupported is not None:
-        raise unsupported
+            sockets.append(listening)
+        if not sockets:
+            raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+        opened.pop_all()
     return sockets

@@ -24,9 +24,8 @@ UPGRADE_ADVICE: Final = (
     "version on each"
 )
 CREDENTIAL_BYTES_MAX: Final = 1024
-# Wire format: the dialing process searches a refusal for it to choose the log level.
-NO_CLUSTER: Final = "(none)"
-"""The placeholder in a mismatch message for a process that has no cluster ID yet."""
+BOOTSTRAP_TRAILER: Final = "shardkv-bootstrapping"
+"""A key in the trailers of a refused handshake, if `Identity.is_bootstrapping`."""
 
 # Limits on untrusted values quoted in logs and in the status message, which gRPC sends as a header.
 _SHOWN_BYTES_MAX: Final = 32
@@ -65,10 +64,13 @@ class Identity:
             oldest=PROTOCOL_OLDEST,
         )
 
+    def is_bootstrapping(self, hello: wire.Hello) -> bool:
+        """Return whether either side has no cluster ID yet, which makes a mismatch normal."""
+        return not (self.cluster and hello.cluster)
+
     def mismatch(self, hello: wire.Hello) -> str | None:
         """Return why the sender of `hello` is incompatible, or None if it is compatible."""
         sender = hello.sender[:_SHOWN_CHARACTERS_MAX]
-        # Wire format: released clients match these messages up to the colon.
         oldest = hello.oldest or hello.version
         if max(oldest, PROTOCOL_OLDEST) > min(hello.version, PROTOCOL_VERSION):
             return (
@@ -105,5 +107,5 @@ def _format_versions(oldest: int, newest: int) -> str:
 
 def _format_cluster(cluster: bytes) -> str:
     if not cluster:
-        return NO_CLUSTER
+        return "(none)"
     return cluster[:_SHOWN_BYTES_MAX].hex() + ("..." if len(cluster) > _SHOWN_BYTES_MAX else "")

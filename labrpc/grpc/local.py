@@ -11,14 +11,7 @@ from labrpc.calls import CALLER, OWN_PROCESS, describe_caller, useful_seconds
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.grpc.server.in_flight import ConnectionInFlight, PortClosing, internal_error
 from labrpc.grpc.server.server import GrpcServer
-from labrpc.transport import (
-    Address,
-    CallHandler,
-    Channel,
-    FrameHandler,
-    PeerDownHandler,
-    Transport,
-)
+from labrpc.transport import Address, CallHandler, Transport
 
 
 class LocalFirstTransport:
@@ -73,17 +66,8 @@ class LocalFirstTransport:
         finally:
             port.in_flight.release(usage, len(body))
 
-    def channel(self, to: Address, *, bulk: bool = False) -> Channel:
-        return self._remote.channel(to, bulk=bulk)
-
     def serve(self, method: str, handler: CallHandler) -> None:
         self._remote.serve(method, handler)
-
-    def listen(self, handler: FrameHandler) -> None:
-        self._remote.listen(handler)
-
-    def on_peer_down(self, handler: PeerDownHandler) -> None:
-        self._remote.on_peer_down(handler)
 
     async def close(self) -> None:
         await self._remote.close()

@@ -306,7 +306,7 @@ class SimNetwork:
 
 
 class SimTransport:
-    """One process's endpoint in the network. It implements `labrpc.transport.Transport`."""
+    """One process's endpoint in the network. It implements `labrpc.transport.PeerTransport`."""
 
     def __init__(self, network: SimNetwork, address: Address) -> None:
         self.network = network
@@ -359,7 +359,7 @@ class SimTransport:
             self._outgoing.pop(call, None)
 
     def channel(self, to: Address, *, bulk: bool = False) -> "SimChannel":
-        """See `Transport.channel`."""
+        """See `PeerTransport.channel`."""
         channel = self._channels.get((to, bulk))
         if channel is None:
             channel = self._channels[to, bulk] = SimChannel(self, to)
@@ -374,7 +374,7 @@ class SimTransport:
         self.frame_handler = handler
 
     def on_peer_down(self, handler: PeerDownHandler) -> None:
-        """See `Transport.on_peer_down`."""
+        """See `PeerTransport.on_peer_down`."""
         self._peer_down = handler
 
     async def is_unreachable(self, to: str, ping: bytes) -> bool:
@@ -626,7 +626,6 @@ class SimChannel:
         self.last_arrival = 0.0  # the event loop time at which the last frame in flight arrives
         self._refuses_until = 0.0  # the time of the next connection attempt
         self._epoch = 0  # connection counter, which identifies frames of a broken connection
-        self._waiting: list[asyncio.Future[None]] = []
 
     def send(self, frame: bytes) -> bool:
         """Queue a frame. Return False if it was dropped."""
@@ -649,7 +648,7 @@ class SimChannel:
         self._free_at = (free_at if free_at > now else now) + seconds
         target = source.resolver.resolve(self._to)
         if not queued and seconds < UNQUEUED_SECONDS_MAX:
-            # In the common case the queue is empty and has no waiters, so no timer is needed.
+            # In the common case the queue is empty, so no timer is needed.
             self._depart(frame, target, self._free_at)
         else:
             self.queued_bytes += size
@@ -657,42 +656,23 @@ class SimChannel:
             self._loop.call_at(departs, self._on_transmitted, frame, target, departs, self._epoch)
         return True
 
-    async def drained(self) -> None:
-        """Wait until `queued_bytes` is below half of its limit, or the connection is lost."""
-        while self._source.alive and not self._is_drained():
-            future: asyncio.Future[None] = self._loop.create_future()
-            self._waiting.append(future)
-            await future
-
-    def _is_drained(self) -> bool:
-        return not self.queued_bytes or self.queued_bytes * 2 < self._link.faults.queue_bytes_max
-
     def reset(self) -> None:
         """Break the connection, and drop frames until it has been reestablished."""
         self._refuses_until = self._loop.time() + REDIAL_SECONDS
         self.on_disconnected()
 
     def on_disconnected(self) -> None:
-        """Discard the queue and wake its waiters, because the connection broke."""
+        """Discard the queue, because the connection broke."""
         self._epoch += 1
         self.queued_bytes = 0
         self._free_at = 0.0
-        self._wake()
 
     def _on_transmitted(
         self, frame: bytes, target: SimTransport | None, departs: float, epoch: int
     ) -> None:
         if epoch == self._epoch:
             self.queued_bytes -= len(frame)
-            if self._waiting and self._is_drained():
-                self._wake()
             self._depart(frame, target, departs)
-
-    def _wake(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        for future in waiting:
-            if not future.done():
-                future.set_result(None)
 
     def _depart(self, frame: bytes, target: SimTransport | None, departs: float) -> None:
         """Transmit a frame to the process that was running at its address when it was sent."""

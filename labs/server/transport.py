@@ -8,20 +8,20 @@ result.
 import asyncio
 from collections.abc import Coroutine, Mapping
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import msgpack
 
 from labrpc.errors import Refused, Unknown, Unreachable
 from labrpc.sim.labnet import Handler, LabEnd
-from labrpc.transport import Address, CallHandler, FrameHandler, PeerDownHandler
+from labrpc.transport import Address, CallHandler
 
 ANSWERED: Final = b"\0"
 REFUSED: Final = b"\1"
 
 
 class LabTransport:
-    """One process's `labrpc.transport.Transport` on the lab network. It supports only RPCs.
+    """One process's `labrpc.transport.Transport` on the lab network.
 
     Args:
         ends: The endpoint for each server. Other addresses are unreachable.
@@ -58,16 +58,6 @@ class LabTransport:
 
     def serve(self, method: str, handler: CallHandler) -> None:
         self._handlers[method] = partial(_answer, handler)
-
-    def channel(self, to: Address, *, bulk: bool = False) -> NoReturn:
-        """Raise `NotImplementedError`. Lab servers use RPCs (`labs.server.sender`)."""
-        raise NotImplementedError("the lab network supports only RPCs")
-
-    def listen(self, handler: FrameHandler) -> NoReturn:
-        raise NotImplementedError("the lab network supports only RPCs")
-
-    def on_peer_down(self, handler: PeerDownHandler) -> None:
-        """Never call `handler`, because the labs' network has no connections that could close."""
 
     async def close(self) -> None:
         """Do nothing, because the tester owns the endpoints."""

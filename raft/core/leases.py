@@ -35,10 +35,7 @@ leader itself, it discarded the lease when it stepped down.
   release or `TimeoutNow` therefore meets a hold like any other.
 - *Restarts.* Grants are not persisted, so every replica starts with a hold, even if leases are now
   disabled. This includes a replica that disaster recovery makes the sole voter of its group.
-- *Other versions and settings.* A replica that is too old or has leases disabled never grants, so
-  it is in no lease's quorum. It can decode all three messages (`codec.py`). A release without
-  leases does not start with a hold, so a downgrade must take longer than `HOLD_SECONDS` from the
-  old process's exit to the new one's first vote. Starting the interpreter and the node does.
+- *Settings.* A replica that has leases disabled never grants, so it is in no lease's quorum.
 
 A hold delays the early election after a leader's death (`failover.py`), which is why it is short.
 """
@@ -52,7 +49,7 @@ from raft.core.quorum import VoterConfig
 from raft.types import ReplicaId, Term
 
 HOLD_SECONDS: Final = 0.08
-"""How long a grant binds the follower. Wire format: leaders of other versions rely on this time."""
+"""How long a grant binds the follower. All nodes must agree on it, so it is no setting."""
 DRIFT_MAX: Final = 0.1
 """Maximum fraction of real time by which a lease clock is assumed to run fast or slow."""
 LEASE_SECONDS: Final = HOLD_SECONDS * (1 - DRIFT_MAX) / (1 + DRIFT_MAX)

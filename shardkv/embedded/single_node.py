@@ -396,7 +396,7 @@ async def _start_node(
     """Start the node and its client. `closing` receives the callbacks that stop them."""
     transport = InprocTransport(Address(str(NODE)))
     rng = Random(secrets.randbits(128))
-    host = failures.host = _create_host(storage, transport, rng)
+    host = failures.host = _create_host(storage, transport.address, rng)
     closing.callback(host.stop, "the store was closed")
     closing.push_async_callback(transport.close)
     await _bootstrap_groups(host)
@@ -533,22 +533,27 @@ async def _count_shards(
     return counted.nshards
 
 
-def _create_host(storage: _Storage, transport: InprocTransport, rng: Random) -> Host:
-    codec = FrameCodec(storage.identity.cluster, NODE, transport.address)
-    host = Host(
+class _NoPeer:
+    """The outbox of a node that is alone."""
+
+    def send(self, frame: bytes) -> bool:
+        return False
+
+
+def _create_host(storage: _Storage, address: Address, rng: Random) -> Host:
+    codec = FrameCodec(storage.identity.cluster, NODE, address)
+    return Host(
         node=NODE,
-        address=transport.address,
+        address=address,
         log_store=storage.log_store,
         data_disk=storage.data_disk,
-        sender=FrameSender(lambda to, bulk: transport.channel(Address(to), bulk=bulk), codec),
+        sender=FrameSender(lambda _to, _bulk: _NoPeer(), codec),
         codec=codec,
         config=RaftConfig(),
         rng=rng,
         boot=storage.log_store.boot,
         compaction=storage.compaction,
     )
-    transport.listen(host.receive)
-    return host
 
 
 async def _bootstrap_groups(host: Host) -> None:

@@ -18,11 +18,11 @@ from labrpc.limits import BODY_BYTES_MAX, CHANNEL_QUEUED_BYTES_MAX
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run as run_virtually
 from labrpc.sim.network import SimNetwork
-from labrpc.transport import Address, Transport
+from labrpc.transport import Address, PeerTransport
 from tests.support import wire
 
 Scenario = Callable[["Bench"], Coroutine[Any, Any, None]]
-Setup = Callable[[Transport], None]
+Setup = Callable[[PeerTransport], None]
 
 SOON = 5.0
 
@@ -30,7 +30,7 @@ SOON = 5.0
 class Bench(Protocol):
     """A network on which a scenario can start processes."""
 
-    async def start(self, setup: Setup = lambda _: None) -> tuple[Address, Transport]:
+    async def start(self, setup: Setup = lambda _: None) -> tuple[Address, PeerTransport]:
         """Start a listening process. `setup` runs before it listens."""
         ...
 
@@ -44,7 +44,7 @@ class SimBench:
         self._network = SimNetwork(RngStreams(1))
         self._started = 0
 
-    async def start(self, setup: Setup = lambda _: None) -> tuple[Address, Transport]:
+    async def start(self, setup: Setup = lambda _: None) -> tuple[Address, PeerTransport]:
         self._started += 1
         transport = self._network.transport(Address(f"p{self._started}"))
         setup(transport)
@@ -58,7 +58,7 @@ class GrpcBench:
     def __init__(self, stack: AsyncExitStack) -> None:
         self._stack = stack
 
-    async def start(self, setup: Setup = lambda _: None) -> tuple[Address, Transport]:
+    async def start(self, setup: Setup = lambda _: None) -> tuple[Address, PeerTransport]:
         transport = GrpcTransport(wire.CLUSTER, "p", address=wire.LOOPBACK, close_grace_seconds=0.3)
         setup(transport)
         await transport.start()
@@ -94,7 +94,7 @@ async def echo(body: bytes) -> bytes:
     return body
 
 
-def echoes(transport: Transport) -> None:
+def echoes(transport: PeerTransport) -> None:
     transport.serve("echo", echo)
 
 
@@ -147,7 +147,7 @@ def test_slow_call_does_not_block_others(run_scenario: RunScenario) -> None:
             await gate.wait()
             return body
 
-        def setup(transport: Transport) -> None:
+        def setup(transport: PeerTransport) -> None:
             transport.serve("slow", slow)
             echoes(transport)
 
@@ -401,24 +401,12 @@ def test_oversized_or_excess_frames_are_dropped_and_the_queue_recovers(
             sent += 1
         assert sent * len(frame) <= CHANNEL_QUEUED_BYTES_MAX + len(frame)
         assert channel.queued_bytes <= CHANNEL_QUEUED_BYTES_MAX
-        async with asyncio.timeout(SOON):
-            await channel.drained()
-        assert channel.queued_bytes * 2 < CHANNEL_QUEUED_BYTES_MAX
+        await until(lambda: channel.queued_bytes * 2 < CHANNEL_QUEUED_BYTES_MAX)
         assert channel.send(b"more")
         await until(lambda: got and got[-1] == 4)
 
         assert got == [len(frame)] * sent + [4]
         await until(lambda: channel.queued_bytes == 0)  # a write can return after its delivery
-
-    run_scenario(scenario)
-
-
-def test_drained_returns_immediately_on_an_empty_queue(run_scenario: RunScenario) -> None:
-    async def scenario(bench: Bench) -> None:
-        there, _ = await bench.start()
-        _, me = await bench.start()
-
-        await me.channel(there).drained()
 
     run_scenario(scenario)
 

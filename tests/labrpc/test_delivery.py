@@ -61,7 +61,7 @@ class Link:
         self.calls: dict[bytes, asyncio.Task[object]] = {}
         self.may_reply = asyncio.Event()
         self.idle: list[BlockingConnection] = []
-        self._services = peer.server._wire
+        self._services = peer.server.wire
         peer.serve("hold", self._hold)
         if self.is_direct:  # A server offers no direct connection to a client behind a proxy.
             offer = self._services.direct.offer

@@ -70,7 +70,7 @@ def test_a_tls_peer_that_does_not_read_cannot_keep_its_socket_open(go: Run, tmp_
     async def scenario() -> None:
         port = DirectPort(certs.server_context(files))
         await port.open(HOST, 1)
-        offer = await port.offer(f"{HOST}:1", HOST)
+        offer = port.offer(f"{HOST}:1", HOST)
         idle = await connect(HOST, offer.number, offer.key, certs.client_context(files), PATIENCE)
         idle._connection.pause_reading()
         accepted = await asyncio.wait_for(offer.accepted, SOON)
@@ -149,7 +149,7 @@ def test_connections_over_the_direct_limit_fall_back_to_grpc(go: Run, taken: lis
             for _ in range(2):
                 async with client() as me:
                     assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
-                await until(lambda: peer.server._wire.direct.has_capacity)
+                await until(lambda: peer.server.wire.direct.has_capacity)
             assert len(taken) == 3
 
     go(scenario())
@@ -238,7 +238,7 @@ async def fixed(
 
 
 async def offer_of(port: DirectPort, dialed: int, caller: str = HOST) -> DirectOffer:
-    offer = await port.offer(f"{HOST}:{dialed}", caller)
+    offer = port.offer(f"{HOST}:{dialed}", caller)
     assert offer is not None
     return offer
 
@@ -346,7 +346,7 @@ def test_offset_beyond_the_last_port_selects_an_ephemeral_one(grpc_port: int) ->
 def test_server_on_port_0_has_no_fixed_port() -> None:
     async def scenario() -> None:
         async with node_at(0) as peer:
-            assert peer.server._wire.direct._fixed_number is None
+            assert peer.server.wire.direct._fixed_number is None
 
     run(scenario())
 
@@ -518,9 +518,9 @@ def test_mapped_port_gets_an_offer_only_if_it_is_advertised(base: int) -> None:
             assert "open TCP port 8404 " in await advice(port)
             offer.close()
 
-            assert await port.offer(f"{HOST}:9400", HOST) is None
+            assert port.offer(f"{HOST}:9400", HOST) is None
             with socket.create_server((HOST, base + OFFSET)):
-                assert await port.offer(f"{HOST}:8400", HOST) is None
+                assert port.offer(f"{HOST}:8400", HOST) is None
 
     run(scenario())
 
@@ -565,7 +565,7 @@ def test_only_repeatedly_missed_offers_cause_a_warning(base: int) -> None:
         async with fixed(base) as port:
             for _ in range(5):
                 (await offer_of(port, base)).close()  # the client exits at once
-                miss(await port.offer(f"balancer:{base}", HOST))
+                miss(port.offer(f"balancer:{base}", HOST))
                 miss(await offer_of(port, base), was_awaited=False)  # it exits while it connects
             assert (port.warning([HOST]), port.offers_missed) == ("", 5)
             for _ in range(RECENT_MISSES):
@@ -605,7 +605,7 @@ def test_a_caller_that_reaches_the_port_but_sends_no_key_is_not_blocked(base: in
 def test_a_caller_that_uses_another_host_name_gets_the_fixed_port(base: int) -> None:
     async def scenario() -> None:
         async with fixed(base) as port:
-            offer = await port.offer(f"localhost:{base}", HOST)
+            offer = port.offer(f"localhost:{base}", HOST)
             assert offer.number == base + OFFSET
             offer.close()
             assert is_free(offer.number)

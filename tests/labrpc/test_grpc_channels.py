@@ -44,7 +44,7 @@ def test_frames_arrive_in_the_order_sent(go: Run) -> None:
 
             for n, frame in enumerate(frames):
                 while not channel.send(frame):
-                    await channel.drained()
+                    await until(lambda: channel.queued_bytes == 0)
                 if n % 100 == 0:
                     await asyncio.sleep(0)
             await until(lambda: len(got) == len(frames))
@@ -94,9 +94,7 @@ def test_stalled_peer_drops_frames_without_blocking_the_sender(go: Run) -> None:
             # The sockets may take more at any time, so do not yield between the check and the wait.
             assert channel.queued_bytes > bound / 2
             wire.flow()
-            async with asyncio.timeout(SOON):
-                await channel.drained()
-            assert channel.queued_bytes < bound / 2
+            await until(lambda: channel.queued_bytes == 0)
             await until(lambda: len(got) == 1 + sent)
             assert [int.from_bytes(frame[:8], "big") for frame in got] == list(range(1 + sent))
             assert channel.frames_dropped == 1
@@ -164,36 +162,6 @@ def test_frames_queued_for_a_closed_port_are_dropped() -> None:
 
             assert not channel.send(b"late")
             assert channel.frames_dropped == 2
-            async with asyncio.timeout(1):
-                await channel.drained()
-
-    run(scenario())
-
-
-def test_drain_waiter_wakes_when_the_connection_is_lost() -> None:
-    async def scenario() -> None:
-        async with (
-            server() as peer,
-            Wire(peer.address) as wire,
-            # Half of this queue is more than the sockets can buffer, so it never drains by itself.
-            client(channel_queued_bytes_max=64 * BODY_BYTES_MAX) as me,
-        ):
-            channel = me.channel(wire.address)
-            channel.send(b"a")
-            await until(lambda: channel.connected)
-            wire.stall()
-            frame = bytes(BODY_BYTES_MAX)
-            while channel.send(frame):
-                pass
-            waiting = asyncio.create_task(channel.drained())
-            await asyncio.sleep(0)
-            assert not waiting.done()
-
-            wire.cut()
-
-            async with asyncio.timeout(SOON):
-                await waiting
-            assert channel.queued_bytes == 0
 
     run(scenario())
 

@@ -120,9 +120,9 @@ async def main():
     machine("up")
     port = DirectPort(None)
     await port.open("127.0.0.1", 1)
-    offer = await port.offer("127.0.0.1:1", "127.0.0.1")
+    offer = port.offer("127.0.0.1:1", "127.0.0.1")
     here = await connect("127.0.0.1", offer.number, offer.key, None, (5, 5))
-    there = await asyncio.wait_for(offer.accepted, SOON)
+    there = await asyncio.wait_for(offer.accepted, 5)
     if sys.argv[1] == "sends":
         here.send(b"x")
         assert await there.read() == b"x"

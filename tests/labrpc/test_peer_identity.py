@@ -202,7 +202,7 @@ def test_a_refusal_by_an_unidentified_process_leads_to_a_new_lookup(record: Reco
 
     async def scenario() -> None:
         async with nodes("n1", "n2", "me") as (n1, n2, me):
-            n2.transport.server._wire._authorizer = Refusing()  # type: ignore[assignment]
+            n2.transport.server.wire._authorizer = Refusing()  # type: ignore[assignment]
             record.node = n2
             with pytest.raises(Refused, match="unknown node"):
                 await answerer(me.transport)

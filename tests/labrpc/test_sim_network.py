@@ -392,17 +392,3 @@ def test_disconnect_discards_queued_frames() -> None:
         return got, channel.queued_bytes
 
     assert run(main()) == ([bytes(400), b"later"], 0)
-
-
-@pytest.mark.parametrize(("limit", "left"), [(1000, 400), (0, 0)])
-def test_drained_waits_for_half_of_the_queue_limit_of_the_link(limit: int, left: int) -> None:
-    async def main() -> int:
-        faults = HEALTHY.with_(queue_bytes_max=limit, bytes_per_second=10_000)
-        a, _, _ = pair(SimNetwork(RngStreams(1), faults))
-        channel = a.channel(B)
-        while channel.send(bytes(100)):
-            pass
-        await channel.drained()
-        return channel.queued_bytes
-
-    assert run(main()) == left

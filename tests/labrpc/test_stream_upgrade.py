@@ -193,7 +193,7 @@ def test_calls_and_frames_continue_while_their_streams_move(
             assert await asyncio.gather(*calls) == bodies
             await until(lambda: len(got) > len(bodies))
             assert got == [b"", *bodies]
-            upgrades = peer.server._wire._upgrades
+            upgrades = peer.server.wire._upgrades
             await until(lambda: [one.is_upgraded for one in upgrades] == [True, True])
             assert await caller.call(peer.address, "echo", b"last", timeout=SOON) == b"last"
 
@@ -231,7 +231,7 @@ def test_a_stream_that_has_moved_is_not_reported(monkeypatch: pytest.MonkeyPatch
     async def scenario() -> None:
         async with node() as peer, client() as me:
             await me.call(peer.address, "echo", b"", timeout=SOON)
-            wire = peer.server._wire
+            wire = peer.server.wire
             monkeypatch.setattr(servicers, "UPGRADE_SECONDS", 0)
 
             await until(lambda: not peer.server.fallback_streams)

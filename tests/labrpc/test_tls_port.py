@@ -31,11 +31,29 @@ def runner(request: pytest.FixtureRequest) -> asyncio.Runner:
     return asyncio.Runner(loop_factory=request.param)
 
 
+class ListeningPort(TlsPort):
+    """A `TlsPort` that adopts every connection to a socket of its own."""
+
+    def listen(self) -> int:
+        self._listening = socket.create_server(("127.0.0.1", 0), backlog=100)
+        self._listening.setblocking(False)
+        self._spawn(self._accept())
+        return cast(int, self._listening.getsockname()[1])
+
+    async def _accept(self) -> None:
+        while True:
+            accepted, _ = await asyncio.get_running_loop().sock_accept(self._listening)
+            self.adopt(accepted, Echo)
+
+    def close(self) -> None:
+        super().close()
+        self._listening.close()
+
+
 async def listening(directory: Path, handshakes_max: int) -> tuple[TlsPort, int, ssl.SSLContext]:
     files = Authority(directory).sign("node", ["localhost", "IP:127.0.0.1"])
-    port = TlsPort(Echo, certs.server_context(files), handshakes_max=handshakes_max)
-    await port.open("127.0.0.1", 0)
-    return port, port._sockets[0].getsockname()[1], certs.client_context(files)
+    port = ListeningPort(certs.server_context(files), handshakes_max=handshakes_max)
+    return port, port.listen(), certs.client_context(files)
 
 
 async def says(number: int, context: ssl.SSLContext, what: bytes) -> bytes:

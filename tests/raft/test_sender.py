@@ -53,9 +53,6 @@ class _Channel:
         self._wire.frames.append((self._to, self._bulk, contents))  # type: ignore[arg-type]
         return True
 
-    async def drained(self) -> None:
-        return
-
 
 def append(size: int) -> AppendEntries:
     entry = Entry(Index(1), T1, EntryKind.COMMAND, bytes(size))

@@ -38,7 +38,7 @@ _ROWS = (
     (
         "A34", "a peer is reported down while its own stream is open",
         TRANSPORT + "test_a_peer_whose_own_stream_is_open_is_not_reported",
-        Edit("labrpc.grpc.transport", "server.has_feed_from(name)", "False"),
+        Edit("labrpc.grpc.transport", "server.wire.has_feed_from(name)", "False"),
     ),
     (
         "A35", "a silent leader is reported down although its machine responds",

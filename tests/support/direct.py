@@ -21,7 +21,7 @@ async def offered(
     """Yield a listener on an ephemeral port, and its one pending offer."""
     port = DirectPort(tls)
     await port.open(HOST, 1)
-    offer = await port.offer(f"{HOST}:1", HOST)
+    offer = port.offer(f"{HOST}:1", HOST)
     assert offer is not None
     try:
         yield port, offer

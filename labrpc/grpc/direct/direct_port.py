@@ -31,8 +31,8 @@ from labrpc.limits import CONNECTIONS_MAX, HANDSHAKE_SECONDS, MESSAGE_BYTES_MAX
 from labrpc.transport import Address
 
 MISSED_SECONDS: Final = 0.25
-"""Age from which a withdrawn offer counts as missed. A peer gives up on connecting after 0.3 s, and
-one that leaves earlier has probably just exited."""
+"""Age from which a withdrawn offer counts as missed. A peer that leaves earlier has probably just
+exited."""
 _HOSTS_SHOWN: Final = 3
 _ACCEPT_PAUSE_SECONDS: Final = 1.0
 _LINGER_SECONDS: Final = 0.1
@@ -90,9 +90,9 @@ class DirectPort:
     ) -> None:
         self._offset = offset
         self._connections_max = connections_max
-        self._tls: TlsPort | None = None  # only performs handshakes, and has no port of its own
+        self._tls: TlsPort | None = None
         if tls is not None:
-            self._tls = TlsPort(DirectConnection, tls, handshakes_max=connections_max)
+            self._tls = TlsPort(tls, handshakes_max=connections_max)
         self._connections = 0  # offered or established, until their streams close
         self._hosts: list[addresses.ResolvedAddress] | str = []  # see `_Listener`
         self._address = Address("")
@@ -177,7 +177,7 @@ class DirectPort:
             )
         return f"{problem}, which is slower; {advice}, or set direct_connections: false"
 
-    async def offer(self, dialed: str, caller: str) -> DirectOffer | None:
+    def offer(self, dialed: str, caller: str) -> DirectOffer | None:
         """Offer a connection to a peer at the IP address `caller` that dialed `dialed`.
 
         Return None if there is no capacity or no port, or if the peer dialed neither the bound nor

@@ -1,9 +1,9 @@
-"""An asyncio TLS listener that limits pending connections and spreads out their handshakes.
+"""The TLS handshakes of a port, limited in number and spread out in time.
 
 asyncio notifies a protocol of a connection only after the TLS handshake. A limit enforced there
 would miss connections that never send anything, each of which costs a socket. A handshake also
 takes 1 to 15 ms of event loop time, so hundreds of clients reconnecting after an outage would block
-the loop for as long as an election timeout. This listener therefore starts handshakes one at a time
+the loop for as long as an election timeout. `TlsPort` therefore starts handshakes one at a time
 and lets other work run in between. It skips the handshake of a client that has left meanwhile.
 """
 
@@ -17,7 +17,6 @@ from functools import partial
 from typing import Final
 from zlib import crc32
 
-from labrpc.admission.listener import listen
 from labrpc.limits import HANDSHAKE_SECONDS
 from labrpc.system.accepting import has_peer_left, peek
 
@@ -32,25 +31,16 @@ log = logging.getLogger("labrpc.grpc.tls_port")
 
 
 class TlsPort:
-    """A listening port that uses TLS on all connections.
+    """Performs the TLS handshakes of the connections that a listener has accepted.
 
     Args:
-        protocol_factory: Creates a connection's protocol, which is notified after the handshake.
         handshakes_max: The limit on connections that have not completed their handshake. A further
             connection replaces one that has been silent for `SILENT_SECONDS`, or is closed.
     """
 
-    def __init__(
-        self,
-        protocol_factory: Callable[[], asyncio.Protocol],
-        tls: ssl.SSLContext,
-        *,
-        handshakes_max: int,
-    ) -> None:
-        self._protocol_factory = protocol_factory
+    def __init__(self, tls: ssl.SSLContext, *, handshakes_max: int) -> None:
         self._tls = tls
         self._handshakes_max = handshakes_max
-        self._sockets: list[socket.socket] = []
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._owned: set[socket.socket] = set()  # accepted, and not yet given to the event loop
         self._silent: dict[socket.socket, tuple[asyncio.Task[None], float]] = {}  # oldest first
@@ -63,16 +53,10 @@ class TlsPort:
         """The number of clients that are waiting for their handshake to start."""
         return len(self._owned) - len(self._silent)
 
-    async def open(self, host: str | None, port: int, *, backlog: int = 100) -> None:
-        """Listen on all addresses of `host` (None for this machine), or raise `OSError`."""
-        self._sockets = await listen(host, port, backlog)
-        for listening in self._sockets:
-            self._spawn(self._accept(listening))
-
     def adopt(
         self, accepted: socket.socket, protocol_factory: Callable[[], asyncio.Protocol]
     ) -> None:
-        """Take over an accepted socket, which may come from another listener."""
+        """Take over an accepted socket. Its protocol is notified after the handshake."""
         if self.handshakes >= self._handshakes_max and not self._evict_silent():
             accepted.close()
             return
@@ -84,27 +68,15 @@ class TlsPort:
         task.add_done_callback(partial(self._on_handshake_done, accepted))
 
     def close(self) -> None:
-        """Stop accepting connections, and close those that have not completed their handshake."""
+        """Close the connections that have not completed their handshake."""
         for task in self._tasks:
             task.cancel()
-        for listening in self._sockets:
-            listening.close()
 
     def _spawn(self, work: "asyncio._CoroutineLike[None]") -> "asyncio.Task[None]":
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = None
         task.add_done_callback(lambda _: self._tasks.pop(task))
         return task
-
-    async def _accept(self, listening: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                accepted, _ = await loop.sock_accept(listening)
-            except OSError:  # out of file descriptors, or the peer has already disconnected
-                await asyncio.sleep(1.0)
-                continue
-            self.adopt(accepted, self._protocol_factory)
 
     def _evict_silent(self) -> bool:
         """Close the oldest connection that has sent nothing, and return whether there was one."""

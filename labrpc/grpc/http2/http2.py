@@ -69,6 +69,7 @@ class Call:
         self.window = frames.INITIAL_WINDOW_BYTES
         self.unacknowledged = 0
         self.is_half_closed = False
+        self.trailers: dict[str, str] = {}
 
     @property
     def has_started(self) -> bool:
@@ -120,6 +121,10 @@ class Call:
 
     async def details(self) -> str:
         return (await asyncio.shield(self._final_status))[1]
+
+    async def trailing_metadata(self) -> dict[str, str]:
+        await asyncio.shield(self._final_status)
+        return self.trailers
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
         self._final_status.add_done_callback(lambda _: callback(self))
@@ -384,6 +389,7 @@ class _Http2(asyncio.Protocol):
         if status != "200" and not status.startswith("1"):  # the response follows a 1xx
             call.finish(StatusCode.UNAVAILABLE, f"HTTP status {status}", reset=is_open)
         elif flags & frames.END_STREAM:
+            call.trailers = headers
             code = _CODES.get(headers.get("grpc-status", ""), StatusCode.UNKNOWN)
             call.finish(code, unquote(headers.get("grpc-message", "")), reset=is_open)
 

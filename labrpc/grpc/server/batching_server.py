@@ -13,13 +13,14 @@ public interface, so `pyproject.toml` allows only the releases of grpcio that ha
 import asyncio
 import time
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import grpc.aio
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
 
 from labrpc.grpc.options import Options
 from labrpc.grpc.server.completion_queue import CompletionQueue
+from labrpc.grpc.server.kv_screen import KvScreen
 from labrpc.grpc.server.server_call import Metadata, ServerCall
 
 _DEADLINE_EXCEEDED: Final = grpc.StatusCode.DEADLINE_EXCEEDED.value[0]
@@ -34,22 +35,6 @@ class _CallDetails(NamedTuple):
     invocation_metadata: Metadata
 
 
-class CallScreen(Protocol):
-    """Sees calls before their handlers do."""
-
-    def start(self, method: bytes, call: ServerCall, handler: Any) -> None:
-        """Start or reject a call, now or later."""
-
-    def on_expired(self) -> None:
-        """Record a call whose deadline passed before the event loop saw it."""
-
-    def on_release(self, call: ServerCall) -> None:
-        """Record that a call has ended."""
-
-    def close(self) -> None:
-        """Reject the calls that have not been started."""
-
-
 class BatchingServer(grpc.aio.Server):
     """A server that selects handlers by method name only. Their context is a `ServerCall`."""
 
@@ -58,7 +43,7 @@ class BatchingServer(grpc.aio.Server):
         *,
         options: Options,
         maximum_concurrent_rpcs: int,
-        screen: CallScreen | None = None,
+        screen: KvScreen | None = None,
     ) -> None:
         self._screen = screen
         self._calls_max = maximum_concurrent_rpcs

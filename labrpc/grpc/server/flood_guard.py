@@ -30,9 +30,10 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
-from typing import Final, Protocol
+from typing import Final
 
 from labrpc.grpc.server.connections import REPORT_SECONDS, PortConnections
+from labrpc.grpc.server.suspended_sockets import SuspendedSockets
 from labrpc.system.tcp import SUSPENDED_BYTES
 
 CHECK_SECONDS: Final = 0.1
@@ -69,24 +70,6 @@ PROTECTED_SECONDS: Final = 60.0
 log = logging.getLogger("labrpc.grpc.connections")
 
 
-class Suspender(Protocol):
-    """Controls connections, each named by the `peer()` of its calls. Closed ones are ignored."""
-
-    def peers(self) -> list[str]: ...
-
-    def set_gate(self, *, is_closed: bool) -> None:
-        """Choose whether new connections start suspended."""
-
-    def is_suspended(self, peer: str) -> bool:
-        """Examine a connection that `peers` has just returned."""
-
-    def suspend(self, peer: str) -> None: ...
-
-    def unread_bytes(self, peer: str) -> int: ...
-
-    def release(self, peer: str, *, reset: bool) -> None: ...
-
-
 @dataclass(slots=True)
 class _Suspension:
     started_at: float
@@ -118,7 +101,7 @@ class FloodGuard:
         self._connections = connections
         self._is_lagging = is_lagging
         self._loop = asyncio.get_running_loop()
-        self._suspender: Suspender | None = None  # Set during `run`.
+        self._suspender: SuspendedSockets | None = None  # Set during `run`.
         self._is_needed = asyncio.Event()  # Wakes `run`.
         self._logged_at = -inf
 
@@ -218,7 +201,7 @@ class FloodGuard:
         for peer in list(filter(self._may_suspend, peers))[-SWEEP_CONNECTIONS_MAX:]:
             self._suspend(peer)
 
-    async def run(self, suspender: Suspender) -> None:
+    async def run(self, suspender: SuspendedSockets) -> None:
         """Guard the port until canceled. Below the limits, this only waits."""
         self._suspender = suspender
         try:
@@ -249,7 +232,7 @@ class FloodGuard:
 
     # The gate
 
-    def _close_gate(self, suspender: Suspender) -> None:
+    def _close_gate(self, suspender: SuspendedSockets) -> None:
         now = self._loop.time()
         if now - self._gate_closed_at >= GATE_INTERVAL_SECONDS and self._is_lagging():
             self._is_gate_closed = True
@@ -257,7 +240,7 @@ class FloodGuard:
             self._adopt_until = inf
             suspender.set_gate(is_closed=True)
 
-    def _update_gate(self, suspender: Suspender) -> None:
+    def _update_gate(self, suspender: SuspendedSockets) -> None:
         """Open the gate in time, and take charge of the connections that started suspended."""
         now = self._loop.time()
         if self._is_gate_closed and now - self._gate_closed_at >= GATE_SECONDS:
@@ -318,7 +301,7 @@ class FloodGuard:
     def _postpone_release(self) -> None:
         self._next_release_at = self._loop.time() + RELEASE_SECONDS
 
-    def _release_due(self, suspender: Suspender) -> None:
+    def _release_due(self, suspender: SuspendedSockets) -> None:
         now = self._loop.time()
         is_late = now - self._checked_at > 2 * CHECK_SECONDS
         self._checked_at = now
@@ -344,7 +327,7 @@ class FloodGuard:
                 self._postpone_release()
                 self._release(suspender, peer)
 
-    def _release(self, suspender: Suspender, peer: str) -> None:
+    def _release(self, suspender: SuspendedSockets, peer: str) -> None:
         del self._suspended[peer], self._wasted[peer], self._unserved[peer]
         has_backlog = suspender.unread_bytes(peer) >= BACKLOG_BYTES
         is_in_use = self._calls_of(peer) or self._is_protected(peer)

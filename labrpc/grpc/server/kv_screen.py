@@ -63,7 +63,7 @@ class _Lane:
 
 
 class KvScreen:
-    """Implements `batching_server.CallScreen`."""
+    """Sees the calls of a `BatchingServer` before their handlers do."""
 
     def __init__(self, admission: KvAdmission) -> None:
         self._admission = admission
@@ -80,6 +80,7 @@ class KvScreen:
         self._passed: dict[ServerCall, _Lane] = {}
 
     def start(self, method: bytes, call: "ServerCall", handler: Any) -> None:
+        """Start or reject a call, now or later."""
         lane = self._lanes.get(method)
         if lane is None or not (lane.queue.limit.is_engaged or self._guard.is_flooded):
             call.start(handler)
@@ -103,6 +104,7 @@ class KvScreen:
             self._restart_timer(lane)
 
     def on_expired(self) -> None:
+        """Record a call whose deadline passed before the event loop saw it."""
         self._admission.record_expired(None)
         self._guard.check_starvation()
 
@@ -117,6 +119,7 @@ class KvScreen:
             self._start_wave(lane)
 
     def close(self) -> None:
+        """Reject the calls that have not been started."""
         for lane in self._lanes.values():
             lane.candidates.clear()
             self._restart_timer(lane)

@@ -24,7 +24,7 @@ from labrpc.grpc.server.suspended_sockets import SuspendedSockets
 from labrpc.grpc.tls import Tls, open_port
 from labrpc.limits import STREAMS_PER_CONNECTION_MAX, PortLimits
 from labrpc.system.tcp import can_suspend_input
-from labrpc.transport import Address, CallHandler, FrameHandler, NamedFrameHandler
+from labrpc.transport import Address, CallHandler
 
 _SERVICES: Final = tuple(
     service.full_name for service in wire_pb2.DESCRIPTOR.services_by_name.values()
@@ -72,7 +72,8 @@ class GrpcServer:
         self._limits = limits or PortLimits()
         self.in_flight = PortInFlight(self._limits)
         """Counts the calls in flight against the port's limits."""
-        self._wire = WireServices(identity, self.in_flight, tls, authorizer)
+        self.wire = WireServices(identity, self.in_flight, tls, authorizer)
+        """Serves the streams of calls and of frames."""
         self._kv: KvAuthorizer | None = None
         self._admission: KvAdmission | None = None
         self._health = health.aio.HealthServicer()
@@ -82,23 +83,11 @@ class GrpcServer:
 
     def serve(self, method: str, handler: CallHandler) -> None:
         """Register the handler for `method`. This may be called before or after `start`."""
-        self._wire.call_handlers[method] = handler
+        self.wire.call_handlers[method] = handler
 
     def handler(self, method: str) -> CallHandler | None:
         """Return the handler that currently serves `method`, if there is one."""
-        return self._wire.call_handlers.get(method)
-
-    def listen(self, handler: FrameHandler) -> None:
-        """Register the handler for incoming frames. This may be called before or after `start`."""
-        self._wire.frame_handler = handler
-
-    def listen_by_name(self, handler: NamedFrameHandler) -> None:
-        """Like `listen`, but also pass the sender's name, as checked by `Tls.check_names`."""
-        self._wire.named_frame_handler = handler
-
-    def has_feed_from(self, name: str) -> bool:
-        """See `WireServices.has_feed_from`."""
-        return self._wire.has_feed_from(name)
+        return self.wire.call_handlers.get(method)
 
     def serve_kv(self, kv_authorizer: KvAuthorizer, hooks: AdmissionHooks | None = None) -> None:
         """Enable the typed service of `kv.proto`. This must be called before `start`."""
@@ -119,30 +108,20 @@ class GrpcServer:
     @property
     def warnings(self) -> tuple[str, ...]:
         """The port's problems that an operator should know about, one sentence each."""
-        direct = self._wire.direct
-        fallback = "" if direct is None else direct.warning(self._wire.fallback_callers)
+        direct = self.wire.direct
+        fallback = "" if direct is None else direct.warning(self.wire.fallback_callers)
         found = self.in_flight.connections.warning, fallback
         return tuple(warning for warning in found if warning)
 
     @property
     def fallback_streams(self) -> int:
         """The number of open streams that use gRPC because they got no direct connection."""
-        return len(self._wire.fallback_callers)
+        return len(self.wire.fallback_callers)
 
     @property
     def offers_missed(self) -> int:
         """See `DirectPort.offers_missed`."""
-        return 0 if self._wire.direct is None else self._wire.direct.offers_missed
-
-    @property
-    def frames_received(self) -> int:
-        """The number of frames received from peers."""
-        return self._wire.frames_received
-
-    @property
-    def frames_failed(self) -> int:
-        """The number of received frames that could not be handled."""
-        return self._wire.frames_failed
+        return 0 if self.wire.direct is None else self.wire.direct.offers_missed
 
     async def start(self) -> Address:
         """Open the port, and return its address with the port number that was bound.
@@ -153,7 +132,7 @@ class GrpcServer:
         """
         await self.set_serving(self._is_serving)
         server = self._create_server()
-        server.add_generic_rpc_handlers(self._wire.handlers())
+        server.add_generic_rpc_handlers(self.wire.handlers())
         if self._kv is not None:
             server.add_generic_rpc_handlers(
                 (kv_service(self._kv, self.in_flight, self._admission),)
@@ -165,7 +144,7 @@ class GrpcServer:
         except BaseException:
             await server.stop(None)
             raise
-        self.address = self._wire.address = addresses.with_bound_port(self.address, bound)
+        self.address = self.wire.address = addresses.with_bound_port(self.address, bound)
         await self._open_direct(bound)
         await server.start()
         self._server = server
@@ -231,7 +210,7 @@ class GrpcServer:
         except OSError as error:
             log.warning("%s: cannot open a port for direct connections: %s", self._bind, error)
         else:
-            self._wire.direct = direct
+            self.wire.direct = direct
 
     async def set_serving(self, serving: bool) -> None:
         """Set the health check status of the whole port (the name "") and of each service."""
@@ -250,11 +229,11 @@ class GrpcServer:
             await asyncio.wait([self._connection_watcher])  # It uses the listening sockets.
         await self._health.enter_graceful_shutdown()
         await self.in_flight.drain(grace)
-        await self._wire.close(grace)
-        if self._wire.direct is not None:
-            await self._wire.direct.close()
+        await self.wire.close(grace)
+        if self.wire.direct is not None:
+            await self.wire.direct.close()
         if self._server is not None:
             await self._server.stop(_STOP_GRACE_SECONDS)
             self._server = None
-        if self._wire.direct is not None:
-            await self._wire.direct.abort_lingering()
+        if self.wire.direct is not None:
+            await self.wire.direct.abort_lingering()

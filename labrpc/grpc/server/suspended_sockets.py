@@ -13,7 +13,7 @@ log = logging.getLogger("labrpc.grpc.connections")
 
 
 class SuspendedSockets:
-    """Implements `Suspender` for the TCP connections of one port."""
+    """The TCP connections of one port, each named by the `peer()` of its calls."""
 
     def __init__(self, sockets: AcceptedSockets) -> None:
         self._sockets = sockets
@@ -22,6 +22,7 @@ class SuspendedSockets:
         self._listening: list[AcceptedSocket] = []
 
     def set_gate(self, *, is_closed: bool) -> None:
+        """Choose whether new connections start suspended."""
         try:
             self._listening = self._listening or self._listeners.find_now()
             for each in self._listening:
@@ -32,6 +33,7 @@ class SuspendedSockets:
             log.debug("cannot change the listening sockets: %s", error)
 
     def is_suspended(self, peer: str) -> bool:
+        """Examine a connection that `peers` has just returned."""
         try:
             with borrow_socket(self._found[peer].descriptor) as connection:
                 return tcp.is_suspended(connection)

@@ -78,4 +78,4 @@ def test_the_list_of_defects_names_tests_that_exist() -> None:
     sources = "".join(file.read_text() for file in (ROOT / "tests").rglob("test_*.py"))
 
     assert named
-    assert named <= set(re.findall(r"(?m)^def (test_\w+)", sources))
+    assert named <= set(re.findall(r"(?m)^(?:async )?def (test_\w+)", sources))

@@ -134,7 +134,7 @@ def test_a_starting_node_responds_as_the_table_says(tmp_path: Path) -> None:
         node = Node(directory, settings, node_directory.identity(directory), pytest.fail)
         try:
             await node._open_ports()
-            wire = node._client_transport.server._wire
+            wire = node._client_transport.server.wire
             for name in DEFERRED_AT_STARTUP:
                 with pytest.raises(Refused) as refusal:
                     await wire.call_handlers[name](b"")

@@ -584,7 +584,7 @@ def test_idle_connections_are_closed(world: World, monkeypatch: pytest.MonkeyPat
 @pytest.mark.slow
 def test_a_connection_to_the_wrong_node_is_not_used(world: World) -> None:
     address = world.nodes[0].address
-    world.nodes[0].server._wire.address = "elsewhere:1"
+    world.nodes[0].server.wire.address = "elsewhere:1"
     world.on_loop(lambda: world.transport.blocking_pool().drop_idle(address))
     world.warm()
 

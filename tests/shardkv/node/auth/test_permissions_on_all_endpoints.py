@@ -69,7 +69,7 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
         node = Node(directory, settings, node_directory.identity(directory), pytest.fail)
         try:
             await node.start()
-            wire = node._client_transport.server._wire
+            wire = node._client_transport.server.wire
             return {
                 *wire.call_handlers,
                 *wire._authorizer.peer_handlers(PeerInfo("", "", 2, b"", (), ""), ()),
