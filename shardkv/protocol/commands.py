@@ -861,6 +861,27 @@ Command: TypeAlias = (
 )  # fmt: skip
 
 
+def parts_of(command: Command) -> Sequence[Participant]:
+    """Return a command's checks and writes by shard, as if it were a transaction.
+
+    A command that does not name the keys that it writes, such as a range delete, has no parts.
+    """
+    if isinstance(command, Commit):
+        return command.parts
+    if isinstance(command, Prepare):
+        return (command.part,)
+    if isinstance(command, Batch):
+        writes = command.writes
+    elif isinstance(command, Mutation):
+        writes = (BatchWrite(command.op, command.key, command.value, command.if_version),)
+    elif isinstance(command, HintedWrite):
+        version = None if command.base is None else command.base.version
+        writes = (BatchWrite(command.op, command.key, command.value or b"", version),)
+    else:
+        return ()
+    return (Participant(command.shard, (), writes),)
+
+
 def unlocks_keys(command: ClientRequest) -> bool:
     """Return whether a command unlocks keys or is needed to, so that others may be waiting for it.
 
@@ -876,11 +897,9 @@ def unlocks_keys(command: ClientRequest) -> bool:
 
 def shards_needing_clock(command: ClientRequest) -> list[ShardId]:
     """Return the shards in which a command sets or renews TTLs. It is logged with their times."""
-    if isinstance(command, Prepare):
-        return [command.shard] if _sets_ttl(command.writes) else []
-    if isinstance(command, Commit):
-        return [part.shard for part in command.parts if _sets_ttl(part.writes)]
-    return [command.shard] if isinstance(command, RenewTtls) else []
+    if isinstance(command, RenewTtls):
+        return [command.shard]
+    return [shard for shard, _, writes in parts_of(command) if _sets_ttl(writes)]
 
 
 def keys_keeping_ttl(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
@@ -889,17 +908,12 @@ def keys_keeping_ttl(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
         return [(command.shard, command.key)] if command.op is Op.APPEND else []
     if isinstance(command, Batch):
         return [(command.shard, write.key) for write in command.writes if write.op is Op.APPEND]
-    if isinstance(command, Prepare):
-        return _keep_ttl_keys(command.shard, command.writes)
-    if isinstance(command, Commit):
-        return [key for shard, _, writes in command.parts for key in _keep_ttl_keys(shard, writes)]
-    return []
-
-
-def _keep_ttl_keys(
-    shard: ShardId, writes: Sequence[BatchWrite | Addition]
-) -> list[tuple[ShardId, bytes]]:
-    return [(shard, write.key) for write in writes if write.ttl_ms == KEEP_TTL_MS]
+    return [
+        (shard, write.key)
+        for shard, _, writes in parts_of(command)
+        for write in writes
+        if write.ttl_ms == KEEP_TTL_MS
+    ]
 
 
 def _sets_ttl(writes: Sequence[BatchWrite | Addition]) -> bool:

@@ -7,17 +7,13 @@ from shardctrler.types import ShardId
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
     Addition,
-    Batch,
     BatchWrite,
     Check,
     CheckKind,
     Command,
-    Commit,
-    HintedWrite,
-    Mutation,
     Op,
-    Prepare,
     RangeState,
+    parts_of,
 )
 from shardkv.protocol.range_checks import span_of
 
@@ -49,23 +45,9 @@ class Access(NamedTuple):
 
 def accesses_of(command: Command) -> Iterator[Access]:
     """Yield the checks and writes that name their keys. A range delete, for example, has none."""
-    match command:
-        case Mutation():
-            write = BatchWrite(command.op, command.key, command.value, command.if_version)
-            yield _write(command.shard, write)
-        case HintedWrite():
-            version = None if command.base is None else command.base.version
-            write = BatchWrite(command.op, command.key, command.value or b"", version)
-            yield _write(command.shard, write)
-        case Batch():
-            yield from (_write(command.shard, write) for write in command.writes)
-        case Prepare():
-            yield from (_check(command.shard, check) for check in command.checks)
-            yield from (_write(command.shard, write) for write in command.writes)
-        case Commit():
-            for shard, checks, writes in command.parts:
-                yield from (_check(shard, check) for check in checks)
-                yield from (_write(shard, write) for write in writes)
+    for shard, checks, writes in parts_of(command):
+        yield from (_check(shard, check) for check in checks)
+        yield from (_write(shard, write) for write in writes)
 
 
 def _check(shard: ShardId, check: Check) -> Access:

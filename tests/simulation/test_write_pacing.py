@@ -222,8 +222,8 @@ def test_a_leader_of_an_older_version_is_rarely_sent_reports() -> None:
 def test_an_older_client_is_paced_with_replies_that_it_can_decode(monkeypatch) -> None:
     pace_frame, replies = StoreService._pace_frame, []
 
-    async def without_annotation(service, frame, method, caller):
-        replies.append(reply := await pace_frame(service, frame, method, Caller(caller.source)))
+    async def without_annotation(service, frame, caller):
+        replies.append(reply := await pace_frame(service, frame, Caller(caller.source)))
         return reply
 
     monkeypatch.setattr(StoreService, "_pace_frame", without_annotation)

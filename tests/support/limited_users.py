@@ -13,6 +13,7 @@ from random import Random
 from typing import Any, TypeVar, cast
 
 from labrpc.errors import Refused
+from labrpc.grpc.handshake import PROTOCOL_VERSION
 from labrpc.grpc.server.authorization import PeerInfo
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
@@ -92,11 +93,11 @@ class AuthorizedCluster:
             if node.assembly is not None:
                 node.assembly.change_feed.expire_requests()
 
-    def connections(self, user: User, version: int = 2) -> Connections:
+    def connections(self, user: User, version: int = PROTOCOL_VERSION) -> Connections:
         self._programs += 1
         return Connections(self, f"program{self._programs}", user, version)
 
-    def clerk(self, user: User, version: int = 2) -> AsyncStore:
+    def clerk(self, user: User, version: int = PROTOCOL_VERSION) -> AsyncStore:
         transport = cast(Transport, self.connections(user, version))
         rng = Random(1000 * self._seed + self._programs)
         controller = ControllerClient(transport, self.cluster.controllers, rng)

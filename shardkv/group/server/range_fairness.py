@@ -25,6 +25,7 @@ from shardkv.protocol.commands import (
     Prepare,
     Reserve,
     TransactionId,
+    parts_of,
 )
 from shardkv.protocol.indexes import CATALOG
 from shardkv.protocol.range_checks import Span, checked_spans, is_covered, span_of
@@ -79,7 +80,7 @@ class RangeFairness:
 
     def check(self, command: Writer) -> Answer | None:
         """Return the response that defers a new command, or None if it may be proposed."""
-        parts = [self._with_entries(part, command) for part in _parts_of(command)]
+        parts = [self._with_entries(part, command) for part in _spans_by_shard(command)]
         request = _request_of(command, parts)
         if request.ticket and request.writes:  # An earlier attempt may have had no ticket.
             self.reservations.remove(request.writes[0])
@@ -97,7 +98,7 @@ class RangeFairness:
             and answer.code is not Code.LOCK_CONFLICT
             and not answer.needs_unique_check
         ):
-            self.reservations.remove(_request_of(command, _parts_of(command)).owner)
+            self.reservations.remove(_request_of(command, _spans_by_shard(command)).owner)
 
     def may_defer_expiry(self, shard: ShardId) -> bool:
         """Return whether the expiry of a shard's keys must go through `admit_expiry`."""
@@ -133,7 +134,8 @@ class RangeFairness:
         if isinstance(command, DeleteRange):
             spans = [span_of(each.head, b"", None) for each in indexes.overlapping(command.prefix)]
         else:
-            entries = self._entries(shard, _writes_in(command, shard)).values()
+            (named,) = [each.writes for each in parts_of(command) if each.shard == shard]
+            entries = self._entries(shard, named).values()
             spans = [key_span(entry) for each in entries for entry in each]
         return shard, reads, [*writes, *spans]
 
@@ -153,28 +155,13 @@ class RangeFairness:
         )
 
 
-def _parts_of(command: Writer) -> list[_Part]:
+def _spans_by_shard(command: Writer) -> list[_Part]:
     if isinstance(command, DeleteRange):
         return [(command.shard, (), [span_of(command.prefix, command.start, command.end)])]
-    if isinstance(command, Mutation | HintedWrite):
-        return [(command.shard, (), _spans_of([command.key]))]
-    if isinstance(command, Batch):
-        return [(command.shard, (), _spans_of([write.key for write in command.writes]))]
-    parts = command.parts if isinstance(command, Commit) else [command.part]
     return [
         (shard, _spans_read(checks), _spans_of([write.key for write in writes]))
-        for shard, checks, writes in parts
+        for shard, checks, writes in parts_of(command)
     ]
-
-
-def _writes_in(
-    command: Mutation | HintedWrite | Batch | Commit | Prepare, shard: ShardId
-) -> Sequence[BatchWrite | Addition]:
-    if isinstance(command, Mutation | HintedWrite):
-        return [BatchWrite(command.op, command.key, command.value or b"")]
-    if isinstance(command, Commit):
-        return next(part.writes for part in command.parts if part.shard == shard)
-    return command.writes
 
 
 def _request_of(command: Writer, parts: Sequence[_Part]) -> Request:

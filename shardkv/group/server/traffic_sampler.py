@@ -21,7 +21,10 @@ from typing import Final
 
 from shardkv.common.routing import Routing
 from shardkv.common.types import Answer, Code
-from shardkv.protocol.commands import Batch, Commit, HintedWrite, Mutation, Prepare, RenewTtls
+from shardkv.protocol.commands import (
+    RenewTtls,
+    parts_of,
+)
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.kv import FailureReason, Operation, Proposal
 from shardkv.protocol.reads import KeyRead, ReadRejection
@@ -161,12 +164,6 @@ def _was_served(result: object) -> bool:
 
 def _written_keys(proposal: Proposal) -> Sequence[bytes]:
     command = proposal.command
-    if isinstance(command, (Mutation, HintedWrite)):
-        return (command.key,)
-    if isinstance(command, (Batch, Prepare)):
-        return [write.key for write in command.writes]
-    if isinstance(command, Commit):
-        return [write.key for part in command.parts for write in part.writes]
     if isinstance(command, RenewTtls):
         return [key for key, _ in command.keys]
-    return ()
+    return [write.key for _, _, writes in parts_of(command) for write in writes]

@@ -99,6 +99,7 @@ from shardkv.protocol.commands import (
     TransactionId,
     WithShardTimes,
     WriteStamp,
+    parts_of,
 )
 from shardkv.protocol.indexes import CATALOG
 
@@ -590,13 +591,9 @@ class StoreMachine(OwnedShards):
         That is the case if it conflicts with no lock, or if its client holds locks itself, in which
         case the rejection must go through the log.
         """
-        if isinstance(command, Mutation):
-            return not self.shards[command.shard].txns.is_locked(command.key)
-        if isinstance(command, Batch):
-            return not self.shards[command.shard].txns.has_conflict((), command.writes)
-        if command.participants:
+        if isinstance(command, Commit) and command.participants:
             return True
-        for shard, checks, writes in command.parts:
+        for shard, checks, writes in parts_of(command):
             if self.shards[shard].txns.has_conflict(checks, writes):
                 return False
         return True

@@ -14,7 +14,14 @@ from typing import Final, TypeVar
 
 from shardkv.common.limits import VALUE_BYTES_MAX
 from shardkv.group.statemachine.range_checks import BYTES_MAX
-from shardkv.protocol.commands import ClientRequest, Commit, IndexStep, Prepare, RangeState
+from shardkv.protocol.commands import (
+    ClientRequest,
+    Commit,
+    IndexStep,
+    Prepare,
+    RangeState,
+    parts_of,
+)
 
 T = TypeVar("T")
 
@@ -38,9 +45,8 @@ def checked_rows(command: ClientRequest) -> tuple[int, int]:
     """Return the seeks that a command's checks need, and the keys that its ranges declare."""
     if not isinstance(command, Commit | Prepare) or not command.ticket:
         return 0, 0
-    parts = command.parts if isinstance(command, Commit) else [command.part]
     seeks = keys = 0
-    for _, checks, _ in parts:
+    for _, checks, _ in parts_of(command):
         seeks += len(checks)
         for _, _, state in checks:
             if isinstance(state, RangeState):

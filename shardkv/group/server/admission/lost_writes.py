@@ -33,14 +33,10 @@ from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import (
     Addition,
-    Batch,
     BatchWrite,
     ClientRequest,
-    Commit,
-    HintedWrite,
-    Mutation,
     Op,
-    Prepare,
+    parts_of,
 )
 from shardkv.protocol.index_fields import starts_like_an_object
 from shardkv.protocol.index_losses import encode_report, report_key
@@ -97,16 +93,10 @@ class LossGate:
 
     def holds_back(self, command: ClientRequest) -> bool:
         """Return whether a command must wait (L2)."""
-        if isinstance(command, Commit):
-            for part in command.parts:
-                if self.is_closed(part.shard) and any(map(_may_break_index, part.writes)):
-                    return True
-            return False
-        if not self.is_closed(command.shard):
-            return False
-        if isinstance(command, Mutation | HintedWrite):
-            return _may_break_index(BatchWrite(command.op, command.key, command.value or b""))
-        return isinstance(command, Batch | Prepare) and any(map(_may_break_index, command.writes))
+        for shard, _, writes in parts_of(command):
+            if self.is_closed(shard) and any(map(_may_break_index, writes)):
+                return True
+        return False
 
 
 def _may_break_index(write: BatchWrite | Addition) -> bool:

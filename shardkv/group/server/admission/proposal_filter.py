@@ -10,25 +10,24 @@ because other requests are waiting for those keys.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from raft.ports import Reader
 from shardctrler.types import ShardId
 from shardkv.common.routing import Routing
 from shardkv.common.types import LOCKED, Answer, Code
+from shardkv.errors import InvalidArgument
 from shardkv.group.server.admission.index_costs import index_weight
 from shardkv.group.server.admission.lost_writes import LossGate
 from shardkv.group.server.range_fairness import RangeFairness, Writer, deferral_of
 from shardkv.group.statemachine.old_rules import USER_KEYS_LEVEL, level_needed
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.protocol import index_writes
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import (
     Addition,
     Batch,
     BatchWrite,
-    Check,
     CheckKind,
     ClientRequest,
     Commit,
@@ -41,18 +40,26 @@ from shardkv.protocol.commands import (
     RenewTtls,
     Reserve,
     TransactionId,
+    parts_of,
     unlocks_keys,
 )
+from shardkv.protocol.files import GUARD
+from shardkv.protocol.index_losses import LOSS_REPORT
 from shardkv.protocol.indexes import (
     CATALOG,
     DEFINITIONS_LEVEL,
     ENTRY,
+    GUARD_BYTES_MAX,
     INDEX_ROWS,
     Index,
     IndexState,
+    check_fields,
+    check_prefix,
     decode_catalog,
+    head_of_guard,
     prefix_of,
     row_head,
+    shard_tags,
 )
 from shardkv.protocol.kv import FailureReason, Result
 
@@ -111,11 +118,7 @@ class ProposalFilter:
                 and not self.losses.is_closed(command.shard)
             ):
                 return None  # the common case
-        elif (
-            command.shard >= machine.nshards
-            or not self._is_routed_correctly(command)
-            or not index_writes.are_allowed(command, machine.nshards)
-        ):
+        elif command.shard >= machine.nshards or not self._has_valid_keys(command):
             return _BAD_COMMAND
         refusal = machine.check_ownership(command.shard)
         if refusal is not None:
@@ -142,14 +145,11 @@ class ProposalFilter:
 
     def _adds_an_index(self, command: ClientRequest) -> bool:
         """Return whether a command would start a build, which a full disk could not continue."""
+        machine = self._machine
         return any(
-            self.serves(shard) and index.head not in self._machine.shards[shard].indexes.by_head
+            machine.serves(shard) and index.head not in machine.shards[shard].indexes.by_head
             for shard, index in _written_indexes(command)
         )
-
-    def serves(self, shard: ShardId) -> bool:
-        """Return whether `shard` is valid and served by this group."""
-        return shard < self._machine.nshards and self._machine.serves(shard)
 
     def _check_conflicts(self, command: Writer) -> Answer | None:
         """Return a new command's rejection for a missing shard, a loss, a reservation or a lock."""
@@ -169,43 +169,61 @@ class ProposalFilter:
             return None if self._machine.passes_lock_check(command) else LOCKED
         return None
 
-    def _is_routed_correctly(self, command: ClientRequest) -> bool:
-        """Return whether every key of a command routes to the shard named for it."""
-        match command:
-            case Batch():
-                return self._all_route_to(command.shard, command.writes)
-            case Prepare():
-                return self._all_route_to(command.shard, command.writes) and self._all_route_to(
-                    command.shard, command.checks
-                )
-            case Commit():
-                nshards = self._machine.nshards
-                for shard, checks, writes in command.parts:
-                    if shard >= nshards or not self._all_route_to(shard, writes):
-                        return False
-                    if checks and not self._all_route_to(shard, checks):
-                        return False
-                return True
-            case HintedWrite():
-                return self._routing(command.key) == command.shard
-            case RenewTtls():
-                return all(self._routing(key) == command.shard for key, _ in command.keys)
-            case _:
-                return True
+    def _has_valid_keys(self, command: ClientRequest) -> bool:
+        """Return whether every key routes to the shard named for it, and no write harms an index.
 
-    def _all_route_to(self, shard: int, keyed: Sequence[BatchWrite | Addition | Check]) -> bool:
-        for each in keyed:
-            # A range check applies to the keys of whichever shard it is sent to.
-            if each[0] is not _RANGE and self._routing(each.key) != shard:
+        Only transactions with a ticket may write the rows of an index, because every replica
+        understands those. Any transaction may come to have a ticket, so the client also keeps
+        applications from writing guards and catalogs (`plan_write`).
+        """
+        routing, nshards = self._routing, self._machine.nshards
+        if isinstance(command, RenewTtls):
+            return all(
+                routing(key) == command.shard and not key.startswith(INDEX_ROWS)
+                for key, _ in command.keys
+            )
+        has_ticket = isinstance(command, (Commit, Prepare)) and command.ticket != 0
+        for shard, checks, writes in parts_of(command):
+            if shard >= nshards:
                 return False
+            for write in writes:
+                if routing(write.key) != shard:
+                    return False
+                if write.key.startswith(INDEX_ROWS) and not (
+                    has_ticket and _is_valid_index_row(write, shard_tags(nshards)[shard])
+                ):
+                    return False
+            for kind, key, _ in checks:
+                # A range check applies to the keys of whichever shard it is sent to.
+                if kind is not _RANGE and routing(key) != shard:
+                    return False
         return True
+
+
+def _is_valid_index_row(write: BatchWrite | Addition, tag: bytes) -> bool:
+    """Return whether a write is one of a guard, or of the shard's loss report or catalog."""
+    if isinstance(write, Addition) or write.op is Op.APPEND or write.ttl_ms is not None:
+        return False
+    if write.key.startswith(GUARD):
+        is_guard = head_of_guard(write.key) is not None
+        return is_guard and write.op is Op.PUT and len(write.value) <= GUARD_BYTES_MAX
+    if write.key == LOSS_REPORT + tag:
+        return write.op is Op.PUT
+    prefix = prefix_of(write.key)
+    if prefix is None or write.key != row_head(CATALOG, prefix) + tag:
+        return False
+    try:
+        check_prefix(prefix)
+        for index in decode_catalog(prefix, write.value if write.op is Op.PUT else None):
+            check_fields(index.fields)
+    except InvalidArgument:
+        return False
+    return True
 
 
 def _written_indexes(command: ClientRequest) -> Iterator[tuple[ShardId, Index]]:
     """Yield the indexes in the catalogs that a command writes, each with its shard."""
-    if not isinstance(command, Commit | Prepare):
-        return
-    for shard, _, writes in command.parts if isinstance(command, Commit) else [command.part]:
+    for shard, _, writes in parts_of(command):
         for write in writes:
             prefix = prefix_of(write.key) if write.key.startswith(CATALOG) else None
             if prefix is not None and isinstance(write, BatchWrite) and write.op is Op.PUT:
@@ -223,19 +241,12 @@ def _admission_level(command: ClientRequest) -> int:
 
 
 def is_allowed_when_disk_full(command: ClientRequest) -> bool:
-    """Return whether a command frees space, uses almost none, or releases key locks."""
-    if unlocks_keys(command):
-        return True
-    if isinstance(command, Commit):
-        return all(_are_all_deletes(part.writes) for part in command.parts)
-    if isinstance(command, Batch | Prepare):
-        return _are_all_deletes(command.writes)
-    return not (isinstance(command, Mutation | HintedWrite) and command.op is not Op.DELETE)
+    """Return whether a command frees space, uses almost none, or releases key locks.
 
-
-def _are_all_deletes(writes: Sequence[BatchWrite | Addition]) -> bool:
-    """A change of a catalog counts as a delete, so that an index can be dropped."""
-    return all(
+    A change of a catalog counts as a delete, so that an index can be dropped.
+    """
+    return unlocks_keys(command) or all(
         isinstance(write, BatchWrite) and (write.op is Op.DELETE or write.key.startswith(CATALOG))
+        for _, _, writes in parts_of(command)
         for write in writes
     )

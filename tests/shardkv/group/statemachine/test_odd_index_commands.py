@@ -5,14 +5,16 @@ from random import Random
 import msgpack
 import pytest
 
+from labrpc.sim.loop import run
 from shardkv.common.limits import INDEXES_MAX
 from shardkv.common.types import DONE, Answer, Code
 from shardkv.errors import InvalidArgument
+from shardkv.group.server.admission.proposal_filter import ProposalFilter
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, ROW_OVERHEAD_BYTES, after_prefix
+from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol import commands as c
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, Participant
 from shardkv.protocol.index_terms import parse
-from shardkv.protocol.index_writes import are_allowed
 from shardkv.protocol.indexes import (
     CATALOG,
     ENTRY,
@@ -27,6 +29,7 @@ from shardkv.protocol.indexes import (
     row_head,
     shard_tags,
 )
+from tests.support.memory_rows import MemoryRows
 from tests.support.stores import S0, S3, A, B, Group, configures, served
 
 TAG = shard_tags(4)[S0]
@@ -159,13 +162,26 @@ def test_entries_match_their_records_whatever_clients_send(seed):
     assert has_had_entries and not shard.rows(INDEX_ROWS)
 
 
+def is_refused(command):
+    """Return whether a leader refuses a command as invalid, although its keys are in its shard."""
+
+    async def check():
+        return ProposalFilter(StoreMachine(1, 4), lambda key: S0, MemoryRows).check(command)
+
+    return run(check()) == BAD
+
+
+def test_the_leader_admits_a_valid_catalog():
+    assert not is_refused(c.Commit(S0, 1, 1, 1, (Participant(S0, (), (catalog(),)),), ticket=1))
+
+
 @pytest.mark.parametrize("value", MALFORMED, ids=lambda value: value[-12:].hex())
 def test_a_malformed_catalog_is_rejected_by_the_leader_and_by_the_shard(value):
     shard, write = Shard(), catalog()._replace(value=value)
 
     with pytest.raises(InvalidArgument):
         decode_catalog(b"r/", value)
-    assert not are_allowed(c.Commit(S0, 1, 1, 1, (Participant(S0, (), (write,)),), ticket=1), 4)
+    assert is_refused(c.Commit(S0, 1, 1, 1, (Participant(S0, (), (write,)),), ticket=1))
     assert shard.commit(write) == shard.prepare(1, write) == BAD
 
 
@@ -216,7 +232,7 @@ def test_no_command_may_write_the_rows_that_a_shard_maintains(kind, op):
         c.HintedWrite(*numbers, write.key, None, None, c.NO_STAMP),
         c.RenewTtls(S0, ((write.key, 1),), (1,), 1, 1, 1),
     ):
-        assert not are_allowed(command, 4)
+        assert is_refused(command)
 
 
 @pytest.mark.parametrize(("prefix", "deleted"), [(b"r", 64), (b"r/0", 64), (b"s/", 70)])
