@@ -16,10 +16,10 @@ for authentication. It is off while `anybody` has the operate permission, which 
 (`OPEN`), and is turned on by revoking that permission.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -283,27 +283,11 @@ def decode_table(data: bytes) -> UserTable:
     return table
 
 
-def _user(
-    name: str,
-    flags: int,
-    reads: Sequence[bytes],
-    writes: Sequence[bytes],
-    certificates: Sequence[str],
-    secrets: Sequence[StoredSecret],
-    read_keys: Sequence[bytes] = (),
-    write_keys: Sequence[bytes] = (),
-) -> User:
-    return User(
-        tokens.check_name(name),
-        bool(flags & _OPERATES),
-        tuple(reads),
-        tuple(writes),
-        tuple(certificates),
-        tuple(secrets),
-        bool(flags & _BACKS_UP),
-        tuple(read_keys),
-        tuple(write_keys),
-    )
+def _user(name: str, flags: int, *lists: tuple[Any, ...]) -> User:
+    reads, writes, certificates, secrets, *exact_keys = lists
+    is_operator, can_back_up = bool(flags & _OPERATES), bool(flags & _BACKS_UP)
+    name = tokens.check_name(name)
+    return User(name, is_operator, reads, writes, certificates, secrets, can_back_up, *exact_keys)
 
 
 def _secret(kind: int, digest: bytes, expires: int = 0) -> StoredSecret:

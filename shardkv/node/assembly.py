@@ -62,7 +62,6 @@ from shardkv.node.local_reads import LocalReads
 from shardkv.node.registration import Registrar
 from shardkv.node.stored_sizes import StoredSizes
 from shardkv.protocol.admin import ShardStatus
-from shardkv.protocol.backup import MigratingShard
 from shardkv.protocol.kv import KV_TXN
 from shardkv.protocol.locks import LockInfo
 from shardkv.protocol.monitoring import Moves
@@ -483,15 +482,9 @@ class GroupServices:
             ),
         )
 
-    def migrating_shards(self, gid: GroupId) -> tuple[MigratingShard, ...]:
-        """Return a group's incoming and outgoing shards."""
-        group = self.groups.get(gid)
-        if group is None:
-            return ()
-        return tuple(
-            MigratingShard(shard, record.phase.name.lower(), record.peer)
-            for shard, record in group.server.machine.migrating
-        )
+    def is_migrating(self, gid: GroupId) -> bool:
+        """Return whether a group has incoming or outgoing shards."""
+        return gid in self.groups and bool(self.groups[gid].server.machine.migrating)
 
     def moves(self) -> Moves:
         """See `shardkv.node.admin_service.Groups`."""

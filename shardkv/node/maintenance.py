@@ -67,7 +67,7 @@ class Maintenance:
             transport,
             view=lambda: assembly.feed.view,
             own=lambda: self._with_shards(own())._replace(outpaced_at=self.slow_disk.outpaced_at),
-            moving=lambda gid: bool(assembly.migrating_shards(GroupId(gid))),
+            moving=lambda gid: assembly.is_migrating(GroupId(gid)),
             controller=assembly.client,
             policy=policy,
         )

@@ -84,14 +84,6 @@ class Commits(NamedTuple):
     indexes: tuple[int, ...]  # in the order of the request
 
 
-class MigratingShard(NamedTuple):
-    """A shard that is migrating to or from a group."""
-
-    shard: int
-    phase: str
-    peer: int  # the source or destination group
-
-
 class SnapshotOpened(NamedTuple):
     """Reply that identifies the snapshot that the node now holds."""
 
@@ -102,7 +94,7 @@ class SnapshotOpened(NamedTuple):
     term: int  # that entry's term
     newest_term: int  # the highest term that the replica has seen
     number: int  # the configuration that the group has applied; for the controller, its newest
-    migrating: tuple[MigratingShard, ...]
+    unused: tuple[tuple[int, str, int], ...] = ()  # 0.9.0 requires this field
 
 
 class PointGroup(NamedTuple):

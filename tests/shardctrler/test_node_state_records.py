@@ -1,12 +1,13 @@
-"""Tests for the directory records that store the states of nodes, which are a stored format."""
+"""Tests for the directory records that store the states of nodes below feature level 9."""
 
 from hashlib import sha256
 from itertools import product
 
 from shardctrler.commands import ForgetNode, RegisterNode
 from shardctrler.machine import ControllerMachine, dry_run
-from shardctrler.setting_types import NodeState
-from shardctrler.settings import Reserved, is_migrated, set_states_command, state_of, write_command
+from shardctrler.old_settings import to_records
+from shardctrler.setting_types import ClusterSettings, NodeState
+from shardctrler.settings import is_migrated, set_states_command, settings_command, state_of
 from shardctrler.types import RETIRED, GroupRecord, NodeAddresses
 
 ACTIVE, CORDONED, DRAINING, DRAINED, VACATED = NodeState
@@ -45,19 +46,19 @@ def test_each_change_of_state_stores_the_next_revision_under_the_hash_of_the_nam
 
             revision, current = revision + (state is not current), state
             record = GroupRecord(RETIRED, 8 * revision + state.value, ()) if revision else None
-            assert view.directory.groups.get(gid) == record, (migrated, states)
+            assert to_records(view.directory).groups.get(gid) == record, (migrated, states)
             assert (state_of(view.directory, "a"), is_migrated(view.directory)) == (state, migrated)
 
 
 def test_a_command_resets_every_forgotten_node_and_no_other_record():
     view = with_states(registered("abc"), dict.fromkeys("abc", DRAINED), migrated=True)
-    view = dry_run(view, write_command(view, Reserved.DEFAULT_FACTOR.record(3)))
+    view = dry_run(view, settings_command(view, ClusterSettings(default_factor=3)))
     for node in "ac":
         view = dry_run(view, ForgetNode(node))
 
     view = with_states(view, {})
 
     assert [state_of(view.directory, node) for node in "abc"] == [ACTIVE, DRAINED, ACTIVE]
-    assert Reserved.STATES_MIGRATED.read(view.directory) == 1
-    assert Reserved.DEFAULT_FACTOR.read(view.directory) == 3
+    assert is_migrated(view.directory)
+    assert view.directory.settings.default_factor == 3
     assert set_states_command(view, {}, migrated=True) is None

@@ -1,10 +1,6 @@
-"""Tests for node states, stored in controller records that all releases apply identically."""
+"""Tests for node states below feature level 9."""
 
 import asyncio
-import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -12,15 +8,12 @@ from labrpc.sim.loop import run
 from raft.disk.overlay import Overlay
 from raft.types import NodeId
 from shardctrler.commands import (
-    Change,
     ForgetNode,
-    OpenSession,
     RegisterNode,
-    Request,
     RestoreConfig,
-    encode_command,
 )
 from shardctrler.machine import rewrite_restored_rows
+from shardctrler.old_settings import from_records
 from shardctrler.setting_types import NodeState, ReplicationFactors
 from shardctrler.settings import (
     is_migrated,
@@ -32,9 +25,8 @@ from shardctrler.settings import (
 )
 from shardctrler.types import Directory, NodeAddresses
 from shardkv.cluster.admin.cordons import states_after_migration
-from tests.support.controller_machine import NSHARDS, Controller, ok
+from tests.support.controller_machine import Controller, ok
 from tests.support.controllers import ControllerWorld
-from tests.support.versions import BEFORE_USERS, FIRST, RELEASE_0_3, version_of
 
 ACTIVE, CORDONED, DRAINING, DRAINED, VACATED = NodeState
 
@@ -141,7 +133,10 @@ def test_the_nodes_of_a_restored_cluster_are_active(controller: Controller) -> N
 def test_a_state_of_a_later_release_counts_as_cordoned(controller: Controller) -> None:
     ((gid, record),) = setting(controller, a=DRAINED).view.directory.groups.items()
 
-    assert state_of(Directory(1, {gid: record._replace(version=15)}), "a") is CORDONED
+    nodes = controller.machine.view.directory.nodes
+    directory = from_records(Directory(1, {gid: record._replace(version=15)}, nodes))
+
+    assert state_of(directory, "a") is CORDONED
 
 
 def test_concurrent_operators_lose_no_change() -> None:
@@ -164,57 +159,3 @@ def test_concurrent_operators_lose_no_change() -> None:
             assert states_in(directory) == dict.fromkeys(clients, state)
 
     run(main(), seed="node states")
-
-
-REPLAY = """
-import json, sys
-sys.path.insert(0, sys.argv[1])
-import shardctrler.machine as module
-assert module.__file__.startswith(sys.argv[1])
-
-class Rows(dict):
-    put = dict.__setitem__
-    def put_lazy(self, key, row):
-        self[key] = row.encode()
-    put_late = put_lazy  # the name in releases up to 0.4.0
-    def delete(self, key):
-        self.pop(key, None)
-    def range(self, low, high, *rest, **more):
-        return [(key, self[key]) for key in sorted(self) if low <= key < high]
-
-nshards, log = json.load(sys.stdin)
-rows, machine = Rows(), module.ControllerMachine(nshards)
-machine.reload(rows)
-codes = [machine.apply(at, bytes.fromhex(raw), rows).code for at, raw in enumerate(log, 1)]
-assert not any(codes), codes
-module.ControllerMachine(nshards).reload(rows)
-print(sorted(rows.items()))
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("release", [FIRST, BEFORE_USERS, RELEASE_0_3])
-def test_an_older_replica_applies_the_same_log_to_the_same_rows(
-    release: str, tmp_path: Path
-) -> None:
-    version_of(release, tmp_path)
-    ours, log = Controller(), [encode_command(OpenSession())]
-
-    def apply(change: Change) -> None:
-        assert ours.ask(change) == ok(0)
-        log.append(encode_command(Request(ours.session, ours.seq, ours.seq, change)))
-
-    apply(register("a"))
-    for state in NodeState:
-        apply(setting(ours, migrated=state is DRAINING, a=state))
-    apply(ForgetNode(NodeId("a")))
-    apply(setting(ours))
-
-    def rows_of(sources: Path) -> str:
-        given = json.dumps([NSHARDS, [raw.hex() for raw in log]])
-        command = [sys.executable, "-c", REPLAY, str(sources)]
-        ended = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
-        assert ended.returncode == 0, ended.stderr
-        return ended.stdout
-
-    assert rows_of(tmp_path) == rows_of(Path(__file__).parents[2])

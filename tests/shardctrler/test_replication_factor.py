@@ -6,9 +6,9 @@ import pytest
 
 from labrpc.sim.loop import run
 from raft.types import GroupId, NodeId
-from shardctrler.codec import decode_view, encode_view
 from shardctrler.commands import Abandon, Code, RegisterNode, UpdateMembers
 from shardctrler.machine import rewrite_restored_rows
+from shardctrler.old_settings import decode_reply_view, encode_reply_view
 from shardctrler.setting_types import ReplicationFactors
 from shardctrler.settings import replication_factors_in, set_replication_factors_command
 from shardctrler.types import RETIRED, NodeAddresses
@@ -48,7 +48,9 @@ def test_replication_factor_persists_without_a_new_config(controller: Controller
     after = controller.machine.view
     assert after.config == before.config
     assert replication_factors_in(controller.restarted().view.directory) == wishes(controller)
-    assert replication_factors_in(decode_view(encode_view(after)).directory) == wishes(controller)
+    assert replication_factors_in(decode_reply_view(encode_reply_view(after)).directory) == wishes(
+        controller
+    )
 
 
 def test_per_group_override_can_be_removed(controller: Controller) -> None:

@@ -5,8 +5,8 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.access.rpc_table import DEFERRED_AT_STARTUP
-from shardkv.protocol import recovery
 from shardkv.protocol.admin import STATUS
+from shardkv.upgrade.previous_release.aliases import with_aliases
 from simulator.cluster import SimCluster
 
 
@@ -21,10 +21,4 @@ def test_startup_defers_every_rpc_method_that_the_node_serves() -> None:
         assert node.transport is not None
         return set(node.transport._handlers)
 
-    of_recovery = {
-        recovery.SURVIVOR,
-        recovery.SHARD_STATES,
-        recovery.RECREATE_GROUP,
-        recovery.RETIRE,
-    }
-    assert run(main(), seed="methods") - set(DEFERRED_AT_STARTUP) - of_recovery <= {STATUS}
+    assert run(main(), seed="methods") - set(with_aliases(DEFERRED_AT_STARTUP)) <= {STATUS}

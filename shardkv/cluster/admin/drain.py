@@ -14,7 +14,7 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.setting_types import NodeState
 from shardctrler.settings import record_of, state_of, states_in
-from shardctrler.types import CONTROLLER, RETIRED, Directory
+from shardctrler.types import CONTROLLER, Directory
 from shardkv.cluster.admin.bootstrap import Complete, Wait
 from shardkv.cluster.admin.cordons import check_registered, states_after_migration
 from shardkv.cluster.admin.drain_steps import (
@@ -41,6 +41,7 @@ from shardkv.cluster.admin.replica_moves import (
     ReplicaMoveStep,
     groups_of,
     groups_on,
+    recorded_voters,
 )
 from shardkv.cluster.admin.replica_placement import place_of
 from shardkv.diagnosis.ask_nodes import try_call
@@ -257,15 +258,10 @@ class Drain:
         beats, dead = await asyncio.gather(operator.fetch_heartbeats(), operator.dead_nodes())
         self._moves.observe(seen)
         emptied = [node for node, beat in beats.items() if not (beat.new or groups_on(node, seen))]
-        recorded = {
-            int(gid): [str(member.node) for member in record.members]
-            for gid, record in directory.groups.items()
-            if record.uuid != RETIRED
-        }
         return directory, Observation(
             seen,
             states_in(directory) | states_after_migration(directory, emptied),
-            {CONTROLLER: [], **recorded},
+            recorded_voters(directory),
             {node: place_of(beat.location, beat.work.machine) for node, beat in beats.items()},
             full=[node for node, beat in beats.items() if not beat.has_disk_space],
             dead=dead,

@@ -115,22 +115,17 @@ class Operator:
     """
 
     def __init__(self, transport: Transport, nodes: Mapping[str, str]) -> None:
-        self._transport = transport
+        self.transport = transport
         self.nodes = dict(nodes)
         self._seen: dict[str, NodeStatus | None] = dict.fromkeys(nodes)
 
-    @property
-    def transport(self) -> Transport:
-        """The transport through which this operator reaches the nodes."""
-        return self._transport
-
     def with_nodes(self, more: Mapping[str, str]) -> "Operator":
         """Return an operator that also queries these nodes."""
-        return Operator(self._transport, {**more, **self.nodes})
+        return Operator(self.transport, {**more, **self.nodes})
 
     async def observe(self, seconds: float = STATUS_SECONDS) -> Statuses:
         """Fetch the status of every node that responds within `seconds`."""
-        found = await call_nodes(self._transport, self.nodes, admin.STATUS, NodeStatus, seconds)
+        found = await call_nodes(self.transport, self.nodes, admin.STATUS, NodeStatus, seconds)
         # A node whose address another node has taken over counts as unresponsive.
         own = {n: status for n, status in found.items() if n in (status.node, self.nodes[n])}
         self._seen = {node: own.get(node) for node in self.nodes}
@@ -139,13 +134,13 @@ class Operator:
     async def fetch_heartbeats(self) -> dict[str, Heartbeat]:
         """Fetch the location and free space of the nodes that responded to the last `observe`."""
         nodes = {name: self.nodes[name] for name, status in self._seen.items() if status}
-        replies = await call_nodes(self._transport, nodes, HEARTBEAT, PackedHeartbeat)
+        replies = await call_nodes(self.transport, nodes, HEARTBEAT, PackedHeartbeat)
         return {name: reply.unpack() for name, reply in replies.items()}
 
     async def dead_nodes(self) -> frozenset[str]:
         """Return the nodes that missed the last `observe` and that the healer reports as dead."""
         silent = [name for name, status in self._seen.items() if status is None]
-        report = await fetch_health_report(self._transport, self._seen) if silent else None
+        report = await fetch_health_report(self.transport, self._seen) if silent else None
         nodes = report.nodes if report is not None else ()
         return frozenset(one.node for one in nodes if one.health == "dead" and one.node in silent)
 
@@ -272,7 +267,10 @@ class Operator:
     async def _execute_step(self, step: AnyStep, seen: Statuses) -> None:
         match step:
             case BootstrapGroup(gid, node):
-                await self._bootstrap_group(gid, node, seen)
+                status = seen[node]
+                assert status is not None, "the bootstrap node must have responded"
+                create = CreateGroup(gid, status.boot)
+                await self._call(node, admin.CREATE_GROUP, create, GroupCreated)
             case AddMembers(gid, leader, nodes):
                 await self._change_members(gid, leader, nodes, (), seen)
             case BeginChange(gid, leader, add, remove):
@@ -281,15 +279,9 @@ class Operator:
                 await self._change_members(gid, leader, (), replicas, seen, learners=True)
             case MoveLeader(gid, leader, _, replica):
                 transfer = TransferLeadership(gid, self._group_uuid(gid, seen), replica)
-                await self._call(self.nodes[leader], admin.TRANSFER, transfer, Ack)
+                await self._call(leader, admin.TRANSFER, transfer, Ack)
             case Wait() | Complete() | RejectChange():
                 pass
-
-    async def _bootstrap_group(self, gid: int, node: str, seen: Statuses) -> None:
-        status = seen[node]
-        assert status is not None, "the bootstrap node must have responded"
-        create = CreateGroup(gid, status.boot)
-        await self._call(self.nodes[node], admin.CREATE_GROUP, create, GroupCreated)
 
     async def _change_members(
         self,
@@ -306,15 +298,10 @@ class Operator:
         known = [(node, status) for node in nodes if (status := seen[node]) is not None]
         add = tuple((node, status.peer) for node, status in known)
         change = ChangeMembers(gid, uuid, add, tuple(remove), int(learners))
-        added = await self._call(
-            self.nodes[leader], admin.CHANGE_MEMBERS, change, MemberChangeStarted
-        )
+        added = await self._call(leader, admin.CHANGE_MEMBERS, change, MemberChangeStarted)
         creations = [
             self._call(
-                self.nodes[node],
-                admin.CREATE_REPLICA,
-                CreateReplica(gid, uuid, replica, status.boot),
-                Ack,
+                node, admin.CREATE_REPLICA, CreateReplica(gid, uuid, replica, status.boot), Ack
             )
             for (node, status), replica in zip(known, added.replicas, strict=True)
         ]
@@ -330,9 +317,10 @@ class Operator:
         return found[1].uuid
 
     async def _call(
-        self, to: str, method: str, request: tuple[object, ...], answer: type[Answer]
+        self, node: str, method: str, request: tuple[object, ...], answer: type[Answer]
     ) -> Answer:
-        return await call_node(self._transport, to, method, answer, request, seconds=STEP_SECONDS)
+        to = self.nodes[node]
+        return await call_node(self.transport, to, method, answer, request, seconds=STEP_SECONDS)
 
 
 def _describe_step(step: AnyStep) -> str:

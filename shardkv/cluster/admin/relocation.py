@@ -6,7 +6,7 @@ changes nothing. `replica_moves` decides the steps and `operator` executes them.
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -19,7 +19,7 @@ from shardctrler.errors import ChangeRefused
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.setting_types import ReplicationFactors
 from shardctrler.settings import replication_factors_in
-from shardctrler.types import CONTROLLER, RETIRED, Directory
+from shardctrler.types import Directory
 from shardkv.cluster.admin import replication_factor
 from shardkv.cluster.admin.bootstrap import Complete, RemoveLearners
 from shardkv.cluster.admin.cordons import check_targets, out_of_service, record_vacated
@@ -41,6 +41,7 @@ from shardkv.cluster.admin.replica_moves import (
     groups_on,
     next_step,
     next_transfer,
+    recorded_voters,
     title,
 )
 from shardkv.cluster.admin.replica_placement import place_of
@@ -61,25 +62,21 @@ class Relocation:
     """Replica and leadership moves in one cluster, based on the controller's directory.
 
     Args:
-        recorded: The voters' nodes for each group, as last reported by the controller. A group that
-            never joined is known only from its nodes.
         deadline: The deadline for every call, on the event loop's clock.
         progress: Called with each step and each reason to wait.
-        directory: The controller's directory, for the node states and replication factors.
     """
 
     def __init__(
         self,
         client: ControllerClient,
         operator: Operator,
-        recorded: Mapping[int, Sequence[str]],
+        directory: Directory,
         *,
         deadline: float,
         progress: ProgressCallback,
-        directory: Directory = Directory(),  # noqa: B008  (a value)
     ) -> None:
         self._client = client
-        self._recorded = recorded
+        self._recorded = recorded_voters(directory)
         self._operator = operator
         self._deadline = deadline
         self._progress = progress
@@ -106,14 +103,7 @@ class Relocation:
         """
         directory = (await client.newest(timeout=timeout)).directory
         operator = Operator(transport, directory.client_addresses())
-        recorded = {CONTROLLER: ()} | {
-            int(gid): tuple([str(member.node) for member in record.members])
-            for gid, record in directory.groups.items()
-            if record.uuid != RETIRED
-        }
-        return cls(
-            client, operator, recorded, deadline=deadline, progress=progress, directory=directory
-        )
+        return cls(client, operator, directory, deadline=deadline, progress=progress)
 
     async def plan_replacement(
         self, old: str, new: str, gid: int | None = None
@@ -163,8 +153,8 @@ class Relocation:
             if not change.departing:
                 await self._set_replication_factor(
                     change.gid,
-                    lambda group, factors, gid=change.gid: replication_factor.factors_after_change(  # type: ignore[misc]
-                        gid, len(group.voters), factors
+                    lambda group, factors: replication_factor.factors_after_change(
+                        group.gid, len(group.voters), factors
                     ),
                 )
 

@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeAlias
 
 from raft.core.membership import VOTERS_MAX
 from raft.errors import NEEDS_REPLACEMENT
-from shardctrler.types import CONTROLLER
+from shardctrler.types import CONTROLLER, RETIRED, Directory
 from shardkv.cluster.admin.bootstrap import Complete, RemoveLearners, Wait, too_few_voters_warning
 from shardkv.protocol.admin import MemberStatus, NodeStatus, ReplicaStatus, Statuses, leader_of
 
@@ -174,6 +174,18 @@ def groups_of(seen: Statuses) -> tuple[int, ...]:
     """Return the sorted IDs of the groups on the responding nodes, ignoring superseded replicas."""
     replicas = [r for status in seen.values() if status is not None for r in status.replicas]
     return tuple(sorted({replica.gid for replica in replicas if not replica.superseded}))
+
+
+def recorded_voters(directory: Directory) -> dict[int, list[str]]:
+    """Return the voters' nodes of each group according to the controller, which may lag behind.
+
+    The controller's own voters are not recorded. A group that never joined is missing.
+    """
+    return {CONTROLLER: []} | {
+        gid: [member.node for member in record.members]
+        for gid, record in directory.groups.items()
+        if record.uuid != RETIRED
+    }
 
 
 def quorum_risk(voters: int, alive: int) -> str:

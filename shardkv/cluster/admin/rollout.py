@@ -12,8 +12,14 @@ from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from shardctrler.settings import replication_factors_in
-from shardctrler.types import CONTROLLER, RETIRED, Directory
-from shardkv.cluster.admin.replica_moves import RejectChange, groups_of, groups_on, title
+from shardctrler.types import CONTROLLER, Directory
+from shardkv.cluster.admin.replica_moves import (
+    RejectChange,
+    groups_of,
+    groups_on,
+    recorded_voters,
+    title,
+)
 from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.diagnosis import health
 from shardkv.diagnosis.health import PENDING, Finding, Kind
@@ -76,13 +82,8 @@ def _describe_held_data(node: str, found: Observation) -> str:
     gids = set(groups_on(node, found.seen))
     if found.directory is not None:
         # A leader knows its members best. The directory also covers groups that are entirely down.
-        gids |= {
-            gid
-            for gid, record in found.directory.groups.items()
-            if record.uuid != RETIRED
-            and leader_of(gid, found.seen) is None
-            and any(member.node == node for member in record.members)
-        }
+        recorded = recorded_voters(found.directory).items()
+        gids |= {gid for gid, nodes in recorded if node in nodes and not leader_of(gid, found.seen)}
     held = [f"a replica of {title(gid)}" for gid in sorted(gids)]
     if found.hinted.get(node):
         held.append("undelivered hinted writes")

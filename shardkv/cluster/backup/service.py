@@ -44,7 +44,6 @@ from shardkv.protocol.backup import (
     CloseSnapshot,
     HoldGroups,
     MakePoint,
-    MigratingShard,
     NamedGroup,
     NextChunk,
     PointMade,
@@ -70,10 +69,6 @@ class Groups(Protocol):
 
     def latest_config_number(self, gid: GroupId) -> int:
         """Return a group's applied configuration number, or the controller's newest."""
-        ...
-
-    def migrating_shards(self, gid: GroupId) -> tuple[MigratingShard, ...]:
-        """Return the shards that are migrating to or from the group."""
         ...
 
 
@@ -181,7 +176,6 @@ class BackupService:
             term,
             replica.core.term,
             self._groups.latest_config_number(gid),
-            self._groups.migrating_shards(gid),
         )
 
     async def _handle_next_chunk(self, request: NextChunk) -> bytes:

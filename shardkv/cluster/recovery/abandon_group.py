@@ -4,11 +4,10 @@ The decision is recorded in the controller's log, so the operation can be interr
 """
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Final
 
-from labrpc.transport import Transport
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.commands import Abandon
@@ -37,18 +36,7 @@ OBSERVATIONS_MAX: Final = 20
 
 
 class AbandonProcedure(Survivors):
-    """The procedure that determines what is lost with a group and has the controller abandon it.
-
-    Args:
-        nodes: The client address of every node, by name, including nodes that are down.
-        progress: Called after each completed step.
-    """
-
-    def __init__(
-        self, transport: Transport, nodes: Mapping[str, str], progress: Callable[[str], None]
-    ) -> None:
-        super().__init__(transport, nodes)
-        self._progress = progress
+    """The procedure that determines what is lost with a group and has the controller abandon it."""
 
     async def abandon(
         self,

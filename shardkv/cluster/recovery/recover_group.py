@@ -62,9 +62,7 @@ class RecoveryProcedure(Survivors):
     """The procedure that creates a new group from the survivors of one that lost its quorum.
 
     Args:
-        nodes: The client address of every node, by name, including nodes that are down.
         rng: The source of UUIDs. It must be unpredictable and must not repeat.
-        progress: Called after each completed step.
     """
 
     def __init__(
@@ -74,9 +72,8 @@ class RecoveryProcedure(Survivors):
         rng: Random,
         progress: Callable[[str], None],
     ) -> None:
-        super().__init__(transport, nodes)
+        super().__init__(transport, nodes, progress)
         self._rng = rng
-        self._progress = progress
 
     async def apply(
         self,

@@ -1,7 +1,7 @@
 """Read-only queries for the surviving replicas of a group."""
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, TypeVar
 
 from labrpc.errors import RpcError
@@ -24,7 +24,7 @@ from shardkv.cluster.recovery.assessment import (
 )
 from shardkv.cluster.recovery.controller_history import MissedChanges, find_missed_changes
 from shardkv.cluster.recovery.lost_shards import ShardOutcomes, shard_outcomes
-from shardkv.diagnosis.ask_nodes import call_node
+from shardkv.diagnosis.ask_nodes import call_node, try_call
 from shardkv.protocol.admin import SUPERSEDED, BadAdmin, leader_of
 from shardkv.protocol.recovery import (
     SHARD_STATES,
@@ -47,9 +47,16 @@ class Survivors:
 
     Args:
         nodes: The client address of every node, by name, including nodes that are down.
+        progress: Called after each completed step of a procedure.
     """
 
-    def __init__(self, transport: Transport, nodes: Mapping[str, str]) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        nodes: Mapping[str, str],
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._progress = progress
         self._transport = transport
         self._nodes = dict(nodes)
 
@@ -114,11 +121,7 @@ class Survivors:
         Raises:
             ShardCtrlerError: The controller did not return the missed configurations.
         """
-        choice = found.choice
-        if choice is None or found.alive or found.gid == CONTROLLER:
-            return None
-        survivor = await self._shard_states(choice.node, found.gid, whole=True)
-        if survivor is None or survivor.uuid != choice.uuid:
+        if found.gid == CONTROLLER or (survivor := await self._recovered_state(found)) is None:
             return None
         missed = range(survivor.config_number + 1, view.config.number + 1)
         history = [await client.config(ConfigNumber(number)) for number in missed]
@@ -139,13 +142,16 @@ class Survivors:
             None for any other group, if there is nothing to recover, or if the survivor does not
             respond.
         """
-        choice = found.choice
-        if found.gid != CONTROLLER or choice is None or found.alive:
-            return None
-        survivor = await self._shard_states(choice.node, CONTROLLER, whole=True)
-        if survivor is None or survivor.uuid != choice.uuid:
+        if found.gid != CONTROLLER or (survivor := await self._recovered_state(found)) is None:
             return None
         return await find_missed_changes(self._transport, self._addresses, survivor.config_number)
+
+    async def _recovered_state(self, found: Assessment) -> ShardStates | None:
+        """Return the state at the end of the chosen survivor's log, if a recovery is needed."""
+        if found.choice is None or found.alive:
+            return None
+        state = await self._shard_states(found.choice.node, found.gid, whole=True)
+        return state if state is not None and state.uuid == found.choice.uuid else None
 
     @property
     def _addresses(self) -> list[Address]:
@@ -155,12 +161,10 @@ class Survivors:
         self, node: str, gid: int, *, whole: bool = False
     ) -> ShardStates | None:
         """Return the group's shard states on a node, or None if the node does not report them."""
-        try:
-            return await self._call(
-                node, SHARD_STATES, ShardStatesQuery(gid, int(whole)), ShardStates, STEP_SECONDS
-            )
-        except (RpcError, BadAdmin):
-            return None
+        to, query = self._nodes[node], ShardStatesQuery(gid, int(whole))
+        return await try_call(
+            self._transport, to, SHARD_STATES, ShardStates, query, seconds=STEP_SECONDS
+        )
 
     async def _call(
         self,

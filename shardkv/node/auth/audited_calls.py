@@ -171,7 +171,7 @@ def describe_call(method: str, body: bytes, before: UserTable) -> str:
         before: The user table before the call.
     """
     try:
-        if (kind := RPCS[method].request) is not None:
+        if method != ctrl.CHANGE and (kind := RPCS[method].audit) is not None:
             request = admin.decode(kind, body)
             is_routine = isinstance(request, backups.MakePoint) and not request.pins
             return "" if is_routine else f"{method} {_describe_fields(request)}".rstrip()

@@ -7,14 +7,12 @@ import pytest
 
 from labrpc.errors import Refused
 from labrpc.grpc.server.authorization import PeerInfo
-from shardctrler.protocol import CHANGE
 from shardkv.access.rpc_table import (
     AUDITED,
     DEFERRED_AT_STARTUP,
     METHODS,
     NODES_ONLY,
     RPCS,
-    Startup,
 )
 from shardkv.datadir import node_directory
 from shardkv.node.auth.rpc_authorizer import RestrictedCalls
@@ -22,83 +20,78 @@ from shardkv.process.node import Node
 from shardkv.protocol.events import SHARE_EVENTS
 from shardkv.protocol.monitoring import REPORT
 from shardkv.settings import sources
+from shardkv.upgrade.previous_release.aliases import ALIASES, with_aliases
 from tests.support.ports import free_base_port
 from tests.support.users import WATCHER
 
 RECORDED = """\
-access.callers       OPERATE  ANSWERED
-access.table         OPERATE  ANSWERED
-access.usage         OPERATE  ANSWERED
-access.version       USER     ANSWERED
-access.who           OPEN     ANSWERED
-admin.beat3          OPERATE  DEFERRED
-admin.change_members OPERATE  DEFERRED      audited
-admin.check_drain_move OPERATE DEFERRED
-admin.check_peers    USER     DEFERRED
-admin.clock          USER     DEFERRED
-admin.compact        OPERATE  DEFERRED      audited
-admin.create_group   OPERATE  DEFERRED      audited
-admin.create_replica OPERATE  DEFERRED      audited
-admin.debt           OPERATE  DEFERRED
-admin.health         USER     DEFERRED
-admin.move_budget    OPERATE  DEFERRED      audited
-admin.probe          USER     DEFERRED
-admin.progress       USER     DEFERRED
-admin.self_check     USER     ANSWERED
-admin.share_events   OPERATE  UNREGISTERED
-admin.speaks         USER     DEFERRED
-admin.status         USER     ANSWERED
-admin.transfer       OPERATE  DEFERRED      audited
-admin.troubles       OPERATE  ANSWERED
-backup.close         BACKUP   DEFERRED
-backup.done          BACKUP   DEFERRED      audited
-backup.hold          BACKUP   DEFERRED
-backup.log           BACKUP   DEFERRED
-backup.next          BACKUP   DEFERRED
-backup.open          BACKUP   DEFERRED      audited
-backup.pin           BACKUP   DEFERRED      audited
-backup.point         BACKUP   DEFERRED
-backup.point_done    BACKUP   DEFERRED      audited
-backup.release       BACKUP   DEFERRED
-backup.retain        BACKUP   DEFERRED
-backup.settings      BACKUP   ANSWERED
-backup.still         BACKUP   DEFERRED
-ctrl.access          OPERATE  DEFERRED
-ctrl.change          OPERATE  DEFERRED      audited
-ctrl.news            USER     DEFERRED
-ctrl.query           USER     DEFERRED
-ctrl.watch           USER     DEFERRED
-keep.2               KEYS     DEFERRED
-keep.about           USER     DEFERRED
-kv                   KEYS     DEFERRED
-kv.8                 KEYS     DEFERRED
-list.page            KEYS     DEFERRED
-news                 KEYS     DEFERRED
-peer.ping            OPERATE  DEFERRED
-queue                KEYS     DEFERRED
-read                 KEYS     DEFERRED
-recover.left         OPERATE  UNREGISTERED
-recover.rebirth      OPERATE  UNREGISTERED  audited
-recover.retire       OPERATE  UNREGISTERED  audited
-recover.stands       OPERATE  UNREGISTERED
-replicas.wait        USER     DEFERRED
-session.owner        OPERATE  DEFERRED
-shard.pull           OPERATE  DEFERRED      nodes-only
-shard.settled        OPERATE  DEFERRED      nodes-only
-usage.hot            KEYS     DEFERRED
-usage.scan           KEYS     DEFERRED
-verify.ask           OPERATE  DEFERRED
-verify.begin         OPERATE  DEFERRED
-verify.condemn       OPERATE  DEFERRED      audited
-verify.mark          OPERATE  DEFERRED
-view                 USER     DEFERRED
-view.page            USER     DEFERRED
+access.callers         OPERATE  early
+access.table           OPERATE  early
+access.version         USER     early
+access.who             OPEN     early
+admin.beat3            OPERATE
+admin.change_members   OPERATE  audited
+admin.check_drain_move OPERATE
+admin.check_peers      USER
+admin.clock            USER
+admin.compact          OPERATE  audited
+admin.create_group     OPERATE  audited
+admin.create_replica   OPERATE  audited
+admin.debt             OPERATE
+admin.health           USER
+admin.move_budget      OPERATE  audited
+admin.probe            USER
+admin.progress         USER
+admin.self_check       USER     early
+admin.share_events     OPERATE
+admin.speaks           USER
+admin.status           USER     early
+admin.transfer         OPERATE  audited
+admin.troubles         OPERATE  early
+backup.close           BACKUP
+backup.done            BACKUP   audited
+backup.hold            BACKUP
+backup.log             BACKUP
+backup.next            BACKUP
+backup.open            BACKUP   audited
+backup.point           BACKUP   audited
+backup.release         BACKUP
+backup.retain          BACKUP
+backup.settings        BACKUP   early
+ctrl.access            OPERATE
+ctrl.change            OPERATE  audited
+ctrl.news              USER
+ctrl.query             USER
+keep.2                 KEYS
+keep.about             USER
+kv                     KEYS
+kv.8                   KEYS
+list.page              KEYS
+news                   KEYS
+peer.ping              OPERATE
+queue                  KEYS
+read                   KEYS
+recover.left           OPERATE
+recover.rebirth        OPERATE  audited
+recover.retire         OPERATE  audited
+recover.stands         OPERATE
+replicas.wait          USER
+session.owner          OPERATE
+shard.pull             OPERATE  nodes-only
+shard.settled          OPERATE  nodes-only
+usage.hot              KEYS
+usage.scan             KEYS
+verify.condemn         OPERATE  audited
+verify.digest          OPERATE
+verify.mark            OPERATE
+view                   USER
 """
 
 
 def test_every_rpc_has_its_recorded_policy() -> None:
     rows = [
-        [name, METHODS[name].name, RPCS[name].startup.name]
+        [name, METHODS[name].name]
+        + ["early"] * RPCS[name].early
         + ["nodes-only"] * (name in NODES_ONLY)
         + ["audited"] * (name in AUDITED)
         for name in sorted(RPCS)
@@ -107,8 +100,21 @@ def test_every_rpc_has_its_recorded_policy() -> None:
     assert rows == [line.split() for line in RECORDED.splitlines()]
 
 
-def test_the_audit_log_can_decode_every_audited_request() -> None:
-    assert {name for name, rpc in RPCS.items() if rpc.request is not None} == AUDITED - {CHANGE}
+@pytest.mark.parametrize("old_name", ALIASES)
+def test_a_name_of_the_previous_release_has_the_rule_of_its_method(old_name: str) -> None:
+    async def handler(_: bytes) -> bytes:
+        return b""
+
+    def refusal(method: str) -> str:
+        calls = RestrictedCalls(WATCHER, 2, lambda: None, lambda _: None)
+        try:
+            calls.authorize_call(method, b"", handler)
+        except Refused as refused:
+            return str(refused)
+        return ""
+
+    assert ALIASES[old_name] in RPCS and old_name not in RPCS
+    assert refusal(old_name) == refusal(ALIASES[old_name])
 
 
 def test_a_user_may_read_the_event_log_but_not_write_to_it() -> None:
@@ -135,7 +141,7 @@ def test_a_starting_node_responds_as_the_table_says(tmp_path: Path) -> None:
         try:
             await node._open_ports()
             wire = node._client_transport.server.wire
-            for name in DEFERRED_AT_STARTUP:
+            for name in with_aliases(DEFERRED_AT_STARTUP):
                 with pytest.raises(Refused) as refusal:
                     await wire.call_handlers[name](b"")
                 assert refusal.value.code == "UNAVAILABLE"
@@ -146,5 +152,4 @@ def test_a_starting_node_responds_as_the_table_says(tmp_path: Path) -> None:
         finally:
             await node.stop(hand_over=False)
 
-    expected = {name for name, rpc in RPCS.items() if rpc.startup is not Startup.UNREGISTERED}
-    assert asyncio.run(registered()) == expected
+    assert asyncio.run(registered()) == {*RPCS, *with_aliases(DEFERRED_AT_STARTUP)}

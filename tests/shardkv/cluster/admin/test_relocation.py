@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 from labrpc.sim.loop import run
+from shardctrler.types import Directory, GroupMember, GroupRecord
 from shardkv.cluster.admin.operator import MembersRefused
 from shardkv.cluster.admin.relocation import Relocation
 from shardkv.cluster.admin.replica_moves import MemberChange
@@ -17,7 +18,11 @@ from tests.support.node_reports import members, node, replica
 VOTERS = members("1:n1 2:n2 3:n3")
 
 
-RECORDED = {0: (), 1: ("n1", "n2", "n3"), 2: ("n4",)}
+def record(*nodes: str) -> GroupRecord:
+    return GroupRecord(b"u" * 16, 1, tuple(GroupMember(name, name) for name in nodes))
+
+
+RECORDED = Directory(1, {1: record("n1", "n2", "n3"), 2: record("n4")})
 
 
 def holds(name: str, *gids: int) -> NodeStatus:

@@ -9,6 +9,7 @@ from labrpc.errors import Unreachable
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardctrler.types import ConfigNumber, Directory, ShardConfig, View
+from shardkv.cluster.recovery.assessment import RecoveryRefused
 from shardkv.cluster.recovery.controller_history import (
     HistoryDiverged,
     MissedChanges,
@@ -19,7 +20,6 @@ from shardkv.cluster.recovery.controller_history import (
 )
 from shardkv.protocol.kv import BadFrame, pack
 from shardkv.protocol.views import (
-    PAGE,
     Page,
     decode_page,
     decode_page_request,
@@ -47,7 +47,7 @@ class Node:
         self._view = encode_view_reply(heard)
 
     def answer(self, method: str, body: bytes) -> bytes:
-        if method != PAGE:
+        if not body:
             return self._view
         page = self._configs.get(decode_page_request(body))
         return encode_page(Page(max(self._configs, default=0), page))
@@ -127,6 +127,15 @@ def test_the_newest_directory_is_chosen_whichever_node_has_it() -> None:
 def test_unavailable_configuration_stops_recovery_with_advice() -> None:
     with pytest.raises(HistoryDiverged, match=r"configuration 2 was committed.*start the nodes"):
         ask(View(ONE, Directory(4)), n1=Node(ONE), n2=Node(THREE))
+
+
+def test_a_node_that_cannot_return_configurations_stops_the_recovery() -> None:
+    class Older(Node):
+        def answer(self, method: str, body: bytes) -> bytes:
+            return self._view  # 0.9.0 ignores the request.
+
+    with pytest.raises(RecoveryRefused, match="n2 runs another version"):
+        ask(View(ONE, Directory(4)), n1=Node(ONE), n2=Older(THREE, version=9))
 
 
 def test_conflicting_configurations_raise_history_diverged() -> None:

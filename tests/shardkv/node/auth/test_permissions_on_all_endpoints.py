@@ -46,7 +46,7 @@ from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Participant, RenewTtls
 from shardkv.settings import sources
 from shardkv.store.async_store import AsyncStore
-from shardkv.upgrade.previous_release import listings as previous_listings
+from shardkv.upgrade.previous_release.aliases import ALIASES
 from tests.support.http import JSON, World, with_world
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
 from tests.support.listing_replies import list_request
@@ -77,7 +77,7 @@ def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
         finally:
             await node.stop(hand_over=False)
 
-    assert asyncio.run(served()) == {*METHODS, *previous_listings.ALIASES}
+    assert asyncio.run(served()) == {*METHODS, *ALIASES}
 
 
 def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
