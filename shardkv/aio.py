@@ -56,12 +56,13 @@ if TYPE_CHECKING:
     from shardkv.client.discovery import Connection
     from shardkv.client.watches import Watch as Watch
     from shardkv.embedded.shared.client import SharedStore
-    from shardkv.recipes import files, locks
     from shardkv.recipes.cache import Cache as Cache
+    from shardkv.recipes.files import FileOpening as FileOpening
     from shardkv.recipes.files import FileReader as FileReader
     from shardkv.recipes.files import Files as Files
     from shardkv.recipes.files import FileWriter as FileWriter
     from shardkv.recipes.leases import Lease as Lease
+    from shardkv.recipes.locks import HeldLock as HeldLock
     from shardkv.recipes.locks import Lock as Lock
     from shardkv.records.async_query import Query as Query
     from shardkv.records.async_view import TransactionView as TransactionView
@@ -69,30 +70,20 @@ if TYPE_CHECKING:
     from shardkv.records.async_view import ViewWatch as ViewWatch
     from shardkv.settings.tls import TlsFiles
 
-    FileOpening = files.FileOpening
-    HeldLock = locks.HeldLock
-
 Store = AsyncStore
 """The asyncio client, which `open` and `connect` return."""
 
 _LAZY: Final = {
-    "Cache": ("shardkv.recipes.cache", "Cache"),
-    "FileOpening": ("shardkv.recipes.files", "FileOpening"),
-    "FileReader": ("shardkv.recipes.files", "FileReader"),
-    "Files": ("shardkv.recipes.files", "Files"),
-    "FileWriter": ("shardkv.recipes.files", "FileWriter"),
-    "HeldLock": ("shardkv.recipes.locks", "HeldLock"),
-    "Lease": ("shardkv.recipes.leases", "Lease"),
-    "Lock": ("shardkv.recipes.locks", "Lock"),
-    "Query": ("shardkv.records.async_query", "Query"),
-    "TransactionView": ("shardkv.records.async_view", "TransactionView"),
-    "View": ("shardkv.records.async_view", "View"),
-    "ViewWatch": ("shardkv.records.async_view", "ViewWatch"),
-    "Watch": ("shardkv.client.watches", "Watch"),
+    "Cache": "shardkv.recipes.cache",
+    **dict.fromkeys(("FileOpening", "FileReader", "Files", "FileWriter"), "shardkv.recipes.files"),
+    **dict.fromkeys(("HeldLock", "Lock"), "shardkv.recipes.locks"),
+    "Lease": "shardkv.recipes.leases",
+    "Query": "shardkv.records.async_query",
+    **dict.fromkeys(("TransactionView", "View", "ViewWatch"), "shardkv.records.async_view"),
+    "Watch": "shardkv.client.watches",
 }
 """Public classes that are imported on first use. This repeats the imports above for run time."""
 
-NAME: Final = CLIENT
 IDENTITY_SECONDS: Final = 4.0
 """Timeout for verifying the client's credentials with one node before trying the next."""
 CLOSED_SECONDS: Final = 30.0
@@ -109,8 +100,7 @@ if not TYPE_CHECKING:  # Type checkers would otherwise accept any attribute.
     def __getattr__(name: str) -> object:
         if name not in _LAZY:
             raise AttributeError(f"module 'shardkv.aio' has no attribute {name!r}")
-        module, attribute = _LAZY[name]
-        return getattr(load(module), attribute)
+        return getattr(load(_LAZY[name]), name)
 
 
 class Opening(AbstractAsyncContextManager[AsyncStore]):
@@ -140,10 +130,10 @@ class Opening(AbstractAsyncContextManager[AsyncStore]):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> AsyncStore:
-        clerk = await self._manager.__aenter__()
+        kv = await self._manager.__aenter__()
         self._is_open = True
-        internals_of(clerk).set_close_callback(partial(self.__aexit__, None, None, None))
-        return clerk
+        internals_of(kv).set_close_callback(partial(self.__aexit__, None, None, None))
+        return kv
 
     async def __aexit__(
         self,
@@ -250,11 +240,6 @@ def shared_store_class() -> "type[SharedStore]":
         from shardkv.embedded.shared.client import SharedStore
 
     return SharedStore
-
-
-def awake_or_asleep() -> float:
-    """Return monotonic seconds, including time during which the machine was suspended."""
-    return monotonic_with_suspend()
 
 
 def _check_default_timeout(timeout: object) -> float:
@@ -368,7 +353,7 @@ async def connected(
     *,
     again: bool = True,
     login: "Login | None" = None,
-    sender: str = NAME,
+    sender: str = CLIENT,
     lazy: bool = False,
     store: "SharedStore | None" = None,
     fenced: bool = True,
@@ -418,7 +403,7 @@ async def connected(
     rng = SystemRandom()  # File IDs must be unpredictable: knowing one is enough to read the file.
     controller = ControllerClient(transport, [Address(address) for address in addresses], rng)
     closing.push_async_callback(controller.close)
-    clerk = clerk_maker(tracer_provider, make)(
+    kv = clerk_maker(tracer_provider, make)(
         transport,
         controller,
         rng=rng,
@@ -426,17 +411,17 @@ async def connected(
         cluster=found.cluster,
         nodes=(lambda: controller.endpoints) if store is None else None,
         new_transport=found.new_transport,
-        clock=awake_or_asleep,
+        clock=monotonic_with_suspend,
         wall_clock=time.time,
     )
-    closing.push_async_callback(internals_of(clerk).stop)
-    internals_of(clerk).engine.shared.endpoints = endpoints
+    closing.push_async_callback(internals_of(kv).stop)
+    internals_of(kv).engine.shared.endpoints = endpoints
     if store is not None:
-        _use_shared_store(clerk, store, found, is_traced=tracer_provider is not None)
+        _use_shared_store(kv, store, found, is_traced=tracer_provider is not None)
     try:
         if fenced:
-            closing.enter_context(enclosing_locks(internals_of(clerk), found.cluster))
-        yield clerk
+            closing.enter_context(enclosing_locks(internals_of(kv), found.cluster))
+        yield kv
     finally:
         await run_shielded(closing.aclose())
 
@@ -450,9 +435,9 @@ def _allowed_endpoints(given: str | Sequence[str]) -> Sequence[str]:
 
 
 def _use_shared_store(
-    clerk: AsyncStore, store: "SharedStore", connection: "Connection", *, is_traced: bool
+    kv: AsyncStore, store: "SharedStore", connection: "Connection", *, is_traced: bool
 ) -> None:
-    client = internals_of(clerk)
+    client = internals_of(kv)
     client.set_compactor(partial(store.compact, connection.transport))
     client.engine.shared.view.local_outage = store.outage
     client.engine.shared.storage_alarm = store.storage_alarm
@@ -468,7 +453,7 @@ def _credentials_for(
         from shardkv.client import credentials
         from shardkv.settings import env
 
-    client_tls = tls.dialling(awake_or_asleep) if tls is not None else None
+    client_tls = tls.dialling(monotonic_with_suspend) if tls is not None else None
     login = login or credentials.login_from_environment(env.environment())
     if login is not None:
         login.check(addresses, client_tls)

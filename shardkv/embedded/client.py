@@ -13,14 +13,10 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from labrpc.errors import Unknown
 from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
-from shardkv.client.engine.arguments import encode_key, positive_seconds
-from shardkv.client.engine.inner_forms import value_row
+from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
-from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.internals import internals_of
-from shardkv.client.scope import current_scopes
-from shardkv.common.consistency import LINEARIZABLE, Consistency, reading
 from shardkv.common.types import Row
 from shardkv.embedded.reads import EmbeddedReads
 from shardkv.errors import Closed, possibly_applied
@@ -50,30 +46,9 @@ class EmbeddedStore(AsyncStore):
     ) -> None:
         super().__init__(*args, **kwargs)
         self._reads = reads
+        self._internals.cached_row = reads.read
         self._operations.shared.storage_alarm = storage_alarm
         self._operations.shared.view.local_outage = storage_alarm
-
-    async def get_row(
-        self,
-        key: bytes | str,
-        *,
-        consistency: Consistency | str = Consistency.LINEARIZABLE,
-        max_age: float | None = None,
-        session: ReadSession | None = None,
-        timeout: float | None = None,
-    ) -> Row:
-        is_joined = current_scopes() and self._transaction() is not None
-        if reading(consistency, max_age) is LINEARIZABLE and session is None and not is_joined:
-            name = encode_key(key)
-            self._operations.check_open()
-            if timeout is not None:
-                positive_seconds(timeout)
-            if (row := self._reads.read(name)) is not None:
-                await asyncio.sleep(0)  # A polling loop would otherwise starve the store.
-                return value_row(name, row)
-        return await super().get_row(
-            key, consistency=consistency, max_age=max_age, session=session, timeout=timeout
-        )
 
     async def hot(
         self, prefix: bytes | str = b"", *, limit: int = 10, timeout: float | None = None
@@ -115,12 +90,12 @@ class EmbeddedCalls(CallingThread):
     """The single-key calls of a blocking embedded store. Create it on the store's event loop."""
 
     def __init__(self, running: "RunningStore[AsyncStore]") -> None:
-        clerk = running.client
-        assert isinstance(clerk, EmbeddedStore)
-        transport = internals_of(clerk).engine.network.transport
+        store = running.client
+        assert isinstance(store, EmbeddedStore)
+        transport = internals_of(store).engine.network.transport
         assert isinstance(transport, InprocTransport)
-        super().__init__(clerk, cast("BlockingPool", _OwnNode(transport, running)), running.run)
-        self._reads = clerk._reads
+        super().__init__(store, cast("BlockingPool", _OwnNode(transport, running)), running.run)
+        self._reads = store._reads
         self._yield_gil = running.yield_gil
 
     def read_row(self, key: bytes) -> Row:

@@ -1,7 +1,7 @@
 """The embedded store: a complete node inside the calling process, on disk or in memory.
 
 The node runs the controller and one store group, each with a single voter, behind the same servers
-and clerk as a cluster. It therefore gives the same guarantees: every write is synced and applied
+and client as a cluster. It therefore gives the same guarantees: every write is synced and applied
 exactly once, and every read sees all acknowledged writes. Creation consists of idempotent steps, so
 an interrupted creation is completed when the store is next opened.
 """
@@ -100,7 +100,7 @@ RESTORE_ADVICE: Final = (
 class EmbeddedNode(NamedTuple):
     """A running embedded node, and its client within this process."""
 
-    clerk: AsyncStore
+    store: AsyncStore
     cluster: bytes
     assembly: GroupServices
     transport: InprocTransport
@@ -115,7 +115,7 @@ async def open_store(
 ) -> AsyncIterator[AsyncStore]:
     """Open a store for this process alone, and yield its client. See `open_node`."""
     async with open_node(path, shards=shards, timeout=timeout) as node:
-        yield node.clerk
+        yield node.store
 
 
 @asynccontextmanager
@@ -183,7 +183,7 @@ async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[E
             compaction=MEMORY_COMPACTION,
         )
         node = await _start_node(storage, timeout, _StorageFailureHandler(None), closing)
-        internals_of(node.clerk).set_compactor(partial(compact_embedded, None))
+        internals_of(node.store).set_compactor(partial(compact_embedded, None))
         yield node
     finally:
         await run_shielded(closing.aclose())
@@ -335,7 +335,7 @@ async def _open_locked(
             closing.push_async_callback(compactor.close)
             compactor.serve(node.transport)
             compactor.start()
-            internals_of(node.clerk).set_compactor(partial(compact_embedded, compactor))
+            internals_of(node.store).set_compactor(partial(compact_embedded, compactor))
             closing.push_async_callback(_checkpoint, failures.host, databases)
             if not databases.are_rows_verified:
                 closing.push_async_callback(_start_check(directory, databases, nshards).close)
@@ -430,7 +430,7 @@ async def _start_node(
     disk, cluster = storage.data_disk, storage.identity.cluster
     reads = EmbeddedReads(group.server, disk.get_from_any_thread, assembly.service.sampler)
     closing.callback(reads.close)
-    clerk = failures.clerk = EmbeddedStore(
+    store = failures.store = EmbeddedStore(
         transport,
         assembly.client,
         rng=rng,
@@ -439,9 +439,9 @@ async def _start_node(
         reads=reads,
         storage_alarm=storage.alarm,
     )
-    closing.push_async_callback(internals_of(clerk).stop)
+    closing.push_async_callback(internals_of(store).stop)
     closing.push_async_callback(failures.wait_closed)
-    return EmbeddedNode(clerk, cluster, assembly, transport, failures.has_failed, storage.alarm)
+    return EmbeddedNode(store, cluster, assembly, transport, failures.has_failed, storage.alarm)
 
 
 class _StorageFailureHandler:
@@ -454,7 +454,7 @@ class _StorageFailureHandler:
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
         self.host: Host | None = None
-        self.clerk: AsyncStore | None = None
+        self.store: AsyncStore | None = None
         self._loop = asyncio.get_running_loop()
         self._closing: list[asyncio.Task[None]] = []
         self._data_disk: LevelDB | None = None
@@ -484,9 +484,9 @@ class _StorageFailureHandler:
         self._distrust_rows()  # A shared store's node exits without closing the databases.
         if self.host is not None:
             self.host.stop("the storage failed")
-        if self.clerk is not None:
+        if self.store is not None:
             closed = Closed(f"the store is closed because its storage failed: {cause}")
-            self._closing.append(self._loop.create_task(internals_of(self.clerk).stop(closed)))
+            self._closing.append(self._loop.create_task(internals_of(self.store).stop(closed)))
 
     def _describe(self, failure: BaseException) -> str:
         """Return the cause and the remedy. A directory that was only replaced is not damaged."""

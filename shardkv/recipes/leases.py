@@ -37,6 +37,7 @@ from shardkv.errors import (
     ShardKVError,
     VersionMismatch,
 )
+from shardkv.recipes.lock_queue import LOST_FRACTION
 
 if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
@@ -46,9 +47,7 @@ log = logging.getLogger("shardkv.leases")
 LEASE_SECONDS_MIN: Final = 5.0
 LEASE_SECONDS_MAX: Final = 24 * 3600.0
 RENEWALS: Final = 4
-"""Number of renewals per TTL."""
-LOST_FRACTION: Final = 9 / 10
-"""The part of the TTL after which a key that has not been renewed is reported as lost."""
+"""Minimum number of renewals per TTL, for a lease or a lock."""
 CLOCK_CHECK_SECONDS: Final = 1.0
 """Interval at which a holder checks the clock, because timers stop in a suspended machine."""
 RELEASE_SECONDS: Final = 15.0

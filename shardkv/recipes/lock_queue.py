@@ -30,8 +30,8 @@ from shardkv.protocol.lists import ListEntry
 
 NAME_BYTES_MAX: Final = 1_024
 VALUE_BYTES_MAX: Final = 4_096
-_SURE: Final = 3 / 4
-_LOST: Final = 9 / 10
+SURE_FRACTION: Final = 3 / 4
+LOST_FRACTION: Final = 9 / 10
 """Fractions of the TTL, measured from when the last acknowledged renewal was sent."""
 
 
@@ -73,7 +73,7 @@ class ClaimValidity:
     @property
     def sure_until(self) -> float:
         """The time until which no other client can hold the lock."""
-        return self.sent + _SURE * self._ttl
+        return self.sent + SURE_FRACTION * self._ttl
 
     def is_sure(self, now: float) -> bool:
         """Return whether it is still certain that no other client can hold the lock."""
@@ -87,7 +87,7 @@ class ClaimValidity:
 
     def remaining(self, now: float) -> float:
         """Return the seconds until the claim counts as lost unless a renewal is acknowledged."""
-        return self.sent + _LOST * self._ttl - now
+        return self.sent + LOST_FRACTION * self._ttl - now
 
     def record_renewal(self, sent: float, now: float) -> None:
         """Record the acknowledgment of a renewal that was sent at time `sent`."""

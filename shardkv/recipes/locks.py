@@ -48,7 +48,7 @@ from shardkv.protocol.internal_keys import LOCK_CLAIM, form_of
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.locks import QueueStatus
 from shardkv.recipes.fenced import Fenced
-from shardkv.recipes.leases import CLOCK_CHECK_SECONDS, RELEASE_SECONDS, lease_seconds
+from shardkv.recipes.leases import CLOCK_CHECK_SECONDS, RELEASE_SECONDS, RENEWALS, lease_seconds
 from shardkv.recipes.lock_queue import (
     VALUE_BYTES_MAX,
     ClaimValidity,
@@ -62,8 +62,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("shardkv.locks")
 
-RENEWALS: Final = 4
-"""Minimum number of renewals per TTL."""
 ATTEMPTS_PER_RENEWAL: Final = 3
 """Number of attempts per renewal period while renewals go unanswered.
 

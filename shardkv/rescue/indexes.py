@@ -193,7 +193,7 @@ async def build_indexes(store: Path, indexes: Sequence[Index], report: Report) -
         return
     async with open_node(store, timeout=BUILD_STEP_SECONDS) as node:
         for index in wanted:
-            builds = PrefixIndexes(internals_of(node.clerk), index.prefix)
+            builds = PrefixIndexes(internals_of(node.store), index.prefix)
             try:
                 if await builds.finish_build(index.id):
                     continue

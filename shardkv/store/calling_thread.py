@@ -133,14 +133,14 @@ class CallingThread:
         on_loop: Runs a coroutine function on that loop, and waits for it.
     """
 
-    def __init__(self, clerk: AsyncStore, pool: "BlockingPool", on_loop: LoopCaller) -> None:
-        self._clerk = clerk
+    def __init__(self, store: AsyncStore, pool: "BlockingPool", on_loop: LoopCaller) -> None:
+        self._store = store
         self._pool = pool
         self._on_loop = on_loop
-        self._client = clerk._internals
-        self._cluster = clerk.session().cluster
-        self._engine = clerk._internals.engine
-        self._hints = clerk._internals.hints
+        self._client = store._internals
+        self._cluster = store.session().cluster
+        self._engine = store._internals.engine
+        self._hints = store._internals.hints
         self._seconds = self._engine.resolve_timeout(None)
         self._tracer = self._engine.shared.tracer
         self._contexts = self._engine.shared.contexts
@@ -202,7 +202,7 @@ class CallingThread:
             return value_row(key, transaction._row(encode_key(key)))
         if how.consistency is not _LINEARIZABLE or self._hints.tracks_reads:
             return self._on_loop(
-                self._clerk.get_row,
+                self._store.get_row,
                 key,
                 consistency=consistency,
                 max_age=max_age,
@@ -223,7 +223,7 @@ class CallingThread:
     def read_any_row(self, key: bytes, seconds: float) -> Row:
         """Read a key for a transaction. See `optimistic.read_any_row`."""
         if self._hints.tracks_reads:
-            return self._on_loop(read_any_row, self._clerk, key, seconds)
+            return self._on_loop(read_any_row, self._store, key, seconds)
         return self._read(key, seconds)
 
     def read_row(self, key: bytes) -> Row:
@@ -468,12 +468,12 @@ class CallingThread:
         with fork_safe():  # Imported on first use.
             from shardkv.store.blocking_lists import BlockingLists
 
-            return BlockingLists(self._clerk, self._on_loop, self._page_source())
+            return BlockingLists(self._store, self._on_loop, self._page_source())
 
     def _page_source(self) -> "FetchPages":
         from shardkv.store.leader_pages import LeaderPages
 
-        return LeaderPages(self._leaders, self._pool, self._is_replaced).fetch
+        return LeaderPages(self._leaders, self._pool, self._is_replaced, self._call_soon).fetch
 
     def _submit(
         self, engine: Operations, pending: Pending, timeout: object, lends: bool

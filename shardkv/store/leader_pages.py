@@ -3,9 +3,7 @@
 Each group's leader gets a request, and all are sent before a response is read.
 """
 
-import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -44,10 +42,11 @@ class PrefixUnavailable(PagesUnavailable):
 
 
 class LeaderPages:
-    """Fetches pages from the groups' leaders. Create it on the client's event loop.
+    """Fetches pages from the groups' leaders.
 
     Args:
         is_replaced: Returns whether a leader that has been silent since a time has a successor.
+        call_soon: Schedules a function on the client's event loop, from any thread.
     """
 
     def __init__(
@@ -55,11 +54,12 @@ class LeaderPages:
         leaders: Leaders,
         pool: "BlockingPool",
         is_replaced: Callable[[GroupId, Address, float], bool],
+        call_soon: Callable[..., None],
     ) -> None:
         self._leaders = leaders
         self._pool = pool
         self._is_replaced = is_replaced
-        self._loop = asyncio.get_running_loop()
+        self._call_soon = call_soon
 
     def fetch(self, requests: Sequence[ListRequest], seconds: float) -> ListReply | None:
         """See `blocking_lists.FetchPages`."""
@@ -119,10 +119,6 @@ class LeaderPages:
         if declined_for_keys:
             raise PrefixUnavailable
         return merge_pages(pages, requests[0].bounds.reverse)
-
-    def _call_soon(self, function: Callable[..., None], *arguments: object) -> None:
-        with suppress(RuntimeError):  # Another thread has closed the client and its event loop.
-            self._loop.call_soon_threadsafe(function, *arguments)
 
 
 def _is_caused_by_keys(reply: ListReply) -> bool:

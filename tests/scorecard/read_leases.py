@@ -140,7 +140,7 @@ _ROWS = (
     (
         "A64", "the lease clock stops while the machine is suspended",
         "tests/processes/test_read_leases.py::test_lease_clock_counts_the_time_suspended",
-        Edit("shardkv.process.node", "read_leases, awake_or_asleep", "read_leases, time.monotonic"),
+        Edit("shardkv.process.node", ", monotonic_with_suspend)", ", time.monotonic)"),
     ),
 )  # fmt: skip
 

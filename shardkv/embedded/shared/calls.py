@@ -32,7 +32,7 @@ class SharedCalls(CallingThread):
 
     def get_many(self, keys: Iterable[Any], **options: Any) -> dict[Any, bytes | None]:
         wanted = collection_items(keys)
-        ask_node: Callable[..., Awaitable[dict[Any, bytes | None]]] = self._clerk.get_many
+        ask_node: Callable[..., Awaitable[dict[Any, bytes | None]]] = self._store.get_many
         is_joined = current_transaction(self._client, is_read=True) is not None
         if options.keys() - {"timeout"} or self._hints.tracks_reads or is_joined:
             return self._on_loop(ask_node, wanted, **options)

@@ -123,7 +123,7 @@ class SharedStore:
             return (self._files / shared_files.ALARM).read_text("utf-8", errors="replace")
         except PermissionError as error:
             return self._describe_error(error)
-        except OSError:  # A node of an older version has no such file.
+        except OSError:  # No node has published the file yet.
             return ""
 
     def detach(self) -> None:

@@ -118,7 +118,12 @@ class ModelCodec(ABC):
             from shardkv.records.models.unknown_members import UnknownMembers
 
         variants = [each for shape in self._classes.values() for each in self.variants(shape)]
-        return UnknownMembers({each.cls: each.members for each in variants if each.members})
+        names = {
+            variant.cls: {each.attribute: [each.stored, *each.aliases] for each in variant.members}
+            for variant in variants
+            if variant.members
+        }
+        return UnknownMembers(names)
 
     def _are_equal(self, value: Any, read: Any) -> object:
         return value == read

@@ -8,7 +8,7 @@ own, unless that has another class. If that place is unclear, the write is refus
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Container, Mapping, Sequence, Set
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -48,26 +48,15 @@ class _Found(NamedTuple):
         return [*self.level.unknown, *[name for each in self.below.values() for name in each.names]]
 
 
-class Names(Protocol):
-    """The names of a field (`base.Member`)."""
-
-    @property
-    def attribute(self) -> str: ...
-    @property
-    def stored(self) -> str | None: ...
-    @property
-    def aliases(self) -> tuple[str, ...]: ...
-
-
 class UnknownMembers:
     """Works on the records of one model.
 
     Args:
-        members: The fields of each class in the model.
+        names: For each class in the model, the names under which each attribute may be stored.
     """
 
-    def __init__(self, members: Mapping[Any, Sequence[Names]]) -> None:
-        self._members = members
+    def __init__(self, names: Mapping[Any, dict[str, list[Any]]]) -> None:
+        self._names = names
 
     def keep(
         self, stored: bytes, old: Any, data: bytes, new: Any, reads_back: Callable[[bytes], bool]
@@ -133,9 +122,7 @@ class UnknownMembers:
         known: set[Any] = set()
         parts: dict[Any, tuple[Any, Any]]
         if type(json) is dict and fields is not None:
-            names: dict[str, Sequence[Any]] = {name: [name] for name in fields}
-            for member in self._members_of(value):
-                names[member.attribute] = [member.stored, *member.aliases]
+            names = {name: [name] for name in fields} | self._names_in(value)
             known = {name for each in names.values() for name in each}
             places = {key: next((at for at in names[key] if at in json), None) for key in fields}
             parts = {key: (at, fields[key]) for key, at in places.items() if at is not None}
@@ -157,11 +144,11 @@ class UnknownMembers:
         unknown = {at: each for at, each in texts.items() if at not in known}
         return _Level(texts, type(json) is list, parts, unknown)
 
-    def _members_of(self, value: object) -> Sequence[Names]:
-        if (members := self._members.get(type(value))) is None:  # pydantic's `Box` for `Box[int]`
-            related = [each for cls, each in self._members.items() if issubclass(cls, type(value))]
-            return related[0] if related else ()
-        return members
+    def _names_in(self, value: object) -> dict[str, list[Any]]:
+        if (names := self._names.get(type(value))) is None:  # pydantic's `Box` for `Box[int]`
+            related = [each for cls, each in self._names.items() if issubclass(cls, type(value))]
+            return related[0] if related else {}
+        return names
 
 
 def _match(found: _Found, new: Sequence[Any]) -> dict[int, int]:

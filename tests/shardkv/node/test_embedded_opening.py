@@ -134,9 +134,9 @@ def test_opening_after_a_crash_reads_a_bounded_log(store, tmp_path, work, monkey
     async def load_and_crash() -> None:
         async with open_node(store) as node:
             for first in range(4000, 24_000, 1000):
-                await node.clerk.put_many(rows(first, 1000))
+                await node.store.put_many(rows(first, 1000))
             await until(lambda: node.assembly.host.log_bytes(GROUP) <= limit)
-            await node.clerk.put("last", "write")
+            await node.store.put("last", "write")
             while not copy_if_unchanged(store, tmp_path / "crashed"):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
 
@@ -191,8 +191,8 @@ def test_background_check_raises_an_alarm(store, prompt_check, monkeypatch, dama
             (problem,) = await monitors[0].restart_problems()
             assert "checksum" in problem and RESCUE in problem
             with pytest.raises(shardkv.ShardKVError, match=RESCUE):
-                await node.clerk.put("new", "value", timeout=0.3)
-            assert await node.clerk.get(INTACT) == b"value"
+                await node.store.put("new", "value", timeout=0.3)
+            assert await node.store.get(INTACT) == b"value"
 
     run_steadily(scenario())
     with pytest.raises(shardkv.DataUnusable, match=RESCUE):
@@ -208,7 +208,7 @@ def test_alarm_ends_when_the_file_is_put_back(store, prompt_check, caplog):
             await until(node.storage_alarm)
             flip_bit(*place)
             await until(lambda: "data verified" in caplog.messages)
-            await node.clerk.put("new", "value")
+            await node.store.put("new", "value")
 
     run_steadily(scenario())
 

@@ -80,13 +80,13 @@ def test_calls_name_the_failed_flush_that_closed_the_store(tmp_path: Path) -> No
 
     async def scenario() -> None:
         async with open_node(path) as node:
-            await asyncio.gather(*writes(node.clerk))
+            await asyncio.gather(*writes(node.store))
             delete_store(path)
             # This flush has already passed the check for its directory.
             flush = node.assembly.host._data_disk.flush_now()
-            *pending, _ = await asyncio.gather(*writes(node.clerk), flush, return_exceptions=True)
+            *pending, _ = await asyncio.gather(*writes(node.store), flush, return_exceptions=True)
             later = await asyncio.gather(
-                *writes(node.clerk), node.clerk.get("plain"), return_exceptions=True
+                *writes(node.store), node.store.get("plain"), return_exceptions=True
             )
 
             assert all(isinstance(error, shardkv.Closed) for error in later), later

@@ -83,7 +83,7 @@ def test_the_table_has_only_rows_that_a_get_would_return(seed: int) -> None:
 
     async def main() -> None:
         async with open_node(None, shards=2, timeout=60) as node:
-            kv, table = node.clerk, Checked(node.assembly.groups[GROUP].server)
+            kv, table = node.store, Checked(node.assembly.groups[GROUP].server)
             for kind in ("put_many", *rng.sample(KINDS, len(KINDS)), *rng.choices(KINDS[:5], k=8)):
                 for _ in range(20):  # A large transaction finishes in the background.
                     await kv.get_many(KEYS)  # These go through a frame, as a client's misses do.
@@ -102,7 +102,7 @@ def test_the_table_has_only_rows_that_a_get_would_return(seed: int) -> None:
 def test_a_put_updates_its_key_and_keeps_the_others() -> None:
     async def main() -> None:
         async with open_node(None, shards=1, timeout=60) as node:
-            kv, table = node.clerk, Checked(node.assembly.groups[GROUP].server)
+            kv, table = node.store, Checked(node.assembly.groups[GROUP].server)
             await kv.get_many(KEYS)
             version = await kv.put(KEYS[0], "new", ttl=100, idempotency_key="once")
             assert table.reader.get(KEYS[0]) == (b"new", version)
@@ -117,7 +117,7 @@ def test_an_unfamiliar_row_empties_the_table(row_key: bytes) -> None:
     async def main() -> None:
         async with open_node(None, shards=1, timeout=60) as node:
             table = Checked(server := node.assembly.groups[GROUP].server)
-            await node.clerk.get_many(KEYS)
+            await node.store.get_many(KEYS)
             rows = server.replica.store.overlay()
             rows.put(row_key, b"")
             table.mirror.on_batch(rows)

@@ -105,7 +105,7 @@ def test_the_node_expires_sessions_only_if_no_client_can_retry(
 
     async def write() -> None:
         async with open_node(tmp_path, shards=1, timeout=60, is_shared=True) as node:
-            await node.clerk.put("key", "value")
+            await node.store.put("key", "value")
 
     async def count_sessions() -> int:
         async with open_node(tmp_path, is_shared=True) as node:

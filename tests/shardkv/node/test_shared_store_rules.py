@@ -35,7 +35,7 @@ def test_only_a_shared_node_keeps_the_sessions_of_earlier_clients(tmp_path: Path
 
     async def main() -> None:
         async with open_node(tmp_path, shards=1, timeout=60, is_shared=True) as node:
-            await node.clerk.put("key", "value")
+            await node.store.put("key", "value")
         async with open_node(tmp_path, is_shared=True) as node:
             assert session_count(node) == 1
         async with open_node(tmp_path) as node:
