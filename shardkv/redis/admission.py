@@ -31,10 +31,9 @@ from labrpc.calls import UNKNOWN_CALLER, Caller
 from shardkv.common.limits import BYTES_PER_COST
 from shardkv.errors import Overloaded
 from shardkv.redis.commands.blocking import can_block
-from shardkv.redis.commands.table import COMMANDS
+from shardkv.redis.commands.table import COMMANDS, SCRIPTS
 from shardkv.redis.keyspace_commands import FLUSH_COMMANDS, KEYSPACE_COMMANDS, ONE_PAGE_COMMANDS
 from shardkv.redis.outages import ACCUMULATING, OUTAGE_SECONDS
-from shardkv.redis.scripts import SCRIPTS
 
 ACCUMULATING_WAIT_SECONDS: Final = 0.5
 """How long an increment or append waits. Clients allow a second beyond the gateway's timeout."""

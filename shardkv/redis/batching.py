@@ -29,14 +29,13 @@ from raft.types import GroupId
 from shardkv.common.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.errors import DiskFull
 from shardkv.redis.commands.blocking import stream_keys
-from shardkv.redis.commands.table import Call
+from shardkv.redis.commands.table import SCRIPTS, Call
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import store_key
 from shardkv.redis.errors import COMMAND_ERRORS
 from shardkv.redis.evaluation import may_write, needs_space
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.outages import Deadline, RunRetryPolicy, waits_for_store
-from shardkv.redis.scripts import SCRIPTS
 
 ROUND_COMMANDS_MAX: Final = 1024
 ROUND_SCRIPTS_MAX: Final = 64

@@ -39,7 +39,7 @@ from shardkv.redis import fast_path
 from shardkv.redis.accounts import Account
 from shardkv.redis.admission import Turns
 from shardkv.redis.commands.blocking import KINDS, can_block
-from shardkv.redis.commands.table import COMMANDS, Call, check_arity
+from shardkv.redis.commands.table import COMMANDS, SCRIPTS, Call, check_arity
 from shardkv.redis.data.replies import (
     NULL_ARRAY,
     OK,
@@ -64,7 +64,6 @@ from shardkv.redis.pubsub import (
     check_subscribed,
     time_subscriptions,
 )
-from shardkv.redis.scripts import SCRIPTS
 from shardkv.redis.server_commands import (
     ARITIES,
     LOGIN_COMMANDS,

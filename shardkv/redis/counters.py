@@ -22,7 +22,7 @@ from zlib import crc32
 from shardkv.common.transactions import Add, TxnCheck, Value, Version
 from shardkv.common.types import KEEP
 from shardkv.errors import CheckFailed, NotANumber
-from shardkv.redis.commands.strings import parse_integer
+from shardkv.redis.commands.arguments import parse_integer
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.store_client import StoreClient, internals_of, reject_file_head
 

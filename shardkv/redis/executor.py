@@ -34,7 +34,7 @@ from shardkv.common.transactions import TxnWrite, Version
 from shardkv.common.types import Put
 from shardkv.protocol.redis_segments import is_immutable
 from shardkv.redis.commands.strings import checked_value
-from shardkv.redis.commands.table import Call
+from shardkv.redis.commands.table import SCRIPTS, Call
 from shardkv.redis.committer import Committer, contended_keys, defer_deletes
 from shardkv.redis.contention_backoff import ContentionBackoff
 from shardkv.redis.data.pubsub_messages import channel_prefix
@@ -53,7 +53,7 @@ from shardkv.redis.evaluation import execute_calls, keys_to_read, may_write
 from shardkv.redis.locked_reads import checks_hold, read_locked
 from shardkv.redis.row_reader import RowReader, drop_segments
 from shardkv.redis.script_rows import ScriptRows, version_checks
-from shardkv.redis.scripts import SCRIPTS, Scripts
+from shardkv.redis.scripts import Scripts
 from shardkv.redis.store_client import (
     RetryPolicy,
     StoreClient,

@@ -17,7 +17,8 @@ from shardkv.common.transactions import TxnWrite, Version
 from shardkv.common.types import Append, Delete
 from shardkv.errors import CheckFailed, ValueTooLong
 from shardkv.protocol.kv import TtlResult, TtlRow
-from shardkv.redis.commands.strings import checked_value, parse_expiry, parse_integer
+from shardkv.redis.commands.arguments import parse_integer
+from shardkv.redis.commands.strings import checked_value, parse_expiry
 from shardkv.redis.commands.table import Call
 from shardkv.redis.counters import Counters
 from shardkv.redis.data.replies import OK, Reply

@@ -21,8 +21,7 @@ from shardkv.protocol.files import is_head
 from shardkv.protocol.indexes import CATALOG
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_segments import homes_prefix, is_segment_key
-from shardkv.redis.commands.arguments import parse_cursor
-from shardkv.redis.commands.strings import SYNTAX, parse_integer
+from shardkv.redis.commands.arguments import SYNTAX, parse_at_least, parse_cursor, parse_options
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
@@ -110,18 +109,13 @@ class KeyspaceScanner:
         pattern = b"*"
         kind = b""
         count = 10
-        at = 1
-        while at < len(args):
-            word = args[at].upper()
-            if word not in (b"MATCH", b"COUNT", b"TYPE") or at + 1 == len(args):
-                raise ErrorReply(SYNTAX)
+        for word, (text,) in parse_options(args[1:], {b"MATCH": 1, b"COUNT": 1, b"TYPE": 1}):
             if word == b"MATCH":
-                pattern = args[at + 1]
+                pattern = text
             elif word == b"TYPE":
-                kind = args[at + 1].lower()
-            elif (count := parse_integer(args[at + 1])) < 1:
-                raise ErrorReply(SYNTAX)
-            at += 2
+                kind = text.lower()
+            else:
+                count = parse_at_least(text, 1, SYNTAX)
         prefix = literal_prefix(pattern)
         matches = compile_glob(pattern).fullmatch
         limit = min(max(count, SCANNED_MIN), PAGE_ROWS_MAX)

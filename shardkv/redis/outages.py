@@ -22,8 +22,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeVar
 
 from shardkv.errors import OutcomeUnknown, Overloaded, ShardKVError, Unavailable
-from shardkv.redis.commands.table import Call
-from shardkv.redis.scripts import SCRIPTS
+from shardkv.redis.commands.table import SCRIPTS, Call
 from shardkv.redis.store_client import RetryPolicy
 
 T = TypeVar("T")

@@ -66,7 +66,6 @@ DISABLED: Final = (
     "scripts are disabled on this gateway, so locks and job queues that use EVAL will fail; "
     "restart it without --no-scripts to enable them"
 )
-SCRIPTS: Final = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "script"})
 _INHERITED: Final = ("LD_LIBRARY_PATH", "PYTHONHOME")
 
 Load: TypeAlias = Callable[[RowRequest], Awaitable[Mapping[bytes, ReadRow]]]

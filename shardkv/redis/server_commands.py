@@ -11,9 +11,9 @@ from shardkv.common.transactions import Range
 from shardkv.common.version import __version__
 from shardkv.errors import NotEnoughReplicas
 from shardkv.redis.accounts import Account, Peer
+from shardkv.redis.commands.arguments import SYNTAX, Args, parse_integer
 from shardkv.redis.commands.key_positions import all_keys
 from shardkv.redis.commands.keys import parse_database
-from shardkv.redis.commands.strings import SYNTAX, Args, parse_integer
 from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
@@ -379,12 +379,9 @@ def command(conn: Caller, args: Args) -> Reply:
 def _command_info(name: str) -> Reply:
     if name not in ARITIES:
         return None
-    flags = "fast"
-    first = 0
-    last = 0
-    step = 0
-    if name in COMMANDS:
-        _, _, flags, first, last, step, _ = COMMANDS[name]
+    row = COMMANDS.get(name)
+    flags = "fast" if row is None else row.flags
+    first, last, step = (row.first, row.last, row.step) if row and row.first else (0, 0, 0)
     positions_and_details: list[Reply] = [first, last, step, [], [], [], []]
     return [name.encode(), ARITIES[name], [SimpleString(flags.encode())], *positions_and_details]
 

@@ -6,11 +6,10 @@ Scripts are left out, because they run in a worker process under a time limit of
 import asyncio
 from random import Random
 
-from shardkv.redis.commands.table import COMMANDS
+from shardkv.redis.commands.table import COMMANDS, SCRIPTS
 from shardkv.redis.connection import Connection
 from shardkv.redis.gateway import Gateway, NoAuthStore
 from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS
-from shardkv.redis.scripts import SCRIPTS
 from tests.overload.costs import ENCODE, spend
 from tests.overload.scene import LARGE, SMALL, WRITTEN_VALUE
 

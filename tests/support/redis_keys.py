@@ -1,13 +1,13 @@
 """Runs Redis commands on in-memory rows and decodes the replies into a readable form."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import pytest
 
 from shardkv.common.types import Append, Delete, Put
 from shardkv.protocol.redis_segments import is_segment_key, parse_segment_key, segment_key
-from shardkv.redis.commands.table import Call, parse_call
+from shardkv.redis.commands.table import COMMANDS, Call, check_arity
 from shardkv.redis.data import tree, tree_flush, values
 from shardkv.redis.data.pubsub_messages import MESSAGES
 from shardkv.redis.data.replies import encode
@@ -49,6 +49,15 @@ def needed(stored: dict[bytes, bytes]) -> set[bytes]:
                     names.add(key := segment_key(value.home, number))
                     children += getattr(decode_segment(stored[key]), "children", [])
     return names
+
+
+def parse_call(words: Sequence[bytes], db: int) -> Call | None:
+    """Return the call of a key command, or None. Raise `ErrorReply` for a wrong arity."""
+    name = words[0].decode("ascii", "replace").lower()
+    if name not in COMMANDS:
+        return None
+    check_arity(name, COMMANDS[name].arity, len(words))
+    return Call(name, words[1:], db)
 
 
 class Keys:

@@ -1,15 +1,11 @@
 """Argument parsing and limits shared by several commands."""
 
 import math
+from collections.abc import Iterator, Mapping, Sequence
 from random import Random
 from typing import Any, Final, TypeVar
 
 from shardkv.common.limits import INTEGER_MAX, MIB
-from shardkv.redis.commands.strings import NOT_A_FLOAT
-from shardkv.redis.commands.strings import SYNTAX as SYNTAX
-from shardkv.redis.commands.strings import Args as Args
-from shardkv.redis.commands.strings import parse_at_least as parse_at_least
-from shardkv.redis.commands.strings import parse_integer as parse_integer
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import ErrorReply, Pairs, Reply
@@ -17,7 +13,15 @@ from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import MemberCollection
 
 V = TypeVar("V")
+Args = Sequence[bytes]
+"""The words of a command after its name."""
 
+SYNTAX: Final = "ERR syntax error"
+# Wire format: Redis clients match this text.
+NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
+NOT_A_FLOAT: Final = "ERR value is not a valid float"
+# Wire format: Redis clients match this text.
+NO_KEY: Final = "ERR no such key"
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 PICKED_MAX: Final = 100_000
 """Maximum number of random members in a reply that allows repetition."""
@@ -30,6 +34,52 @@ STEPS_MAX: Final = 2_000_000
 
 This takes about 1 second, during which the gateway does nothing else.
 """
+
+
+def parse_options(
+    words: Args, known: Mapping[bytes, int], error: str = SYNTAX
+) -> Iterator[tuple[bytes, Args]]:
+    """Yield each option in upper case, and its operands.
+
+    As in Redis, an invalid operand is reported before an error in a later option.
+
+    Args:
+        known: The number of operands of each option.
+
+    Raises:
+        ErrorReply: With the text `error`, if an option is unknown or lacks an operand.
+    """
+    at = 0
+    while at < len(words):
+        word = words[at].upper()
+        if word not in known or at + known[word] >= len(words):
+            raise ErrorReply(error)
+        start, at = at + 1, at + 1 + known[word]
+        yield word, words[start:at]
+
+
+def parse_integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
+    """Parse an integer as strictly as Redis: no `+`, `-0`, leading zeros or whitespace.
+
+    Raises:
+        ErrorReply: With the text `error`, if the integer is invalid.
+    """
+    if len(text) <= 20:
+        try:
+            value = int(text)
+        except ValueError:
+            raise ErrorReply(error) from None
+        if -INTEGER_MAX - 1 <= value <= INTEGER_MAX and b"%d" % value == text:
+            return value
+    raise ErrorReply(error)
+
+
+def parse_at_least(text: bytes, minimum: int, too_small: str, invalid: str = NOT_AN_INTEGER) -> int:
+    """Parse an integer with a lower bound. Raise `ErrorReply` with one of the two error texts."""
+    value = parse_integer(text, invalid)
+    if value < minimum:
+        raise ErrorReply(too_small)
+    return value
 
 
 def parse_float(text: bytes, error: str = NOT_A_FLOAT) -> float:
@@ -146,14 +196,12 @@ def scan_members(members: Members[V], args: Args) -> tuple[bytes, list[tuple[byt
     cursor, words = parse_cursor(args[1]), args[2:]
     if not members:
         return b"0", []
-    if len(words) % 2:
-        raise ErrorReply(SYNTAX)
     pattern, count = b"*", SCANNED_MIN
-    for word, text in zip(words[::2], words[1::2], strict=True):
-        if word.upper() == b"MATCH":
+    for word, (text,) in parse_options(words, {b"MATCH": 1, b"COUNT": 1}):
+        if word == b"MATCH":
             pattern = text
-        elif word.upper() != b"COUNT" or (count := parse_integer(text)) < 1:
-            raise ErrorReply(SYNTAX)
+        else:
+            count = parse_at_least(text, 1, SYNTAX)
     cursor, found = members.scan(cursor, min(max(count, SCANNED_MIN), SCANNED_MAX))
     if pattern != b"*":
         matches = compile_glob(pattern).fullmatch

@@ -6,8 +6,8 @@ from operator import and_, or_, xor
 from typing import Final
 
 from shardkv.common.types import KEEP
-from shardkv.redis.commands.arguments import check_steps
-from shardkv.redis.commands.strings import SYNTAX, Args, check_size, clamp_range, parse_integer
+from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, parse_integer, parse_options
+from shardkv.redis.commands.strings import check_size, clamp_range
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 
@@ -131,8 +131,10 @@ def bitop(rows: Rows, args: Args) -> Reply:
     return size
 
 
-def bitfield(rows: Rows, args: Args) -> Reply:
+def bitfield(rows: Rows, args: Args, may_write: bool = True) -> Reply:
     steps = _parse_subcommands(args[1:])
+    if not may_write and any(word != b"GET" for word, *_ in steps):
+        raise ErrorReply("ERR BITFIELD_RO only supports the GET subcommand")
     bits = _Bits(rows.get_string(args[0]) or b"")
     for word, _, width, offset, _, _ in steps:
         if word != b"GET":  # Extend the value even if the operation overflows.
@@ -143,33 +145,21 @@ def bitfield(rows: Rows, args: Args) -> Reply:
     return replies
 
 
-def bitfield_ro(rows: Rows, args: Args) -> Reply:
-    if any(word != b"GET" for word, *_ in _parse_subcommands(args[1:])):
-        raise ErrorReply("ERR BITFIELD_RO only supports the GET subcommand")
-    return bitfield(rows, args)
-
-
 def _parse_subcommands(words: Args) -> list[tuple[bytes, bool, int, int, int, bytes]]:
     """Parse subcommands into `(operation, signed, width, offset, operand, overflow mode)`."""
     steps = []
-    at = 0
     overflow = b"WRAP"
-    while at < len(words):
-        word = words[at].upper()
-        if word == b"OVERFLOW" and at + 1 < len(words):
-            overflow = words[at + 1].upper()
+    known = {b"OVERFLOW": 1, b"GET": 2, b"SET": 3, b"INCRBY": 3}
+    for word, operands in parse_options(words, known):
+        if word == b"OVERFLOW":
+            overflow = operands[0].upper()
             if overflow not in (b"WRAP", b"SAT", b"FAIL"):
                 raise ErrorReply("ERR Invalid OVERFLOW type specified")
-            at += 2
             continue
-        count = {b"GET": 3, b"SET": 4, b"INCRBY": 4}.get(word, 0)
-        if not count or at + count > len(words):
-            raise ErrorReply(SYNTAX)
-        signed, width = _parse_field_type(words[at + 1])
-        offset = parse_offset(words[at + 2], width, allows_field_index=True)
-        number = parse_integer(words[at + 3]) if count == 4 else 0
+        signed, width = _parse_field_type(operands[0])
+        offset = parse_offset(operands[1], width, allows_field_index=True)
+        number = 0 if word == b"GET" else parse_integer(operands[2])
         steps.append((word, signed, width, offset, number, overflow))
-        at += count
     if len(steps) > FIELDS_MAX:
         raise ErrorReply(f"ERR BITFIELD is limited to {FIELDS_MAX} fields, got {len(steps)}")
     return steps

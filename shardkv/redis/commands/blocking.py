@@ -4,7 +4,7 @@ Each function makes a single attempt and raises `WouldBlock` if no data is avail
 implements the waiting.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 from shardkv.redis.commands import lists, sorted_sets, streams
@@ -91,51 +91,22 @@ def _keys_to_try(rows: Rows, keys: Args, kind: type[Value]) -> Args:
     return [key for key in keys if rows.has_type(key, kind)]
 
 
-def _pop_first(
-    rows: Rows, args: Args, kind: type[Value], pop: Callable[[bytes], list[Reply] | None]
-) -> Reply:
-    """Pop from the first non-empty key, or raise `WouldBlock`."""
+def pop(rows: Rows, args: Args, kind: type[Value], is_first: bool) -> Reply:
+    """Pop from one end of the first list or sorted set that exists, or raise `WouldBlock`."""
     *keys, text = args
     seconds = _parse_timeout(text)
     for key in _keys_to_try(rows, keys, kind):
-        if found := pop(key):
-            return [key, *found]
+        if kind is List and (items := lists.pop_items(rows, key, is_first)):
+            return [key, *items]
+        if kind is SortedSet and (members := sorted_sets.pop_members(rows, key, is_first)):
+            return [key, *members[0]]
     raise WouldBlock(keys, seconds, NULL_ARRAY, args)
 
 
-def blpop(rows: Rows, args: Args) -> Reply:
-    return _pop_first(rows, args, List, lambda key: lists.pop_items(rows, key, is_first=True))
-
-
-def brpop(rows: Rows, args: Args) -> Reply:
-    return _pop_first(rows, args, List, lambda key: lists.pop_items(rows, key, is_first=False))
-
-
-def bzpopmin(rows: Rows, args: Args) -> Reply:
-    return _pop_first(rows, args, SortedSet, lambda key: _pop_member(rows, key, is_lowest=True))
-
-
-def bzpopmax(rows: Rows, args: Args) -> Reply:
-    return _pop_first(rows, args, SortedSet, lambda key: _pop_member(rows, key, is_lowest=False))
-
-
-def _pop_member(rows: Rows, key: bytes, is_lowest: bool) -> list[Reply] | None:
-    found = sorted_sets.pop_members(rows, key, is_lowest)
-    return None if found is None else [*found[0]]
-
-
-def blmove(rows: Rows, args: Args) -> Reply:
-    return _move_or_block(rows, args, lists.lmove)
-
-
-def brpoplpush(rows: Rows, args: Args) -> Reply:
-    return _move_or_block(rows, args, lists.rpoplpush)
-
-
-def _move_or_block(rows: Rows, args: Args, move: Callable[[Rows, Args], Reply]) -> Reply:
+def move(rows: Rows, args: Args) -> Reply:
     *words, text = args
     seconds = _parse_timeout(text)
-    found = move(rows, words) if _keys_to_try(rows, words[:1], List) else None
+    found = lists.lmove(rows, words) if _keys_to_try(rows, words[:1], List) else None
     if found is None:
         raise WouldBlock(
             words[:1], seconds, None if rows.attempt is BlockingAttempt.ONLY else NULL_ARRAY, args
@@ -143,22 +114,13 @@ def _move_or_block(rows: Rows, args: Args, move: Callable[[Rows, Args], Reply]) 
     return found
 
 
-def blmpop(rows: Rows, args: Args) -> Reply:
-    return _mpop_or_block(rows, args, List, lists.lmpop)
-
-
-def bzmpop(rows: Rows, args: Args) -> Reply:
-    return _mpop_or_block(rows, args, SortedSet, sorted_sets.zmpop)
-
-
-def _mpop_or_block(
-    rows: Rows, args: Args, kind: type[Value], pop: Callable[[Rows, Args], Reply]
-) -> Reply:
+def mpop(rows: Rows, args: Args, kind: type[Value]) -> Reply:
+    run = lists.lmpop if kind is List else sorted_sets.zmpop
     text, *words = args
     keys, options = split_numkeys(words)
     seconds = _parse_timeout(text)
     usable = _keys_to_try(rows, keys, kind)
-    found = pop(rows, [b"%d" % len(usable), *usable, *options]) if usable else NULL_ARRAY
+    found = run(rows, [b"%d" % len(usable), *usable, *options]) if usable else NULL_ARRAY
     if isinstance(found, NullArray):
         raise WouldBlock(keys, seconds, found, args)
     return found

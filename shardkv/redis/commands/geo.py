@@ -2,10 +2,16 @@
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, parse_at_least, parse_float
+from shardkv.redis.commands.arguments import (
+    SYNTAX,
+    Args,
+    parse_at_least,
+    parse_float,
+    parse_options,
+)
 from shardkv.redis.commands.sorted_sets import scores_of, split_options, store_scores, zadd
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Reply
@@ -23,6 +29,10 @@ MAP_METERS: Final = 20037726.37
 UNITS: Final = {b"M": 1.0, b"KM": 1000.0, b"FT": 0.3048, b"MI": 1609.34}
 ALPHABET: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
 """The geohash alphabet, with 5 bits per character."""
+_COMMON_OPTIONS: Final = {
+    **dict.fromkeys((b"WITHDIST", b"WITHHASH", b"WITHCOORD", b"ASC", b"DESC", b"ANY"), 0),
+    b"COUNT": 1,
+}
 
 
 class Coordinates(NamedTuple):
@@ -227,7 +237,7 @@ class GeoMatch(NamedTuple):
     score: float
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class GeoSearchOptions:
     """The parsed options of a search.
 
@@ -302,60 +312,47 @@ def _parse_size(text: bytes, name: str) -> float:
 
 
 def _member_position(scores: Members[float], member: bytes) -> Coordinates:
+    if not scores:  # An empty set has no matches, so any center will do.
+        return Coordinates(0.0, 0.0)
     if member not in scores:
         raise ErrorReply("ERR could not decode requested zset member")
     return decode_score(scores[member])
 
 
 def _parse_options(
-    search: GeoSearchOptions, words: Sequence[bytes], scores: Members[float]
-) -> GeoSearchOptions:
-    """Apply the options in `words` to a search. Some commands support only a subset."""
-    is_geosearch = search.center is None  # GEOSEARCH gives even the center as an option.
-    at = 0
-    while at < len(words):
-        word, remaining = words[at].upper(), len(words) - at - 1
-        if word in (b"WITHDIST", b"WITHHASH", b"WITHCOORD"):
-            search = replace(search, with_options=search.with_options | {word})
+    search: GeoSearchOptions, words: Args, scores: Members[float], more: dict[bytes, int]
+) -> None:
+    """Apply the options in `words` to a search.
+
+    Args:
+        more: The command's options besides `_COMMON_OPTIONS`.
+    """
+    for word, operands in parse_options(words, _COMMON_OPTIONS | more):
+        has_shape = search.radius is not None or search.sides is not None
+        if word.startswith(b"WITH"):
+            search.with_options |= {word}
         elif word in (b"ASC", b"DESC"):
-            search = replace(search, order=word)
+            search.order = word
         elif word == b"ANY":
-            search = replace(search, is_any=True)
-        elif word == b"COUNT" and remaining:
-            at += 1
-            search = replace(search, count=parse_at_least(words[at], 1, "ERR COUNT must be > 0"))
-        elif not is_geosearch and word in (b"STORE", b"STOREDIST") and remaining:
-            at += 1
-            search = replace(search, target=words[at], stores_distance=word == b"STOREDIST")
-        elif is_geosearch and word == b"STOREDIST" and search.target is not None:
-            search = replace(search, stores_distance=True)
-        elif is_geosearch and word == b"FROMMEMBER" and remaining and search.center is None:
-            at += 1
-            # An empty set has no matches, so any center will do.
-            center = _member_position(scores, words[at]) if scores else Coordinates(0.0, 0.0)
-            search = replace(search, center=center)
-        elif is_geosearch and word == b"FROMLONLAT" and remaining >= 2 and search.center is None:
-            search = replace(search, center=_parse_coordinates(words[at + 1], words[at + 2]))
-            at += 2
-        elif is_geosearch and word == b"BYRADIUS" and remaining >= 2 and not _has_shape(search):
-            radius = _parse_size(words[at + 1], "radius")
-            unit = _parse_unit(words[at + 2])
-            search = replace(search, radius=radius * unit, unit=unit)
-            at += 2
-        elif is_geosearch and word == b"BYBOX" and remaining >= 3 and not _has_shape(search):
-            width = _parse_size(words[at + 1], "width")
-            height = _parse_size(words[at + 2], "height")
-            unit = _parse_unit(words[at + 3])
-            search = replace(search, sides=(width * unit, height * unit), unit=unit)
-            at += 3
+            search.is_any = True
+        elif word == b"COUNT":
+            search.count = parse_at_least(operands[0], 1, "ERR COUNT must be > 0")
+        elif word in (b"STORE", b"STOREDIST"):
+            search.target = operands[0] if operands else search.target
+            search.stores_distance = word == b"STOREDIST"
+        elif word == b"FROMMEMBER" and search.center is None:
+            search.center = _member_position(scores, operands[0])
+        elif word == b"FROMLONLAT" and search.center is None:
+            search.center = _parse_coordinates(*operands)
+        elif word == b"BYRADIUS" and not has_shape:
+            radius, search.unit = _parse_size(operands[0], "radius"), _parse_unit(operands[1])
+            search.radius = radius * search.unit
+        elif word == b"BYBOX" and not has_shape:
+            width, height = _parse_size(operands[0], "width"), _parse_size(operands[1], "height")
+            search.unit = _parse_unit(operands[2])
+            search.sides = width * search.unit, height * search.unit
         else:
             raise ErrorReply(SYNTAX)
-        at += 1
-    return search
-
-
-def _has_shape(search: GeoSearchOptions) -> bool:
-    return search.radius is not None or search.sides is not None
 
 
 def _run_search(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) -> Reply:
@@ -375,59 +372,30 @@ def _run_search(rows: Rows, search: GeoSearchOptions, key: bytes, command: str) 
     return store_scores(rows, search.target, scores)
 
 
-def geosearch(rows: Rows, args: Args) -> Reply:
-    return _search(rows, args[0], args[1:], None, "GEOSEARCH")
-
-
-def geosearchstore(rows: Rows, args: Args) -> Reply:
-    rows.prefetch(args[:2])
-    return _search(rows, args[1], args[2:], args[0], "GEOSEARCHSTORE")
-
-
-def _search(rows: Rows, key: bytes, words: Args, target: bytes | None, command: str) -> Reply:
-    scores = scores_of(rows, key)
-    search = _parse_options(GeoSearchOptions(target=target), words, scores)
-    name = command.lower()
+def geosearch(rows: Rows, args: Args, stores: bool = False) -> Reply:
+    """Run `GEOSEARCH`, or with `stores`, `GEOSEARCHSTORE`."""
+    name, search = "geosearch", GeoSearchOptions()
+    more = {b"FROMMEMBER": 1, b"FROMLONLAT": 2, b"BYRADIUS": 2, b"BYBOX": 3}
+    if stores:
+        rows.prefetch(args[:2])
+        name, search.target, args = "geosearchstore", args[0], args[1:]
+        more[b"STOREDIST"] = 0
+    _parse_options(search, args[1:], scores_of(rows, args[0]), more)
     if search.center is None:
         raise ErrorReply(f"ERR exactly one of FROMMEMBER or FROMLONLAT can be specified for {name}")
-    if not _has_shape(search):
+    if search.radius is None and search.sides is None:
         raise ErrorReply(f"ERR exactly one of BYRADIUS and BYBOX can be specified for {name}")
-    return _run_search(rows, search, key, command)
+    return _run_search(rows, search, args[0], name.upper())
 
 
-def georadius(rows: Rows, args: Args) -> Reply:
-    key, longitude, latitude, radius, unit, *words = args
-    return _search_radius(rows, key, _parse_coordinates(longitude, latitude), radius, unit, words)
-
-
-def georadius_ro(rows: Rows, args: Args) -> Reply:
-    _reject_store_options(args[5:])
-    return georadius(rows, args)
-
-
-def georadiusbymember(rows: Rows, args: Args) -> Reply:
-    key, member, radius, unit, *words = args
-    scores = scores_of(rows, key)
-    if not scores:  # An empty set has no matches, so any center will do.
-        return _search_radius(rows, key, Coordinates(0.0, 0.0), b"0", b"m", words)
-    return _search_radius(rows, key, _member_position(scores, member), radius, unit, words)
-
-
-def georadiusbymember_ro(rows: Rows, args: Args) -> Reply:
-    _reject_store_options(args[4:])
-    return georadiusbymember(rows, args)
-
-
-def _reject_store_options(words: Args) -> None:
-    if {word.upper() for word in words} & {b"STORE", b"STOREDIST"}:
-        raise ErrorReply(SYNTAX)
-
-
-def _search_radius(
-    rows: Rows, key: bytes, center: Coordinates, radius: bytes, unit: bytes, words: Sequence[bytes]
-) -> Reply:
-    scores = scores_of(rows, key)
-    size, meters = _parse_size(radius, "radius"), _parse_unit(unit)
-    search = GeoSearchOptions(center=center, radius=size * meters, unit=meters)
-    search = _parse_options(search, words, scores)
-    return _run_search(rows, search, key, "STORE option in GEORADIUS")
+def georadius(rows: Rows, args: Args, by_member: bool = False, may_store: bool = True) -> Reply:
+    """Run `GEORADIUS` or `GEORADIUSBYMEMBER`, or without `may_store`, their `_RO` forms."""
+    center = None if by_member else _parse_coordinates(args[1], args[2])
+    radius, unit, *words = args[2 if by_member else 3 :]
+    scores = scores_of(rows, args[0])
+    search = GeoSearchOptions(center or _member_position(scores, args[1]), radius=0.0)
+    if scores or not by_member:  # Redis does not look at the radius around a member of no set.
+        size, search.unit = _parse_size(radius, "radius"), _parse_unit(unit)
+        search.radius = size * search.unit
+    _parse_options(search, words, scores, {b"STORE": 1, b"STOREDIST": 1} if may_store else {})
+    return _run_search(rows, search, args[0], "STORE option in GEORADIUS")

@@ -3,13 +3,7 @@
 from decimal import Decimal
 
 from shardkv.common.limits import INTEGER_MAX
-from shardkv.redis.commands.arguments import (
-    Args,
-    parse_integer,
-    random_members_reply,
-    remove_members,
-    scan_members,
-)
+from shardkv.redis.commands.arguments import Args, parse_integer, scan_members
 from shardkv.redis.commands.strings import add_decimals, parse_decimal
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.replies import OK, ErrorReply, Reply
@@ -76,10 +70,6 @@ def hstrlen(rows: Rows, args: Args) -> Reply:
     return len(hget(rows, args) or b"")
 
 
-def hdel(rows: Rows, args: Args) -> Reply:
-    return remove_members(rows, args, Hash, "HDEL")
-
-
 def hincrby(rows: Rows, args: Args) -> Reply:
     key, field, text = args
     increment = parse_integer(text)
@@ -102,10 +92,6 @@ def hincrbyfloat(rows: Rows, args: Args) -> Reply:
     total = add_decimals(current, increment)
     hset(rows, (key, field, total))
     return total
-
-
-def hrandfield(rows: Rows, args: Args) -> Reply:
-    return random_members_reply(rows, args, Hash, b"WITHVALUES")
 
 
 def hscan(rows: Rows, args: Args) -> Reply:

@@ -1,6 +1,7 @@
 """Generic commands for keys of any type, including expiration."""
 
-from shardkv.redis.commands.strings import SYNTAX, Args, expiry_time, parse_integer
+from shardkv.redis.commands.arguments import NO_KEY, Args, parse_integer, parse_options
+from shardkv.redis.commands.strings import expiry_time
 from shardkv.redis.data.matching import compile_glob
 from shardkv.redis.data.replies import OK, ErrorReply, Reply, SimpleString
 from shardkv.redis.data.rows import DATABASES, CachedRow, Rows
@@ -63,44 +64,27 @@ def pubsub(rows: Rows, args: Args) -> Reply:
     return rows.query_keyspace("pubsub", args)
 
 
-def rename(rows: Rows, args: Args) -> Reply:
-    _rename(rows, args)
-    return OK
-
-
-def renamenx(rows: Rows, args: Args) -> Reply:
-    rows.get(args[0])
-    if rows.get(args[1]) is not None and rows.get(args[0]) is not None:
-        return 0
-    _rename(rows, args)
-    return 1
-
-
-def _rename(rows: Rows, args: Args) -> None:
-    entry = rows.get(args[0])
+def rename(rows: Rows, args: Args, if_new: bool = False) -> Reply:
+    source, target = args
+    entry = rows.get(source)
     if entry is None:
-        # Wire format: Redis clients match this text.
-        raise ErrorReply("ERR no such key")
-    if args[0] != args[1]:
-        rows.put(args[1], entry.value, entry.expires_at)
-        rows.delete(args[0])
+        raise ErrorReply(NO_KEY)
+    if if_new and rows.get(target) is not None:
+        return 0
+    if source != target:
+        rows.put(target, entry.value, entry.expires_at)
+        rows.delete(source)
+    return 1 if if_new else OK
 
 
 def copy(rows: Rows, args: Args) -> Reply:
     source, target, *words = args
-    db = rows.db
-    replaces = False
-    at = 0
-    while at < len(words):
-        word = words[at].upper()
-        if word == b"REPLACE":
-            replaces = True
-        elif word == b"DB" and at + 1 < len(words):
-            at += 1
-            db = parse_database(words[at])
+    db, replaces = rows.db, False
+    for word, operands in parse_options(words, {b"REPLACE": 0, b"DB": 1}):
+        if word == b"DB":
+            db = parse_database(operands[0])
         else:
-            raise ErrorReply(SYNTAX)
-        at += 1
+            replaces = True
     if source == target and db == rows.db:
         raise ErrorReply(SAME)
     entry, existing = rows.get(source), rows.get(target, db)
@@ -135,23 +119,7 @@ def parse_database(text: bytes) -> int:
     return number
 
 
-def expire(rows: Rows, args: Args) -> Reply:
-    return _expire(rows, args, b"EX", "expire")
-
-
-def pexpire(rows: Rows, args: Args) -> Reply:
-    return _expire(rows, args, b"PX", "pexpire")
-
-
-def expireat(rows: Rows, args: Args) -> Reply:
-    return _expire(rows, args, b"EXAT", "expireat")
-
-
-def pexpireat(rows: Rows, args: Args) -> Reply:
-    return _expire(rows, args, b"PXAT", "pexpireat")
-
-
-def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
+def expire(rows: Rows, args: Args, unit: bytes, name: str) -> int:
     key, text, *words = args
     options = {word.upper() for word in words}
     if unknown := [word for word in words if word.upper() not in (b"NX", b"XX", b"GT", b"LT")]:
@@ -160,7 +128,7 @@ def _expire(rows: Rows, args: Args, unit: bytes, command: str) -> int:
         raise ErrorReply("ERR NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= options:
         raise ErrorReply("ERR GT and LT options at the same time are not compatible")
-    expires_at = expiry_time(unit, parse_integer(text), rows.now, command)
+    expires_at = expiry_time(unit, parse_integer(text), rows.now, name)
     entry = rows.get(key)
     if entry is None or not _allows_expiry(options, entry, expires_at):
         return 0
@@ -187,28 +155,15 @@ def persist(rows: Rows, args: Args) -> Reply:
     return 1
 
 
-def ttl(rows: Rows, args: Args) -> Reply:
-    left = pttl(rows, args)
-    return left if left < 0 else (left + 500) // 1000
-
-
-def pttl(rows: Rows, args: Args) -> int:
+def ttl(rows: Rows, args: Args, in_ms: bool = False, is_absolute: bool = False) -> Reply:
+    """Return the time until a key expires, or with `is_absolute`, the time at which it does."""
     entry = rows.get(args[0])
     if entry is None:
         return -2
-    return -1 if entry.expires_at is None else round((entry.expires_at - rows.now) * 1000)
-
-
-def expiretime(rows: Rows, args: Args) -> Reply:
-    expires_at = pexpiretime(rows, args)
-    return expires_at if expires_at < 0 else (expires_at + 500) // 1000
-
-
-def pexpiretime(rows: Rows, args: Args) -> int:
-    entry = rows.get(args[0])
-    if entry is None:
-        return -2
-    return -1 if entry.expires_at is None else round(entry.expires_at * 1000)
+    if entry.expires_at is None:
+        return -1
+    ms = round((entry.expires_at - (0 if is_absolute else rows.now)) * 1000)
+    return ms if in_ms else (ms + 500) // 1000
 
 
 def object_(rows: Rows, args: Args) -> Reply:

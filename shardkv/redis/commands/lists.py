@@ -1,14 +1,15 @@
 """List commands."""
 
-from collections.abc import Sequence
 from itertools import islice
 
 from shardkv.redis.commands.arguments import (
+    NO_KEY,
     SYNTAX,
     Args,
     parse_at_least,
     parse_count,
     parse_integer,
+    parse_options,
     slice_bounds,
     split_numkeys,
 )
@@ -20,24 +21,11 @@ MERGE_DISTANCE = 8
 """`LREM` rewrites matches that are closer than this as one range."""
 
 
-def lpush(rows: Rows, args: Args) -> Reply:
-    return _push(rows, args[0], args[1:], is_first=True)
-
-
-def rpush(rows: Rows, args: Args) -> Reply:
-    return _push(rows, args[0], args[1:], is_first=False)
-
-
-def lpushx(rows: Rows, args: Args) -> Reply:
-    return 0 if rows.get_as(args[0], List) is None else lpush(rows, args)
-
-
-def rpushx(rows: Rows, args: Args) -> Reply:
-    return 0 if rows.get_as(args[0], List) is None else rpush(rows, args)
-
-
-def _push(rows: Rows, key: bytes, items: Sequence[bytes], is_first: bool) -> int:
+def push(rows: Rows, args: Args, is_first: bool, if_exists: bool = False) -> Reply:
+    key, items = args[0], args[1:]
     value = rows.get_as(key, List) or List()
+    if if_exists and not value:
+        return 0
     if is_first:
         value.splice(0, 0, items[::-1])
     else:
@@ -46,15 +34,7 @@ def _push(rows: Rows, key: bytes, items: Sequence[bytes], is_first: bool) -> int
     return len(value)
 
 
-def lpop(rows: Rows, args: Args) -> Reply:
-    return _pop(rows, args, is_first=True)
-
-
-def rpop(rows: Rows, args: Args) -> Reply:
-    return _pop(rows, args, is_first=False)
-
-
-def _pop(rows: Rows, args: Args, is_first: bool) -> Reply:
+def pop(rows: Rows, args: Args, is_first: bool) -> Reply:
     key, *words = args
     if len(words) > 1:
         command = "lpop" if is_first else "rpop"
@@ -102,8 +82,7 @@ def lset(rows: Rows, args: Args) -> Reply:
     key, text, item = args
     value = rows.get_as(key, List)
     if value is None:
-        # Wire format: Redis clients match this text.
-        raise ErrorReply("ERR no such key")
+        raise ErrorReply(NO_KEY)
     at = parse_integer(text)
     at = at + len(value) if at < 0 else at
     if not 0 <= at < len(value):
@@ -170,22 +149,18 @@ def lpos(rows: Rows, args: Args) -> Reply:
     rank = 1
     count = None
     maxlen = 0
-    if len(words) % 2:
-        raise ErrorReply(SYNTAX)
-    for word, text in zip(words[::2], words[1::2], strict=True):
-        if word.upper() == b"RANK":
+    for word, (text,) in parse_options(words, {b"RANK": 1, b"COUNT": 1, b"MAXLEN": 1}):
+        if word == b"RANK":
             rank = parse_integer(text)
             if rank == 0:
                 raise ErrorReply(
                     "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second"
                     " ... or use negative to start from the end of the list"
                 )
-        elif word.upper() == b"COUNT":
+        elif word == b"COUNT":
             count = parse_at_least(text, 0, "ERR COUNT can't be negative")
-        elif word.upper() == b"MAXLEN":
-            maxlen = parse_at_least(text, 0, "ERR MAXLEN can't be negative")
         else:
-            raise ErrorReply(SYNTAX)
+            maxlen = parse_at_least(text, 0, "ERR MAXLEN can't be negative")
     value = rows.get_as(key, List)
     if value is None:
         return None if count is None else []
@@ -195,29 +170,20 @@ def lpos(rows: Rows, args: Args) -> Reply:
     return [*islice(indexes, min(count, len(value)) or None)]
 
 
-def lmove(rows: Rows, args: Args) -> Reply:
-    source, target, *ends = args
-    if not {end.upper() for end in ends} <= {b"LEFT", b"RIGHT"}:
+def lmove(rows: Rows, args: Args) -> bytes | None:
+    """Run `LMOVE`, or `RPOPLPUSH`, which names no ends. Return None if there is no item."""
+    source, target, *words = args
+    ends = [word.upper() for word in words] or [b"RIGHT", b"LEFT"]
+    if not set(ends) <= {b"LEFT", b"RIGHT"}:
         raise ErrorReply(SYNTAX)
-    return move_item(rows, source, target, ends[0].upper() == b"LEFT", ends[1].upper() == b"LEFT")
-
-
-def rpoplpush(rows: Rows, args: Args) -> Reply:
-    return move_item(rows, args[0], args[1], from_first=False, to_first=True)
-
-
-def move_item(
-    rows: Rows, source: bytes, target: bytes, from_first: bool, to_first: bool
-) -> bytes | None:
-    """Pop an item from one list and push it to another. Return None if there is no item."""
     if (value := rows.get_as(source, List)) is None:
         return None
-    at = 0 if from_first else len(value) - 1
-    found = value.read(at, at + 1)
+    at = 0 if ends[0] == b"LEFT" else len(value) - 1
+    (item,) = value.read(at, at + 1)
     # Push first, or rotating a list with one item would delete the key and lose its TTL.
-    _push(rows, target, found, to_first)
-    pop_items(rows, source, from_first)
-    return found[0]
+    push(rows, (target, item), ends[1] == b"LEFT")
+    pop_items(rows, source, ends[0] == b"LEFT")
+    return item
 
 
 def lmpop(rows: Rows, args: Args) -> Reply:

@@ -27,7 +27,7 @@ from shardkv.redis.commands.lua_libraries import (
     Function,
     as_key,
 )
-from shardkv.redis.commands.sorting import sort_in_script
+from shardkv.redis.commands.sorting import sort
 from shardkv.redis.data.replies import (
     OK,
     Encoded,
@@ -452,7 +452,7 @@ class Interpreter:
         if writes and not self._may_write:
             raise ErrorReply("ERR Write commands are not allowed from read-only scripts.")
         if command_name in ("sort", "sort_ro"):
-            return self._reply_to_lua(sort_in_script(rows, args, may_store=writes))
+            return self._reply_to_lua(sort(rows, args, may_store=writes, in_script=True))
         try:
             return self._reply_to_lua(command(rows, args))
         except WouldBlock as wait:

@@ -1,6 +1,6 @@
 """Set commands."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from shardkv.redis.commands.arguments import (
@@ -19,6 +19,8 @@ from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import Set
 
 V = TypeVar("V")
+Operation = Callable[[Rows, Args], list[bytes]]
+"""`intersection`, `union` or `difference`."""
 
 
 def sadd(rows: Rows, args: Args) -> Reply:
@@ -72,28 +74,18 @@ def smove(rows: Rows, args: Args) -> Reply:
     return 1
 
 
-def spop(rows: Rows, args: Args) -> Reply:
+def srandmember(rows: Rows, args: Args, pops: bool = False) -> Reply:
+    """Run `SRANDMEMBER`, or with `pops`, `SPOP`."""
     key, *words = args
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
-    count = parse_count(words[0]) if words else None
+    count = (parse_count if pops else parse_integer)(words[0]) if words else None
     picked = [member for member, _ in random_members(rows.rng, members(rows, key), count)]
-    if picked:
+    if picked and pops:
         srem(rows, (key, *picked))
     if count is None:
         return picked[0] if picked else None
-    return SetReply(picked)
-
-
-def srandmember(rows: Rows, args: Args) -> Reply:
-    key, *words = args
-    if len(words) > 1:
-        raise ErrorReply(SYNTAX)
-    count = parse_integer(words[0]) if words else None
-    picked = [member for member, _ in random_members(rows.rng, members(rows, key), count)]
-    if count is None:
-        return picked[0] if picked else None
-    return picked
+    return SetReply(picked) if pops else picked
 
 
 def intersection(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
@@ -130,31 +122,12 @@ def subtract(found: Mapping[bytes, V], others: Sequence[Members[Any]]) -> dict[b
     return left
 
 
-def sinter(rows: Rows, args: Args) -> Reply:
-    return SetReply(intersection(rows, args))
+def combine(rows: Rows, args: Args, operation: Operation) -> Reply:
+    return SetReply(operation(rows, args))
 
 
-def sunion(rows: Rows, args: Args) -> Reply:
-    return SetReply(union(rows, args))
-
-
-def sdiff(rows: Rows, args: Args) -> Reply:
-    return SetReply(difference(rows, args))
-
-
-def sinterstore(rows: Rows, args: Args) -> Reply:
-    return _store(rows, args[0], intersection(rows, args[1:]))
-
-
-def sunionstore(rows: Rows, args: Args) -> Reply:
-    return _store(rows, args[0], union(rows, args[1:]))
-
-
-def sdiffstore(rows: Rows, args: Args) -> Reply:
-    return _store(rows, args[0], difference(rows, args[1:]))
-
-
-def _store(rows: Rows, key: bytes, found: Sequence[bytes]) -> int:
+def store(rows: Rows, args: Args, operation: Operation) -> Reply:
+    key, found = args[0], operation(rows, args[1:])
     rows.delete(key)
     if found:
         value = Set()

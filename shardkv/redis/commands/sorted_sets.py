@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -15,8 +15,7 @@ from shardkv.redis.commands.arguments import (
     parse_count,
     parse_float,
     parse_integer,
-    random_members_reply,
-    remove_members,
+    parse_options,
     scan_members,
     slice_bounds,
 )
@@ -112,28 +111,16 @@ def zincrby(rows: Rows, args: Args) -> Reply:
     return score
 
 
-def zrem(rows: Rows, args: Args) -> Reply:
-    return remove_members(rows, args, SortedSet, "ZREM")
-
-
 def _remove_ranks(rows: Rows, key: bytes, value: SortedSet, start: int, stop: int) -> int:
     if stop - start == len(value):  # Deleting the key reads none of its segments.
         rows.delete(key)
     elif start < stop:
-        value.remove_ranks(start, stop)
+        value.apply("ZCUT", start, stop)
         rows.save(key, value)
     return max(stop - start, 0)
 
 
-def zpopmin(rows: Rows, args: Args) -> Reply:
-    return _pop(rows, args, is_lowest=True)
-
-
-def zpopmax(rows: Rows, args: Args) -> Reply:
-    return _pop(rows, args, is_lowest=False)
-
-
-def _pop(rows: Rows, args: Args, is_lowest: bool) -> Reply:
+def zpop(rows: Rows, args: Args, is_lowest: bool) -> Reply:
     key, *words = args
     if len(words) > 1:
         raise ErrorReply(SYNTAX)
@@ -184,25 +171,13 @@ def zcard(rows: Rows, args: Args) -> Reply:
     return len(rows.get_as(args[0], SortedSet) or ())
 
 
-def zrank(rows: Rows, args: Args) -> Reply:
-    return _rank(rows, args, is_reverse=False)
-
-
-def zrevrank(rows: Rows, args: Args) -> Reply:
-    return _rank(rows, args, is_reverse=True)
-
-
-def _rank(rows: Rows, args: Args, is_reverse: bool) -> int | None:
+def zrank(rows: Rows, args: Args, is_reverse: bool = False) -> int | None:
     key, member = args
     value = rows.get_as(key, SortedSet)
     if value is None or (score := value.members.get(member)) is None:
         return None
     rank = value.rank(score, member)
     return len(value) - 1 - rank if is_reverse else rank
-
-
-def zrandmember(rows: Rows, args: Args) -> Reply:
-    return random_members_reply(rows, args, SortedSet, b"WITHSCORES")
 
 
 def zscan(rows: Rows, args: Args) -> Reply:
@@ -217,7 +192,7 @@ RankRange: TypeAlias = Callable[[SortedSet], tuple[int, int]]
 """Returns the start and stop indexes of a range within a sorted set's order."""
 
 
-def _by_rank(low: bytes, high: bytes, is_reverse: bool = False) -> RankRange:
+def by_rank(low: bytes, high: bytes, is_reverse: bool = False) -> RankRange:
     first, last = parse_integer(low), parse_integer(high)
 
     def ranks(value: SortedSet) -> tuple[int, int]:
@@ -227,7 +202,7 @@ def _by_rank(low: bytes, high: bytes, is_reverse: bool = False) -> RankRange:
     return ranks
 
 
-def _by_score(low: bytes, high: bytes) -> RankRange:
+def by_score(low: bytes, high: bytes) -> RankRange:
     def parse_bound(text: bytes) -> tuple[float, bool]:
         is_open = text[:1] == b"("
         return parse_float(text[1:] if is_open else text, BAD_SCORE_RANGE), is_open
@@ -240,7 +215,7 @@ def _by_score(low: bytes, high: bytes) -> RankRange:
     return ranks
 
 
-def _by_lex(low: bytes, high: bytes) -> RankRange:
+def by_lex(low: bytes, high: bytes) -> RankRange:
     for text in (low, high):
         if text not in (b"-", b"+") and text[:1] not in (b"[", b"("):
             raise ErrorReply(BAD_LEX_RANGE)
@@ -288,36 +263,32 @@ class RangeOptions:
         return found[::-1] if self.is_reverse else found
 
 
-def _parse_range(
-    low: bytes, high: bytes, words: Sequence[bytes], by: bytes | None = None
-) -> RangeOptions:
+def _parse_range(args: Args, by: bytes | None = None, is_reverse: bool = False) -> RangeOptions:
     """Parse the bounds and options of a range command.
 
     Args:
-        by: BYSCORE or BYLEX for a command with a fixed range type, or None to take the type from
-            `words`.
+        by: The type of range of a command that has a fixed type and direction: BYSCORE, BYLEX, or
+            empty for ranks. None takes both from the options.
     """
+    low, high, *words = args
+    known = {b"WITHSCORES": 0} if by == b"" else {b"WITHSCORES": 0, b"LIMIT": 2}
+    if by is None:
+        known |= {b"REV": 0, b"BYSCORE": 0, b"BYLEX": 0}
     kind = by or b""
-    is_reverse = False
     with_scores = False
     offset = 0
     count = -1
-    at = 0
-    while at < len(words):
-        word = words[at].upper()
+    for word, operands in parse_options(words, known):
         if word == b"WITHSCORES":
             with_scores = True
-        elif word == b"LIMIT" and at + 2 < len(words):
-            offset = parse_integer(words[at + 1])
-            count = parse_integer(words[at + 2])
-            at += 2
-        elif by is None and word == b"REV" and not is_reverse:
+        elif word == b"LIMIT":
+            offset, count = map(parse_integer, operands)
+        elif word == b"REV" and not is_reverse:
             is_reverse = True
-        elif not kind and word in (b"BYSCORE", b"BYLEX"):
+        elif word != b"REV" and not kind:
             kind = word
         else:
             raise ErrorReply(SYNTAX)
-        at += 1
     if count != -1 and not kind:
         raise ErrorReply(
             "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
@@ -325,91 +296,37 @@ def _parse_range(
     if with_scores and kind == b"BYLEX":
         raise ErrorReply("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
     if not kind:
-        return RangeOptions(_by_rank(low, high, is_reverse), is_reverse, with_scores=with_scores)
+        return RangeOptions(by_rank(low, high, is_reverse), is_reverse, with_scores=with_scores)
     if is_reverse:
         low, high = high, low
-    between = _by_score(low, high) if kind == b"BYSCORE" else _by_lex(low, high)
+    between = by_score(low, high) if kind == b"BYSCORE" else by_lex(low, high)
     return RangeOptions(between, is_reverse, offset, count, with_scores)
 
 
-def _range_reply(rows: Rows, key: bytes, options: RangeOptions) -> Reply:
-    found = options.select(rows, key)
+def zrange(rows: Rows, args: Args, by: bytes | None = None, is_reverse: bool = False) -> Reply:
+    """Run `ZRANGE`, or one of the older commands that it replaces (see `_parse_range`)."""
+    options = _parse_range(args[1:], by, is_reverse)
+    found = options.select(rows, args[0])
     return Pairs(found) if options.with_scores else [member for member, _ in found]
 
 
-def zrange(rows: Rows, args: Args) -> Reply:
-    key, low, high, *words = args
-    return _range_reply(rows, key, _parse_range(low, high, words))
-
-
 def zrangestore(rows: Rows, args: Args) -> Reply:
-    target, source, low, high, *words = args
-    if b"WITHSCORES" in [word.upper() for word in words]:
+    target, source, *words = args
+    if b"WITHSCORES" in [word.upper() for word in words[2:]]:
         raise ErrorReply(SYNTAX)
     rows.prefetch((source, target))
-    return store_scores(rows, target, dict(_parse_range(low, high, words).select(rows, source)))
+    return store_scores(rows, target, dict(_parse_range(words).select(rows, source)))
 
 
-def zrevrange(rows: Rows, args: Args) -> Reply:
-    key, low, high, *words = args
-    if [word.upper() for word in words] not in ([], [b"WITHSCORES"]):
-        raise ErrorReply(SYNTAX)
-    return _range_reply(
-        rows, key, RangeOptions(_by_rank(low, high, True), True, with_scores=bool(words))
-    )
-
-
-def zrangebyscore(rows: Rows, args: Args) -> Reply:
-    key, low, high, *words = args
-    return _range_reply(rows, key, _parse_range(low, high, words, b"BYSCORE"))
-
-
-def zrevrangebyscore(rows: Rows, args: Args) -> Reply:
-    key, high, low, *words = args
-    options = _parse_range(low, high, words, b"BYSCORE")
-    return _range_reply(rows, key, replace(options, is_reverse=True))
-
-
-def zrangebylex(rows: Rows, args: Args) -> Reply:
-    key, low, high, *words = args
-    return _range_reply(rows, key, _parse_range(low, high, words, b"BYLEX"))
-
-
-def zrevrangebylex(rows: Rows, args: Args) -> Reply:
-    key, high, low, *words = args
-    options = _parse_range(low, high, words, b"BYLEX")
-    return _range_reply(rows, key, replace(options, is_reverse=True))
-
-
-def zcount(rows: Rows, args: Args) -> Reply:
-    return _count(rows, args[0], _by_score(args[1], args[2]))
-
-
-def zlexcount(rows: Rows, args: Args) -> Reply:
-    return _count(rows, args[0], _by_lex(args[1], args[2]))
-
-
-def _count(rows: Rows, key: bytes, between: RankRange) -> int:
-    value = rows.get_as(key, SortedSet)
+def zcount(rows: Rows, args: Args, by: Callable[[bytes, bytes], RankRange]) -> Reply:
+    between, value = by(*args[1:]), rows.get_as(args[0], SortedSet)
     start, stop = (0, 0) if value is None else between(value)
     return max(stop - start, 0)
 
 
-def zremrangebyrank(rows: Rows, args: Args) -> Reply:
-    return _remove_range(rows, args[0], _by_rank(args[1], args[2]))
-
-
-def zremrangebyscore(rows: Rows, args: Args) -> Reply:
-    return _remove_range(rows, args[0], _by_score(args[1], args[2]))
-
-
-def zremrangebylex(rows: Rows, args: Args) -> Reply:
-    return _remove_range(rows, args[0], _by_lex(args[1], args[2]))
-
-
-def _remove_range(rows: Rows, key: bytes, between: RankRange) -> int:
-    value = rows.get_as(key, SortedSet)
-    return 0 if value is None else _remove_ranks(rows, key, value, *between(value))
+def zremrange(rows: Rows, args: Args, by: Callable[[bytes, bytes], RankRange]) -> Reply:
+    between, value = by(*args[1:]), rows.get_as(args[0], SortedSet)
+    return 0 if value is None else _remove_ranks(rows, args[0], value, *between(value))
 
 
 # Operations on several sets
@@ -445,33 +362,23 @@ def _split_input_keys(args: Args, name: str) -> tuple[Args, Args]:
 
 
 def _parse_combine_options(rows: Rows, args: Args, name: str) -> CombineOptions:
-    is_store = name.endswith("store")
-    has_weights = not name.startswith("zdiff")
     keys, words = _split_input_keys(args, name)
-    count = len(keys)
     _check_inputs(rows, keys, name)  # Report key errors before errors in the weights.
-    weights: Sequence[float] = [1.0] * count
+    weights: Sequence[float] = [1.0] * len(keys)
     aggregate = AGGREGATES[b"SUM"]
     with_scores = False
-    at = 0
-    while at < len(words):
-        word = words[at].upper()
-        if word == b"WEIGHTS" and has_weights and at + count < len(words):
-            weights = [
-                parse_float(text, "ERR weight value is not a float")
-                for text in words[at + 1 : at + 1 + count]
-            ]
-            at += count
-        elif word == b"AGGREGATE" and has_weights and at + 1 < len(words):
-            at += 1
-            if words[at].upper() not in AGGREGATES:
-                raise ErrorReply(SYNTAX)
-            aggregate = AGGREGATES[words[at].upper()]
-        elif word == b"WITHSCORES" and not is_store:
+    known = {} if name.endswith("store") else {b"WITHSCORES": 0}
+    if not name.startswith("zdiff"):
+        known |= {b"WEIGHTS": len(keys), b"AGGREGATE": 1}
+    for word, operands in parse_options(words, known):
+        if word == b"WITHSCORES":
             with_scores = True
+        elif word == b"WEIGHTS":
+            weights = [parse_float(text, "ERR weight value is not a float") for text in operands]
+        elif operands[0].upper() in AGGREGATES:
+            aggregate = AGGREGATES[operands[0].upper()]
         else:
             raise ErrorReply(SYNTAX)
-        at += 1
     return CombineOptions(keys, weights, aggregate, with_scores)
 
 
@@ -531,13 +438,6 @@ def _apply_weight(score: float, weight: float) -> float:
     return 0.0 if math.isnan(result) else result
 
 
-def _sorted_reply(found: dict[bytes, float], options: CombineOptions) -> Reply:
-    order = sorted([(score, member) for member, score in found.items()])
-    if options.with_scores:
-        return Pairs([(member, score) for score, member in order])
-    return [member for _, member in order]
-
-
 def store_scores(rows: Rows, key: bytes, found: dict[bytes, float]) -> int:
     """Replace a key with a sorted set, or delete it if there are no members. Return the size."""
     rows.delete(key)
@@ -545,34 +445,16 @@ def store_scores(rows: Rows, key: bytes, found: dict[bytes, float]) -> int:
     return len(found)
 
 
-def zunion(rows: Rows, args: Args) -> Reply:
-    options = _parse_combine_options(rows, args, "zunion")
-    return _sorted_reply(_union(rows, options), options)
-
-
-def zinter(rows: Rows, args: Args) -> Reply:
-    options = _parse_combine_options(rows, args, "zinter")
-    return _sorted_reply(_intersection(rows, options), options)
-
-
-def zdiff(rows: Rows, args: Args) -> Reply:
-    options = _parse_combine_options(rows, args, "zdiff")
-    return _sorted_reply(_difference(rows, options), options)
-
-
-def zunionstore(rows: Rows, args: Args) -> Reply:
-    options = _parse_combine_options(rows, args[1:], "zunionstore")
-    return store_scores(rows, args[0], _union(rows, options))
-
-
-def zinterstore(rows: Rows, args: Args) -> Reply:
-    options = _parse_combine_options(rows, args[1:], "zinterstore")
-    return store_scores(rows, args[0], _intersection(rows, options))
-
-
-def zdiffstore(rows: Rows, args: Args) -> Reply:
-    options = _parse_combine_options(rows, args[1:], "zdiffstore")
-    return store_scores(rows, args[0], _difference(rows, options))
+def combine(rows: Rows, args: Args, name: str) -> Reply:
+    """Run the command `name`: `zunion`, `zinter` or `zdiff`, or one of them with `store`."""
+    is_store = name.endswith("store")
+    options = _parse_combine_options(rows, args[1:] if is_store else args, name)
+    operations = {"zunion": _union, "zinter": _intersection, "zdiff": _difference}
+    found = operations[name.removesuffix("store")](rows, options)
+    if is_store:
+        return store_scores(rows, args[0], found)
+    order = sorted(found.items(), key=lambda pair: pair[::-1])
+    return Pairs(order) if options.with_scores else [member for member, _ in order]
 
 
 def zintercard(rows: Rows, args: Args) -> Reply:

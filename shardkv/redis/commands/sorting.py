@@ -1,10 +1,16 @@
 """The `SORT` command."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field
 from typing import Any, Final
 
-from shardkv.redis.commands.arguments import SYNTAX, Args, check_steps, parse_float, parse_integer
+from shardkv.redis.commands.arguments import (
+    Args,
+    check_steps,
+    parse_float,
+    parse_integer,
+    parse_options,
+)
 from shardkv.redis.data.lists import List
 from shardkv.redis.data.replies import ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
@@ -14,63 +20,42 @@ LOOKUPS_MAX: Final = 100_000
 """Maximum number of values that one command may look up with `BY` and `GET`."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SortOptions:
     """The parsed options of `SORT`."""
 
     by: bytes | None = None
-    gets: tuple[bytes, ...] = ()
+    gets: list[bytes] = field(default_factory=list)
     offset: int = 0
     count: int = -1
     is_reverse: bool = False
     is_alpha: bool = False
     target: bytes | None = None
-    in_script: bool = False
 
 
-def sort(rows: Rows, args: Args) -> Reply:
-    return _sort(rows, args[0], _parse_options(args[1:], may_store=True))
-
-
-def sort_ro(rows: Rows, args: Args) -> Reply:
-    return _sort(rows, args[0], _parse_options(args[1:], may_store=False))
-
-
-def sort_in_script(rows: Rows, args: Args, *, may_store: bool) -> Reply:
-    return _sort(rows, args[0], replace(_parse_options(args[1:], may_store), in_script=True))
-
-
-def _parse_options(words: Sequence[bytes], may_store: bool) -> SortOptions:
-    options, at = SortOptions(), 0
-    gets: list[bytes] = []
-    while at < len(words):
-        word, remaining = words[at].upper(), len(words) - at - 1
-        if word in (b"ASC", b"DESC"):
-            options = replace(options, is_reverse=word == b"DESC")
-        elif word == b"ALPHA":
-            options = replace(options, is_alpha=True)
-        elif word == b"LIMIT" and remaining >= 2:
-            offset = parse_integer(words[at + 1])
-            count = parse_integer(words[at + 2])
-            options = replace(options, offset=max(offset, 0), count=count)
-            at += 2
-        elif word == b"BY" and remaining:
-            at += 1
-            options = replace(options, by=words[at])
-        elif word == b"GET" and remaining:
-            at += 1
-            gets.append(words[at])
-        elif word == b"STORE" and remaining and may_store:
-            at += 1
-            options = replace(options, target=words[at])
+def _parse_options(words: Args, may_store: bool) -> SortOptions:
+    known = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1}
+    options = SortOptions()
+    for word, operands in parse_options(words, known | {b"STORE": 1} if may_store else known):
+        if word == b"ALPHA":
+            options.is_alpha = True
+        elif word == b"LIMIT":
+            options.offset = max(parse_integer(operands[0]), 0)
+            options.count = parse_integer(operands[1])
+        elif word == b"BY":
+            (options.by,) = operands
+        elif word == b"GET":
+            options.gets += operands
+        elif word == b"STORE":
+            (options.target,) = operands
         else:
-            raise ErrorReply(SYNTAX)
-        at += 1
-    return replace(options, gets=tuple(gets))
+            options.is_reverse = word == b"DESC"
+    return options
 
 
-def _sort(rows: Rows, key: bytes, options: SortOptions) -> Reply:
-    entry = rows.get(key)
+def sort(rows: Rows, args: Args, may_store: bool = True, in_script: bool = False) -> Reply:
+    options = _parse_options(args[1:], may_store)
+    entry = rows.get(args[0])
     value = None if entry is None else entry.value
     if value is not None and not isinstance(value, List | Set | SortedSet):
         raise ErrorReply(WRONG_TYPE)
@@ -83,7 +68,7 @@ def _sort(rows: Rows, key: bytes, options: SortOptions) -> Reply:
         raise ErrorReply(f"ERR SORT is limited to {LOOKUPS_MAX} value lookups")
     if is_sorted:
         items = _sort_items(rows, items, options)
-    elif isinstance(value, Set) and (options.target is not None or options.in_script):
+    elif isinstance(value, Set) and (options.target is not None or in_script):
         items = sorted(items, reverse=options.is_reverse)  # Make the order deterministic.
     elif isinstance(value, List | SortedSet) and options.is_reverse:
         items.reverse()

@@ -6,11 +6,13 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from shardkv.redis.commands.arguments import (
+    NO_KEY,
     SYNTAX,
     Args,
     check_steps,
     parse_at_least,
     parse_integer,
+    parse_options,
 )
 from shardkv.redis.data.replies import NULL_ARRAY, OK, ErrorReply, NamedPairs, Reply, SimpleString
 from shardkv.redis.data.rows import Rows
@@ -27,8 +29,6 @@ from shardkv.redis.data.stream import (
 )
 
 BAD_ID: Final = "ERR Invalid stream ID specified as stream command argument"
-# Wire format: Redis clients match this text.
-NO_KEY: Final = "ERR no such key"
 TWO_TRIM_STRATEGIES: Final = (
     "ERR syntax error, MAXLEN and MINID options at the same time are not compatible"
 )
@@ -263,20 +263,11 @@ def xdel(rows: Rows, args: Args) -> Reply:
     return len(existing)
 
 
-def xrange(rows: Rows, args: Args) -> Reply:
-    return _range(rows, args[0], args[1], args[2], args[3:], is_reverse=False)
-
-
-def xrevrange(rows: Rows, args: Args) -> Reply:
-    return _range(rows, args[0], args[2], args[1], args[3:], is_reverse=True)
-
-
-def _range(rows: Rows, key: bytes, low: bytes, high: bytes, words: Args, is_reverse: bool) -> Reply:
+def xrange(rows: Rows, args: Args, is_reverse: bool = False) -> Reply:
+    key, low, high = (args[0], args[2], args[1]) if is_reverse else args[:3]
     first, last = parse_bound(low, True), parse_bound(high, False)
     count: int | None = None
-    if len(words) % 2 or any(word.upper() != b"COUNT" for word in words[::2]):
-        raise ErrorReply(SYNTAX)
-    for text in words[1::2]:
+    for _, (text,) in parse_options(args[3:], {b"COUNT": 1}):
         count = max(parse_integer(text), 0)
     stream = rows.get_as(key, Stream)
     if stream is None:
@@ -295,20 +286,16 @@ def xsetid(rows: Rows, args: Args) -> Reply:
     last = parse_id(text)
     added: int | None = None
     deleted: Id | None = None
-    if len(words) % 2:
-        raise ErrorReply(SYNTAX)
-    for word, option in zip(words[::2], words[1::2], strict=True):
-        if word.upper() == b"ENTRIESADDED":
+    for word, (option,) in parse_options(words, {b"ENTRIESADDED": 1, b"MAXDELETEDID": 1}):
+        if word == b"ENTRIESADDED":
             added = parse_at_least(option, 0, "ERR entries_added must be positive")
-        elif word.upper() == b"MAXDELETEDID":
+        else:
             deleted = parse_id(option)
             if last < deleted:
                 raise ErrorReply(
                     "ERR The ID specified in XSETID is smaller than the provided"
                     " max_deleted_entry_id"
                 )
-        else:
-            raise ErrorReply(SYNTAX)
     stream = rows.get_as(key, Stream)
     if stream is None:
         raise ErrorReply(NO_KEY)
@@ -350,28 +337,26 @@ def parse_read_options(args: Args, command: str) -> ReadOptions:
     block: int | None = None
     names: Args = ()
     is_noack = False
-    at = 0
-    while at < len(args):
-        word, remaining = args[at].upper(), len(args) - at - 1
-        if word == b"BLOCK" and remaining:
-            at += 1
-            invalid = "ERR timeout is not an integer or out of range"
-            block = parse_at_least(args[at], 0, "ERR timeout is negative", invalid)
-        elif word == b"COUNT" and remaining:
-            at += 1
-            count = parse_integer(args[at])
-        elif word == b"GROUP" and remaining >= 2:
-            _require_xreadgroup(command, "GROUP")
-            names = args[at + 1 : at + 3]
-            at += 2
-        elif word == b"NOACK":
-            _require_xreadgroup(command, "NOACK")
-            is_noack = True
-        elif word == b"STREAMS" and remaining:
+    at = 0  # The position after the options so far.
+    known = {b"BLOCK": 1, b"COUNT": 1, b"GROUP": 2, b"NOACK": 0, b"STREAMS": 1}
+    for word, operands in parse_options(args, known):
+        if word == b"STREAMS":
             break
+        at += 1 + len(operands)
+        if word == b"BLOCK":
+            invalid = "ERR timeout is not an integer or out of range"
+            block = parse_at_least(operands[0], 0, "ERR timeout is negative", invalid)
+        elif word == b"COUNT":
+            count = parse_integer(operands[0])
+        elif command != "XREADGROUP":
+            raise ErrorReply(
+                f"ERR The {word.decode()} option is only supported by XREADGROUP. You called XREAD"
+                " instead."
+            )
+        elif word == b"GROUP":
+            names = operands
         else:
-            raise ErrorReply(SYNTAX)
-        at += 1
+            is_noack = True
     else:
         raise ErrorReply(SYNTAX)
     named = args[at + 1 :]
@@ -386,13 +371,6 @@ def parse_read_options(args: Args, command: str) -> ReadOptions:
     count = count if count is not None and count > 0 else None
     group, consumer = names or (b"", b"")
     return ReadOptions(named[:half], named[half:], count, block, group, consumer, is_noack)
-
-
-def _require_xreadgroup(command: str, option: str) -> None:
-    if command != "XREADGROUP":
-        raise ErrorReply(
-            f"ERR The {option} option is only supported by XREADGROUP. You called XREAD instead."
-        )
 
 
 def xread(rows: Rows, args: Args) -> Reply:
@@ -562,17 +540,13 @@ def _parse_group_options(words: Sequence[bytes]) -> tuple[int, bool]:
     """Parse a group's options into the `ENTRIESREAD` count and the `MKSTREAM` flag."""
     read = UNKNOWN
     creates_stream = False
-    at = 0
-    while at < len(words):
-        if words[at].upper() == b"MKSTREAM":
+    known = {b"MKSTREAM": 0, b"ENTRIESREAD": 1}
+    for word, operands in parse_options(words, known, _unknown_subcommand(b"CREATE", "XGROUP")):
+        if word == b"MKSTREAM":
             creates_stream = True
-        elif words[at].upper() == b"ENTRIESREAD" and at + 1 < len(words):
-            at += 1
-            error = "ERR value for ENTRIESREAD must be positive or -1"
-            read = parse_at_least(words[at], UNKNOWN, error)
         else:
-            raise ErrorReply(_unknown_subcommand(b"CREATE", "XGROUP"))
-        at += 1
+            error = "ERR value for ENTRIESREAD must be positive or -1"
+            read = parse_at_least(operands[0], UNKNOWN, error)
     return read, creates_stream
 
 
@@ -772,21 +746,15 @@ def xclaim(rows: Rows, args: Args) -> Reply:
 
 
 def xautoclaim(rows: Rows, args: Args) -> Reply:
-    key, name, consumer, min_idle, start = args[:5]
-    words = deque(args[5:])
+    key, name, consumer, min_idle, start, *words = args
     idle = max(parse_integer(min_idle, "ERR Invalid min-idle-time argument for XAUTOCLAIM"), 0)
     first = parse_bound(start, True)
     count, only_ids = 100, False
-    while words:
-        word = words.popleft().upper()
-        if word == b"COUNT" and words:
-            count = parse_integer(words.popleft(), "ERR COUNT must be > 0")
-            if not 1 <= count <= CLAIMED_MAX:
-                raise ErrorReply("ERR COUNT must be > 0")
-        elif word == b"JUSTID":
+    for word, operands in parse_options(words, {b"COUNT": 1, b"JUSTID": 0}):
+        if word == b"JUSTID":
             only_ids = True
-        else:
-            raise ErrorReply(SYNTAX)
+        elif not 1 <= (count := parse_integer(operands[0], "ERR COUNT must be > 0")) <= CLAIMED_MAX:
+            raise ErrorReply("ERR COUNT must be > 0")
     stream, _ = _stream_and_group(rows, key, name)
     now = _now_ms(rows)
     claimed: list[Id] = []

@@ -1,53 +1,32 @@
 """String commands. Each function takes the `Rows` and the arguments after the command name."""
 
-from collections.abc import Sequence
 from decimal import Decimal, InvalidOperation, localcontext
 from typing import Final
 
 from shardkv.common.limits import INTEGER_MAX, TTL_SECONDS_MAX, VALUE_BYTES_MAX
 from shardkv.common.types import KEEP, Keep
 from shardkv.protocol.redis_segments import MARK
+from shardkv.redis.commands.arguments import (
+    NOT_A_FLOAT,
+    SYNTAX,
+    Args,
+    parse_at_least,
+    parse_integer,
+    parse_options,
+)
 from shardkv.redis.data.replies import OK, ErrorReply, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.values import RESERVED_PREFIX
 
-SYNTAX: Final = "ERR syntax error"
-# Wire format: Redis clients match this text.
-NOT_AN_INTEGER: Final = "ERR value is not an integer or out of range"
-NOT_A_FLOAT: Final = "ERR value is not a valid float"
 UNITS: Final = (b"EX", b"PX", b"EXAT", b"PXAT")
+_SET_OPTIONS: Final = {b"NX": 0, b"XX": 0, b"GET": 0, b"KEEPTTL": 0, **dict.fromkeys(UNITS, 1)}
+_LCS_OPTIONS: Final = {b"LEN": 0, b"IDX": 0, b"WITHMATCHLEN": 0, b"MINMATCHLEN": 1}
 DIGITS_MAX: Final = 310
 """Maximum decimal exponent of a float, which covers the range of a double."""
 ROUNDING_SECONDS: Final = 0.0001
 """More than the error of a float that holds seconds since the epoch."""
 LCS_STEPS_MAX: Final = 1_000_000
 """Limit on the product of the two lengths, plus per-row overhead: a few tenths of a second."""
-
-Args = Sequence[bytes]
-
-
-def parse_integer(text: bytes, error: str = NOT_AN_INTEGER) -> int:
-    """Parse an integer as strictly as Redis: no `+`, `-0`, leading zeros or whitespace.
-
-    Raises:
-        ErrorReply: With the text `error`, if the integer is invalid.
-    """
-    if len(text) <= 20:
-        try:
-            value = int(text)
-        except ValueError:
-            raise ErrorReply(error) from None
-        if -INTEGER_MAX - 1 <= value <= INTEGER_MAX and b"%d" % value == text:
-            return value
-    raise ErrorReply(error)
-
-
-def parse_at_least(text: bytes, minimum: int, too_small: str, invalid: str = NOT_AN_INTEGER) -> int:
-    """Parse an integer with a lower bound. Raise `ErrorReply` with one of the two error texts."""
-    value = parse_integer(text, invalid)
-    if value < minimum:
-        raise ErrorReply(too_small)
-    return value
 
 
 def checked_value(value: bytes) -> bytes:
@@ -101,28 +80,14 @@ def get(rows: Rows, args: Args) -> Reply:
 
 def set_(rows: Rows, args: Args) -> Reply:
     key, value, *words = args
-    unit = time = b""
-    only_new = only_old = wants_old = False
-    at = 0
-    while at < len(words):
-        word = words[at].upper()
-        if word == b"NX" and not only_old:
-            only_new = True
-        elif word == b"XX" and not only_new:
-            only_old = True
-        elif word == b"GET":
-            wants_old = True
-        elif word == b"KEEPTTL" and unit in (b"", word):
-            unit = word
-        elif word in UNITS and unit in (b"", word) and at + 1 < len(words):
-            at += 1
-            unit, time = word, words[at]
-        else:
-            raise ErrorReply(SYNTAX)
-        at += 1
+    given = dict(parse_options(words, _SET_OPTIONS))
+    unit, *more = [word for word in given if word in UNITS or word == b"KEEPTTL"] or [b""]
+    only_new, only_old, wants_old = b"NX" in given, b"XX" in given, b"GET" in given
+    if more or (only_new and only_old):
+        raise ErrorReply(SYNTAX)
     expires_at: float | Keep | None = KEEP if unit else None
     if unit in UNITS:
-        expires_at = parse_expiry(unit, time, rows.now, "set")
+        expires_at = parse_expiry(unit, given[unit][0], rows.now, "set")
     old = rows.get_string(key) if wants_old else None
     if (only_new and rows.get(key) is not None) or (only_old and rows.get(key) is None):
         return old
@@ -137,13 +102,8 @@ def setnx(rows: Rows, args: Args) -> Reply:
     return 1
 
 
-def setex(rows: Rows, args: Args) -> Reply:
-    rows.put(args[0], checked_value(args[2]), parse_expiry(b"EX", args[1], rows.now, "setex"))
-    return OK
-
-
-def psetex(rows: Rows, args: Args) -> Reply:
-    rows.put(args[0], checked_value(args[2]), parse_expiry(b"PX", args[1], rows.now, "psetex"))
+def setex(rows: Rows, args: Args, unit: bytes, name: str) -> Reply:
+    rows.put(args[0], checked_value(args[2]), parse_expiry(unit, args[1], rows.now, name))
     return OK
 
 
@@ -234,26 +194,12 @@ def setrange(rows: Rows, args: Args) -> Reply:
     return len(value)
 
 
-def incr(rows: Rows, args: Args) -> Reply:
-    return _add(rows, args[0], 1)
-
-
-def decr(rows: Rows, args: Args) -> Reply:
-    return _add(rows, args[0], -1)
-
-
-def incrby(rows: Rows, args: Args) -> Reply:
-    return _add(rows, args[0], parse_integer(args[1]))
-
-
-def decrby(rows: Rows, args: Args) -> Reply:
-    number = parse_integer(args[1])
-    if number == -INTEGER_MAX - 1:
+def increment(rows: Rows, args: Args, sign: int = 1) -> Reply:
+    """Run `INCR` or `INCRBY`, or with a `sign` of -1, `DECR` or `DECRBY`."""
+    key, *words = args
+    number = sign * parse_integer(words[0]) if words else sign
+    if number > INTEGER_MAX:
         raise ErrorReply("ERR decrement would overflow")
-    return _add(rows, args[0], -number)
-
-
-def _add(rows: Rows, key: bytes, number: int) -> int:
     text = rows.get_string(key)
     total = (0 if text is None else parse_integer(text)) + number
     if not -INTEGER_MAX - 1 <= total <= INTEGER_MAX:
@@ -264,9 +210,9 @@ def _add(rows: Rows, key: bytes, number: int) -> int:
 
 def incrbyfloat(rows: Rows, args: Args) -> Reply:
     old = rows.get_string(args[0])
-    increment = parse_decimal(args[1])
+    amount = parse_decimal(args[1])
     value = b"0" if old is None else old
-    text = add_decimals(parse_decimal(value), increment)
+    text = add_decimals(parse_decimal(value), amount)
     rows.put(args[0], text, KEEP)
     return text
 
@@ -301,22 +247,12 @@ def add_decimals(one: Decimal, other: Decimal) -> bytes:
 
 
 def lcs(rows: Rows, args: Args) -> Reply:
-    wants_length = wants_indexes = with_lengths = False
-    min_length, at = 0, 2
-    while at < len(args):
-        word = args[at].upper()
-        if word == b"LEN":
-            wants_length = True
-        elif word == b"IDX":
-            wants_indexes = True
-        elif word == b"WITHMATCHLEN":
-            with_lengths = True
-        elif word == b"MINMATCHLEN" and at + 1 < len(args):
-            at += 1
-            min_length = max(parse_integer(args[at]), 0)
-        else:
-            raise ErrorReply(SYNTAX)
-        at += 1
+    flags, min_length = set(), 0
+    for word, operands in parse_options(args[2:], _LCS_OPTIONS):
+        flags.add(word)
+        if word == b"MINMATCHLEN":
+            min_length = max(parse_integer(operands[0]), 0)
+    wants_length, wants_indexes = b"LEN" in flags, b"IDX" in flags
     if wants_length and wants_indexes:
         raise ErrorReply("ERR If you want both the length and indexes, please just use IDX.")
     values = [b"" if row is None else row.value for row in map(rows.get, args[:2])]
@@ -332,7 +268,7 @@ def lcs(rows: Rows, args: Args) -> Reply:
     if not wants_indexes:
         return common
     shown: list[Reply] = [
-        [[a, a + length - 1], [b, b + length - 1], *([length] if with_lengths else [])]
+        [[a, a + length - 1], [b, b + length - 1], *([length] if b"WITHMATCHLEN" in flags else [])]
         for a, b, length in matches
         if length >= min_length
     ]

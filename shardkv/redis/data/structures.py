@@ -195,11 +195,4 @@ class SortedSet(MemberCollection[float]):
         self.members.remove([member for member, _ in self.slice(start, stop)])
         self._order.remove(start, stop)
 
-    def remove_ranks(self, start: int, stop: int) -> None:
-        """Remove the members with ranks in `[start, stop)`."""
-        if self.home:  # This avoids looking up the members' scores.
-            self.apply("ZCUT", start, stop)
-        else:  # Version 0.3.0 must be able to replay a small value's effects.
-            self.apply("ZREM", *[member for member, _ in self.slice(start, stop)])
-
     verbs: ClassVar[Mapping[str, Verb]] = {"ZADD": _add, "ZREM": _remove, "ZCUT": _remove_ranks}

@@ -7,7 +7,7 @@ starts with `MARK` and continues in MessagePack, in one of two forms:
   the Raft log carries only the change. When the appended effects outgrow the value itself, the
   value is compacted by rewriting it in full.
 - A large value is a *head*, `["TREE", type, home, owner, roots, metadata]`, whose trees continue in
-  segments (`segments.py`). Version 0.3.0 cannot decode a head, and therefore leaves it alone.
+  segments (`segments.py`).
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -9,11 +9,12 @@ import pytest
 from shardkv import aio
 from shardkv.errors import VersionMismatch
 from shardkv.redis.batching import CommandBatcher, Request
-from shardkv.redis.commands.table import Call, parse_call
+from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.executor import CommandExecutor
 from shardkv.redis.outages import Deadline
 from shardkv.store.async_store import AsyncStore
+from tests.support.redis_keys import parse_call
 
 
 def asked(line: str) -> Call:

@@ -8,8 +8,7 @@ import json
 from pathlib import Path
 from string import Template
 
-from shardkv.redis.commands.table import parse_call
-from tests.support.redis_keys import Keys, format_reply
+from tests.support.redis_keys import Keys, format_reply, parse_call
 from tests.support.redis_recordings import as_text, expand, save_recording
 from tests.support.redis_wire import wired
 

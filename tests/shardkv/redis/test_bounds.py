@@ -12,12 +12,12 @@ from typing import Final
 import pytest
 
 from shardkv import aio
-from shardkv.redis.commands.table import COMMANDS, parse_call
+from shardkv.redis.commands.table import COMMANDS
 from shardkv.redis.data import replies
 from shardkv.redis.data.replies import ErrorReply, encode
 from shardkv.redis.listener import serving
 from shardkv.redis.server_commands import ARITIES
-from tests.support.redis_keys import Keys, session
+from tests.support.redis_keys import Keys, parse_call, session
 from tests.support.redis_wire import is_error, wired
 from tests.support.seeds import some
 

@@ -11,9 +11,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from shardkv.redis.commands.table import COMMANDS, parse_call
-from shardkv.redis.scripts import SCRIPTS
-from tests.support.redis_keys import Keys, format_reply
+from shardkv.redis.commands.table import COMMANDS, SCRIPTS
+from tests.support.redis_keys import Keys, format_reply, parse_call
 from tests.support.redis_recordings import as_text, expand, save_recording
 from tests.support.redis_wire import is_error, wired
 

@@ -11,10 +11,11 @@ import pytest
 
 from shardkv import aio
 from shardkv.client.internals import ClientInternals
-from shardkv.redis.commands.table import Call, parse_call
+from shardkv.redis.commands.table import Call
 from shardkv.redis.data.replies import ErrorReply, Reply, SimpleString
 from shardkv.redis.executor import CommandExecutor
 from shardkv.store.async_store import AsyncStore
+from tests.support.redis_keys import parse_call
 from tests.support.redis_scenarios import in_loop
 
 

@@ -15,8 +15,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from shardkv.redis.commands.table import COMMANDS, Call
-from shardkv.redis.scripts import SCRIPTS
+from shardkv.redis.commands.table import COMMANDS, SCRIPTS, Call
 from tests.support.redis_cluster import World, run_with_gateways
 from tests.support.redis_keys import Keys, format_reply
 from tests.support.redis_recordings import as_text, expand, save_recording

@@ -8,10 +8,9 @@ import pytest
 
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.commands import bits, keys, strings
-from shardkv.redis.commands.table import COMMANDS, Call
+from shardkv.redis.commands.table import COMMANDS, SCRIPTS, Call
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.data.values import describe_value
-from shardkv.redis.scripts import SCRIPTS
 from tests.support.redis_keys import Keys, format_reply, session
 
 ANSWERS = [*session(Path(__file__).with_name("answers.txt").read_text())]
@@ -35,7 +34,8 @@ def test_reply_table_covers_every_collection_command() -> None:
     asked = {line.split()[0].lower() for line, _ in ANSWERS}
     others = {module.__name__ for module in (bits, keys, strings)}
 
-    wanted = {name for name, each in COMMANDS.items() if each.run.__module__ not in others}
+    functions = {name: getattr(each.run, "func", each.run) for name, each in COMMANDS.items()}
+    wanted = {name for name, each in functions.items() if each.__module__ not in others}
     assert wanted - SCRIPTS - asked == set()
 
 
