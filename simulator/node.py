@@ -32,7 +32,6 @@ from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.types import NodeAddresses
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
-from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.datadir.disk_space import UNLIMITED, DiskSpace, DiskUsage
 from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.node_services import NodeServices
@@ -44,7 +43,7 @@ from shardkv.node.maintenance import Maintenance
 from shardkv.protocol.admin import (
     NodeStatus,
 )
-from shardkv.protocol.heartbeats import Utilization
+from shardkv.protocol.heartbeats import Heartbeat, Utilization
 from shardkv.protocol.placement import Volume
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
 from simulator.key_index_checker import SIMULATED_LIMITS, KeyIndexChecker
@@ -356,27 +355,20 @@ class SimNode:
             transport,
             rng=rng,
             retire=retire,
-            own=lambda: LocalNodeState(
+            own=lambda: Heartbeat(
+                self.name,
                 boot,
-                has_disk_space=space.has_disk_space and not host.catch_up.warnings,
+                has_disk_space=int(space.has_disk_space and not host.catch_up.warnings),
                 work=self.work,
-                new=self._is_new(host),
+                new=int(self._is_new(host)),
                 location=self.location,
                 volume=Volume("", *space.measure(), space.reserved_bytes),
             ),
             policy=self._cluster.heal,
         )
-        self.healer, removal = maintenance.healer, maintenance.replica_removal
-        self.healer.start()
-        removal.start()
-        maintenance.slow_disk.start()
-        self._closers = [
-            self.healer.close,
-            maintenance.slow_disk.close,
-            removal.close,
-            maintenance.verifier.close,
-            space.close,
-        ]
+        self.healer = maintenance.healer
+        maintenance.start()
+        self._closers = [maintenance.close, maintenance.verifier.close, space.close]
 
     def serve_admin(self, boot: int, rng: Random) -> None:
         """Serve the admin RPCs until this process ends, replacing any earlier handlers."""

@@ -1,13 +1,10 @@
 """Find other processes, and wait for them."""
 
-import errno
 import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
-
-from labrpc.system.support import UNSUPPORTED_ERRORS
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
 _LOCKS: Final = Path("/proc/locks")
@@ -85,21 +82,6 @@ def _read_proc(pid: int, name: str) -> bytes:
         return Path(f"/proc/{pid}/{name}").read_bytes()
     except OSError:  # The process has exited, or is hidden from this user.
         return b""
-
-
-def process_descriptor(pid: int) -> int | None:
-    """Return a descriptor that becomes readable when a process exits, or None if unsupported.
-
-    Raises:
-        ProcessLookupError: The process does not exist.
-    """
-    if sys.platform == "linux" and hasattr(os, "pidfd_open"):
-        try:
-            return os.pidfd_open(pid)
-        except OSError as error:
-            if error.errno not in {*UNSUPPORTED_ERRORS, errno.EPERM, errno.ENODEV}:
-                raise
-    return None
 
 
 def describe_lock_holder(handle: int) -> str:

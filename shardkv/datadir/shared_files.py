@@ -11,7 +11,7 @@
 None of this is data, and the kernel releases the locks however a process exits. A process that
 holds the clients' lock exclusively has proved that there is no client, which makes the node exit.
 
-Wire format: a client and a node can have different versions, so these names and rules must stay.
+A client and a node can have different versions, so these names and rules must stay.
 """
 
 import json

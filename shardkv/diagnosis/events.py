@@ -6,7 +6,7 @@ the event log uses for deduplication.
 
 import json
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -18,13 +18,21 @@ EVENTS_MAX: Final = 500
 UNIQUE_KINDS: Final = ("leader", "config")
 """The event kinds whose text is unique, because it contains a number that is never reused."""
 
-ASPECTS: Final = {
-    **dict.fromkeys(("silent", "back"), "away"),
-    **dict.fromkeys(("full", "roomy"), "room"),
-    **dict.fromkeys(("slow", "quick"), "speed"),
-    **dict.fromkeys(("seen", "forgotten"), "registration"),
+NODE_STATES: Final = {
+    "silent": ("node", "away", "{} is not responding"),
+    "back": ("node", "away", "{} is responding again"),
+    "seen": ("node", "registration", "{} has joined the cluster"),
+    "forgotten": ("node", "registration", "{} was removed from the cluster"),
+    "full": ("disk", "room", "the disk of {} is full, so the node rejects client writes"),
+    "roomy": ("disk", "room", "the disk of {} has free space again"),
+    "slow": (
+        "disk",
+        "speed",
+        "the disk of {} is slow, so no leadership is transferred to the node",
+    ),
+    "quick": ("disk", "speed", "the disk of {} is no longer slow"),
 }
-"""The aspect of a node that each state describes."""
+"""The kind of each state's event, the aspect of the node that it describes, and its text."""
 NORMAL_STATES: Final = ("back", "roomy", "quick")
 """The states that a node is assumed to be in until an event says otherwise."""
 
@@ -120,8 +128,8 @@ class EventLog:
 
 def aspect_of(details: Mapping[str, Any]) -> tuple[str, str] | None:
     """Return the node and the aspect whose state an event reports, or None for other events."""
-    aspect = ASPECTS.get(str(details.get("is")))
-    return None if aspect is None else (str(details.get("node")), aspect)
+    state = NODE_STATES.get(str(details.get("is")))
+    return None if state is None else (str(details.get("node")), state[1])
 
 
 def encode_event(fields: Mapping[str, Any]) -> str:
@@ -157,50 +165,33 @@ def local_events(
     """
     # The texts of these events identify them in stored logs and across nodes, so they must stay.
     events = []
-    for replica in replicas:
-        was = before.get(replica.gid)
-        if replica.stopped:
-            events.append(_stopped_event(node, replica.gid, replica.stopped))
-        elif replica.leader:
-            events.append(_leader_event(replica.gid, replica.leader, replica.term))
+    for gid, term, leader, stopped, voters, membership_at in replicas:
+        was = before.get(gid)
+        if stopped:
+            text = f"the replica of group {gid} on {node} has stopped"
+            details = {"node": node, "gid": gid}
+            events.append(Event(("replica", node, gid, stopped), "replica", text, details))
+        elif leader:
+            text = f"{leader} leads group {gid} in term {term}"
+            details = {"gid": gid, "node": leader, "term": term}
+            events.append(Event(("leader", gid, term), "leader", text, details))
         elif was is not None and was.leader:
-            events.append(_leaderless_event(replica.gid, was.term))
-        if was is not None and was.voters and was.voters != replica.voters:
-            events.append(_members_event(replica.gid, replica.voters, replica.membership_at))
+            text = f"group {gid} has no leader"
+            events.append(Event(("leaderless", gid, was.term), "leaderless", text, {"gid": gid}))
+        if was is not None and was.voters and was.voters != voters:
+            text = f"group {gid} is {', '.join(voters)} now"
+            details = {"gid": gid, "voters": list(voters)}
+            events.append(Event(("members", gid, membership_at), "members", text, details))
     if config:
-        events.append(_config_event(config))
+        text = f"configuration {config}"
+        events.append(Event(("config", config), "config", text, {"config": config}))
     return events
 
 
-def silent_event(node: str, *key: int) -> Event:
-    """Return the event for a node that stopped responding."""
-    return _node_event(node, "silent", "is not responding", *key)
-
-
-def back_event(node: str, *key: int) -> Event:
-    """Return the event for a node that is responding again."""
-    return _node_event(node, "back", "is responding again", *key)
-
-
-def disk_event(node: str, what: str, *key: int) -> Event:
-    """Return the event for a disk that became "full" or "slow", or "roomy" or "quick" again."""
-    words = {
-        "full": f"the disk of {node} is full, so the node rejects client writes",
-        "roomy": f"the disk of {node} has free space again",
-        "slow": f"the disk of {node} is slow, so no leadership is transferred to the node",
-        "quick": f"the disk of {node} is no longer slow",
-    }
-    return Event(("disk", node, what, *key), "disk", words[what], {"node": node, "is": what})
-
-
-def joined_event(node: str, *key: int) -> Event:
-    """Return the event for a node that has registered with the controller."""
-    return _node_event(node, "seen", "has joined the cluster", *key)
-
-
-def forgotten_event(node: str, *key: int) -> Event:
-    """Return the event for a node that was removed from the controller's directory."""
-    return _node_event(node, "forgotten", "was removed from the cluster", *key)
+def state_event(node: str, state: str, *key: int) -> Event:
+    """Return the event for a node that has entered one of `NODE_STATES`."""
+    kind, _, text = NODE_STATES[state]
+    return Event((kind, node, state, *key), kind, text.format(node), {"node": node, "is": state})
 
 
 def restarted_event(node: str, version: str, boot: int) -> Event:
@@ -208,41 +199,3 @@ def restarted_event(node: str, version: str, boot: int) -> Event:
     text = f"{node} has restarted and runs version {version}"
     details = {"node": node, "is": "restarted", "version": version}
     return unique_event(f"restart/{node}/{boot:x}", "node", text, details)
-
-
-def _node_event(name: str, what: str, words: str, *key: int) -> Event:
-    return Event(("node", name, what, *key), "node", f"{name} {words}", {"node": name, "is": what})
-
-
-def _members_event(gid: int, voters: Sequence[str], at: int) -> Event:
-    details = {"gid": gid, "voters": list(voters)}
-    return Event(
-        ("members", gid, at), "members", f"group {gid} is {', '.join(voters)} now", details
-    )
-
-
-def _leaderless_event(gid: int, term: int) -> Event:
-    """Return the event for a group whose last known leader was in `term`."""
-    return Event(
-        ("leaderless", gid, term), "leaderless", f"group {gid} has no leader", {"gid": gid}
-    )
-
-
-def _leader_event(gid: int, node: str, term: int) -> Event:
-    details = {"gid": gid, "node": node, "term": term}
-    return Event(
-        ("leader", gid, term), "leader", f"{node} leads group {gid} in term {term}", details
-    )
-
-
-def _stopped_event(node: str, gid: int, why: str) -> Event:
-    return Event(
-        ("replica", node, gid, why),
-        "replica",
-        f"the replica of group {gid} on {node} has stopped",
-        {"node": node, "gid": gid},
-    )
-
-
-def _config_event(number: int) -> Event:
-    return Event(("config", number), "config", f"configuration {number}", {"config": number})

@@ -46,10 +46,6 @@ from shardkv.util.text import shown
 
 STALL_SECONDS: Final = 10.0
 """How long an entry may wait to be applied, and how far a follower may be behind its leader."""
-DETECTION_SECONDS: Final = 15.0
-"""With the default Raft timing, a fault that has lasted this long is reported."""
-RECOVERY_SECONDS: Final = 5.0
-"""A finding disappears within this time after the replicas have reconnected and caught up."""
 LAG_ENTRIES_MAX: Final = 5_000
 """A replica with more committed entries left to apply is still catching up."""
 

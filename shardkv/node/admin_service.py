@@ -7,9 +7,9 @@ command therefore has no effect on a node that has restarted since, possibly wit
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from random import Random
-from typing import Final, Protocol
+from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -23,16 +23,16 @@ from raft.types import (
     EntryId,
     GroupId,
     GroupUuid,
-    Member,
     NodeId,
     ReplicaId,
 )
-from shardctrler.client import ControllerClient
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.admin.replica_moves import quorum_risk
+from shardkv.cluster.healing.heartbeats import member_statuses
 from shardkv.cluster.healing.slow_disks import disk_speed
 from shardkv.diagnosis.health import STALL_SECONDS
 from shardkv.group.server.service import StoreService
+from shardkv.node.assembly import GroupServices
 from shardkv.node.placement_guard import check_placement
 from shardkv.protocol import admin
 from shardkv.protocol.admin import (
@@ -45,10 +45,8 @@ from shardkv.protocol.admin import (
     Empty,
     GroupCreated,
     MemberChangeStarted,
-    MemberStatus,
     NodeStatus,
     ReplicaStatus,
-    ShardStatus,
     TransferLeadership,
     rpc_handler,
 )
@@ -58,7 +56,6 @@ from shardkv.protocol.monitoring import (
     REPORT,
     SET_MOVE_BUDGET,
     DebtReport,
-    Moves,
     NodeReport,
     Probed,
     ReportRequest,
@@ -72,44 +69,6 @@ COMMIT_SECONDS: Final = 4.0
 POLL_SECONDS: Final = 0.005
 
 AddStatistics = Callable[[NodeReport, ReportRequest], Awaitable[NodeReport]]
-
-
-class Groups(Protocol):
-    """The interface to the node's group services that `AdminService` needs."""
-
-    @property
-    def client(self) -> ControllerClient:
-        """The node's controller client."""
-        ...
-
-    @property
-    def service(self) -> StoreService:
-        """The service that handles the node's client requests."""
-        ...
-
-    async def start(self, gid: GroupId) -> None:
-        """Start the replica of a group that was just created on disk."""
-        ...
-
-    async def check_new_members(self, gid: GroupId, nodes: Sequence[str]) -> None:
-        """Raise `Refused` unless these nodes support the feature level of a group led here."""
-        ...
-
-    def config_number(self, gid: GroupId) -> int:
-        """Return the number of the configuration that a store group has applied, or 0 if none."""
-        ...
-
-    def shards(self, gid: GroupId) -> tuple[ShardStatus, ...]:
-        """Return the status of a store group's owned, incoming and outgoing shards."""
-        ...
-
-    def moves(self) -> Moves:
-        """Return the node's move budget, and the transfers of the groups that it leads."""
-        ...
-
-    def set_move_budget(self, percent: int) -> None:
-        """Set the share of the node's time that transfers may use while it is busy."""
-        ...
 
 
 class AdminService:
@@ -128,7 +87,7 @@ class AdminService:
         details: Callable[[], NodeStatus],
         boot: int,
         host: Host,
-        groups: Groups,
+        groups: GroupServices,
         rng: Random,
         siblings: Sequence[str] = (),
         add_statistics: AddStatistics | None = None,
@@ -172,7 +131,7 @@ class AdminService:
     async def _set_move_budget(self, request: SetMoveBudget) -> NodeReport:
         if not 1 <= request.percent <= 100:
             raise Refused("INVALID_ARGUMENT", "the move budget must be from 1 to 100 percent")
-        self._groups.set_move_budget(request.percent)
+        self._groups.service.throttle.budget.percent = request.percent
         return await self._report(ReportRequest())
 
     async def _probe(self, _: Empty) -> Probed:
@@ -396,12 +355,12 @@ class AdminService:
             applied=replica.applied,
             last=core.log.last.index,
             log_bytes=self._host.log_bytes(gid),
-            voters=_member_statuses(membership.voters),
-            outgoing=_member_statuses(membership.outgoing),
-            learners=_member_statuses(membership.learners),
+            voters=member_statuses(membership.voters),
+            outgoing=member_statuses(membership.outgoing),
+            learners=member_statuses(membership.learners),
             config_number=self._groups.config_number(gid),
             shards=self._groups.shards(gid),
-            lost=_member_statuses(one for one in all_members if one.id in core.lost_replicas),
+            lost=member_statuses(one for one in all_members if one.id in core.lost_replicas),
             promote=membership.promote,
             leaving=membership.leaving,
             membership_at=core.log.membership_index,
@@ -425,7 +384,3 @@ def node_progress(host: Host, service: StoreService | None = None) -> NodeReport
         is_shedding=int(service is not None and service.metrics.admission.is_shedding),
         pacing=DebtReport() if service is None else service.pacer.reason,
     )
-
-
-def _member_statuses(members: Iterable[Member]) -> tuple[MemberStatus, ...]:
-    return tuple(MemberStatus(member.id, member.node, member.address) for member in members)

@@ -1,8 +1,8 @@
 """Assembly of a node's services: the controller server and the group servers.
 
 The components and their startup order are the same in a production process (`process/node.py`), an
-embedded store (`embedded.py`) and the simulator (`simulator/cluster.py`). Everything that differs
-is injected.
+embedded store (`embedded/single_node.py`) and the simulator (`simulator/cluster.py`). Everything
+that differs is injected.
 """
 
 import asyncio
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from labrpc.address_book import book_of
 from labrpc.transport import Address, Transport
 from raft.core.membership import members
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.batcher import Batcher
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
@@ -54,12 +55,11 @@ from shardkv.group.server.wall_clocks import WallClocks, serve_clock
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ABSENT_RECORD, ShardRecord
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.node.controller_redirect import ControllerRedirect
 from shardkv.node.debt_reports import DebtReporter
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.node.index_suspension import IndexSuspender
 from shardkv.node.local_reads import LocalReads
-from shardkv.node.registration import Registrar
+from shardkv.node.registration import Registrar, redirect_to_controller
 from shardkv.node.stored_sizes import StoredSizes
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.kv import KV_TXN
@@ -147,7 +147,7 @@ class GroupServices:
         self.shard_sizes = ShardSizes(self.service)
         self.usage = UsageService(transport, self.service)
         owners = SessionOwners(transport, self.service.groups, lambda: self.feed.view)
-        files = ChunkOwners(lambda: internals_of(self._get_gc_clerk()).engine)
+        files = ChunkOwners(lambda: internals_of(self._get_store()).engine)
         self.authorizing = AuthorizingService(self.service, self.reads, owners, files)
         self.controller: ControllerServer | None = None
         self.backups = BackupService(host, self, lambda: self.feed.view, rng)
@@ -156,7 +156,7 @@ class GroupServices:
         self.groups: dict[GroupId, _Group] = {}
         self._closed = False
         self._control_operations: Operations | None = None
-        self._gc_clerk: AsyncStore | None = None
+        self._store: AsyncStore | None = None
         self.hint_queue: HintedWriteQueue | None = None
         host.set_disk_space_check(services.has_disk_space)
         host.pacer = self.service.throttle
@@ -165,8 +165,7 @@ class GroupServices:
         self._rng = rng
         self._routing = SlotRouting(nshards)
         self._new_machine = new_machine
-        self._registrar = Registrar(host, self.feed, self.client, addresses)
-        self._redirect = ControllerRedirect(self.client, Address(addresses.client))
+        self._registering: asyncio.Task[None] | None = None
         self._addresses = addresses
         if services.wall is not None:
             serve_clock(transport, services.wall)
@@ -196,14 +195,17 @@ class GroupServices:
         """
         records = self.host.records()
         if CONTROLLER not in [record.gid for record in records]:
-            self._redirect.serve(self.transport)
+            redirect_to_controller(self.transport, self.client, Address(self._addresses.client))
         for record in records:
             await self.start(record.gid, is_starting=True)
         self.backups.serve(self.transport)
         previous_controller.serve(self.transport, self.reads.view)
         self.recovery.serve(self.transport)
         self.feed.start()
-        self._registrar.start()
+        registrar = Registrar(self.host, self.feed, self.client, self._addresses)
+        self._registering = start_supervised_task(
+            registrar.run, "registration with the controller failed"
+        )
         self._debt_reporter.start()
         self.cluster_level.start()
 
@@ -251,22 +253,18 @@ class GroupServices:
             server,
             migration,
             TransactionResolver(server, self._get_control_operations),
-            FileGarbageCollector(server, self._get_gc_clerk),
+            FileGarbageCollector(server, self._get_store),
             SessionExpiry(server),
-            IndexSuspender(server, self._get_gc_clerk),
+            IndexSuspender(server, self._get_store),
             StoredSizes(machine, replica.store.reader, self.service.metrics.clock),
         )
         self.service.groups[gid] = server
 
     async def check_new_members(self, gid: GroupId, nodes: Sequence[str]) -> None:
-        """See `shardkv.node.admin_service.Groups`."""
+        """Raise `Refused` unless these nodes support the feature level of a group led here."""
         server = self.service.groups.get(gid)
         if server is not None and server.levels is not None and server.replica.is_leader:
             await server.levels.check_new_members(nodes)
-
-    def set_move_budget(self, percent: int) -> None:
-        """See `shardkv.node.admin_service.Groups`."""
-        self.service.throttle.budget.percent = percent
 
     def _leads_a_group(self) -> bool:
         return any(replica.is_leader for replica in self.host.replicas.values())
@@ -333,14 +331,14 @@ class GroupServices:
             )
         return self._control_operations
 
-    def _get_gc_clerk(self) -> AsyncStore:
+    def _get_store(self) -> AsyncStore:
         """Return the client for file records and background work, created on first use."""
-        if self._gc_clerk is None:
-            self._gc_clerk = AsyncStore(
+        if self._store is None:
+            self._store = AsyncStore(
                 self.transport, self.client, rng=self._rng, routing=self._routing
             )
-            previous_listings.adapt_client(self._gc_clerk)
-        return self._gc_clerk
+            previous_listings.adapt_client(self._store)
+        return self._store
 
     async def _start_controller(self) -> None:
         rsm = ReplicatedStateMachine(ControllerMachine(self.nshards))
@@ -375,7 +373,7 @@ class GroupServices:
             controller, self.controller = self.controller, None
             self._controller_rsm = None
             await controller.close()
-            self._redirect.serve(self.transport)
+            redirect_to_controller(self.transport, self.client, Address(self._addresses.client))
         group = self.groups.pop(gid, None)
         self.service.groups.pop(gid, None)
         if group is not None:
@@ -389,7 +387,7 @@ class GroupServices:
         self.backups.close()
         self.change_feed.close()
         await asyncio.gather(
-            self._registrar.close(),
+            cancel_and_wait(self._registering),
             self._debt_reporter.close(),
             self.shard_sizes.close(),
             self.cluster_level.close(),
@@ -399,8 +397,8 @@ class GroupServices:
         )
         if self._control_operations is not None:
             await self._control_operations.close()
-        if self._gc_clerk is not None:
-            await self._gc_clerk.close()
+        if self._store is not None:
+            await self._store.close()
         if self.controller is not None:
             await self.controller.close()
         await self.client.close()
@@ -487,7 +485,7 @@ class GroupServices:
         return gid in self.groups and bool(self.groups[gid].server.machine.migrating)
 
     def moves(self) -> Moves:
-        """See `shardkv.node.admin_service.Groups`."""
+        """Return the node's move budget, and the transfers of the groups that it leads."""
         outgoing, incoming = [], []
         for gid, group in self.groups.items():
             if group.server.rsm.is_leader and (migrating := group.server.machine.migrating):

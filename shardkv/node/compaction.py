@@ -16,13 +16,12 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
 from raft.disk.dead_space import SizedRange
-from raft.disk.large_values.batch_index import BatchFile
-from raft.disk.leveldb_space import CompactionDeferred, SpaceEstimate
+from raft.disk.leveldb_space import CompactionDeferred, DatabaseSpace, SpaceEstimate
 from raft.disk.range_heads import Range
 from raft.errors import StorageFailed
 from raft.host.background import cancel_and_wait, start_supervised_task
@@ -43,42 +42,11 @@ GARBAGE_SECONDS: Final = 60.0
 SLOW_RANGES_MAX: Final = 1024
 
 
-class Space(Protocol):
-    """The disk space of one database. See `raft.disk.leveldb_space.DatabaseSpace`."""
-
-    written: int
-    on_slow_scan: Callable[[float, Sequence[Range]], None] | None
-
-    @property
-    def obsolete_bytes(self) -> int: ...
-
-    @property
-    def dead_file_bytes(self) -> int: ...
-
-    async def check_free_space(self) -> None: ...
-
-    async def drain_buffer(self) -> None: ...
-
-    async def flush(self) -> None: ...
-
-    async def discard_old_wal(self) -> None: ...
-
-    async def estimate(self) -> SpaceEstimate: ...
-
-    async def find_dead_pieces(self, ranges: Sequence[Range]) -> list[SizedRange]: ...
-
-    async def compact(self, piece: SizedRange) -> int: ...
-
-    async def choose_files(self, *, everything: bool) -> deque[BatchFile]: ...
-
-    async def rewrite_files(self, files: deque[BatchFile]) -> int: ...
-
-
 @dataclass(slots=True)
 class Database:
     """A database with its schedule and its metrics."""
 
-    space: Space
+    space: DatabaseSpace
     policy: CompactionPolicy = field(default_factory=CompactionPolicy)
     dead_bytes: int = 0
     """The estimated dead space in the tables."""
@@ -104,7 +72,7 @@ class Compactor:
 
     def __init__(
         self,
-        spaces: Mapping[str, Space],
+        spaces: Mapping[str, DatabaseSpace],
         trim_logs: Callable[[bool], Awaitable[None]],
         collect_garbage: Callable[[], Awaitable[None]],
         measure: Callable[[], Awaitable[int]],

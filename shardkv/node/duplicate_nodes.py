@@ -23,7 +23,6 @@ from typing import Final
 
 from labrpc.transport import Transport
 from raft.errors import DataInUse
-from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.types import NodeId
 from shardkv.diagnosis.survey import call_all
 from shardkv.group.server.config_feed import ConfigFeed
@@ -59,7 +58,7 @@ def duplicate_node_error(other: NodeStatus) -> DataInUse:
 
 
 class DuplicateNodeDetector:
-    """Watches for a duplicate of this node from `start` until `close`.
+    """Watches for a duplicate of this node while `run` is running.
 
     Args:
         client: This node's client address.
@@ -89,16 +88,7 @@ class DuplicateNodeDetector:
         self._reported_at = float("-inf")
         self.warnings: tuple[str, ...] = ()
         """The warning for `/health` while a duplicate is running."""
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        self._feed.listen(self._on_directory_update)
-        self._task = start_supervised_task(self._run, "duplicate node detection failed")
-
-    async def close(self) -> None:
-        if self._task is not None:
-            self._feed.unlisten(self._on_directory_update)
-            await cancel_and_wait(self._task)
+        feed.listen(self._on_directory_update)
 
     def _on_directory_update(self) -> None:
         """Check every directory update, since the processes keep overwriting each other."""
@@ -107,7 +97,7 @@ class DuplicateNodeDetector:
         if found is not None and found.client not in ("", self._client):
             self._other_address = found.client
 
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
             if self._other_address:
                 await self._check_address(self._other_address)

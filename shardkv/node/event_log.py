@@ -37,13 +37,9 @@ from shardkv.diagnosis.events import (
     Event,
     EventLog,
     LocalGroupView,
-    back_event,
-    disk_event,
-    forgotten_event,
-    joined_event,
     local_events,
     restarted_event,
-    silent_event,
+    state_event,
 )
 from shardkv.diagnosis.health import LAG_ENTRIES_MAX, STALL_SECONDS
 from shardkv.diagnosis.survey import Survey, survey
@@ -205,11 +201,13 @@ class EventRecorder:
                 self._publish(restarted, ago=self._loop.time() - self._created_at)
         before, self._registered = self._registered, frozenset(view.directory.nodes)
         version = view.directory.version
-        joined = [joined_event(node, version) for node in sorted(self._registered - before)]
-        gone = [forgotten_event(node, version) for node in sorted(before - self._registered)]
+        joined = [state_event(node, "seen", version) for node in sorted(self._registered - before)]
+        gone = [
+            state_event(node, "forgotten", version) for node in sorted(before - self._registered)
+        ]
         self.events.add([*joined, *gone], context.format_time(0.0))
         if context.node in self._registered - before:  # for the nodes that are down
-            self._outbox.add(joined_event(context.node, version))
+            self._outbox.add(state_event(context.node, "seen", version))
 
     # Events from the local replicas
 
@@ -303,7 +301,7 @@ class EventRecorder:
             return  # all groups have a leader again
         self.survey = found
         key = self._next_key()
-        events = [(back_event if up else silent_event)(n, *key) for n, up in found.seen.items()]
+        events = [state_event(n, "back" if up else "silent", *key) for n, up in found.seen.items()]
         self.events.add(events, self._context.format_time(0.0))
 
 
@@ -335,12 +333,12 @@ def _health_events(
     """
     found = []
     if before is None or before.silent != now.silent:
-        event = (silent_event if now.silent else back_event)(node.node, *key)
+        event = state_event(node.node, "silent" if now.silent else "back", *key)
         found.append((event, node.silent_seconds))
     if now.silent:
         return found  # assume that its disk is unchanged
     if before is None or before.full != now.full:
-        found.append((disk_event(node.node, "full" if now.full else "roomy", *key), 0.0))
+        found.append((state_event(node.node, "full" if now.full else "roomy", *key), 0.0))
     if before is None or before.slow != now.slow:
-        found.append((disk_event(node.node, "slow" if now.slow else "quick", *key), 0.0))
+        found.append((state_event(node.node, "slow" if now.slow else "quick", *key), 0.0))
     return found

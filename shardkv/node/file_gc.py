@@ -107,12 +107,12 @@ class FileGarbageCollector:
     """Collects a group's unreferenced files while this replica is the leader.
 
     Args:
-        clerk: Returns the client that the collector uses.
+        store: Returns the client that the collector uses.
     """
 
-    def __init__(self, server: GroupServer, clerk: Callable[[], AsyncStore]) -> None:
+    def __init__(self, server: GroupServer, store: Callable[[], AsyncStore]) -> None:
         self._server = server
-        self._clerk = clerk
+        self._store = store
         self._unfinished: dict[str, _DeleteProgress] = {}
         self._task = LeaderTask(server.rsm, self._run, "garbage collection of deleted files failed")
 
@@ -186,33 +186,33 @@ class FileGarbageCollector:
     async def _check_file(
         self, shard: ShardId, file: str, version: KeyVersion, record: Record
     ) -> None:
-        clerk, key = self._clerk(), record_key(file)
+        kv, key = self._store(), record_key(file)
         elapsed = self._server.key_expirer.elapsed_ttl(shard, key)
         retention_ms = CHUNK_RETENTION_SECONDS * RETENTION_FACTOR * 1000
         if elapsed and elapsed.ttl == EXPIRING_MS and elapsed.ms < retention_ms:
             return
-        if await clerk.files.names(record.key, file, None):  # c1
+        if await kv.files.names(record.key, file, None):  # c1
             if elapsed:  # it was marked as unreferenced before w4
-                await internals_of(clerk).set_ttls({key: version}, 0)
+                await internals_of(kv).set_ttls({key: version}, 0)
             return
         if not elapsed:
-            await internals_of(clerk).set_ttls({key: version}, UNREFERENCED_MS)
+            await internals_of(kv).set_ttls({key: version}, UNREFERENCED_MS)
             return
         if elapsed.ms < GRACE_SECONDS * 1000:
             return
         try:  # c2
-            touched = await clerk.put(
+            touched = await kv.put(
                 key, record.encode(), ttl=UNREFERENCED_MS / 1000, if_version=version
             )
         except VersionMismatch:
             return
-        if await clerk.files.names(record.key, file, None):  # c3
+        if await kv.files.names(record.key, file, None):  # c3
             return
         await self._continue_delete(file, record.chunks, _DeleteProgress(touched))
 
     async def _continue_delete(self, file: str, chunks: int, progress: _DeleteProgress) -> None:
         """Run step c4 for the next chunks, and step c5 after the last one."""
-        clerk, key = self._clerk(), record_key(file)
+        kv, key = self._store(), record_key(file)
         self._unfinished[file] = progress  # an error loses only this scan's progress
         numbers = range(progress.processed, chunks)[:CHUNKS_PER_SCAN]
         gone = progress.gone + await self._expire_chunks(file, numbers)
@@ -221,19 +221,19 @@ class FileGarbageCollector:
             return
         del self._unfinished[file]
         if gone >= chunks:  # c5
-            await clerk.delete(key, if_version=progress.touched)
+            await kv.delete(key, if_version=progress.touched)
             log.info("finished deleting the %d chunks of file %s", chunks, file)
         else:
-            await internals_of(clerk).set_ttls({key: progress.touched}, EXPIRING_MS)
+            await internals_of(kv).set_ttls({key: progress.touched}, EXPIRING_MS)
 
     async def _expire_chunks(self, file: str, numbers: range) -> int:
         """Set a TTL on the chunks that would last longer, and return how many are gone."""
-        clerk = self._clerk()
+        kv = self._store()
         gone = 0
         ms = int(CHUNK_RETENTION_SECONDS * 1000)
         for at in range(0, len(numbers), CHUNK_CONCURRENCY):
             keys = [chunk_key(file, number) for number in numbers[at : at + CHUNK_CONCURRENCY]]
-            ttl_results = await asyncio.gather(*[internals_of(clerk).get_ttl(key) for key in keys])
+            ttl_results = await asyncio.gather(*[internals_of(kv).get_ttl(key) for key in keys])
             gone += len([ttl_result for ttl_result in ttl_results if not ttl_result.version])
             lasting = {
                 key: KeyVersion(0)
@@ -241,5 +241,5 @@ class FileGarbageCollector:
                 if ttl_result.version and (ttl_result.left_ms is None or ttl_result.left_ms > ms)
             }
             if lasting:
-                gone += len(await internals_of(clerk).set_ttls(lasting, ms))
+                gone += len(await internals_of(kv).set_ttls(lasting, ms))
         return gone

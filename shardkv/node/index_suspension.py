@@ -29,12 +29,12 @@ class IndexSuspender:
     """Reports the losses of a group's shards while this replica is the leader.
 
     Args:
-        clerk: Returns the client that it uses.
+        store: Returns the client that it uses.
     """
 
-    def __init__(self, server: GroupServer, clerk: Callable[[], AsyncStore]) -> None:
+    def __init__(self, server: GroupServer, store: Callable[[], AsyncStore]) -> None:
         self._server = server
-        self._clerk = clerk
+        self._store = store
         self._gate = server.proposal_filter.losses
         server.rsm.listen(self._gate.may_have_work.set)
         self._task = LeaderTask(server.rsm, self._run, "failed to suspend the unique indexes")
@@ -71,7 +71,7 @@ class IndexSuspender:
         from shardkv.client.indexes.catalogs import list_rows, transact_with_indexes
         from shardkv.records.indexes.builds import PrefixIndexes
 
-        client, nshards = internals_of(self._clerk()), self._server.machine.nshards
+        client, nshards = internals_of(self._store()), self._server.machine.nshards
         rows = list_rows(client, CATALOG, REQUEST_SECONDS, values=False)
         for prefix in sorted(filter(None, {prefix_of(row.key) async for row in rows})):
             for index in await PrefixIndexes(client, prefix, REQUEST_SECONDS).suspend(epochs):

@@ -16,26 +16,23 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from labrpc.transport import Transport
-from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.types import NodeId
-from shardctrler.types import View
-from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.diagnosis.survey import call_all
+from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.protocol.admin import STATUS, NodeStatus
 
 log = logging.getLogger("shardkv.reunion")
 
 POLL_SECONDS: Final = 3.0
 """Interval between checks for leaderless replicas. It is longer than an election."""
-RPC_SECONDS: Final = 1.0
 
 
 class Rediscovery:
-    """Queries the seeds while a replica has no leader, from `start` until `close`.
+    """Queries the seeds while a replica has no leader.
 
     Args:
         seeds: Client addresses at which the cluster's nodes may be listening.
-        view: Returns the controller's latest state, if it is known.
         on_discovered: Called with the name and the seed of each node that responds.
     """
 
@@ -44,25 +41,16 @@ class Rediscovery:
         host: Host,
         transport: Transport,
         seeds: Sequence[str],
-        view: Callable[[], View | None],
-        on_discovered: Callable[[str, str], None] = lambda node, seed: None,
+        feed: ConfigFeed,
+        on_discovered: Callable[[str, str], None],
     ) -> None:
         self._host = host
         self._transport = transport
         self._seeds = seeds
-        self._view = view
+        self._feed = feed
         self._on_discovered = on_discovered
-        self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        self._task = start_supervised_task(
-            self._run, "rediscovery of nodes with new addresses failed"
-        )
-
-    async def close(self) -> None:
-        await cancel_and_wait(self._task)
-
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             self._locate_learners()
@@ -73,22 +61,18 @@ class Rediscovery:
             ]
             if not leaderless:
                 continue
-            answers = await asyncio.gather(*map(self._query_seed, self._seeds))
-            for seed, status in zip(self._seeds, answers, strict=True):
-                if status is not None and status.node != self._host.node:
+            answers = await call_all(self._transport, self._seeds, STATUS, NodeStatus)
+            for seed, status in answers.items():
+                if not isinstance(status, NodeStatus):
+                    log.debug("seed %s did not return its status", seed)
+                elif status.node != self._host.node:
                     self._on_discovered(status.node, seed)
                     for replica in leaderless:
                         replica.override_address(NodeId(status.node), status.peer)
 
     def _locate_learners(self) -> None:
-        view = self._view()
+        view = self._feed.view
         for replica in self._host.replicas.values():
             for learner in replica.core.membership.learners if replica.is_leader else ():
                 if view is not None and learner.node in view.directory.nodes:
                     replica.override_address(learner.node, view.directory.nodes[learner.node].peer)
-
-    async def _query_seed(self, seed: str) -> NodeStatus | None:
-        found = await try_call(self._transport, seed, STATUS, NodeStatus, seconds=RPC_SECONDS)
-        if found is None:
-            log.debug("seed %s did not return its status", seed)
-        return found

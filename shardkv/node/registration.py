@@ -2,16 +2,21 @@
 
 Each group's log is the source of truth for its membership. The controller's directory serves only
 for discovery, and is updated whenever it differs.
+
+A node without a controller replica also redirects controller RPCs, so that a client can find the
+controller from any node's address, wherever its replicas have moved.
 """
 
 import asyncio
 import logging
+from itertools import count
 from typing import Final
 
-from raft.host.background import cancel_and_wait, start_supervised_task
+from labrpc.transport import Address, Transport
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
+from shardctrler import protocol as ctrl
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import Directory, GroupMember, NodeAddresses
@@ -26,7 +31,7 @@ STARTUP_POLL_SECONDS: Final = 0.05
 
 
 class Registrar:
-    """Keeps this node's entries in the directory up to date from `start` until `close`."""
+    """Keeps this node's entries in the directory up to date while `run` is running."""
 
     def __init__(
         self,
@@ -39,17 +44,8 @@ class Registrar:
         self._feed = feed
         self._client = client
         self._addresses = addresses
-        self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        self._task = start_supervised_task(self._run, "registration with the controller failed")
-
-    async def close(self) -> None:
-        await cancel_and_wait(self._task)
-
-    async def _run(self) -> None:
-        while self._feed.view is None:  # noqa: ASYNC110 - only the first view is awaited
-            await asyncio.sleep(STARTUP_POLL_SECONDS)
+    async def run(self) -> None:
         while True:
             view = self._feed.view
             if view is not None:
@@ -57,7 +53,7 @@ class Registrar:
                     await self._sync_directory(view.directory)
                 except ShardCtrlerError as error:  # the next comparison retries
                     log.debug("failed to report to the controller: %s", error)
-            await asyncio.sleep(REPORT_SECONDS)
+            await asyncio.sleep(STARTUP_POLL_SECONDS if view is None else REPORT_SECONDS)
 
     async def _sync_directory(self, directory: Directory) -> None:
         if directory.nodes.get(self._host.node) != self._addresses:
@@ -90,3 +86,22 @@ class Registrar:
             else GroupMember(voter.node, known.get(voter.node, ""))
             for voter in replica.core.membership.voters
         )
+
+
+def redirect_to_controller(transport: Transport, client: ControllerClient, own: Address) -> None:
+    """Answer every controller RPC with a redirect, until a controller server replaces the handlers.
+
+    The redirect names the node that last responded to this node's own controller calls. If there is
+    none, it cycles through the known nodes.
+    """
+    turns = count(1)
+
+    async def redirect(_: bytes) -> bytes:
+        hint = client.leader
+        if hint is None or hint == own:
+            others = [endpoint for endpoint in client.endpoints if endpoint != own] or [own]
+            hint = others[next(turns) % len(others)]
+        return ctrl.encode_reply(ctrl.Reply(ctrl.Status.NOT_LEADER, hint.encode()))
+
+    for method in (ctrl.QUERY, ctrl.CHANGE, ctrl.WATCH, ctrl.ACCESS):
+        transport.serve(method, redirect)

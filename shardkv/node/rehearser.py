@@ -18,7 +18,6 @@ from math import inf
 from random import Random
 from typing import Final
 
-from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.protocol.self_check import Rehearsal, SelfCheckRequest
 
 log = logging.getLogger("shardkv.rehearsal")
@@ -60,13 +59,6 @@ class Rehearser:
         self._wanted: set[str] = set()
         self._is_requested = asyncio.Event()
         self._next_finished = asyncio.Event()  # Belongs to the rehearsal that has not begun yet.
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        self._task = start_supervised_task(self._run, "the restart rehearsal failed to run")
-
-    async def close(self) -> None:
-        await cancel_and_wait(self._task)
 
     async def refresh(self, request: SelfCheckRequest) -> bool:
         """Rehearse unless `latest` satisfies the request, and return whether it does afterward."""
@@ -79,7 +71,7 @@ class Rehearser:
         seconds = min(request.wait_ms / 1000, WAIT_SECONDS_MAX)
         return await _wait(self._next_finished, seconds) and not self.latest.inconclusive
 
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
             is_requested = await _wait(self._is_requested, self._interval())
             self._is_requested.clear()

@@ -27,7 +27,6 @@ from typing import Final
 
 from labrpc.transport import Transport
 from raft.errors import NEEDS_REPLACEMENT
-from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.types import GroupId
@@ -48,7 +47,7 @@ LEADERLESS_SECONDS: Final = 3.0
 
 
 class ReplicaRemoval:
-    """Deletes a node's removed replicas from `start` until `close`.
+    """Deletes a node's removed replicas while `run` is running.
 
     Args:
         feed: Provides the addresses of the cluster's nodes.
@@ -72,15 +71,8 @@ class ReplicaRemoval:
         self._loop = asyncio.get_running_loop()
         self._removed_since: dict[GroupId, float] = {}  # when the removal became known
         self._leaderless_since: dict[GroupId, float] = {}
-        self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        self._task = start_supervised_task(self._run, "the cleanup of removed replicas failed")
-
-    async def close(self) -> None:
-        await cancel_and_wait(self._task)
-
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
             await asyncio.sleep(POLL_SECONDS)
             for gid, replica in list(self._host.replicas.items()):

@@ -8,7 +8,6 @@ import time
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from raft.host.host import Host
 from shardctrler.types import View
 from shardkv.cluster.verify.scrubber import Scrubber
 from shardkv.datadir import node_directory, shard_count
@@ -18,30 +17,10 @@ from shardkv.node.compaction import Compactor
 from shardkv.node.duplicate_nodes import DuplicateNodeDetector
 from shardkv.node.event_log import EventRecorder
 from shardkv.node.maintenance import Maintenance
-from shardkv.node.rediscovery import Rediscovery
 from shardkv.store.async_store import AsyncStore
 
 if TYPE_CHECKING:
     from shardkv.http.setup import NodeHttp
-
-
-@dataclass(frozen=True, slots=True)
-class ReplicaLayer:
-    """The node's Raft replicas and the services that handle requests for them."""
-
-    host: Host
-    assembly: GroupServices
-    admin: AdminService
-
-
-@dataclass(frozen=True, slots=True)
-class BackgroundServices:
-    """The services that run beside the replicas. Closing one that was never started is safe."""
-
-    maintenance: Maintenance
-    duplicate_detector: DuplicateNodeDetector
-    rediscovery: Rediscovery
-    scrubber: Scrubber
 
 
 @dataclass(slots=True)
@@ -55,16 +34,19 @@ class Components:
 
     http: "NodeHttp | None" = None
     databases: node_directory.NodeDatabases | None = None
-    replicas: ReplicaLayer | None = None
-    background: BackgroundServices | None = None
+    assembly: GroupServices | None = None
+    admin: AdminService | None = None
+    maintenance: Maintenance | None = None
+    duplicate_detector: DuplicateNodeDetector | None = None
+    scrubber: Scrubber | None = None
     compactor: Compactor | None = None
-    clerk: AsyncStore | None = None
+    kv: AsyncStore | None = None
     event_recorder: EventRecorder | None = None
 
     @property
     def view(self) -> View | None:
         """The latest configuration and node directory received from the controller, if any."""
-        return None if self.replicas is None else self.replicas.assembly.feed.view
+        return None if self.assembly is None else self.assembly.feed.view
 
 
 @dataclass(slots=True)

@@ -86,7 +86,7 @@ class ConnectionChecks:
             reply = await call_node(self.new, address, PING, Pong, seconds=CONNECT_SECONDS)
         except Refused as refusal:
             if refusal.code == "UNIMPLEMENTED":
-                return None  # An older node has admitted the connection, but lacks this RPC.
+                return None  # A node that is still starting has admitted the connection.
             reason = f"{refusal.message}. Check the certificates and the node secret of both nodes"
             return _Failure(
                 FailedConnection(node, port, reason), refusal.code == "RESOURCE_EXHAUSTED"

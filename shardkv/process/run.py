@@ -79,13 +79,7 @@ def run(
         if not is_left_to_up and pending_plan(directory) is not None:
             # A restored cluster is already bootstrapped, so this replaces the bootstrap task.
             background = partial(_replicate_restored, directory)
-        try:
-            with asyncio.Runner(loop_factory=loop_factory()) as runner:
-                work = _run_node(directory, settings, identity, load, lifeline, background)
-                return runner.run(work)
-        except BaseException as error:
-            log.error("the node is exiting: %s: %s", type(error).__name__, error)
-            raise
+        return _run_logged(directory, settings, identity, load, lifeline, background)
     finally:
         lock.release()
 
@@ -107,6 +101,22 @@ def load_settings(directory: Path, flags: Mapping[str, str], file: Path | None) 
         ports = {key: sources.RawValue(at, key, "default") for key, at in FIXED_PORTS.items()}
         fallback = ports | fallback
     return sources.load(flags=flags, environment=environment, file=file or own, fallback=fallback)
+
+
+def _run_logged(
+    directory: Path,
+    settings: Settings,
+    identity: NodeIdentity,
+    load: Callable[[], Settings],
+    lifeline: int | None,
+    background: BackgroundWork | None,
+) -> int:
+    try:
+        with asyncio.Runner(loop_factory=loop_factory()) as runner:
+            return runner.run(_run_node(directory, settings, identity, load, lifeline, background))
+    except BaseException as error:
+        log.error("the node is exiting: %s: %s", type(error).__name__, error)
+        raise
 
 
 async def _replicate_restored(directory: Path, config: NodeConfig) -> None:

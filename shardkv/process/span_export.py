@@ -1,7 +1,6 @@
 """Export a node's trace spans to an OpenTelemetry collector (the `trace_endpoint` setting)."""
 
 import asyncio
-from contextlib import suppress
 from threading import Thread
 from typing import Final
 
@@ -39,19 +38,7 @@ class SpanExportThread:
 
     async def close(self) -> None:
         """Flush the remaining spans, waiting at most `EXPORT_SECONDS` for the collector."""
-        loop = asyncio.get_running_loop()
-        done = loop.create_future()
-
-        def ended() -> None:
-            if not done.done():
-                done.set_result(None)
-
-        def shut() -> None:
-            self._provider.shutdown()
-            with suppress(RuntimeError):  # The event loop stopped waiting and is closed.
-                loop.call_soon_threadsafe(ended)
-
-        Thread(target=shut, name="spans", daemon=True).start()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(EXPORT_SECONDS):
-                await done
+        # A thread of the loop's executor would keep the process from exiting if the collector hung.
+        flushing = Thread(target=self._provider.shutdown, name="spans", daemon=True)
+        flushing.start()
+        await asyncio.to_thread(flushing.join, EXPORT_SECONDS)

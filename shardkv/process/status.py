@@ -109,9 +109,7 @@ class StatusReporter:
 
         A running node that reports no replicas would be diagnosed as having lost its data.
         """
-        if self.state.phase == "running":
-            return self.full_status()
-        return self.node_status()
+        return self.full_status() if self.state.phase == "running" else self.node_status()
 
     def node_status(self) -> NodeStatus:
         """Return the node's status without its replicas."""
@@ -136,14 +134,14 @@ class StatusReporter:
 
     def full_status(self) -> NodeStatus:
         """Return the node's status, including the replicas that are running."""
-        replicas = self.components.replicas
-        return replicas.admin.full_status() if replicas is not None else self.node_status()
+        service = self.components.admin
+        return service.full_status() if service is not None else self.node_status()
 
     def load(self) -> NodeLoad:
         """Return the node's request and disk sync statistics."""
         components, databases = self.components, self.components.databases
         http = components.http.metrics if components.http is not None else None
-        service = components.replicas.assembly.service if components.replicas is not None else None
+        service = components.assembly.service if components.assembly is not None else None
         return node_load(
             self.state.boot_id,
             service.metrics if service is not None else None,
@@ -185,12 +183,12 @@ class StatusReporter:
         warnings = [f"{self.settings.config.node}: {text}" for text in self._connection_warnings()]
         locations = self.peer_directories.known()
         details = NodeDetails(self._alarms(True), tuple(warnings), locations, self.self_check(True))
-        replicas = self.components.replicas
+        assembly = self.components.assembly
         if request.locks:
-            groups = replicas.assembly.locks().values() if replicas is not None else ()
+            groups = assembly.locks().values() if assembly is not None else ()
             details = details._replace(locks=summarize_locks(groups))
-        if request.config and replicas is not None:
-            feed, by_config = replicas.assembly.feed, replicas.assembly.service.sent_bytes_by_config
+        if request.config and assembly is not None:
+            feed, by_config = assembly.feed, assembly.service.sent_bytes_by_config
             details = details._replace(sent=sent_bytes(feed, by_config, request.config))
         return details
 
@@ -236,7 +234,7 @@ class StatusReporter:
         return (
             *(warning for warning in self.settings.warnings if is_open or AUTH_HINT not in warning),
             *self.disk_space.warnings,
-            *(layer.host.catch_up.warnings if (layer := self.components.replicas) else ()),
+            *(layer.host.catch_up.warnings if (layer := self.components.assembly) else ()),
             *self.auth.warnings(time.time(), show_paths=show_paths),
             *self._connection_warnings(),
         )
@@ -247,8 +245,8 @@ class StatusReporter:
         Args:
             show_keys: Whether the caller is allowed to see the names of all keys.
         """
-        background = self.components.background
-        at_risk = background.maintenance.healer.warnings() if background is not None else ()
+        maintenance = self.components.maintenance
+        at_risk = maintenance.healer.warnings() if maintenance is not None else ()
         return (*self._alarms(show_keys), *at_risk)
 
     def _connection_warnings(self) -> tuple[str, ...]:
@@ -257,12 +255,12 @@ class StatusReporter:
 
     def _alarms(self, show_keys: bool) -> tuple[str, ...]:
         """Return warnings about diverged replicas, duplicate nodes and stuck transactions."""
-        background, replicas = self.components.background, self.components.replicas
-        diverged = background.scrubber.warnings if background is not None else ()
-        duplicates = background.duplicate_detector.warnings if background is not None else ()
-        groups = replicas.assembly.groups.values() if replicas is not None else ()
+        components, assembly = self.components, self.components.assembly
+        checks = components.scrubber, components.duplicate_detector
+        found = [text for check in checks if check is not None for text in check.warnings]
+        groups = assembly.groups.values() if assembly is not None else ()
         stuck = [text for group in groups for text in group.resolver.problems(list_keys=show_keys)]
-        return (*diverged, *duplicates, *stuck)
+        return (*found, *stuck)
 
     def _auth_status(self) -> access_protocol.AccessStatus:
         return access_protocol.AccessStatus(

@@ -20,13 +20,15 @@ running it again after a crash finishes the job:
 Each node inherits the read end of a pipe whose write end only this process holds. When this process
 exits, even by `kill -9`, the nodes see end-of-file and stop. The next `up` waits for that
 (`child_lock.py`).
+
+Standard output is a documented interface: scripts split each line into words. Sentences go to
+standard error.
 """
 
 import asyncio
 import logging
 import os
 import secrets
-import select
 import shlex
 import signal
 import subprocess
@@ -43,7 +45,6 @@ from typing import Any, Final
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.system.durability import sync_directory
-from labrpc.system.processes import process_descriptor
 from raft.errors import DataInUse
 from raft.host.background import cancel_and_wait
 from shardctrler.client import ControllerClient
@@ -76,7 +77,7 @@ from shardkv.datadir import (
     permissions,
 )
 from shardkv.datadir.atomic_file import replace_file
-from shardkv.datadir.cluster_file import ClusterFile, NodeEntry
+from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.datadir.membership import known_membership
 from shardkv.errors import ShardKVError, Unavailable
 from shardkv.process import child_lock
@@ -99,18 +100,12 @@ OWN_VARIABLES: Final = ("node", "client", "peer", "http", "seeds", "shards")
 """Node-specific and cluster-wide settings that nodes do not inherit from the environment."""
 
 
-class NodeProcess(ABC):
-    """A node's process, started by `up` or externally.
+class Process(ABC):
+    """A node or the Redis gateway, started by `up` or externally."""
 
-    Args:
-        shared: A settings file shared by all nodes.
-    """
-
-    def __init__(self, name: str, entry: NodeEntry, shared: Path | None) -> None:
+    def __init__(self, name: str, command: list[str]) -> None:
         self.name = name
-        self.entry = entry
-        self.command = _node_command(entry.data, shared)
-        self.exit_reported = False
+        self.command = command
 
     @abstractmethod
     def exit_reason(self) -> str:
@@ -119,11 +114,6 @@ class NodeProcess(ABC):
     def exit_report(self) -> str:
         """Describe how the process exited and how to restart it."""
         return f"{self.name} {self.exit_reason()}; restart it with: {shlex.join(self.command)}"
-
-
-def _node_command(data: str, shared: Path | None) -> list[str]:
-    config = [] if shared is None else ["--config", str(shared)]
-    return ["shardkv", "node", "--data", data, *config]
 
 
 def _child_environment() -> dict[str, str]:
@@ -138,81 +128,46 @@ def _shared_config(shared: Path | None) -> NodeConfig:
     return sources.load(flags={"node": "n1"}, environment=_child_environment(), file=shared).config
 
 
-class ExternalProcess(NodeProcess):
+class ExternalProcess(Process):
     """A node process that was running before `up` started, and that `up` does not stop."""
 
-    def __init__(self, name: str, entry: NodeEntry, shared: Path | None, pid: int) -> None:
-        """Attach to the process, or raise `ProcessLookupError` if it has already exited."""
-        super().__init__(name, entry, shared)
+    def __init__(self, name: str, command: list[str], directory: Path, pid: int) -> None:
+        super().__init__(name, command)
+        self._directory = directory
         self._pid = pid
-        self._handle = process_descriptor(pid)
         self._has_ended = False
 
     def exit_reason(self) -> str:
-        self._has_ended = self._has_ended or not self._is_running()
-        return "exited" if self._has_ended else ""
-
-    def _is_running(self) -> bool:
-        if self._handle is not None:
-            return not select.select([self._handle], [], [], 0)[0]
         # The node locks its directory while it runs. Unlike a probe by signal, the lock is not
         # fooled by a zombie or a reused process ID.
         try:
-            return node_directory.running_pid(Path(self.entry.data)) == self._pid
+            if not self._has_ended:
+                self._has_ended = node_directory.running_pid(self._directory) != self._pid
         except DataInUse:  # another process is starting there
-            return False
-
-    def close(self) -> None:
-        if self._handle is not None:
-            os.close(self._handle)
+            self._has_ended = True
+        return "exited" if self._has_ended else ""
 
 
-def _spawn(
-    command: list[str], lifeline: int, locks: Sequence[int], stdout: int
-) -> "subprocess.Popen[bytes]":
-    return subprocess.Popen(  # noqa: S603  (our own program, no shell)
-        [sys.executable, "-P", "-m", "shardkv", *command[1:], "--lifeline", str(lifeline)],
-        stdin=subprocess.DEVNULL,
-        stdout=stdout,
-        pass_fds=(lifeline, *locks),
-        start_new_session=True,  # Only `up` receives Ctrl-C, and then stops its nodes.
-        env=_child_environment(),
-    )
-
-
-class GatewayProcess:
-    """The `shardkv redis` process next to the first node. It is stateless, so it is just killed."""
-
-    def __init__(self, file: ClusterFile, lifeline: int, locks: Sequence[int]) -> None:
-        host, _, port = file.endpoints[0].rpartition(":")
-        self.command = ["shardkv", "redis", "--listen", f"{host}:{int(port) + REDIS_PORT_OFFSET}"]
-        self.command += ["--endpoints", ",".join(file.endpoints)]
-        self.process = _spawn(self.command, lifeline, locks, subprocess.PIPE)
-        self.exit_reported = False
-
-    async def read_url(self) -> str:
-        """Wait for the gateway's URL, or return "" if it exited after printing an error."""
-        assert self.process.stdout is not None
-        return (await asyncio.to_thread(self.process.stdout.readline)).decode().strip()
-
-    def stop(self) -> None:
-        with self.process:
-            self.process.kill()
-
-
-class ChildProcess(NodeProcess):
-    """A node process that `up` started and that exits with it."""
+class ChildProcess(Process):
+    """A process that `up` started and that exits with it."""
 
     def __init__(
         self,
         name: str,
-        entry: NodeEntry,
-        shared: Path | None,
+        command: list[str],
         lifeline: int,
-        locks: Sequence[int] = (),
+        lock: int,
+        stdout: int = subprocess.DEVNULL,
     ) -> None:
-        super().__init__(name, entry, shared)
-        self.process = _spawn(self.command, lifeline, locks, subprocess.DEVNULL)
+        super().__init__(name, command)
+        self.process = subprocess.Popen(  # noqa: S603  (our own program, no shell)
+            [sys.executable, "-P", "-m", "shardkv", *command[1:], "--lifeline", str(lifeline)],
+            stdin=subprocess.DEVNULL,
+            stdout=stdout,
+            pass_fds=(lifeline, lock),
+            start_new_session=True,  # Only `up` receives Ctrl-C, and then stops its nodes.
+            env=_child_environment(),
+        )
 
     def exit_reason(self) -> str:
         status = self.process.poll()
@@ -246,7 +201,7 @@ class Launcher:
         redis: bool = False,
     ) -> None:
         self._redis = redis
-        self._gateway: GatewayProcess | None = None
+        self._gateway: ChildProcess | None = None
         self._shared = shared
         self._report = report
         self._warn = warn
@@ -260,7 +215,7 @@ class Launcher:
         self._file = replace(file, added_endpoints=(*file.added_endpoints, *added))
         self._child_lock = child_lock.acquire(self._data)
         self._lifeline_read, self._lifeline = os.pipe()
-        self._processes: dict[str, NodeProcess] = {}
+        self._processes: dict[str, Process] = {}
         self._stopping = asyncio.Event()
         self._signals = 0
         self._wait_reason = ""
@@ -280,9 +235,8 @@ class Launcher:
             if self._redis and status == 0 and not self._stopping.is_set():
                 status = await self._start_gateway()
             if status == 0 and not self._stopping.is_set():
-                pages = [one.entry.http for one in self._processes.values() if one.entry.http]
+                pages = [at for name in self._processes if (at := self._entries[name].http)]
                 scheme = "http" if tls.of_environment(sources.environment()) is None else "https"
-                # Wire format: `shardkv demo`, the Makefile and the benchmarks parse these lines.
                 if pages:
                     self._report(f"page {scheme}://{pages[0]}/")
                 self._report("ready")
@@ -292,11 +246,9 @@ class Launcher:
             if watch is not None:
                 watch.cancel()
             if self._gateway is not None:
-                self._gateway.stop()
+                with self._gateway.process as gateway:
+                    gateway.kill()  # It is stateless.
             killed = await self._stop_all()
-            for process in self._processes.values():
-                if isinstance(process, ExternalProcess):
-                    process.close()
             os.close(self._lifeline)
             os.close(self._lifeline_read)
             os.close(self._child_lock)
@@ -304,11 +256,11 @@ class Launcher:
 
     def _start_members(self) -> None:
         """Start the nodes that are not running, except those that appear to be forgotten."""
-        for name, entry in self._entries.items():
-            if found := self._find_running(name, entry):
+        for name in self._entries:
+            if found := self._find_running(name):
                 self._processes[name] = found
             elif name not in self._known.forgotten:
-                self._processes[name] = self._spawn_node(name, entry)
+                self._processes[name] = self._spawn_node(name)
         if not self._processes:
             raise ConfigError(
                 f"all the nodes in {self._data / cluster_file.NAME} have been forgotten; start "
@@ -316,31 +268,39 @@ class Launcher:
             )
 
     async def _start_gateway(self) -> int:
-        """Start the Redis gateway, and return 0 or its failure status."""
-        self._gateway = GatewayProcess(self._file, self._lifeline_read, [self._child_lock])
-        if url := await self._gateway.read_url():
-            # Wire format: scripts parse this line.
+        """Start the Redis gateway next to the first node, and return 0 or its failure status."""
+        host, _, port = self._file.endpoints[0].rpartition(":")
+        command = ["shardkv", "redis", "--listen", f"{host}:{int(port) + REDIS_PORT_OFFSET}"]
+        command += ["--endpoints", ",".join(self._file.endpoints)]
+        self._gateway = ChildProcess(
+            "the Redis gateway", command, self._lifeline_read, self._child_lock, subprocess.PIPE
+        )
+        output = self._gateway.process.stdout
+        assert output is not None
+        if url := (await asyncio.to_thread(output.readline)).decode().strip():
             self._report(f"redis {url}")
             return 0
         return max(self._gateway.process.wait(), 1)
 
-    def _spawn_node(self, name: str, entry: NodeEntry) -> ChildProcess:
-        return ChildProcess(name, entry, self._shared, self._lifeline_read, [self._child_lock])
+    def _spawn_node(self, name: str) -> ChildProcess:
+        return ChildProcess(name, self._command(name), self._lifeline_read, self._child_lock)
 
-    def _find_running(self, name: str, entry: NodeEntry) -> ExternalProcess | None:
+    def _command(self, name: str) -> list[str]:
+        """Return the command that starts a node, with a placeholder for an unknown directory."""
+        data = self._entries[name].data if name in self._entries else "DIR"
+        config = [] if self._shared is None else ["--config", str(self._shared)]
+        return ["shardkv", "node", "--data", data, *config]
+
+    def _find_running(self, name: str) -> ExternalProcess | None:
         """Return the process already running in the node's directory, or None."""
-        pid = node_directory.running_pid(Path(entry.data))
-        if pid is None:
-            return None
-        try:
-            found = ExternalProcess(name, entry, self._shared, pid)
-        except ProcessLookupError:
+        directory = Path(self._entries[name].data)
+        if (pid := node_directory.running_pid(directory)) is None:
             return None
         self._warn(
             f"{name} is already running as process {pid}; it will not be stopped with the "
             "other nodes"
         )
-        return found
+        return ExternalProcess(name, self._command(name), directory, pid)
 
     @property
     def _children(self) -> list[ChildProcess]:
@@ -377,7 +337,7 @@ class Launcher:
 
     def _secret(self) -> bytes:
         """Return the node secret, which this process uses to authenticate during the bootstrap."""
-        entry = next(iter(self._processes.values())).entry
+        entry = self._entries[next(iter(self._processes))]
         return node_secret.read(Path(entry.data), _shared_config(self._shared).node_secret_file)
 
     async def _wait_for_any(self, *tasks: asyncio.Task[Any]) -> None:
@@ -452,13 +412,8 @@ class Launcher:
                 self._warn(
                     f"{name} joined later and is not responding at {elsewhere[name]}. `up` cannot "
                     f"start it, because its data is not in {self._data / name}; start it with: "
-                    f"{self._start_command(name)}"
+                    f"{shlex.join(self._command(name))}"
                 )
-
-    def _start_command(self, name: str) -> str:
-        """Return the command that starts a node, with a placeholder for an unknown directory."""
-        entry = self._entries.get(name)
-        return shlex.join(_node_command("DIR" if entry is None else entry.data, self._shared))
 
     def _unstarted_nodes_note(self) -> str:
         """Return a remark on the nodes that a quorum may need but `up` has not started, or ""."""
@@ -485,7 +440,7 @@ class Launcher:
             if name in map(str, registered):
                 if node_directory.exists(Path(entry.data)):  # Otherwise the node reports that.
                     check_owner(Path(entry.data), name, self._file.cluster)
-                process = self._find_running(name, entry) or self._spawn_node(name, entry)
+                process = self._find_running(name) or self._spawn_node(name)
                 self._processes[name] = process
             elif name not in self._file.nodes:
                 self._warn(f"{name} was forgotten and is not started")
@@ -508,7 +463,7 @@ class Launcher:
             self._warn(
                 f"{name} is not running, so its replica is missing from "
                 f"{plural('group', len(gids))} {', '.join(gids)}; start it with: "
-                f"{self._start_command(name)}"
+                f"{shlex.join(self._command(name))}"
             )
 
     async def _wait_for_user_table(self, deadline: float) -> None:
@@ -557,15 +512,14 @@ class Launcher:
             while waiting and (status := seen[waiting[0]]) is not None:
                 if status.state == "stopping":
                     break  # `_wait_for_child_exit` restarts the node after it exits.
-                node = self._processes[waiting.pop(0)]
-                # Wire format: `shardkv demo` and the benchmarks split this line into words.
-                self._report(f"{node.name} client {node.entry.client} pid {status.pid}")
+                name = waiting.pop(0)
+                self._report(f"{name} client {self._entries[name].client} pid {status.pid}")
             if not waiting:
                 return
-            node = self._processes[waiting[0]]
+            name = waiting[0]
             if asyncio.get_running_loop().time() > deadline:
-                raise Unavailable(f"{node.name} is not responding; see {node.entry.log}")
-            self._wait_reason = f"{node.name} to respond"
+                raise Unavailable(f"{name} is not responding; see {self._entries[name].log}")
+            self._wait_reason = f"{name} to respond"
             await asyncio.sleep(0.05)
 
     async def _wait_for_child_exit(self) -> ChildProcess:
@@ -585,28 +539,20 @@ class Launcher:
                     self._report_exit(process)
                     del self._processes[name]
                     continue
-                self._processes[name] = self._spawn_node(name, process.entry)
-                if isinstance(process, ExternalProcess):
-                    process.close()
+                self._processes[name] = self._spawn_node(name)
             await asyncio.sleep(0.05)
 
     def _report_exit(self, process: ChildProcess) -> int:
-        self._warn(f"{process.exit_report()}; its log: {process.entry.log}")
+        self._warn(f"{process.exit_report()}; its log: {self._entries[process.name].log}")
         return max(process.process.returncode, 1)
 
     async def _monitor_processes(self) -> None:
         """Report each process that exits, with its restart command, but do not restart it."""
-        while True:
-            for process in self._processes.values():
-                if process.exit_reason() and not process.exit_reported:
-                    process.exit_reported = True
-                    self._warn(process.exit_report())
-            gateway = self._gateway
-            if gateway and gateway.process.poll() is not None and not gateway.exit_reported:
-                gateway.exit_reported = True
-                self._warn(
-                    f"the Redis gateway exited; restart it with: {shlex.join(gateway.command)}"
-                )
+        running = [*self._processes.values(), *filter(None, [self._gateway])]
+        while running:
+            for process in [one for one in running if one.exit_reason()]:
+                running.remove(process)
+                self._warn(process.exit_report())
             await asyncio.sleep(0.2)
 
     async def _stop_all(self) -> bool:

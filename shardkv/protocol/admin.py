@@ -68,11 +68,11 @@ class ShardStatus(NamedTuple):
     bytes_per_second: int = 0
 
 
-# Wire format: other nodes and the CLI compare `ReplicaStatus.stopped` with this text.
+# This is a code, although it reads like a sentence. 0.9.0 compares it, so it must stay unchanged.
 SUPERSEDED: Final = "its gid means another group by now: this one was recovered or abandoned"
 """Why an intact replica stopped: its group was recovered from another survivor, or abandoned."""
 
-# Wire format: the CLI and clients look for this text in the error of a rejected connection.
+# 0.9.0 sends this text and looks for it in the error of a rejected connection, so it must stay.
 NO_USER_TABLE: Final = "this node has not received the user table from the controller yet"
 
 AGE_MS_MAX: Final = 2**31

@@ -11,6 +11,7 @@ from labrpc.errors import Refused
 from labrpc.transport import Address
 from raft.core.membership import begin_change, members
 from raft.errors import MembershipBusy, MembershipRefused
+from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.catch_up_guard import REPORT_SECONDS
 from raft.host.host import Host
 from raft.types import NO_REPLICA, Member, NodeId, ReplicaId
@@ -23,7 +24,6 @@ from shardkv.cluster.admin.cordons import NodeCordoned, check_targets
 from shardkv.cluster.admin.replica_moves import quorum_risk
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
-from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.diagnosis.readiness import reasons_not_ready
 from shardkv.protocol import admin, heartbeats, placement, usage
 from tests.allocation.checks import StepChecker
@@ -69,14 +69,14 @@ class Process:
             controller=ControllerClient(transport, seeds, Random(cluster.rng.random())),
             policy=policy,
         )
-        self.healer.start()
+        self._healing = start_supervised_task(self.healer.run, "self-healing has stopped")
 
     def stop(self) -> "asyncio.Task[None]":
         """Stop at once, as in a crash. The returned task ends when the healer has been canceled."""
         node = self._node
         node.is_up, node.changed_at, node.view = False, self._cluster.now, None
         del self._network.endpoints[node.name]
-        return asyncio.create_task(self.healer.close())
+        return asyncio.create_task(cancel_and_wait(self._healing))
 
     def reasons_not_ready(self) -> list[str]:
         """Return what `/readyz` would report."""
@@ -86,7 +86,7 @@ class Process:
 
     # What the node reports
 
-    def _local_state(self) -> LocalNodeState:
+    def _local_state(self) -> heartbeats.Heartbeat:
         cluster, node, disk = self._cluster, self._node, self._node.disk
         capacity = OPERATIONS_PER_CORE * node.cpu_quota
         loads = {g.gid: sum([cluster.loads[s] for s in g.shards]) for g in self._led_groups()}
@@ -103,12 +103,15 @@ class Process:
             if gid and not replica.has_held_shards
         ]
         stopped_at = min([replica.stopped_at for replica in node.replicas.values()], default=inf)
-        return LocalNodeState(
+        return heartbeats.Heartbeat(
+            node.name,
             node.boot,
-            has_disk_space=not disk.is_low and cluster.now - stopped_at < REPORT_SECONDS,
+            has_disk_space=int(not disk.is_low and cluster.now - stopped_at < REPORT_SECONDS),
             work=heartbeats.Utilization(busy, waited, f"machine-of-{disk.name}", tuple(shares)),
-            backoff_over=node.boot == 1 or cluster.now - node.changed_at > RESTART_BACKOFF_SECONDS,
-            new=node.is_new,
+            running=1
+            if node.boot == 1 or cluster.now - node.changed_at > RESTART_BACKOFF_SECONDS
+            else 2,
+            new=int(node.is_new),
             location=node.zone,
             volume=placement.Volume(disk.name, disk.free, disk.total, disk.resumes_at),
             sizes=tuple([self._group_size(group) for group in self._led_groups() if group.gid]),

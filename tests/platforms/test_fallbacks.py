@@ -13,7 +13,6 @@ import pytest
 
 from labrpc.system import files as system_files
 from shardkv.datadir import node_directory
-from shardkv.datadir.cluster_file import NodeEntry
 from shardkv.process.up import ExternalProcess
 from shardkv.settings.table import ConfigError
 from shardkv.util import output_files
@@ -116,18 +115,16 @@ with open(sys.argv[1], "w") as lock:
 @pytest.mark.usefixtures("limited")
 @needs_linux("waitid on every Python")
 def test_up_notices_the_end_of_a_node_that_it_did_not_start(tmp_path: Path) -> None:
-    place = NodeEntry(**dict.fromkeys(NodeEntry.__annotations__, str(tmp_path)))
     command = [sys.executable, "-c", HOLD_LOCK, tmp_path / node_directory.LOCK_FILE]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as node:
         assert node.stdin and node.stdout and node.stdout.readline()
-        found = ExternalProcess("n1", place, None, node.pid)
+        found = ExternalProcess("n1", [], tmp_path, node.pid)
         assert found.exit_reason() == ""
 
         node.stdin.close()
         os.waitid(os.P_PID, node.pid, os.WEXITED | os.WNOWAIT)  # it stays a zombie
 
         assert found.exit_reason() == "exited"
-        found.close()
 
 
 MINIMAL_PYTHON = """

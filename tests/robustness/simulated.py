@@ -129,7 +129,7 @@ class SimulatedDeployment:
     def gate_background_jobs(self, patch: pytest.MonkeyPatch) -> None:
         """Make the nodes' migrations, file collectors and expiry pass through `gates`."""
         call_peer, propose_expire = Peers._call, KeyExpirer._propose_expire
-        get_clerk = GroupServices._get_gc_clerk
+        get_clerk = GroupServices._get_store
 
         async def call_peer_later(*args: Any, **options: Any) -> Any:
             await self.gates["move_shard"].enter()
@@ -154,7 +154,7 @@ class SimulatedDeployment:
 
         patch.setattr(Peers, "_call", call_peer_later)
         patch.setattr(KeyExpirer, "_propose_expire", propose_later)
-        patch.setattr(GroupServices, "_get_gc_clerk", get_gated_clerk)
+        patch.setattr(GroupServices, "_get_store", get_gated_clerk)
 
     def _new_cluster(self) -> SimCluster:
         self._clusters += 1

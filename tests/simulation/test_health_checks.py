@@ -12,11 +12,16 @@ from labrpc.sim.network import Faults
 from labrpc.transport import Address
 from shardctrler.setting_types import ReplicationFactors
 from shardkv.cluster.healing.cluster_view import HealPolicy
-from shardkv.diagnosis.health import DETECTION_SECONDS, RECOVERY_SECONDS, Kind, diagnose
+from shardkv.diagnosis.health import Kind, diagnose
 from shardkv.diagnosis.health_checks import observe, wait_until_healthy
 from shardkv.diagnosis.survey import survey
 from shardkv.errors import Unfinished
 from simulator.cluster import SimCluster
+
+DETECTION_SECONDS = 15.0
+"""With the default Raft timing, a fault that has lasted this long is reported."""
+RECOVERY_SECONDS = 5.0
+"""A finding disappears within this time after the replicas have reconnected and caught up."""
 
 
 class World:

@@ -135,7 +135,7 @@ def threaded_node(directory: Path, **given: Any) -> Iterator[ThreadedNode]:
         await running.node.start()
         alone = replace(settings.config, seeds=(settings.config.client,))
         await auto._bootstrap(directory, auto.BootstrapOptions(groups=1, replicas=1), alone)
-        await running.node._components.clerk.put("ready", "yes", timeout=WAIT_SECONDS)
+        await running.node._components.kv.put("ready", "yes", timeout=WAIT_SECONDS)
 
     with ExitStack() as stack:
         running = ThreadedNode(directory, given, stack.enter_context(_loop_in_thread()))

@@ -34,7 +34,6 @@ from dataclasses import replace
 from typing import Final
 
 from labrpc.transport import Transport
-from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.host import Host
 from shardctrler.client import ControllerClient
 from shardctrler.errors import ShardCtrlerError
@@ -48,14 +47,13 @@ from shardkv.cluster.healing.cluster_view import (
     HealPolicy,
     Health,
     NodeView,
-    leader_counts,
     node_health,
 )
 from shardkv.cluster.healing.context import PlanningContext
 from shardkv.cluster.healing.decision_events import DecisionEvents
 from shardkv.cluster.healing.draining import proposed_drain_move
 from shardkv.cluster.healing.growth import serving_groups
-from shardkv.cluster.healing.heartbeats import LocalNodeState, fetch_heartbeat, make_heartbeat
+from shardkv.cluster.healing.heartbeats import add_replicas, fetch_heartbeat
 from shardkv.cluster.healing.observations import ClusterObserver
 from shardkv.cluster.healing.overflows import Overflows
 from shardkv.cluster.healing.peer_links import CHECK_SECONDS, LinkBroken, PeerLinks
@@ -104,12 +102,12 @@ RECORD_SECONDS: Final = 3.0
 
 
 class Healer:
-    """The self-healing loop of one node, which runs from `start` until `close`.
+    """The self-healing loop of one node.
 
     Args:
         host: The Raft host. The healer acts only while the host leads the controller group.
         view: Returns the newest configuration and directory known to this node.
-        own: Returns this node's local state.
+        own: Returns this node's heartbeat without its replicas.
         moving: Returns whether shards of a group are migrating to or from this node.
         controller: The client used to assign shards to new groups and to record node states.
     """
@@ -120,7 +118,7 @@ class Healer:
         transport: Transport,
         *,
         view: Callable[[], View | None],
-        own: Callable[[], LocalNodeState],
+        own: Callable[[], Heartbeat],
         moving: Callable[[int], bool],
         controller: ControllerClient,
         policy: HealPolicy,
@@ -142,7 +140,6 @@ class Healer:
         self._overflows = Overflows()  # outlasts a leadership, which a full disk can end
         self._links = PeerLinks(transport)
         self._step_history: deque[str] = deque(maxlen=STEP_HISTORY_MAX)
-        self._task: asyncio.Task[None] | None = None
         self._inherited = HeartbeatRequest()
         """The last report of unresponsive nodes, retained until this node starts polling."""
         self._inherited_at = float("-inf")
@@ -150,19 +147,13 @@ class Healer:
         transport.serve(HEALTH, rpc_handler(Empty, self._handle_health))
         transport.serve(CHECK_DRAIN_MOVE, rpc_handler(DrainMove, self._handle_drain_move))
 
-    def start(self) -> None:
-        self._task = start_supervised_task(self._run, "self-healing has stopped on this node")
-
-    async def close(self) -> None:
-        await cancel_and_wait(self._task)
-
     @property
     def leads(self) -> bool:
         """Whether this node believes that it leads the controller group."""
         replica = self._host.replicas.get(CONTROLLER)
         return replica is not None and replica.is_leader
 
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
             view = self._directory()
             if self.leads and view is not None:
@@ -312,7 +303,7 @@ class Healer:
 
     def heartbeat(self) -> Heartbeat:
         """Return this node's own heartbeat."""
-        return make_heartbeat(self._host, self._own(), self._moving)
+        return add_replicas(self._own(), self._host, self._moving)
 
     async def _handle_heartbeat(self, request: HeartbeatRequest) -> PackedHeartbeat:
         if request.silent_ms and not self.leads:
@@ -369,7 +360,7 @@ class Healer:
             history = tuple(self._step_history)
             return HealthReport(0, int(policy.heal), grace_ms, 0, (), "", (), history)
         now = asyncio.get_running_loop().time()
-        led = leader_counts(seen)
+        context = PlanningContext(seen, policy)
         return HealthReport(
             1,
             int(policy.heal),
@@ -378,15 +369,12 @@ class Healer:
             tuple(
                 NodeHealth(
                     node.node,
-                    node_health(node, seen, policy).value,
+                    context.health[node.node].value,
                     int(node.silent_seconds * 1000),
                     int(node.has_disk_space),
                     int(node.is_disk_fast),
-                    led[node.node],
-                    sum(
-                        any(member.node == node.node for member in group.members)
-                        for group in seen.groups
-                    ),
+                    context.leader_counts[node.node],
+                    context.held[node.node],
                 )
                 for node in seen.nodes
             ),

@@ -83,8 +83,6 @@ class ClusterObserver:
         self.started_at = now
         self.silent_since: dict[str, float] = {}
         self.leaders: dict[int, _Leader] = {}
-        self.orphans_since: dict[int, float] = {}
-        self.wiped_since: dict[int, tuple[tuple[int, ...], float]] = {}
         self.started_changes: dict[int, StartedChange] = {}
         self._conditions: dict[str, tuple[object, float]] = {}  # each value, and since when
         self.avoided_at: dict[str, float] = {}  # when creating a replica last failed on each node
@@ -338,9 +336,9 @@ class ClusterObserver:
             own_learners=(ours := self._added_by_healer(led, newcomers)),
             moves_live_voter=bool(ours) and self.started_changes[led.gid].moves_live_voter,
             in_backoff=now - self.failed_at.get(led.gid, float("-inf")) < BACKOFF_SECONDS,
-            orphan_seconds=now - self._orphaned_since(led.gid, orphans, now),
+            orphan_seconds=self._duration(f"orphans/{led.gid}", "some" if orphans else now, now),
             wiped=wiped,
-            wiped_seconds=now - self._wiped_since(led.gid, wiped, now),
+            wiped_seconds=self._duration(f"wiped/{led.gid}", wiped, now),
         )
 
     def _led_since(self, node: str, led: LedGroup, running: Collection[str], now: float) -> float:
@@ -390,21 +388,6 @@ class ClusterObserver:
             and member.replica >= ours.next_id
             and led.leaving == ours.leaving
         )
-
-    def _orphaned_since(self, gid: int, orphans: Sequence[int], now: float) -> float:
-        """Return since when the group has had new learners whose replicas were not created."""
-        if orphans:
-            return self.orphans_since.setdefault(gid, now)
-        self.orphans_since.pop(gid, None)
-        return now
-
-    def _wiped_since(self, gid: int, wiped: tuple[int, ...], now: float) -> float:
-        """Return since when exactly these voters have been missing from their nodes."""
-        same, since = self.wiped_since.get(gid, ((), now))
-        if wiped != same:
-            since = now
-        self.wiped_since[gid] = (wiped, since)
-        return since
 
 
 def _growth_view(view: View) -> GrowthView | None:

@@ -31,7 +31,6 @@ from typing import Final, NamedTuple
 
 from labrpc.transport import Transport
 from raft.core.quorum import VoterConfig
-from raft.host.background import cancel_and_wait, start_supervised_task
 from raft.host.disk_monitor import STALL_MS
 from raft.host.host import Host
 from raft.host.replica import Replica
@@ -105,7 +104,7 @@ def choose_successor(better: Mapping[str, Peer], avoid: Collection[str]) -> str 
 
 
 class SlowDiskHandover:
-    """Applies the module's rules to the groups of one node, from `start` until `close`.
+    """Applies the module's rules to the groups of one node.
 
     Attributes:
         outpaced_at: The last event loop time at which a peer was doing better than this node.
@@ -118,18 +117,8 @@ class SlowDiskHandover:
         self._view = view
         self._clock = asyncio.get_running_loop().time
         self._attempts: dict[int, tuple[int, float]] = {}  # each group's last term and time
-        self._tasks: list[asyncio.Task[None]] = []
 
-    def start(self) -> None:
-        self._tasks = [
-            start_supervised_task(self._host.disk_monitor.run, "the disk is no longer measured"),
-            start_supervised_task(self._run, "a slow disk no longer moves leadership"),
-        ]
-
-    async def close(self) -> None:
-        await cancel_and_wait(*self._tasks)
-
-    async def _run(self) -> None:
+    async def run(self) -> None:
         monitor = self._host.disk_monitor
         while True:
             await asyncio.sleep(POLL_SECONDS)

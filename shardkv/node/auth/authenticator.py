@@ -9,6 +9,7 @@ from shardkv.access.tokens import ANONYMOUS, Credential
 from shardkv.errors import InvalidCredentials, TokenExpired, Unavailable
 from shardkv.node.auth.audit import AuditEndpoint, AuditEvent, AuditLog
 from shardkv.protocol.access import CALLERS_MAX, REMEMBERED_SECONDS, ConnectedClient
+from shardkv.protocol.admin import NO_USER_TABLE
 
 
 def no_clock() -> float:
@@ -88,7 +89,7 @@ class Authenticator:
     def users(self) -> UserIndex:
         """The user table. Raises `Unavailable` until it is known, which rejects all clients."""
         if self.current is None:
-            raise Unavailable("this node has not received the user table from the controller yet")
+            raise Unavailable(NO_USER_TABLE)
         return self.current
 
     @property

@@ -119,7 +119,7 @@ def test_activity_tells_repairs_from_rebalancing() -> None:
     announced = f"in 5 s it will {describe(move)}"
 
     plan = Plan(cancel, ("n4 is dead", announced), PlanSummary((announced,)))
-    assert plan_summary(view, plan)[3:] == (
+    assert plan_summary(view, plan)[3:5] == (
         ("copying a replica of group 1 to n4", describe(cancel)),
         ("copying a replica of group 2 to n4", announced),
     )

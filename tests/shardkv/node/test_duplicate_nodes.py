@@ -9,6 +9,7 @@ import pytest
 from labrpc.inproc import InprocTransport
 from labrpc.sim.loop import run
 from labrpc.transport import Address
+from raft.host.background import cancel_and_wait, start_background_task
 from raft.types import NodeId
 from shardctrler.types import Directory, NodeAddresses, View, first_config
 from shardkv.group.server.config_feed import ConfigFeed
@@ -53,10 +54,10 @@ def meets(other_uptime_ms: int) -> tuple[list[Exception], tuple[str, ...]]:
             transport, cast(ConfigFeed, FakeFeed()), node="n1", client="here:1", boot=1,
             uptime=lambda: 1000, on_duplicate=ends.append,
         )  # fmt: skip
-        namesakes.start()
+        task = start_background_task(namesakes.run(), "the service failed")
         await asyncio.sleep(0.2)
         warnings = namesakes.warnings
-        await namesakes.close()
+        await cancel_and_wait(task)
         await transport.close()
         return warnings
 

@@ -4,6 +4,7 @@ import asyncio
 from random import Random
 
 from labrpc.sim.loop import run
+from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.node.rehearser import PAUSE_SECONDS, RETRY_SECONDS, SECONDS_PER_NODE, Rehearser
 from shardkv.protocol.self_check import FailedConnection, Problem, Rehearsal, SelfCheckRequest
 
@@ -32,9 +33,9 @@ class Node:
 def with_node(scenario):
     async def main():
         node = Node()
-        node.rehearser.start()
+        task = start_background_task(node.rehearser.run(), "the service failed")
         await scenario(node)
-        await node.rehearser.close()
+        await cancel_and_wait(task)
 
     return lambda: run(main())
 

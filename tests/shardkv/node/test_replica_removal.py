@@ -7,6 +7,7 @@ from typing import Any, cast
 import pytest
 
 from labrpc.sim.loop import run
+from raft.host.background import cancel_and_wait, start_background_task
 from raft.host.host import Host
 from raft.types import GroupId
 from shardctrler.types import DISCARDED, RETIRED, Directory, GroupRecord, NodeAddresses
@@ -56,13 +57,13 @@ def test_a_replica_that_came_while_its_predecessor_was_asked_about_stays() -> No
         departing = ReplicaRemoval(
             cast(Host, host), cast(Any, feed), cast(Any, others), retire, lambda _: True
         )
-        departing.start()
+        task = start_background_task(departing.run(), "the service failed")
         while not others.queried:  # noqa: ASYNC110 - nothing announces it
             await asyncio.sleep(0.1)
         if exchanged:
             host.replicas[G1] = replica(7)
         await asyncio.sleep(LEADERLESS_SECONDS * 3)
-        await departing.close()
+        await cancel_and_wait(task)
         return retired
 
     assert run(scenario(exchanged=False)) == [G1]
@@ -88,9 +89,9 @@ def test_only_an_unused_replica_of_a_discarded_group_is_deleted(record, is_unuse
             del host.replicas[gid]
 
         removal = ReplicaRemoval(host, feed, Others(), retire, lambda _: is_unused)
-        removal.start()
+        task = start_background_task(removal.run(), "the service failed")
         await asyncio.sleep(LEADERLESS_SECONDS * 3)
-        await removal.close()
+        await cancel_and_wait(task)
         return not host.replicas
 
     assert run(scenario()) is is_deleted

@@ -64,8 +64,8 @@ class Parts:
     def __init__(self, running: ThreadedNode, database: dict[str, Any]) -> None:
         self.running, self.node, self.database = running, running.node, database
         components = self.node._components
-        self.host, self.assembly = components.replicas.host, components.replicas.assembly
-        self.background, self.http = components.background, components.http
+        self.host, self.assembly = components.assembly.host, components.assembly
+        self.background, self.http = components, components.http
         self.healer = self.background.maintenance.healer
         self.cores = [replica.core for replica in self.host.replicas.values()]
         self.transports = [self.node._client_transport, self.node._peer_transport]
@@ -254,7 +254,7 @@ def test_tuned_node_uses_its_settings_and_enforces_its_write_quorum(tmp_path: Pa
     seeds = (own["client"].replace("localhost", "127.0.0.1"),)
     with probed_node(tmp_path, **TUNED, **own, seeds=seeds) as parts:
         assert_probes_match(parts)
-        hints = parts.node._components.clerk._internals.hints
+        hints = parts.node._components.kv._internals.hints
         assert hints._sender is not None, "HTTP and gRPC must store hinted writes on this node"
         outcomes = write_to_all(parts.running)
     assert outcomes == dict.fromkeys(outcomes, "not-enough-replicas")

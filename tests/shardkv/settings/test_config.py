@@ -196,7 +196,7 @@ def test_the_chart_knows_every_key() -> None:
         *("tls_cert", "tls_key", "tls_ca", "tls_client_auth", "log_to", "node_secret_file"),
         *("log_bytes_max", "log_files"),  # these apply to files, and a pod logs to stderr
     }
-    free = [name for name in table.KEY_BY_NAME if name not in its_own]
+    free = [name for key in table.TABLE if key not in its_own for name in table.names_of(key)]
 
     assert schema["properties"]["settings"]["propertyNames"]["enum"] == free
 

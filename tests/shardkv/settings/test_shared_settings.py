@@ -9,7 +9,7 @@ from shardkv.cli.main import run
 from shardkv.cluster.admin.cluster_init import ClusterOptions, new_cluster_file
 from shardkv.process.auto import load_own_settings
 from shardkv.process.run import load_settings
-from shardkv.process.up import ChildProcess
+from shardkv.process.up import Launcher
 from shardkv.settings import sources
 from shardkv.settings.shared import check_shareable
 from shardkv.settings.table import ConfigError
@@ -96,12 +96,12 @@ def test_up_hands_the_file_to_its_nodes(
     """The command for restarting a node includes the file too."""
     started: list[list[str]] = []
     monkeypatch.setattr("subprocess.Popen", lambda words, **_: started.append(words))
-    place = new_cluster_file(ClusterOptions(data=tmp_path, nodes=1), "").nodes["n1"]
+    file = new_cluster_file(ClusterOptions(data=tmp_path, nodes=1), "")
 
-    node = ChildProcess("n1", place, shared, 7)
+    node = Launcher(file, shared, report=print, warn=print)._spawn_node("n1")
 
     assert node.command[-2:] == ["--config", str(shared)]
-    assert started[0][-4:] == ["--config", str(shared), "--lifeline", "7"]
+    assert started[0][-4:-1] == ["--config", str(shared), "--lifeline"]
 
 
 def test_auto_takes_its_address_from_the_file(

@@ -101,7 +101,7 @@ def test_a_group_that_has_left_is_neither_joined_again_nor_replaced() -> None:
     view = growing(*OLD, *SECOND, group(1), group(2, "n4", "n4 n5 n6"), joined=(1, 2))
     left = view.growth._replace(joined=frozenset({1}))
 
-    assert plan(replace(view, growth=left), POLICY) == (None, ())
+    assert plan(replace(view, growth=left), POLICY)[:2] == (None, ())
 
 
 @pytest.mark.slow

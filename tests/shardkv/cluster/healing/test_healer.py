@@ -11,6 +11,7 @@ import pytest
 from labrpc.errors import Refused, Unreachable
 from labrpc.sim.loop import run
 from labrpc.transport import Address, CallHandler, Transport
+from raft.host.background import cancel_and_wait, start_background_task
 from raft.host.host import Host
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
@@ -25,7 +26,6 @@ from shardctrler.types import (
 )
 from shardkv.cluster.healing.cluster_view import GroupView, HealPolicy
 from shardkv.cluster.healing.healer import STEP_SECONDS_MAX, Healer
-from shardkv.cluster.healing.heartbeats import LocalNodeState
 from shardkv.cluster.healing.observations import AVOID_SECONDS, BACKOFF_SECONDS, StartedChange
 from shardkv.cluster.healing.planner import Plan
 from shardkv.cluster.healing.step_types import AbortChange, HealingStep
@@ -91,7 +91,7 @@ class Watching:
             cast(Host, host),
             cast(Transport, nodes),
             view=lambda: self.view,
-            own=lambda: LocalNodeState(1),
+            own=lambda: Heartbeat("n1", 1),
             moving=lambda gid: False,
             controller=cast(ControllerClient, None),
             policy=HealPolicy(grace_seconds=600.0),
@@ -113,7 +113,7 @@ def test_silence_is_measured_from_first_failed_probe() -> None:
     async def main() -> None:
         nodes = Nodes()
         watching = Watching(nodes)
-        watching.healer.start()
+        task = start_background_task(watching.healer.run(), "the service failed")
         await asyncio.sleep(10.0)
         nodes.answers["n2"] = Unreachable("gone")
         await asyncio.sleep(7.0)
@@ -129,7 +129,7 @@ def test_silence_is_measured_from_first_failed_probe() -> None:
         nodes.answers["n2"] = gone
         await asyncio.sleep(3.0)
         assert 1000 < watching.seen()["n2"].silent_ms <= 4000, "the timer restarts"
-        await watching.healer.close()
+        await cancel_and_wait(task)
 
     run(main())
 
@@ -138,7 +138,7 @@ def test_new_leadership_resets_silence_timers() -> None:
     async def main() -> None:
         nodes = Nodes({"n2": Unreachable("gone")})
         watching = Watching(nodes)
-        watching.healer.start()
+        task = start_background_task(watching.healer.run(), "the service failed")
         await asyncio.sleep(20.0)
         watching.leads = False
         await asyncio.sleep(1.5)
@@ -147,7 +147,7 @@ def test_new_leadership_resets_silence_timers() -> None:
         await asyncio.sleep(2.5)
 
         assert watching.seen()["n2"].silent_ms < 4000
-        await watching.healer.close()
+        await cancel_and_wait(task)
 
     run(main())
 
@@ -158,7 +158,7 @@ def test_local_pause_does_not_count_as_node_silence() -> None:
     async def main() -> None:
         nodes = Nodes()
         watching = Watching(nodes)
-        watching.healer.start()
+        task = start_background_task(watching.healer.run(), "the service failed")
         await asyncio.sleep(5.2)
         nodes.answers["n2"] = Unreachable("lost")
         await asyncio.sleep(1.0)
@@ -166,7 +166,7 @@ def test_local_pause_does_not_count_as_node_silence() -> None:
         await asyncio.sleep(3605.0)
 
         assert watching.seen()["n2"].silent_ms < 7000
-        await watching.healer.close()
+        await cancel_and_wait(task)
 
     run(main())
 
@@ -200,12 +200,12 @@ def test_starting_node_is_alive_and_foreign_node_is_suspect() -> None:
             }
         )
         watching = Watching(nodes)
-        watching.healer.start()
+        task = start_background_task(watching.healer.run(), "the service failed")
         await asyncio.sleep(10.0)
 
         assert watching.seen()["n2"].health == "alive"
         assert watching.seen()["n3"].health == "suspect"
-        await watching.healer.close()
+        await cancel_and_wait(task)
 
     run(main())
 
@@ -216,10 +216,10 @@ def test_node_is_suspect_if_another_answers_at_its_address() -> None:
 
     async def main() -> str:
         watching = Watching(Nodes({"n2": ALIVE._replace(node="n4")}))
-        watching.healer.start()
+        task = start_background_task(watching.healer.run(), "the service failed")
         await asyncio.sleep(10.0)
         health = watching.seen()["n2"].health
-        await watching.healer.close()
+        await cancel_and_wait(task)
         return health
 
     assert run(main()) == "suspect"
@@ -246,11 +246,11 @@ def test_unregistered_member_is_monitored() -> None:
 
     async def main() -> None:
         watching = Watching(Nodes({"n2": ALIVE._replace(led=(led,))}))
-        watching.healer.start()
+        task = start_background_task(watching.healer.run(), "the service failed")
         await asyncio.sleep(10.0)
 
         assert watching.seen()["n9"].health == "suspect"
-        await watching.healer.close()
+        await cancel_and_wait(task)
 
     run(main())
 
@@ -279,13 +279,13 @@ def test_downtime_is_passed_on_and_a_node_that_rejects_it_stays_alive() -> None:
     async def main() -> None:
         nodes = Nodes({"n2": Unreachable("gone")}, strict={"n3"})
         watching = Watching(nodes, "n1 n2 n3 n4")
-        watching.healer.start()
+        task = start_background_task(watching.healer.run(), "the service failed")
         await asyncio.sleep(60.0)
 
         ((node, silent_ms),) = nodes.told["n4"].silent_ms
         assert node == "n2" and silent_ms > 55_000
         assert (watching.seen()["n3"].health, watching.seen()["n3"].silent_ms) == ("alive", 0)
-        await watching.healer.close()
+        await cancel_and_wait(task)
 
     run(main())
 
@@ -414,7 +414,7 @@ def test_crash_looping_node_is_declared_dead() -> None:
         starts = Refused("UNAVAILABLE", "later")
         nodes = Nodes()
         watching = Watching(nodes)
-        watching.healer.start()
+        task = start_background_task(watching.healer.run(), "the service failed")
         health = []
         for _ in range(4):
             nodes.answers["n2"] = Unreachable("gone")
@@ -428,7 +428,7 @@ def test_crash_looping_node_is_declared_dead() -> None:
         nodes.answers["n2"] = Unreachable("gone")
         await asyncio.sleep(12.0)
         health.append(watching.seen()["n2"].health)
-        await watching.healer.close()
+        await cancel_and_wait(task)
         return health
 
     assert run(main()) == ["suspect", "suspect", "dead", "dead", "suspect"]

@@ -365,11 +365,6 @@ FULL = (busy("n1", 0.9), *CALM[1:])
             LeaderTransfer(1, "n1", "n2", 2, OVERLOADED.format("n2")),
             id="a neighbour does where cores are idle",
         ),
-        pytest.param(
-            cluster(FULL[0], node("n2"), node("n3"), *at_work(0.5, 0.3)),
-            None,
-            id="nor to nodes that do not say how busy they are",
-        ),
     ],
 )  # fmt: skip
 def test_overloaded_node_transfers_a_leadership(
@@ -428,11 +423,6 @@ LED_BY_N2 = [group(gid, "n2") for gid in (5, 6, 7)]
                 "n1 already leads a group on the same nodes",
             ),
             id="not at a node with a slow disk",
-        ),
-        pytest.param(
-            cluster(CALM[0], CALM[1], node("n3"), group(1), *LED_BY_N2),
-            None,
-            id="nobody knows what an older node does",
         ),
         pytest.param(
             cluster(CALM[0], CALM[1], node("n3", 40.0), group(1), *LED_BY_N2),

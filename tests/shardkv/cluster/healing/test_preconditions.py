@@ -329,7 +329,7 @@ def test_a_replica_leaves_a_full_disk_only_after_a_while_and_if_rebalancing_is_o
     assert plan(view(20.0), POLICY).step == MoveReplica(
         1, "n1", "n3", 3, "n4", "the disk of n3 is full"
     )
-    assert plan(view(20.0, grows=False), POLICY) == (
+    assert plan(view(20.0, grows=False), POLICY)[:2] == (
         None,
         ("group 1: the disk of n3 is full; run `shardkv ctl replace 1:n3 n4`",),
     )

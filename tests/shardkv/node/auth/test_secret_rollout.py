@@ -53,14 +53,13 @@ def test_the_secret_is_required_once_every_peer_has_it_and_after_a_restart(tmp_p
 
 
 @pytest.mark.slow
-def test_without_a_secret_a_certificate_identifies_only_nodes_that_support_users(tmp_path) -> None:
+def test_without_a_secret_a_certificate_for_a_node_identifies_it(tmp_path) -> None:
     files = Authority(tmp_path / "ca").sign("node", ["IP:127.0.0.1"])
     peer = PeerInfo("n2", "127.0.0.1:7400", 2, b"", ("127.0.0.1",), "ipv4:127.0.0.1:9")
 
     async def check(ports) -> None:
         for port in ports:
             assert port.is_node(peer)
-            assert not port.is_node(peer._replace(version=1))
             assert not port.is_node(peer._replace(names=("app",)))
 
     with threaded_node(tmp_path / "node", **tls_settings(files)) as running:
