@@ -65,6 +65,7 @@ class InstantCluster:
         facts = {
             "place": self.place(name),
             "machine": name,
+            "busy": 0.6,  # At this load, no leadership moves.
             "volume": Volume(name, free, total, total // 20),
             "has_disk_space": free >= total // 20,
             "full_seconds": 100.0,

@@ -1,13 +1,13 @@
 """Tests for the rules of the health diagnosis."""
 
 import io
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
 from rich.console import Console
 
-from shardctrler.setting_types import ReplicationFactors
-from shardctrler.settings import set_replication_factors_command
+from shardctrler.setting_types import ClusterSettings
 from shardctrler.types import Directory, GroupInfo, NodeAddresses, ShardConfig, View
 from shardkv.cli.status import StatusView
 from shardkv.diagnosis.health import (
@@ -43,10 +43,8 @@ def cluster(nodes: int = 4, voters: int = 3, factor: int = 3, **changes: dict) -
         held = (own._replace(gid=0), data) if id <= voters else ()
         seen[f"n{id}"] = node(f"n{id}", *held)._replace(config_number=1)
     directory = Directory(1, {}, {name: NodeAddresses(name, name) for name in seen})
-    view = View(ShardConfig(1, (1,), {1: GroupInfo(UUID, ())}), directory)
-    return Survey(
-        seen, {}, set_replication_factors_command(view, ReplicationFactors(factor)).view, ()
-    )
+    directory = replace(directory, settings=ClusterSettings(default_factor=factor))
+    return Survey(seen, {}, View(ShardConfig(1, (1,), {1: GroupInfo(UUID, ())}), directory), ())
 
 
 def found(survey: Survey, **evidence: object) -> list[tuple]:

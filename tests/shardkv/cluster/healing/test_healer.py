@@ -15,7 +15,7 @@ from raft.host.background import cancel_and_wait, start_background_task
 from raft.host.host import Host
 from raft.types import GroupId, GroupUuid
 from shardctrler.client import ControllerClient
-from shardctrler.settings import set_states_command
+from shardctrler.setting_types import ClusterSettings
 from shardctrler.types import (
     RETIRED,
     Directory,
@@ -72,10 +72,8 @@ class Nodes:
         return admin.encode(beat.pack())
 
 
-_MIGRATION = set_states_command(View(first_config(4), Directory()), {}, migrated=True)
-assert _MIGRATION is not None
-MIGRATED = _MIGRATION.view.directory.groups
-"""With these records in the directory, the healer has nothing to send to the controller."""
+MIGRATED = ClusterSettings(states_migrated=True)
+"""With these settings in the directory, the healer has nothing to send to the controller."""
 
 
 class Watching:
@@ -86,7 +84,7 @@ class Watching:
         self.replica = SimpleNamespace(is_leader=True, gid=0, id=1, core=self.core)
         host = SimpleNamespace(node="n1", replicas={})
         addresses = {name: NodeAddresses(name, name) for name in names.split()}
-        self.view = View(first_config(4), Directory(1, MIGRATED, cast(Any, addresses)))
+        self.view = View(first_config(4), Directory(1, {}, cast(Any, addresses), MIGRATED))
         self.healer = Healer(
             cast(Host, host),
             cast(Transport, nodes),
