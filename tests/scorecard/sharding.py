@@ -44,12 +44,13 @@ def omit_sessions(patch: Patch) -> None:
 
 
 def _rewrite_chunks(patch: Patch, rewrite: Callable[[Any, Any, Any], Any]) -> None:
-    stage_chunk = StoreMachine._stage_chunk
+    migrate = StoreMachine._migrate
 
-    def broken(self: StoreMachine, held: Any, command: Chunk, rows: Any) -> Answer:
-        return stage_chunk(self, held, rewrite(held, command, rows), rows)
+    def broken(self: StoreMachine, held: Any, step: Any, rows: Any) -> Answer:
+        rewritten = rewrite(held, step, rows) if isinstance(step, Chunk) else step
+        return migrate(self, held, rewritten, rows)
 
-    patch.setattr(StoreMachine, "_stage_chunk", broken)
+    patch.setattr(StoreMachine, "_migrate", broken)
 
 
 def accept_old_config(held: Any, command: Chunk, rows: Any) -> Chunk:

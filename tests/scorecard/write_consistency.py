@@ -22,7 +22,7 @@ _ROWS = (
     (
         "D52", "a group confirms a write for a shard that has left it",
         "test_wait_follows_a_shard_to_the_voters_of_its_new_group",
-        Edit(SERVER, "rejection = machine.check_ownership(shard)", "rejection = None"),
+        Edit(SERVER, "map(server.machine.refusal_for, ", "map(lambda _: None, "),
     ),
     (
         "D53", "a new leader measures the followers' lag against what its predecessor awaited",

@@ -262,7 +262,9 @@ class AuthorizingService:
         """Check session and file record ownership, and return the rejections by position."""
         if server.incoming:
             await server.incoming.wait([command.shard for command in commands.values()])
-        rejected = {at: _check_shard_served(server, each.shard) for at, each in commands.items()}
+        rejected: dict[int, Result | None] = {
+            at: server.machine.refusal_for(each.shard) for at, each in commands.items()
+        }
         served = {at: command for at, command in commands.items() if rejected[at] is None}
         sessions = {used: None for each in served.values() for used, _ in _sessions_used(each)}
         owners = {session: self._owners.cache.get(session) for session in sessions}
@@ -413,15 +415,6 @@ def _check_session_owner(
         if owners[session] != user:
             return FailureReason.BUSY if owners[session] is None else answer
     return None
-
-
-def _check_shard_served(server: GroupServer, shard: ShardId) -> Result | None:
-    """Return the rejection for a shard that is not served here, without an owner lookup."""
-    machine = server.machine
-    if shard >= machine.nshards:
-        return Answer(Code.BAD_COMMAND)
-    answer = machine.check_ownership(shard)
-    return None if answer is None else machine.with_owner_hint(answer, shard)
 
 
 def _check_file_record(

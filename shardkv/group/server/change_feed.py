@@ -348,10 +348,7 @@ class ChangeFeed:
             )
         by_epoch: dict[int | Answer, list[ShardId]] = {}
         for shard in shards:
-            refusal = machine.check_ownership(shard)
-            state = (
-                machine.epoch(shard) if refusal is None else machine.with_owner_hint(refusal, shard)
-            )
+            state = machine.refusal_for(shard) or machine.epoch(shard)
             by_epoch.setdefault(state, []).append(shard)
         found = [(tuple(subset), state) for state, subset in by_epoch.items()]
         self._by_epoch[shards] = found

@@ -122,7 +122,7 @@ class GroupServer:
         self.operation_count = 0  # number of client operations received
         self._feed = feed
         self._loop = asyncio.get_running_loop()
-        self._routing = routing
+        self.routing = routing
         self.proposal_filter = ProposalFilter(
             machine,
             routing,
@@ -144,11 +144,6 @@ class GroupServer:
         self.transfers = TransferSource(
             replica, rsm, machine, feed, rsm.notify_listeners, self.key_expirer.record_time
         )
-
-    @property
-    def routing(self) -> Routing:
-        """The mapping from keys to shards."""
-        return self._routing
 
     @property
     def has_current_uuid(self) -> bool:
@@ -326,7 +321,7 @@ class GroupServer:
         if weights is None:
             return self.rsm.submit_frame(commands, decoded, urgent=is_urgent)
         outcomes = self.rsm.submit_frame(commands, decoded, urgent=is_urgent, weights=weights)
-        return self._weights.in_flight.track(outcomes, weights)
+        return self._weights.track(outcomes, weights)
 
     def _to_result(self, outcome: object, proposal: Proposal) -> Result:
         """Convert an outcome of `ReplicatedStateMachine.submit_frame` to a client's result."""
@@ -359,7 +354,7 @@ class GroupServer:
 
     def _shards_of(self, operations: Sequence[Operation]) -> list[ShardId]:
         return [
-            each.command.shard if isinstance(each, Proposal) else self._routing(each.key)
+            each.command.shard if isinstance(each, Proposal) else self.routing(each.key)
             for each in operations
         ]
 
@@ -423,7 +418,7 @@ class GroupServer:
             if bytes_left <= 0 and not isinstance(operation, GetTtl):
                 results[at] = FailureReason.REPLY_FULL
                 continue
-            shard = self._routing(operation.key)
+            shard = self.routing(operation.key)
             if not isinstance(operation, Get):
                 found = self._get_ttl(rows, shard, operation)
                 results[at], bytes_left = _fit_in_reply(found, bytes_left)

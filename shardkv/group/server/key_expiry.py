@@ -390,14 +390,11 @@ class KeyExpirer:
 
     def remaining_ttl(self, shard: ShardId, key: bytes) -> TtlResult | Answer:
         """Return a key's remaining TTL from the applied state, or a rejection."""
-        found = self._machine.row_with_ttl(self._replica.store.reader, shard, key)
-        if isinstance(found, Answer):
-            return found
-        row, entry = found
-        ttls = self._machine.ttl_table(shard)
-        assert ttls is not None, "the shard is served here"
-        left_ms = None if entry is None else self._remaining_ms(shard, entry)
-        return TtlResult(row.version, left_ms, ttls.next_check != NEVER)
+        row = self.row_with_ttl(self._replica.store.reader, shard, key)
+        if isinstance(row, Answer):
+            return row
+        has_ttls = self._machine.shards[shard].ttls.next_check != NEVER
+        return TtlResult(row.version, row.left_ms, has_ttls)
 
     def row_with_ttl(self, rows: Reader, shard: ShardId, key: bytes) -> TtlRow | Answer:
         """Like `remaining_ttl`, but also return the key's value."""

@@ -29,8 +29,6 @@ from labrpc.backoff import exponential_delay
 from labrpc.transport import Transport
 from raft.errors import RaftError
 from raft.types import GroupUuid
-from shardctrler.types import ShardId
-from shardkv.common.types import Answer, Code
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import StoreService, decode_or_refuse
 from shardkv.protocol.kv import Status
@@ -115,7 +113,7 @@ class ReplicaWaitService:
         except RaftError:
             return None
         index = replica.applied
-        rejections = tuple(_check_ownership(server, shard) for shard in request.shards)
+        rejections = tuple(map(server.machine.refusal_for, request.shards))
         group = request.gid, replica.record.uuid  # a recovered group has a new log
         awaited = self._awaited.get(group)
         # A new leader relearns the match indexes, so the followers would all seem to lag.
@@ -133,14 +131,6 @@ class ReplicaWaitService:
             pause = exponential_delay(next(polls), POLL_SECONDS_MIN, POLL_SECONDS_MAX)
             await asyncio.sleep(max(POLL_SECONDS_MIN, min(pause, until - now)))
         return None
-
-
-def _check_ownership(server: GroupServer, shard: ShardId) -> Answer | None:
-    machine = server.machine
-    if shard >= machine.nshards:
-        return Answer(Code.BAD_COMMAND)
-    rejection = machine.check_ownership(shard)
-    return None if rejection is None else machine.with_owner_hint(rejection, shard)
 
 
 def _voters(server: GroupServer, now: float, overdue: int) -> Iterator[Voter]:

@@ -107,26 +107,22 @@ class SessionOwners:
             return ""
         gids = view.config.shards[shard], view.config.previous[shard]
         members = {to: None for gid in gids if gid != NO_GROUP for to in members_of(view, gid)}
-        replies: asyncio.Queue[str | None] = asyncio.Queue()
-        requests = [asyncio.create_task(self._query_member(to, session, replies)) for to in members]
+        requests = [asyncio.create_task(self._query_member(to, session)) for to in members]
         try:
-            for _ in requests:
-                if (owner := await replies.get()) is not None:
+            for reply in asyncio.as_completed(requests):
+                if (owner := await reply) is not None:
                     return owner
             return None
         finally:
             await cancel_and_wait(*requests)
 
-    async def _query_member(
-        self, to: Address, session: Session, replies: "asyncio.Queue[str | None]"
-    ) -> None:
+    async def _query_member(self, to: Address, session: Session) -> str | None:
         try:
             body = pack((FORMAT, *session))
             reply = await self._transport.call(to, OWNER, body, timeout=LOOKUP_SECONDS)
-            owner = decode_owner_reply(reply)
+            return decode_owner_reply(reply)
         except (RpcError, BadFrame):
-            owner = None
-        replies.put_nowait(owner)
+            return None
 
     async def _handle_query(self, body: bytes) -> bytes:
         shard, session = decode_or_refuse(decode_owner_request, body)

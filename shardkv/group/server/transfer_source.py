@@ -198,8 +198,8 @@ class TransferSource:
         backlog_max = CHUNK_BYTES_MAX if progress.throttle_level else FREEZE_BYTES
         # Measuring the backlog reads it. The response reads it again, because it may change.
         bounded = request._replace(bytes_max=backlog_max)
-        left = machine.changes_left(self._replica.store.reader, bounded)
-        if isinstance(left, Answer) or (left and not progress.has_failed):
+        backlog = machine.pull(self._replica.store.reader, bounded)
+        if isinstance(backlog, Answer) or (backlog.changes_left and not progress.has_failed):
             return
         try:
             await self._record_time(shard)  # The destination continues from the recorded time.

@@ -72,11 +72,6 @@ def pull(rows: Reader, source: OutgoingShard, cursor: bytes, bytes_max: int) -> 
     return PullResult(chunk, end, left)
 
 
-def changes_left(rows: Reader, source: OutgoingShard, counter: int, bytes_max: int) -> int:
-    """Return the number of change rows that would remain after the chunk starting at `counter`."""
-    return source.changes.count - _read_changed_rows(rows, source, counter, bytes_max)[1]
-
-
 def _scan_rows(
     rows: Reader, prefix: bytes, cursor: bytes, bytes_left: int
 ) -> tuple[tuple[tuple[bytes, bytes | None], ...], bytes]:

@@ -36,6 +36,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raft.ports import Reader, Rows
+from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.protocol.commands import AGE_STEP_MS_MAX, TOKEN_BYTES, IdempotencyKey
 
 AGE_STEP_SECONDS: Final = 50.0
@@ -64,10 +65,6 @@ _EXPIRED_PER_INSERT: Final = 2
 """Expired records deleted per new record. More than one, so that cleanup outpaces insertion."""
 EXPIRED_PER_AGE_STEP: Final = 1024
 """Expired records deleted per `AdvanceShardAge`. The leader proposes another while more remain."""
-
-
-class IdempotencyRowDamaged(Exception):
-    """An idempotency row is not in the format that this version writes. The replica must stop."""
 
 
 class ReusedKey(NamedTuple):
@@ -120,10 +117,11 @@ class IdempotencyTable:
             The encoded result, `ReusedKey` if it belongs to a different request, or None if the key
             is unknown or has expired.
         """
-        row = self._rows.get(self._prefix + _RECORD_PREFIX + idempotency_key.token)
+        key = self._prefix + _RECORD_PREFIX + idempotency_key.token
+        row = self._rows.get(key)
         if row is None:
             return None
-        created, stored_digest, answer = _decode_record(row)
+        created, stored_digest, answer = _decode_record(key, row)
         if created + RETENTION_MS <= self._age:
             return None
         return answer if stored_digest == digest else ReusedKey()
@@ -139,7 +137,7 @@ class IdempotencyTable:
         key = self._prefix + _RECORD_PREFIX + idempotency_key.token
         before = self._rows.get(key)
         if before is not None:  # expired, but not deleted yet
-            self._rows.delete(self._age_key(_decode_record(before)[0], idempotency_key.token))
+            self._rows.delete(self._age_key(_decode_record(key, before)[0], idempotency_key.token))
             self._count -= 1
         self._rows.put(key, _HEAD.pack(_FORMAT, self._age, digest) + answer)
         self._rows.put(self._age_key(self._age, idempotency_key.token), _FORMAT_BYTE)
@@ -186,9 +184,7 @@ def idempotency_stats(rows: Reader, prefix: bytes) -> IdempotencyStats:
     if row is None:
         return IdempotencyStats(0, 0)
     if len(row) != _STATS.size or row[0] != _FORMAT:
-        raise IdempotencyRowDamaged(
-            f"damaged idempotency row: {len(row)} bytes, starting with {row[:16].hex()}"
-        )
+        raise RowDamaged(prefix + STATS_KEY, row)
     _, age, records = _STATS.unpack(row)
     return IdempotencyStats(age, records)
 
@@ -210,10 +206,8 @@ def _expired_end(prefix: bytes, age: int) -> bytes:
     return prefix + _AGE_INDEX_PREFIX + _CREATED.pack(age - RETENTION_MS + 1)
 
 
-def _decode_record(row: bytes) -> tuple[int, bytes, bytes]:
+def _decode_record(key: bytes, row: bytes) -> tuple[int, bytes, bytes]:
     if len(row) < _HEAD.size or row[0] != _FORMAT:
-        raise IdempotencyRowDamaged(
-            f"damaged idempotency row: {len(row)} bytes, starting with {row[:16].hex()}"
-        )
+        raise RowDamaged(key, row)
     _, created, digest = _HEAD.unpack_from(row)
     return created, digest, row[_HEAD.size :]

@@ -9,6 +9,8 @@ shard's prefix, which migrates and is deleted with its session:
 **Invariant: a note never expires a session that has been used since.** A session's last sequence
 number never decreases, and its ID is never reused, so a note counts only while the session still
 has that number. If a note is lost, the next leader treats the session as just used.
+
+Releases up to 0.9.0 stored a note as a session that no client owns, which expires like any other.
 """
 
 from collections.abc import Sequence
@@ -16,16 +18,13 @@ from struct import Struct
 from typing import Final
 
 from raft.ports import Reader, Rows
-from shardkv.common.limits import INTEGER_MAX, SESSION_WINDOW
-from shardkv.common.types import KeyVersion, SessionId
+from shardkv.common.limits import INTEGER_MAX
 from shardkv.group.statemachine.rows import IDLE_NOTES, RowDamaged
 from shardkv.group.statemachine.shard import HeldShard
-from shardkv.protocol.commands import COUNTER, Mutation, NoteIdleSessions, Op
-from shardkv.protocol.files import HIDDEN
+from shardkv.protocol.commands import COUNTER, NoteIdleSessions
 
 _FORMAT: Final = 1
 _NOTE: Final = Struct(">BQq")
-_AGE_ZERO: Final = 2**60
 
 
 def note_key(prefix: bytes, session: int) -> bytes:
@@ -45,33 +44,12 @@ def idle_since(held: HeldShard, used: Sequence[tuple[int, int]], rows: Reader) -
     Args:
         used: The shard's sessions, each with its last sequence number.
     """
-    ages, positions = _read_old_notes(held, used, rows), set(used)
+    ages: dict[int, int] = {}
+    positions = set(used)
     for key, row in rows.range(note_key(held.prefix, 0), note_key(held.prefix, INTEGER_MAX)):
         if len(row) != _NOTE.size or row[0] != _FORMAT:
             raise RowDamaged(key, row)
         (session,), (_, last, age) = COUNTER.unpack(key[-COUNTER.size :]), _NOTE.unpack(row)
         if (session, last) in positions:
             ages[session] = age
-    return ages
-
-
-def _read_old_notes(
-    held: HeldShard, used: Sequence[tuple[int, int]], rows: Reader
-) -> dict[int, int]:
-    """Read the notes of releases up to 0.9.0, each of which is a session that no client owns.
-
-    Its sequence numbers, in a range that no client reaches, encode the age. Each of its commands is
-    a delete that failed, and whose recorded digest names one idle session. It expires with them.
-    """
-    ages: dict[int, int] = {}
-    by_digest: dict[bytes, int] = {}
-    for note, last in used:
-        if last >= _AGE_ZERO // 2:
-            age = ages[note] = (last - _AGE_ZERO) // SESSION_WINDOW
-            by_digest.update(dict.fromkeys(held.sessions.digests(rows, note), age))
-    for session, last in used if by_digest else ():
-        key = HIDDEN + b"idle/%d/%d" % (session, last)
-        delete = Mutation(Op.DELETE, held.id, SessionId(0), 0, 0, key, b"", KeyVersion(INTEGER_MAX))
-        if delete.digest in by_digest:
-            ages[session] = by_digest[delete.digest]
     return ages

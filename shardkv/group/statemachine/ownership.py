@@ -57,11 +57,14 @@ from shardctrler.types import NO_GROUP, ConfigNumber, ShardConfig, ShardId
 from shardkv.common.limits import (
     CHUNK_BYTES_MAX,
     GARBAGE_BYTES_MAX,
+    SESSION_WINDOW,
+    SESSIONS_MAX,
     SLOTS,
 )
 from shardkv.common.types import DONE, NO_TRANSFER, Answer, Code
 from shardkv.group.statemachine import chunks, epochs, transitions
 from shardkv.group.statemachine.change_log import LATEST_BYTES_MAX
+from shardkv.group.statemachine.idempotency import IDEMPOTENCY_KEYS_MAX
 from shardkv.group.statemachine.indexes import IndexingRows
 from shardkv.group.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
 from shardkv.group.statemachine.rows import (
@@ -87,14 +90,10 @@ from shardkv.protocol.commands import (
     AbandonTransfer,
     Chunk,
     Configure,
-    Drop,
-    Freeze,
-    Install,
+    MigrationStep,
     RaiseFeatureLevel,
     RaiseVersions,
     RecoverMigration,
-    RestartTransfer,
-    cursor_counter,
 )
 from shardkv.protocol.migration import PullRequest
 
@@ -126,9 +125,9 @@ class OwnedShards:
         gid: GroupId,
         nshards: int,
         *,
-        window: int,
-        sessions_max: int,
-        idempotency_keys_max: int,
+        window: int = SESSION_WINDOW,
+        sessions_max: int = SESSIONS_MAX,
+        idempotency_keys_max: int = IDEMPOTENCY_KEYS_MAX,
     ) -> None:
         if gid == NO_GROUP:
             raise ValueError("gid 0 is reserved for the controller, which owns no shards")
@@ -140,6 +139,8 @@ class OwnedShards:
         self._sessions_max = sessions_max
         self.idempotency_keys_max = idempotency_keys_max
         self._uuid: GroupUuid | None = None
+        self.client_writes = 0
+        """The number of client writes that this object has applied. It is not replicated state."""
         self.chunks_staged = 0
         """The number of chunks that this object has staged. It is not replicated state."""
         self.parts_prepared = 0
@@ -237,6 +238,13 @@ class OwnedShards:
         """Return the rejection for a shard that this group does not serve, or None if it does."""
         held = self.shards[shard]
         return None if held.serves and self.is_named else self.not_served(held)
+
+    def refusal_for(self, shard: ShardId) -> Answer | None:
+        """Return what a client is told about any shard that it names, or None if that is served."""
+        if shard >= self.nshards:
+            return _BAD_COMMAND
+        answer = self.check_ownership(shard)
+        return None if answer is None else self.with_owner_hint(answer, shard)
 
     def with_owner_hint(self, answer: Answer, shard: ShardId) -> Answer:
         """Add the shard's last known owner to a `WRONG_GROUP` result as a redirect hint.
@@ -450,35 +458,16 @@ class OwnedShards:
     # Migration steps
 
     def pull(self, rows: Reader, request: PullRequest) -> chunks.PullResult | Answer:
-        """Return the next chunk of an outgoing shard, or a rejection from `_outgoing_shard`.
+        """Return the next chunk of a shard that is outgoing under the request's configuration.
 
         Any replica may respond from its applied state, regardless of what its own group is waiting
         for (L12).
-        """
-        source = self._outgoing_shard(request)
-        if isinstance(source, Answer):
-            return source
-        # A request for an older transfer starts the current one from the beginning.
-        cursor = request.cursor if request.transfer_id in (NO_TRANSFER, source.transfer_id) else b""
-        return chunks.pull(rows, source, cursor, min(request.bytes_max, CHUNK_BYTES_MAX))
-
-    def changes_left(self, rows: Reader, request: PullRequest) -> int | Answer:
-        """Return how many change rows would remain after `pull` with a change row cursor."""
-        source = self._outgoing_shard(request)
-        counter = cursor_counter(request.cursor)
-        if isinstance(source, Answer):
-            return source
-        assert counter is not None and request.transfer_id == source.transfer_id, request
-        return chunks.changes_left(rows, source, counter, request.bytes_max)
-
-    def _outgoing_shard(self, request: PullRequest) -> chunks.OutgoingShard | Answer:
-        """Return the requested shard if it is outgoing under the request's configuration.
 
         A shard that is only PARKED is not transferred. This replica may be lagging, and its group
         may have served the shard again between the parking and the request's configuration.
 
         Returns:
-            The shard, or a rejection. STALE_CONFIG means that the shard was dropped because the
+            The chunk, or a rejection. STALE_CONFIG means that the shard was dropped because the
             destination or a later owner has installed it. TRANSFER_MISMATCH means that this replica
             has not reached that configuration or transfer ID yet, and the caller should retry.
         """
@@ -503,9 +492,12 @@ class OwnedShards:
         frozen = record.phase is Phase.LEAVING
         # Feature level 2 adds no rows that a group at level 1 cannot read.
         level = self.level if self.level > 2 else LEVEL_MIN
-        return chunks.OutgoingShard(
+        source = chunks.OutgoingShard(
             shard, number, record.transfer_id, held.prefix, held.changes, frozen, level
         )
+        # A request for an older transfer starts the current one from the beginning.
+        cursor = request.cursor if transfer_id in (NO_TRANSFER, record.transfer_id) else b""
+        return chunks.pull(rows, source, cursor, min(request.bytes_max, CHUNK_BYTES_MAX))
 
     def row_range(self, shard: ShardId) -> tuple[bytes, bytes]:
         """Return the key range `[lo, hi)` of the shard's rows in this group."""
@@ -517,64 +509,29 @@ class OwnedShards:
         changes = self.shards[shard].changes
         return 0 if changes is None else changes.count
 
-    def _stage_chunk(self, held: HeldShard, command: Chunk, rows: Rows) -> Answer:
-        """Stage a chunk if it is the next one of the current transfer (S3)."""
-        after = transitions.fence(held.record, command) or transitions.stage(
-            held.record, command, self._index
-        )
-        if isinstance(after, Answer):
-            return after
-        held = self._set_record(held, after, rows)
-        for key, row in command.rows:
-            if row is None:
-                rows.delete(held.prefix + key)
-            else:
-                rows.put(held.prefix + key, row)
-        self.chunks_staged += 1
-        return DONE
+    def _migrate(self, held: HeldShard, step: MigrationStep, rows: Rows) -> Answer:
+        """Apply a step of a shard's migration, if the shard's record allows it (S3, S7).
 
-    def _install(self, held: HeldShard, command: Install, rows: Rows) -> Answer:
-        after = transitions.fence(held.record, command) or transitions.install(held.record, command)
-        return self._apply_transition(held, after, rows)
-
-    def _freeze(self, held: HeldShard, command: Freeze, rows: Rows) -> Answer:
-        after = transitions.fence(held.record, command) or transitions.freeze(held.record, command)
-        return self._apply_transition(held, after, rows)
-
-    def _restart(self, held: HeldShard, command: RestartTransfer, rows: Rows) -> Answer:
-        after = transitions.fence(held.record, command)
-        return self._apply_transition(
-            held, after or transitions.restart(held.record, command, self._index), rows
-        )
-
-    def _renew(self, held: HeldShard, command: RecoverMigration, rows: Rows) -> Answer:
-        """Restart or abandon a shard's migration after this group was recovered.
-
-        This also skips the session IDs and versions that lost entries may have issued. `_configure`
-        does the same when it reaches the configuration that names the group, but the shard may have
-        left by then.
+        After a recovery, this also skips the session IDs and versions that lost entries may have
+        issued. `_configure` does the same when it reaches the configuration that names the group,
+        but the shard may have left by then.
         """
-        before = held.record
-        after = transitions.fence(before, command) or transitions.renew(
-            before, command, self._index
-        )
+        after = transitions.advance(held.record, step, self._index)
         if isinstance(after, Answer):
             return after
         held = self._set_record(held, after, rows)
-        if command.arriving:
-            self._init_lost_shard(held, command.recovered_in, rows)
-        else:
-            self._skip_lost_ids(held, command.recovered_in, rows)
-        return DONE
-
-    def _drop(self, held: HeldShard, command: Drop, rows: Rows) -> Answer:
-        after = transitions.fence(held.record, command) or transitions.drop(held.record, command)
-        return self._apply_transition(held, after, rows)
-
-    def _apply_transition(self, held: HeldShard, after: transitions.Outcome, rows: Rows) -> Answer:
-        if isinstance(after, Answer):
-            return after
-        self._set_record(held, after, rows)
+        if isinstance(step, Chunk):
+            for key, row in step.rows:
+                if row is None:
+                    rows.delete(held.prefix + key)
+                else:
+                    rows.put(held.prefix + key, row)
+            self.chunks_staged += 1
+        elif isinstance(step, RecoverMigration):
+            if step.arriving:
+                self._init_lost_shard(held, step.recovered_in, rows)
+            else:
+                self._skip_lost_ids(held, step.recovered_in, rows)
         return DONE
 
     def _set_record(self, held: HeldShard, after: ShardRecord, rows: Rows) -> HeldShard:

@@ -48,6 +48,7 @@ key of the next row, without the prefix. After that, it is `changes_cursor(count
 identifies the next change row and sorts above every row key.
 """
 
+from collections.abc import Sequence
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -169,7 +170,7 @@ def encode_record(record: ShardRecord) -> bytes:
 
 def decode_record(key: bytes, row: bytes) -> ShardRecord:
     """Decode a shard record. Raise `RowDamaged` if it is malformed."""
-    fields = _unpack_fields(key, row, len(ShardRecord._fields))
+    _, *fields = unpack_fields(key, row, ((_RECORD_FORMAT, len(ShardRecord._fields)),))
     phase, number, taken_in, generation, peer, transfer_id, cursor, restarts = fields
     numbers = (phase, number, taken_in, generation, peer, transfer_id, restarts)
     if (
@@ -298,11 +299,19 @@ def decode_level(row: bytes) -> int:
     return row[0]
 
 
-def _unpack_fields(key: bytes, row: bytes, count: int) -> list[Any]:
+def unpack_fields(key: bytes, row: bytes, counts: Sequence[tuple[int, int]]) -> list[Any]:
+    """Return the format of a msgpack row and the fields after it, without validating those.
+
+    Args:
+        counts: Each valid format, with its number of fields.
+
+    Raises:
+        RowDamaged: The row is not msgpack, or has the wrong format or number of fields.
+    """
     try:
         fields = msgpack.unpackb(row)
     except (ValueError, msgpack.UnpackException) as error:
         raise RowDamaged(key, row) from error
-    if type(fields) is not list or len(fields) != 1 + count or fields[0] != _RECORD_FORMAT:
+    if type(fields) is not list or not fields or (fields[0], len(fields) - 1) not in counts:
         raise RowDamaged(key, row)
-    return fields[1:]
+    return fields

@@ -19,9 +19,8 @@ from raft.disk.range_heads import Range
 from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
-from raft.types import GroupId, Index
+from raft.types import Index
 from shardctrler.types import ShardId
-from shardkv.common.limits import SESSION_WINDOW, SESSIONS_MAX
 from shardkv.common.types import ABSENT, DONE, LOCKED, Answer, Code, Row
 from shardkv.errors import InvalidArgument
 from shardkv.group.statemachine import (
@@ -32,7 +31,6 @@ from shardkv.group.statemachine import (
     two_phase_commit,
 )
 from shardkv.group.statemachine.idempotency import (
-    IDEMPOTENCY_KEYS_MAX,
     IdempotencyStats,
     IdempotencyTable,
     expired_idempotency_keys,
@@ -132,25 +130,6 @@ class StoreMachine(OwnedShards):
 
     _decode = staticmethod(decode)
     """A hook for the simulator, which decodes each command once for all replicas in its process."""
-
-    def __init__(
-        self,
-        gid: GroupId,
-        nshards: int,
-        *,
-        window: int = SESSION_WINDOW,
-        sessions_max: int = SESSIONS_MAX,
-        idempotency_keys_max: int = IDEMPOTENCY_KEYS_MAX,
-    ) -> None:
-        super().__init__(
-            gid,
-            nshards,
-            window=window,
-            sessions_max=sessions_max,
-            idempotency_keys_max=idempotency_keys_max,
-        )
-        self.client_writes = 0
-        """The number of client writes that this object has applied. It is not replicated state."""
 
     # Reads. The caller must ensure that the applied state is recent enough.
 
@@ -363,21 +342,6 @@ class StoreMachine(OwnedShards):
                 table = IdempotencyTable(rows, held.prefix, cursor=held.expiry_cursor)
                 table.advance_age(command.ms)
                 return DONE
-
-    def _migrate(self, held: HeldShard, command: MigrationStep, rows: Rows) -> Answer:
-        match command:
-            case Chunk():
-                return self._stage_chunk(held, command, rows)
-            case Install():
-                return self._install(held, command, rows)
-            case Freeze():
-                return self._freeze(held, command, rows)
-            case RestartTransfer():
-                return self._restart(held, command, rows)
-            case RecoverMigration():
-                return self._renew(held, command, rows)
-            case Drop():
-                return self._drop(held, command, rows)
 
     # Client commands
 
@@ -644,17 +608,10 @@ class StoreMachine(OwnedShards):
         self, rows: Reader, shard: ShardId, key: bytes
     ) -> tuple[Row, TtlEntry | None] | Answer:
         """Like `get`, but return the row together with its TTL entry, if it has one."""
-        held = self.shards[shard]
-        if not self._is_served(held):
-            return self.not_served(held)
-        if key in held.txns.write_locks:
-            return LOCKED
-        row_key = held.data_prefix + key
-        data = rows.get(row_key)
-        if data is None:
-            return ABSENT, None
-        row = decode_row(row_key, data)
-        return row, held.ttls.lookup(rows, key, row.version)
+        row = self.get(rows, shard, key)
+        if isinstance(row, Answer):
+            return row
+        return row, self.shards[shard].ttls.lookup(rows, key, row.version) if row.version else None
 
 
 def _base_of(held: HeldShard, version: int) -> tuple[int, int]:

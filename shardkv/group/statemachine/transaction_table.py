@@ -26,7 +26,7 @@ from raft.ports import Reader, Rows
 from shardctrler.types import ShardId
 from shardkv.common.limits import OUTCOMES_MAX, PARTS_MAX
 from shardkv.common.types import SessionId
-from shardkv.group.statemachine.rows import RowDamaged
+from shardkv.group.statemachine.rows import unpack_fields
 from shardkv.protocol.command_codec import pack
 from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op, TransactionId
 from shardkv.protocol.range_checks import KEYS_END, Span, checked_spans, is_covered
@@ -364,7 +364,7 @@ def encode_part(part: PreparedPart) -> bytes:
 
 
 def decode_part(key: bytes, row: bytes) -> PreparedPart:
-    version, id_, home_floor, checked, writes, *more = _unpack_fields(key, row, _PART_FIELDS)
+    version, id_, home_floor, checked, writes, *more = unpack_fields(key, row, _PART_FIELDS)
     prepared = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
     is_piece, bounds = more or (version == _PIECE_FORMAT, ())
     ranges = tuple([(lo, KEYS_END if hi is None else hi) for lo, hi in bounds])
@@ -378,27 +378,10 @@ def encode_commit_record(id_: TransactionId, participants: tuple[ShardId, ...]) 
 
 
 def decode_commit_record(key: bytes, row: bytes) -> tuple[TransactionId, tuple[ShardId, ...]]:
-    _, id_, participants = _unpack_fields(key, row, _COMMIT_RECORD_FIELDS)
+    _, id_, participants = unpack_fields(key, row, _COMMIT_RECORD_FIELDS)
     return _decode_id(id_), tuple(participants)
 
 
 def _decode_id(fields: list[Any]) -> TransactionId:
     home, session, seq = fields
     return TransactionId(ShardId(home), SessionId(session), seq)
-
-
-def _unpack_fields(key: bytes, row: bytes, counts: Sequence[tuple[int, int]]) -> list[Any]:
-    """Return the format number and the fields after it, without validating their contents.
-
-    Args:
-        counts: Each valid format, with its number of fields.
-
-    Raises:
-        RowDamaged: The row is empty, or has the wrong format or number of fields.
-    """
-    if not row:
-        raise RowDamaged(key, row)
-    fields = msgpack.unpackb(row)
-    if type(fields) is not list or not fields or (fields[0], len(fields) - 1) not in counts:
-        raise RowDamaged(key, row)
-    return fields

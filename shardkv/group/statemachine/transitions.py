@@ -81,6 +81,25 @@ def fence(record: ShardRecord, step: MigrationStep) -> Answer | None:
     return None if step.number == record.number else TRANSFER_MISMATCH
 
 
+def advance(record: ShardRecord, step: MigrationStep, index: Index) -> Outcome:
+    """Return a shard's record after the step in the entry at `index`, or a result without one."""
+    if (rejection := fence(record, step)) is not None:
+        return rejection
+    match step:
+        case Chunk():
+            return stage(record, step, index)
+        case Install():
+            return install(record, step)
+        case Freeze():
+            return freeze(record, step)
+        case RestartTransfer():
+            return restart(record, step, index)
+        case RecoverMigration():
+            return renew(record, step, index)
+        case Drop():
+            return drop(record, step)
+
+
 def stage(record: ShardRecord, chunk: Chunk, index: Index) -> Outcome:
     """Accept a chunk at the destination if it is the next one of the transfer being staged (S3).
 

@@ -8,9 +8,7 @@ A check stops at the first key beyond those that it declares, so a false count d
 cheaper than it is. Only the internal rows that a check skips are not included in the estimate.
 """
 
-import asyncio
-from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from shardkv.common.limits import VALUE_BYTES_MAX
 from shardkv.group.statemachine.range_checks import BYTES_MAX
@@ -22,8 +20,6 @@ from shardkv.protocol.commands import (
     RangeState,
     parts_of,
 )
-
-T = TypeVar("T")
 
 SEEK_ROWS: Final = 3
 """Finding a range in one shard takes as long as checking this many rows."""
@@ -37,8 +33,6 @@ STEP_WEIGHT: Final = 16 * 1024
 """The same for the step itself. However few keys it may examine, one may have the largest value."""
 VALUES_MAX: Final = BYTES_MAX // VALUE_BYTES_MAX
 """This many of the largest values exhaust what one command may read."""
-IN_FLIGHT_WEIGHT_MAX: Final = 1024 * 1024
-"""The weight of 16 full entries, behind which any other write may have to wait."""
 
 
 def checked_rows(command: ClientRequest) -> tuple[int, int]:
@@ -62,28 +56,3 @@ def weight_of(command: ClientRequest) -> int:
     if not seeks:
         return 0
     return ROW_WEIGHT * (SEEK_ROWS * seeks + keys) + VALUE_WEIGHT * min(keys + 1, VALUES_MAX)
-
-
-class ChecksInFlight:
-    """Limits the range checks that a leader has proposed and not yet applied.
-
-    The admission queue cannot do this, because it learns of a burst's cost only after admitting it.
-    """
-
-    def __init__(self) -> None:
-        self._weight = 0
-
-    def has_capacity(self, admitted: int) -> bool:
-        """Return whether a command of any weight may follow this weight of its own frame."""
-        return self._weight + admitted < IN_FLIGHT_WEIGHT_MAX
-
-    def track(self, outcomes: "asyncio.Future[T]", weights: Sequence[int]) -> "asyncio.Future[T]":
-        """Count commands until they have outcomes, even if the returned future is canceled."""
-        weight = sum(weights)
-
-        def release(_: object) -> None:
-            self._weight -= weight
-
-        self._weight += weight
-        outcomes.add_done_callback(release)
-        return asyncio.shield(outcomes)

@@ -120,9 +120,8 @@ class ProposalFilter:
                 return None  # the common case
         elif command.shard >= machine.nshards or not self._has_valid_keys(command):
             return _BAD_COMMAND
-        refusal = machine.check_ownership(command.shard)
-        if refusal is not None:
-            return machine.with_owner_hint(refusal, command.shard)
+        if (refusal := machine.refusal_for(command.shard)) is not None:
+            return refusal
         if machine.level < NEWEST_FORMAT and machine.level < _admission_level(command):
             # A member that does not support the format would stop.
             return Answer(Code.FEATURE_LEVEL_TOO_LOW, (machine.level,))

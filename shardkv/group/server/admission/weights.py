@@ -4,14 +4,21 @@ A command's *weight* estimates that work in bytes of an entry. It is the sum of 
 checks (`check_costs.py`) and its indexes (`index_costs.py`) cost, and is zero for most commands.
 """
 
+import asyncio
 from collections.abc import Sequence
+from typing import Final, TypeVar
 
 from raft.host.replica import Replica
-from shardkv.group.server.admission.check_costs import ChecksInFlight, weight_of
+from shardkv.group.server.admission.check_costs import weight_of
 from shardkv.group.server.admission.index_costs import index_weight
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Commit, IndexStep, Mutation, Prepare, unlocks_keys
 from shardkv.protocol.kv import FailureReason, Proposal, Result
+
+T = TypeVar("T")
+
+IN_FLIGHT_WEIGHT_MAX: Final = 1024 * 1024
+"""The weight of 16 full entries, behind which any other write may have to wait."""
 
 
 def may_have_weight(machine: StoreMachine, proposals: Sequence[Proposal]) -> bool:
@@ -29,14 +36,24 @@ def may_have_weight(machine: StoreMachine, proposals: Sequence[Proposal]) -> boo
 class WeightLimit:
     """Rejects commands that have a weight while too much of it is in flight in their group.
 
-    Attributes:
-        in_flight: The caller must have it track the commands that it proposes.
+    The admission queue cannot do this, because it learns of a burst's cost only after admitting it.
     """
 
     def __init__(self, machine: StoreMachine, replica: Replica) -> None:
         self._machine = machine
         self._replica = replica
-        self.in_flight = ChecksInFlight()
+        self._in_flight = 0
+
+    def track(self, outcomes: "asyncio.Future[T]", weights: Sequence[int]) -> "asyncio.Future[T]":
+        """Count proposed commands until they have outcomes, even if the result is canceled."""
+        weight = sum(weights)
+
+        def release(_: object) -> None:
+            self._in_flight -= weight
+
+        self._in_flight += weight
+        outcomes.add_done_callback(release)
+        return asyncio.shield(outcomes)
 
     def admit(
         self, writes: list[int], proposals: list[Proposal], results: list[Result]
@@ -56,7 +73,7 @@ class WeightLimit:
         total = 0
         for at, proposal in zip(writes, proposals, strict=True):
             command = proposal.command
-            fits = self.in_flight.has_capacity(total) or unlocks_keys(command)
+            fits = self._in_flight + total < IN_FLIGHT_WEIGHT_MAX or unlocks_keys(command)
             rows = self._replica.store.reader if fits else None  # A rejection reads nothing.
             weight = weight_of(command) + index_weight(self._machine, command, rows)
             if fits or not weight:

@@ -1,23 +1,35 @@
-"""Tests the leader's limit on range checks in flight. `tests/overload/` floods a cluster."""
+"""Tests the leader's limit on expensive commands in flight. `tests/overload/` floods a cluster."""
 
 import asyncio
+from types import SimpleNamespace
 
 from labrpc.sim.loop import run
-from shardkv.group.server.admission.check_costs import IN_FLIGHT_WEIGHT_MAX, ChecksInFlight
+from shardkv.group.server.admission.weights import IN_FLIGHT_WEIGHT_MAX, WeightLimit
+from shardkv.protocol.commands import IndexStep
+from shardkv.protocol.kv import Proposal
+from tests.support.stores import S0, served
+
+STEP = Proposal(b"", IndexStep(S0, b"r/", b"0" * 16, 1))
 
 
-def test_checks_count_until_they_are_applied_even_if_their_client_leaves():
+def test_commands_count_until_they_are_applied_even_if_their_client_leaves():
     async def main():
-        checks = ChecksInFlight()
+        group = served()
+        replica = SimpleNamespace(store=SimpleNamespace(reader=group.rows))
+        limit = WeightLimit(group.machine, replica)
         outcomes = asyncio.get_running_loop().create_future()
 
-        checks.track(outcomes, [IN_FLIGHT_WEIGHT_MAX - 1, 1]).cancel()
+        def admitted():
+            return limit.admit([0, 1], [STEP, STEP], [None, None])[0]
+
+        limit.track(outcomes, [IN_FLIGHT_WEIGHT_MAX - 2, 1]).cancel()
         await asyncio.sleep(1)
-        assert not checks.has_capacity(0)
+        assert admitted() == [0]
+        limit.track(outcomes, [1])
+        assert admitted() == []
 
         outcomes.set_result([])
         await asyncio.sleep(1)
-        assert checks.has_capacity(IN_FLIGHT_WEIGHT_MAX - 1)
-        assert not checks.has_capacity(IN_FLIGHT_WEIGHT_MAX)
+        assert admitted() == [0, 1]
 
     run(main())

@@ -9,11 +9,11 @@ from shardkv.group.statemachine.idempotency import (
     RETENTION_MS,
     STATS_KEY,
     ExpiryCursor,
-    IdempotencyRowDamaged,
     IdempotencyTable,
     ReusedKey,
     idempotency_stats,
 )
+from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.protocol.commands import AGE_STEP_MS_MAX, TOKEN_BYTES, IdempotencyKey
 from tests.support.memory_rows import MemoryRows
 from tests.support.observed_rows import ObservedRows
@@ -123,7 +123,7 @@ def test_statistics_of_another_length_or_format_are_reported_as_damaged() -> Non
 
     for damaged in (b"", intact[:-1], intact + b"\0", b"\2" + intact[1:]):
         rows.put(PREFIX + STATS_KEY, damaged)
-        with pytest.raises(IdempotencyRowDamaged):
+        with pytest.raises(RowDamaged):
             idempotency_stats(rows, PREFIX)
 
 
@@ -137,5 +137,5 @@ def test_record_with_a_truncated_header_or_another_format_is_reported_as_damaged
 
     for damaged in (b"", header[:-1], b"\2" + header[1:]):
         rows.put(row_key, damaged)
-        with pytest.raises(IdempotencyRowDamaged):
+        with pytest.raises(RowDamaged):
             table.lookup(key(0), REQUEST)

@@ -33,7 +33,7 @@ def stored_note(group, session=1):
 @pytest.mark.parametrize(
     ("log", "ages"),
     [
-        ("an idle note that is a session at level 8", {1: 60_000, 2: 60_000}),
+        ("an idle note that is a session at level 8", {}),
         ("an idle note at level 9", {1: 60_000}),
     ],
 )

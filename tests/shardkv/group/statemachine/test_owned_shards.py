@@ -114,7 +114,6 @@ def test_a_pull_is_stale_only_if_the_source_is_past_its_transfer(state):
         expected = Answer(Code.STALE_CONFIG, (current,)) if is_past else TRANSFER_MISMATCH
         request = PullRequest(group.gid, S0, number, cursor=c.ROWS_DONE)
         assert group.machine.pull(group.rows, request) == expected, number
-        assert group.machine.changes_left(group.rows, request) == expected, number
 
 
 def test_a_group_that_never_had_a_shard_claims_neither_a_drop_nor_a_takeover():

@@ -77,7 +77,6 @@ def test_a_chunk_of_changes_has_every_row_that_fits():
         end = start + len(expected)
         assert list(chunk.rows) == sorted(expected), (start, bytes_max)
         assert (chunk.next_cursor, left) == (changes_cursor(end), len(rows) - end)
-        assert chunks.changes_left(source.rows, source.shard, start, bytes_max) == left
 
 
 def test_a_repeated_change_uses_no_space_even_after_a_restart():
