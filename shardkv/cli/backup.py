@@ -4,7 +4,6 @@ import asyncio
 import os
 import sys
 import time
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -14,18 +13,20 @@ from raft import file_checks
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER
-from shardkv.cli.backup_settings import fetch_settings, report, report_omissions
-from shardkv.cli.connection import connect_controller
+from shardkv.cli.backup_settings import fetch_settings, report_omissions
+from shardkv.cli.connection import connect_cluster
 from shardkv.cli.failures import Exit, refused
 from shardkv.cli.nodes import base_port_option
 from shardkv.cli.options import single_option
+from shardkv.cli.output import note, print_json
 from shardkv.cli.request import (
     BoundedInt,
     PathType,
     Request,
     Seconds,
     cluster_options,
-    print_json,
+    json_option,
+    print_result,
     run,
 )
 from shardkv.cluster.admin.cluster_init import NODES_MAX, REPLICAS_MAX
@@ -33,7 +34,7 @@ from shardkv.cluster.backup import files, retention
 from shardkv.cluster.backup.completion import report_completion
 from shardkv.cluster.backup.create import BackupCreator
 from shardkv.cluster.backup.history.catalog import EVERY_SECONDS_MAX
-from shardkv.cluster.backup.history.times import EXAMPLES
+from shardkv.cluster.backup.history.times import EXAMPLES, format_time
 from shardkv.cluster.backup.manifest import Manifest
 from shardkv.cluster.backup.snapshot_file import settle_files
 from shardkv.common.limits import MIB
@@ -56,7 +57,7 @@ STAGGERED: Final = (
     "not a point-in-time snapshot: the groups were captured one after another, so the data may "
     "contain a write and miss an earlier one to another group"
 )
-"""The description of such a backup, which releases up to 0.9.0 could take."""
+"""The description of a stored backup whose manifest says so. New backups are always one instant."""
 
 
 @click.command(
@@ -223,17 +224,15 @@ def _parse_words(words: tuple[str, ...], *, is_recurring: bool) -> tuple[str, tu
 
 def _verify(request: Request, directory: Path) -> None:
     retention.check_single_backup(directory)
-    manifest, _ = files.verify(directory, report)
+    manifest, _ = files.verify(directory, note)
     _print_summary(request, directory, manifest)
 
 
 def _list_backups(request: Request, directory: Path) -> None:
     """Run `backup list` on a directory that `--keep` writes to."""
     backups = retention.list_backups(directory)
-    if request.as_json:
-        print_json({"backups": [one._asdict() for one in backups]})
-    else:
-        sys.stdout.writelines(f"backup {one}\n" for one in backups)
+    details = {"backups": [one._asdict() for one in backups]}
+    print_result(request, details, [f"backup {one}" for one in backups])
     if damaged := [one for one in backups if one.damage]:
         raise refused(f"{len(damaged)} of {len(backups)} backups are unreadable")
 
@@ -258,18 +257,18 @@ def _back_up_once(
 async def _take_backup(
     request: Request, writer: files.BackupWriter, rate: int, wait: float, keep: int | None
 ) -> tuple[Manifest, retention.PruneResult | None, bool]:
-    async with connect_controller(request, "backup") as (client, conn):
+    async with connect_cluster(request, "backup") as conn:
         conn.require_backup_permission()
         settings = await fetch_settings(conn)
         is_partial = await report_omissions(conn, settings)
         os.nice(NICENESS)
-        creator = BackupCreator(conn.transport, client, RateLimit(rate * MIB), report)
+        creator = BackupCreator(conn.transport, conn.controller, RateLimit(rate * MIB), note)
         watch = asyncio.get_running_loop().create_task(_report_bytes_read(creator))
         try:
             cut = await creator.read_cut(writer, settle_seconds=wait)
-            created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+            created = format_time(time.time())
             if cut.unsettled:
-                report("finishing the migrations and transactions that were in progress")
+                note("finishing the migrations and transactions that were in progress")
                 cut = settle_files(writer, cut)
             manifest = writer.finish(cut, cluster=conn.cluster, made=created, settings=settings)
         finally:
@@ -284,16 +283,16 @@ async def _take_backup(
         else:
             registered = cut.groups[CONTROLLER].contents.directory.client_addresses().values()
             nodes = [address for address in registered if address] or conn.addresses
-            why = await report_completion(conn.transport, nodes, time.time(), report)
+            why = await report_completion(conn.transport, nodes, time.time(), note)
         if why:
-            report(f"the backup is complete, but its time was not recorded for monitoring: {why}")
+            note(f"the backup is complete, but its time was not recorded for monitoring: {why}")
         return manifest, pruned, False
 
 
 async def _prune(newest: Path, keep: int) -> retention.PruneResult:
     pruned = await asyncio.to_thread(retention.prune, newest, keep)
     for line in (*pruned.skipped, *pruned.failed):
-        report(line)
+        note(line)
     return pruned
 
 
@@ -304,7 +303,7 @@ async def _report_bytes_read(creator: BackupCreator) -> None:
         await asyncio.sleep(PROGRESS_SECONDS)
         if creator.bytes != reported:
             reported = creator.bytes
-            report(f"{reported / MIB:.0f} MiB")
+            note(f"{reported / MIB:.0f} MiB")
 
 
 def _print_summary(
@@ -316,28 +315,24 @@ def _print_summary(
     total = sum(group.bytes for group in manifest.groups)
     keys = manifest.keys
     for line in retention.unrelated_warnings(directory, manifest):
-        report(line)
-    if request.as_json:
-        print_json(
-            {
-                "backup": str(directory),
-                "cluster": manifest.cluster,
-                "made": manifest.made,
-                "exact": manifest.exact,
-                "config": manifest.config,
-                "shards": manifest.nshards,
-                "keys": keys,
-                "bytes": total,
-                "settings": manifest.settings,
-                "groups": [
-                    {"gid": g.gid, "index": g.index, "keys": g.keys, "bytes": g.bytes}
-                    for g in manifest.groups
-                ],
-                **({} if pruned is None else {"pruned": pruned.removed}),
-                **({"prune_errors": pruned.failed} if pruned and pruned.failed else {}),
-            }
-        )
-        return
+        note(line)
+    details = {
+        "backup": str(directory),
+        "cluster": manifest.cluster,
+        "made": manifest.made,
+        "exact": manifest.exact,
+        "config": manifest.config,
+        "shards": manifest.nshards,
+        "keys": keys,
+        "bytes": total,
+        "settings": manifest.settings,
+        "groups": [
+            {"gid": g.gid, "index": g.index, "keys": g.keys, "bytes": g.bytes}
+            for g in manifest.groups
+        ],
+        **({} if pruned is None else {"pruned": pruned.removed}),
+        **({"prune_errors": pruned.failed} if pruned and pruned.failed else {}),
+    }
     lines = [
         f"backup {directory}: cluster {manifest.cluster}, created {manifest.made}",
         f"configuration {manifest.config}, {manifest.nshards} shards, {keys} keys, {total} bytes",
@@ -352,7 +347,7 @@ def _print_summary(
         lines.append(STAGGERED)
     if pruned is not None:
         lines += [f"pruned {name}" for name in pruned.removed]
-    sys.stdout.write("\n".join(lines) + "\n")
+    print_result(request, details, lines)
 
 
 @click.command(
@@ -389,7 +384,7 @@ Examples:
     "--nodes if that is smaller]",
 )
 @base_port_option
-@click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
+@json_option
 def restore(
     directory: Path,
     data: Path,
@@ -411,9 +406,6 @@ def restore(
     """
     from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 
-    def progress(line: str) -> None:
-        click.echo(f"shardkv restore: {line}", err=True)
-
     retention.check_single_backup(directory)
     manifest = files.read_manifest(directory)
     restored = restore_to(
@@ -425,13 +417,13 @@ def restore(
             replicas=replicas,
             base_port=base_port,
         ),
-        progress,
+        note,
     )
-    progress(f"restored {manifest.keys} keys of cluster {manifest.cluster}, from {manifest.made}")
+    note(f"restored {manifest.keys} keys of cluster {manifest.cluster}, from {manifest.made}")
     if not manifest.is_one_instant:
-        progress(f"warning: {STAGGERED}. Unique indexes are suspended; see `shardkv indexes`")
+        note(f"warning: {STAGGERED}. Unique indexes are suspended; see `shardkv indexes`")
     for line in retention.unrelated_warnings(directory, manifest):
-        progress(line)
+        note(line)
     gids = sorted(GroupId(gid) for gid in restored.groups)
     if as_json:
         print_json(

@@ -21,10 +21,11 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.process import error_text
 from raft.errors import DataUnusable, StorageFailed
 from raft.ports import Disk
-from shardkv.cli.backup_settings import fetch_settings, report, report_omissions
-from shardkv.cli.connection import connect_controller
+from shardkv.cli.backup_settings import fetch_settings, report_omissions
+from shardkv.cli.connection import connect_cluster
 from shardkv.cli.failures import Exit, Failure, refused, report_for, usage_error
-from shardkv.cli.request import Request, print_json, run
+from shardkv.cli.output import note, print_json
+from shardkv.cli.request import Request, print_result, run
 from shardkv.cluster.backup import files
 from shardkv.cluster.backup.cluster import ClusterAccess
 from shardkv.cluster.backup.history import catalog, errors, replay
@@ -84,7 +85,7 @@ def follow(request: Request, place: str, rate: int, every: float, keep_days: int
                 raise
             raise Failure(Exit(status), prefix + failure.message, failure.code) from error
 
-    report(f"stopped; the last point is {format_time(run(work()))}")
+    note(f"stopped; the last point is {format_time(run(work()))}")
 
 
 def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | None) -> int:
@@ -97,10 +98,8 @@ def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | 
             return writer.name, point, writer.initial_keys, is_partial
 
     series, point, keys, is_partial = run(work())
-    if request.as_json:
-        print_json({"series": series, "made": format_time(point), "exact": True, "keys": keys})
-    else:
-        sys.stdout.write(f"backup {series}: created {format_time(point)}, {keys} keys\n")
+    details = {"series": series, "made": format_time(point), "exact": True, "keys": keys}
+    print_result(request, details, [f"backup {series}: created {format_time(point)}, {keys} keys"])
     return Exit.PARTIAL if is_partial else Exit.DONE
 
 
@@ -115,25 +114,25 @@ async def _started(
     offload = partial(asyncio.get_running_loop().run_in_executor, DaemonExecutor())
     async with contextlib.AsyncExitStack() as stack:
         warning = "no new point: still waiting for the target or the cluster in order to start"
-        timer = asyncio.get_running_loop().call_later(SLOW_SECONDS, report, warning)
+        timer = asyncio.get_running_loop().call_later(SLOW_SECONDS, note, warning)
         stack.callback(timer.cancel)
         target = await with_deadline(offload(partial(_target, place)))
         tag = b""
         if isinstance(target, LocalTarget):
             tag = await with_deadline(offload(partial(stack.enter_context, target.locked())))
-        client, conn = await stack.enter_async_context(connect_controller(request, "backup"))
+        conn = await stack.enter_async_context(connect_cluster(request, "backup"))
         conn.require_backup_permission()
-        settings = partial(fetch_settings, conn, cache(report))  # Each warning appears once.
+        settings = partial(fetch_settings, conn, cache(note))  # Each warning appears once.
         is_partial = await report_omissions(conn, await settings())
         env = Environment(
-            cluster=ClusterAccess(conn.transport, client, RateLimit(rate * MIB)),
+            cluster=ClusterAccess(conn.transport, conn.controller, RateLimit(rate * MIB)),
             cluster_id=conn.cluster.hex(),
             target=target,
             offload=offload,
             wall_clock=time.time,
             rng=SystemRandom(),
             settings=settings,
-            report=report,
+            report=note,
             tag=tag,
         )
         is_single_and_partial = is_partial and every is None  # It must displace no older backup.
@@ -155,7 +154,7 @@ def _open_history(place: str) -> tuple[Target, list[Series]]:
     try:
         if history := catalog.list_series(target):
             for name in [one.name for one in history if one.is_link and not one.segments]:
-                report(f"warning: {name} is a symbolic link that leads to no series")
+                note(f"warning: {name} is a symbolic link that leads to no series")
             return target, history
     except FileNotFoundError as error:
         reason += f" ({error.strerror})"
@@ -176,10 +175,7 @@ def list_points(request: Request, place: str) -> None:
     """Run `backup list`."""
     target, history = _open_history(place)
     summaries = catalog.summarize(target, history)
-    if request.as_json:
-        print_json({"series": [_summary_fields(summary) for summary in summaries]})
-    else:
-        sys.stdout.writelines(f"{line}\n" for line in _summary_lines(summaries))
+    print_result(request, {"series": [*map(_summary_fields, summaries)]}, _summary_lines(summaries))
     if damaged := [summary for summary in summaries if summary.damage]:
         raise refused(f"{len(damaged)} of {len(summaries)} series are damaged: {damaged[0].damage}")
 
@@ -247,7 +243,7 @@ def extract(place: str, directory: Path, at: str | None) -> Manifest:
         _suggest("choose one of these points", target, place, directory, error.choices)
         raise
     writer = files.BackupWriter(directory.absolute())
-    report(f"extracting point {format_time(point.time)} ({point.id})")
+    note(f"extracting point {format_time(point.time)} ({point.id})")
 
     async def work() -> Manifest:
         async with _scratch_database(writer.directory.parent) as disk:
@@ -275,7 +271,7 @@ def _suggest(title: str, target: Target, place: str, to: Path, points: Sequence[
         for one in points
     ]
     if lines:
-        report(f"{title}:{''.join(lines)}")
+        note(f"{title}:{''.join(lines)}")
 
 
 def _select(target: Target, history: list[Series], at: str | None) -> Point:
@@ -296,7 +292,7 @@ def _select(target: Target, history: list[Series], at: str | None) -> Point:
         raise usage_error(f"--at {quoted(at)}: {error}") from None
     point = catalog.select(target, history, wanted)
     if wanted - point.time > GAP_SECONDS:
-        report(
+        note(
             f"warning: the last point before {format_time(wanted)}"
             f"{', which is in the future,' if wanted > now + 1 else ''} is "
             f"{wanted - point.time:,.0f} seconds earlier"

@@ -1,32 +1,23 @@
-"""The node settings that `shardkv backup` records, and the command's progress lines."""
+"""The node settings that `shardkv backup` records, and what it cannot record."""
 
-import asyncio
 from collections.abc import Callable
-
-import click
 
 from shardkv.cli.connection import ClusterConnection
 from shardkv.cli.hinted_writes import OMITTED, backup_warnings
+from shardkv.cli.output import note
 from shardkv.cluster.backup.cluster import CALL_SECONDS
-from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.diagnosis.survey import addresses_of, call_nodes
 from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.settings.backup_settings import BackupSettings, merge_settings
 
 
-def report(line: str) -> None:
-    click.echo(f"shardkv backup: {line}", err=True)
-
-
 async def fetch_settings(
-    conn: ClusterConnection, report: Callable[[str], None] = report
+    conn: ClusterConnection, report: Callable[[str], None] = note
 ) -> BackupSettings | None:
     """Fetch the settings that a restore carries over, or None if no node reports any."""
-    found = await conn.survey()
-    nodes = [status.client for status in found.seen.values() if status is not None]
-    calls = [
-        try_call(conn.transport, to, SETTINGS, NodeSettings, seconds=CALL_SECONDS) for to in nodes
-    ]
-    each: list[BackupSettings] = [dict(one.items) for one in await asyncio.gather(*calls) if one]
+    nodes = addresses_of((await conn.survey()).seen)
+    replies = await call_nodes(conn.transport, nodes, SETTINGS, NodeSettings, CALL_SECONDS)
+    each: list[BackupSettings] = [dict(one.items) for one in replies.values()]
     if any(one != each[0] for one in each):
         report(
             "the nodes have different settings; `backup verify --json` shows which ones were "
@@ -41,5 +32,5 @@ async def report_omissions(conn: ClusterConnection, settings: BackupSettings | N
     if settings is None:
         lines.append(f"{OMITTED}the nodes' settings, because no node reported them")
     for line in lines:
-        report(line)
+        note(line)
     return any(line.startswith(OMITTED) for line in lines)

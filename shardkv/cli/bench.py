@@ -20,15 +20,15 @@ from typing import Any, Final, Protocol
 
 import click
 
-from shardkv.cli.failures import Exit, Failure, report_for, usage_error
+from shardkv.cli.failures import Interrupted, report_for, usage_error
 from shardkv.cli.options import single_option
+from shardkv.cli.output import print_json
 from shardkv.cli.request import (
     BoundedInt,
     ParsedType,
     Request,
     Seconds,
     cluster_options,
-    print_json,
     run_on_store,
 )
 from shardkv.common.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -354,10 +354,9 @@ def _deleted_afterward(request: Request, prefix: bytes) -> Iterator[None]:
     finally:
         try:
             run_on_store(request, lambda kv: kv.delete_prefix(prefix))
-        except (ShardKVError, Failure) as error:  # Ctrl-C is a `Failure`.
-            end = report_for(error)
+        except (ShardKVError, Interrupted) as error:
             hint = f"delete the benchmark's keys with `shardkv delete --prefix {quoted(prefix)}`"
-            raise Failure(end.status, end.message, end.code, hint) from error
+            raise report_for(error).reworded(hint=hint) from error
 
 
 def _measure_each(
@@ -396,7 +395,7 @@ def _run(work: Coroutine[Any, Any, Measurements]) -> Measurements:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
             return runner.run(work)
     except KeyboardInterrupt:
-        raise Failure(Exit.UNKNOWN, "interrupted", "Interrupted") from None
+        raise Interrupted from None
 
 
 async def _run_in_process(

@@ -4,16 +4,12 @@ from functools import partial
 
 import click
 
-from shardkv.cli.connection import ClusterConnection, connect_cluster
-from shardkv.cli.request import (
-    Request,
-    cluster_options_with_timeout,
-    print_json,
-    print_progress,
-    run,
-)
+from shardkv.cli.connection import ClusterConnection, on_cluster
+from shardkv.cli.failures import Exit
+from shardkv.cli.output import note, print_json
 from shardkv.cluster.admin.compaction import NodeCompaction, compact_nodes, compaction_report
 from shardkv.cluster.admin.registration import wait_until_known
+from shardkv.diagnosis.survey import addresses_of
 from shardkv.errors import Unavailable
 from shardkv.protocol.compaction import COMPACT_SECONDS
 from shardkv.util.text import byte_size
@@ -27,8 +23,8 @@ Examples:
 """
 )
 @click.argument("nodes", nargs=-1, metavar="[NODE]...")
-@cluster_options_with_timeout(COMPACT_SECONDS)
-def compact(request: Request, nodes: tuple[str, ...]) -> None:
+@on_cluster(COMPACT_SECONDS)
+async def compact(conn: ClusterConnection, nodes: tuple[str, ...]) -> int:
     """Free the disk space of deleted data on all nodes, or on the given nodes.
 
     Nodes free most of this space by themselves within minutes. This command rewrites all of a
@@ -37,37 +33,27 @@ def compact(request: Request, nodes: tuple[str, ...]) -> None:
 
     Exits with status 3 if a node did not respond or could not compact everything.
     """
-
-    async def work() -> list[NodeCompaction]:
-        async with connect_cluster(request, "ctl") as conn:
-            conn.require_operator()
-            progress = partial(print_progress, "compact")
-            fetch = partial(_client_addresses, conn)
-            await wait_until_known(
-                fetch, nodes, seconds=request.registration_seconds, progress=progress
-            )
-            addresses = await fetch()
-            outcomes = []
-            async for one in compact_nodes(conn.transport, addresses, nodes, request.timeout):
-                outcomes.append(one)
-                if not request.as_json:
-                    click.echo(_format_outcome(one))
-            return outcomes
-
-    report = compaction_report(run(work()))
+    conn.require_operator()
+    request, fetch = conn.request, partial(_client_addresses, conn)
+    await wait_until_known(fetch, nodes, seconds=request.registration_seconds, progress=note)
+    outcomes = []
+    async for one in compact_nodes(conn.transport, await fetch(), nodes, request.timeout):
+        outcomes.append(one)
+        if not request.as_json:
+            click.echo(_format_outcome(one))
+    report = compaction_report(outcomes)
     if request.as_json:
         print_json(report)
     elif len(report["nodes"]) > 1:
         click.echo(f"freed {byte_size(report['freed_bytes'])} in total")
-    if not report["complete"]:
-        raise SystemExit(3)
+    return Exit.DONE if report["complete"] else Exit.UNKNOWN
 
 
 async def _client_addresses(conn: ClusterConnection) -> dict[str, str]:
     """Return each node's client address. Unlike the directory, a survey needs no controller."""
     survey = await conn.survey()
     addresses = {node: survey.clients[node] for node in survey.seen if node in survey.clients}
-    addresses |= {node: status.client for node, status in survey.seen.items() if status}
+    addresses |= addresses_of(survey.seen)
     if not addresses:
         raise Unavailable("no node responded, so nothing was compacted")
     return addresses

@@ -1,45 +1,39 @@
 """`shardkv ctl join`, `leave`, `move`, `query`, `copies`, `growth` and `move-budget`."""
 
-import asyncio
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 import click
 
-from labrpc.errors import RpcError
 from raft.core.membership import VOTERS_MAX
 from raft.types import GroupId
-from shardctrler.client import ControllerClient
 from shardctrler.commands import Change, Leave, Move
 from shardctrler.setting_types import ReplicationFactors
 from shardctrler.settings import auto_grow_enabled, replication_factors_in
 from shardctrler.types import CONTROLLER, ConfigNumber, ShardConfig, ShardId, View
-from shardkv.cli.connection import connect_cluster, connect_controller
-from shardkv.cli.failures import Exit, Failure
+from shardkv.cli.connection import (
+    ClusterConnection,
+    on_cluster,
+)
+from shardkv.cli.failures import incomplete
 from shardkv.cli.options import Switch
+from shardkv.cli.output import note
 from shardkv.cli.request import (
     BoundedInt,
     ParsedType,
-    Request,
-    cluster_options,
     dry_run_option,
     few_copies_option,
-    print_json,
-    print_progress,
     print_result,
-    run,
 )
 from shardkv.cluster.admin import configuration
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.configuration import GID_MAX
-from shardkv.cluster.admin.registration import wait_until_registered
 from shardkv.diagnosis.replication import desired_replication
-from shardkv.diagnosis.survey import call_all
+from shardkv.diagnosis.survey import addresses_of, call_all
 from shardkv.protocol.admin import leader_of
 from shardkv.protocol.monitoring import REPORT, SET_MOVE_BUDGET, NodeReport, SetMoveBudget
-from shardkv.util.text import group_name, plural, quoted
+from shardkv.util.text import counted, group_name, quoted
 
 
 class _GroupSpecType(ParsedType[GroupSpec]):
@@ -67,8 +61,10 @@ Examples:
 )
 @_dry_run_option
 @few_copies_option
-@cluster_options
-def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_copies: bool) -> None:
+@on_cluster()
+async def join(
+    conn: ClusterConnection, groups: tuple[GroupSpec, ...], dry_run: bool, few_copies: bool
+) -> None:
     """Add groups to the configuration and rebalance shards onto them.
 
     A group that does not exist yet is created on the given nodes. Use three nodes, so that no shard
@@ -78,27 +74,23 @@ def join(request: Request, groups: tuple[GroupSpec, ...], dry_run: bool, few_cop
     moves between the other groups. `status` shows the progress. If the command is interrupted, run
     it again to finish.
     """
-    nodes = [node for group in groups for node in group.nodes]
+    if not dry_run:
+        conn.require_operator()
+    await conn.wait_for_nodes([node for group in groups for node in group.nodes])
     if dry_run:
-        change = partial(configuration.preview_join, specs=groups, few_copies=few_copies)
-        _preview(request, change, nodes)
+        await _preview(
+            conn, partial(configuration.preview_join, specs=groups, few_copies=few_copies)
+        )
         return
-
-    async def work() -> ConfigNumber:
-        deadline = asyncio.get_running_loop().time() + request.timeout
-        async with connect_controller(request, "ctl") as (client, conn):
-            conn.require_operator()
-            await _wait_for_nodes(request, client, nodes)
-            return await configuration.join_groups(
-                client,
-                conn.transport,
-                groups,
-                few_copies=few_copies,
-                deadline=deadline,
-                progress=partial(print_progress, "join"),
-            )
-
-    _print_number(request, run(work(), write=True))
+    number = await configuration.join_groups(
+        conn.controller,
+        conn.transport,
+        groups,
+        few_copies=few_copies,
+        deadline=conn.deadline,
+        progress=note,
+    )
+    _print_number(conn, number)
 
 
 @click.command(
@@ -110,24 +102,19 @@ Examples:
 )
 @click.argument("gids", nargs=-1, required=True, type=BoundedInt(0, GID_MAX), metavar="GID...")
 @_dry_run_option
-@cluster_options
-def leave(request: Request, gids: tuple[int, ...], dry_run: bool) -> None:
+@on_cluster()
+async def leave(conn: ClusterConnection, gids: tuple[int, ...], dry_run: bool) -> None:
     """Remove groups from the configuration and migrate their shards to the remaining groups.
 
     The nodes keep running a group until its shards have migrated. The group can join again later.
     """
     if dry_run:
-        _preview(request, lambda view: Leave(tuple(configuration.remaining_groups(gids, view))))
+        await _preview(conn, lambda view: Leave(tuple(configuration.remaining_groups(gids, view))))
         return
-
-    async def work() -> ConfigNumber:
-        async with connect_controller(request, "ctl") as (client, _):
-            deadline = asyncio.get_running_loop().time() + request.timeout
-            return await configuration.remove_groups(
-                client, gids, deadline=deadline, progress=partial(print_progress, "leave")
-            )
-
-    _print_number(request, run(work(), write=True))
+    number = await configuration.remove_groups(
+        conn.controller, gids, deadline=conn.deadline, progress=note
+    )
+    _print_number(conn, number)
 
 
 @click.command(
@@ -140,18 +127,13 @@ Examples:
 @click.argument("shard", type=BoundedInt(0, 2**31 - 1))
 @click.argument("gid", type=BoundedInt(0, GID_MAX))
 @_dry_run_option
-@cluster_options
-def move(request: Request, shard: int, gid: int, dry_run: bool) -> None:
+@on_cluster()
+async def move(conn: ClusterConnection, shard: int, gid: int, dry_run: bool) -> None:
     """Assign one shard to a group. A later join, leave or rebalancing may move it again."""
     if dry_run:
-        _preview(request, lambda _: Move(ShardId(shard), GroupId(gid)))
-        return
-
-    async def work() -> ConfigNumber:
-        async with connect_controller(request, "ctl") as (client, _):
-            return await client.move(ShardId(shard), GroupId(gid), timeout=request.timeout)
-
-    _print_number(request, run(work(), write=True))
+        await _preview(conn, lambda _: Move(ShardId(shard), GroupId(gid)))
+    else:
+        _print_number(conn, await conn.controller.move(ShardId(shard), GroupId(gid)))
 
 
 @click.command(
@@ -162,67 +144,39 @@ Examples:
 """
 )
 @click.argument("number", required=False, type=BoundedInt(0, 2**63 - 1))
-@cluster_options
-def query(request: Request, number: int | None) -> None:
+@on_cluster()
+async def query(conn: ClusterConnection, number: int | None) -> None:
     """Show which group owns each shard, in the latest configuration or in configuration NUMBER."""
-
-    async def work() -> ShardConfig:
-        async with connect_controller(request, "ctl") as (client, _):
-            if number is not None:
-                return await client.config(ConfigNumber(number), timeout=request.timeout)
-            return configuration.config_with_current_members(
-                await client.newest(timeout=request.timeout)
-            )
-
-    config = run(work())
-    print_result(request, _as_json(config), _as_text(config))
+    if number is None:
+        config = configuration.config_with_current_members(await conn.controller.newest())
+    else:
+        config = await conn.controller.config(ConfigNumber(number))
+    print_result(conn.request, _as_json(config), _as_lines(config))
 
 
-async def _wait_for_nodes(request: Request, client: ControllerClient, nodes: Sequence[str]) -> None:
-    progress = partial(print_progress, "join")
-    await wait_until_registered(
-        client,
-        nodes,
-        timeout=request.timeout,
-        seconds=request.registration_seconds,
-        progress=progress,
-    )
-
-
-def _preview(request: Request, change: Callable[[View], Change], nodes: Sequence[str] = ()) -> None:
+async def _preview(conn: ClusterConnection, change: Callable[[View], Change]) -> None:
     """Print the effect of a change, or fail if the controller would reject it."""
-
-    async def work() -> tuple[ShardConfig, ShardConfig]:
-        async with connect_controller(request, "ctl") as (client, _):
-            await _wait_for_nodes(request, client, nodes)
-            view = await client.newest(timeout=request.timeout)
-            return view.config, configuration.preview_config(view, change(view))
-
-    before, after = run(work())
-    moved = configuration.shard_moves(before, after)
-    if request.as_json:
-        pairs = [
-            {"from": old, "to": new, "shards": list(shards)} for (old, new), shards in moved.items()
-        ]
-        print_json({"dry_run": True, "config": after.number, "moves": pairs})
-        return
+    view = await conn.controller.newest()
+    before, after = view.config, configuration.preview_config(view, change(view))
+    moved = configuration.shard_moves(before, after).items()
+    moves = [{"from": old, "to": new, "shards": list(shards)} for (old, new), shards in moved]
     if after.number == before.number:
-        sys.stdout.write(f"config {before.number}: no changes needed\n")
-        return
-    lines = [f"config {after.number} would have {len(after.groups)} groups"]
+        lines = [f"config {before.number}: no changes needed"]
+    else:
+        lines = [f"config {after.number} would have {len(after.groups)} groups"]
     lines += [
         f"shards {format_ranges(shards)}: from {_group_name(old)} to {_group_name(new)}"
-        for (old, new), shards in moved.items()
+        for (old, new), shards in moved
     ]
-    sys.stdout.write("\n".join(lines) + "\n")
+    print_result(conn.request, {"dry_run": True, "config": after.number, "moves": moves}, lines)
 
 
 def _group_name(gid: GroupId) -> str:
     return f"group {gid}" if gid else "no group"
 
 
-def _print_number(request: Request, number: int) -> None:
-    print_result(request, {"config": number}, f"config {number}\n")
+def _print_number(conn: ClusterConnection, number: int) -> None:
+    print_result(conn.request, {"config": number}, f"config {number}\n")
 
 
 def _as_json(config: ShardConfig) -> dict[str, Any]:
@@ -240,7 +194,7 @@ def _as_json(config: ShardConfig) -> dict[str, Any]:
     }
 
 
-def _as_text(config: ShardConfig) -> str:
+def _as_lines(config: ShardConfig) -> list[str]:
     lines = [f"config {config.number}: {len(config.shards)} shards, {len(config.groups)} groups"]
     for gid, group in config.groups.items():
         nodes = ",".join(str(member.node) for member in group.members)
@@ -248,7 +202,7 @@ def _as_text(config: ShardConfig) -> str:
     parked = config.shards_of(GroupId(0))
     if parked:
         lines.append(f"no group: shards {format_ranges(parked)}")
-    return "\n".join(lines) + "\n"
+    return lines
 
 
 def format_ranges(numbers: tuple[int, ...]) -> str:
@@ -276,49 +230,34 @@ Examples:
     "--group", type=BoundedInt(0, GID_MAX), metavar="GID", help="Apply only to this group."
 )
 @dry_run_option("Show the resulting replication factors")
-@cluster_options
-def copies(request: Request, number: int | None, group: int | None, dry_run: bool) -> None:
+@on_cluster(sets="number")
+async def copies(
+    conn: ClusterConnection, number: int | None, group: int | None, dry_run: bool
+) -> None:
     """Show or set the replication factor.
 
     The cluster stores NUMBER and adds replicas automatically as soon as enough nodes are available.
     Without --group, NUMBER applies to every group and replaces any per-group overrides. Lowering it
     never removes a replica; use `remove-replica` for that.
     """
-
-    async def work() -> tuple[ReplicationFactors, dict[int, int | None]]:
-        async with connect_controller(request, "ctl") as (client, conn):
-            if number is not None and not dry_run:
-                await client.set_replication_factor(
-                    lambda current: updated_replication_factors(current, number, group),
-                    timeout=request.timeout,
-                )
-            view = await client.newest(timeout=request.timeout)
-            if number is None:
-                factors = desired_replication(view.directory)
-            else:
-                factors = updated_replication_factors(
-                    replication_factors_in(view.directory), number, group
-                )  # the new value, even in a dry run
-            seen = (await conn.survey()).seen
-            gids = [gid for gid in (CONTROLLER, *view.config.groups) if group in (None, gid)]
-            leaders = {int(gid): leader_of(gid, seen) for gid in gids}
-            return factors, {
-                gid: len(found[1].voters) if found is not None else None
-                for gid, found in leaders.items()
-            }
-
-    factors, voter_counts = run(work(), write=number is not None and not dry_run)
-    if request.as_json:
-        groups = {
-            str(gid): {"copies": n, "wished": factors.of(gid)} for gid, n in voter_counts.items()
-        }
-        print_json({"wished": factors.default, "groups": groups})
-        return
-    for gid, count in voter_counts.items():
-        desired = factors.of(gid)
-        has = "has no leader" if count is None else f"has {count} {plural('replica', count)}"
-        words = f"replication factor {desired}" if desired else "replication factor not set"
-        sys.stdout.write(f"{group_name(gid)} {has}, {words}\n")
+    if number is not None and not dry_run:
+        await conn.controller.set_replication_factor(
+            lambda current: updated_replication_factors(current, number, group)
+        )
+    view = await conn.controller.newest()
+    if number is None:
+        factors = desired_replication(view.directory)
+    else:  # the new value, even in a dry run
+        factors = updated_replication_factors(replication_factors_in(view.directory), number, group)
+    seen = (await conn.survey()).seen
+    groups, lines = {}, []
+    for gid in [gid for gid in (CONTROLLER, *view.config.groups) if group in (None, gid)]:
+        leader, desired = leader_of(gid, seen), factors.of(gid)
+        count = len(leader[1].voters) if leader is not None else None
+        groups[str(gid)] = {"copies": count, "wished": desired}
+        has = "no leader" if count is None else counted(count, "replica")
+        lines.append(f"{group_name(gid)} has {has}, replication factor {desired or 'not set'}")
+    print_result(conn.request, {"wished": factors.default, "groups": groups}, lines)
 
 
 def updated_replication_factors(
@@ -340,8 +279,8 @@ Examples:
 )
 @click.argument("when", required=False, type=Switch(on="auto", off="off"))
 @dry_run_option("Show the resulting mode")
-@cluster_options
-def growth(request: Request, when: str | None, dry_run: bool) -> None:
+@on_cluster(sets="when")
+async def growth(conn: ClusterConnection, when: str | None, dry_run: bool) -> None:
     """Show or set the automatic rebalancing mode.
 
     In `auto` mode, the cluster creates groups and moves replicas until every node has its share,
@@ -351,19 +290,13 @@ def growth(request: Request, when: str | None, dry_run: bool) -> None:
     `off` stops all of this. A migration that has started still finishes, and repairs, drains and
     leader placement continue.
 
-    The default is `auto`, except in clusters bootstrapped by version 0.1.0 or 0.2.0. `ctl plan`
-    shows the imbalance and the next step.
+    A new cluster starts in `auto` mode. `ctl plan` shows the imbalance and the next step.
     """
-
-    async def work() -> bool:
-        async with connect_controller(request, "ctl") as (client, _):
-            if when is not None and not dry_run:
-                await client.set_auto_grow(when == "auto", timeout=request.timeout)
-            view = await client.newest(timeout=request.timeout)
-            return auto_grow_enabled(view.directory) if when is None else when == "auto"
-
-    mode = "auto" if run(work(), write=when is not None and not dry_run) else "off"
-    print_result(request, {"growth": mode}, f"{mode}\n")
+    if when is not None and not dry_run:
+        await conn.controller.set_auto_grow(when == "auto")
+    directory = (await conn.controller.newest()).directory
+    mode = when or ("auto" if auto_grow_enabled(directory) else "off")
+    print_result(conn.request, {"growth": mode}, [mode])
 
 
 class _Percent(BoundedInt):
@@ -382,34 +315,31 @@ Examples:
 )
 @click.argument("percent", required=False, type=_Percent(1, 100))
 @dry_run_option("Show the current budgets")
-@cluster_options
-def move_budget(request: Request, percent: int | None, dry_run: bool) -> None:
+@on_cluster(sets="percent")
+async def move_budget(conn: ClusterConnection, percent: int | None, dry_run: bool) -> None:
     """Show or set the PERCENT of its time that a busy node may spend on moving data.
 
     The default is 15. A new value applies at once, but is not stored: a node that restarts or joins
     later uses the default. Exits with status 3, and names the nodes, if some did not confirm.
     """
+    if percent is not None:
+        conn.require_operator()
     change = () if percent is None or dry_run else SetMoveBudget(percent)
-
-    async def work() -> dict[str, NodeReport | RpcError]:
-        async with connect_cluster(request, "ctl") as conn:
-            if percent is not None:
-                conn.require_operator()
-            found = await conn.survey()
-            nodes = {status.client: node for node, status in found.seen.items() if status}
-            method = SET_MOVE_BUDGET if change else REPORT
-            replies = await call_all(
-                conn.transport, list(nodes), method, NodeReport, request.timeout, change
-            )
-            return {nodes[at]: reply for at, reply in replies.items()} | dict(found.silent)
-
+    found = await conn.survey()
+    nodes, method = addresses_of(found.seen), SET_MOVE_BUDGET if change else REPORT
+    replies = await call_all(
+        conn.transport, [*nodes.values()], method, NodeReport, conn.request.timeout, change
+    )
     budgets, errors = {}, []
-    for node, reply in run(work(), write=bool(change)).items():
+    for node, reply in {
+        **{node: replies[at] for node, at in nodes.items()},
+        **found.silent,
+    }.items():
         if isinstance(reply, NodeReport):
             budgets[node] = reply.moves.budget_percent
         else:
             errors.append(f"{node} ({reply})")
-    text = "".join(f"{node}: {budget}%\n" for node, budget in budgets.items())
-    print_result(request, {"move_budget_percent": budgets}, text)
+    lines = [f"{node}: {budget}%" for node, budget in budgets.items()]
+    print_result(conn.request, {"move_budget_percent": budgets}, lines)
     if errors:
-        raise Failure(Exit.UNKNOWN, f"not confirmed by {', '.join(errors)}", "Unavailable")
+        raise incomplete(f"not confirmed by {', '.join(errors)}")

@@ -5,14 +5,15 @@ error can name the unavailable ones.
 """
 
 import asyncio
+import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from random import SystemRandom
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc.client.diagnosis import diagnose
@@ -24,9 +25,18 @@ from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardkv.access.rules import denial_error, from_rpc_refusal
-from shardkv.cli.request import Request, known_locations, unreachable_error
+from shardkv.cli.output import note
+from shardkv.cli.request import (
+    TIMEOUT_SECONDS,
+    Request,
+    cluster_options_with_timeout,
+    known_locations,
+    run,
+    unreachable_error,
+)
 from shardkv.client.credentials import Login, credential_for, fetch_identity
 from shardkv.client.discovery import find_cluster
+from shardkv.cluster.admin.registration import wait_until_known
 from shardkv.datadir import node_secret
 from shardkv.diagnosis.survey import STATUS_SECONDS, Survey, call_all, survey
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished, unavailable
@@ -37,7 +47,7 @@ from shardkv.settings import sources
 from shardkv.settings.tls import TlsFiles
 from shardkv.settings.values import OFF, ConfigError, is_off
 
-T = TypeVar("T", bound=tuple[Any, ...])
+R = TypeVar("R")
 
 TLS_DIAGNOSIS_SECONDS: Final = 1.0
 LOCAL_COMMANDS: Final = frozenset({"backup", "lock", "cli"})
@@ -51,6 +61,10 @@ class ClusterConnection:
     transport: GrpcTransport
     addresses: tuple[str, ...]
     cluster: bytes  # cluster ID
+    controller: ControllerClient
+    request: Request
+    deadline: float
+    """When the command's `--timeout` ends, on the event loop's clock."""
     identity: Identity | None = None
     """The authenticated user, or None if the caller acts as a node or its identity is unknown."""
     tls: Tls | None = None
@@ -69,6 +83,15 @@ class ClusterConnection:
         identity = self.identity
         if identity is not None and not (identity.is_operator or identity.can_back_up):
             raise denial_error(identity.name, "back up this cluster")
+
+    async def wait_for_nodes(self, nodes: Sequence[str]) -> None:
+        """Wait for nodes that the user has named to register. Raises UnknownNode."""
+
+        async def registered() -> Collection[str]:
+            return (await self.controller.newest()).directory.client_addresses()
+
+        seconds = self.request.registration_seconds
+        await wait_until_known(registered, nodes, seconds=seconds, progress=note)
 
     async def survey(self) -> Survey:
         """Query the status of every node once. Raises the errors of `check_authenticated`."""
@@ -111,20 +134,12 @@ def check_authenticated(answers: Iterable[object]) -> None:
             raise error
 
 
-class _ConnectionOptions(NamedTuple):
-    """The endpoints and credentials that a command connects with."""
+def _node_credentials(
+    request: Request, directory: Path
+) -> tuple[str, tuple[str, ...], TlsFiles | None, Callable[[], bytes]]:
+    """Return the name, endpoints, TLS files and secret reader of the node in `directory`.
 
-    name: str
-    addresses: tuple[str, ...]
-    files: TlsFiles | None
-    login: Login | None
-    read_node_secret: Callable[[], bytes] = bytes
-
-
-def _node_credentials(request: Request, directory: Path) -> _ConnectionOptions:
-    """Return options that authenticate as the node in `directory`, which has full access.
-
-    Uses the node's secret and certificate. Raises ConfigError or DataUnusable.
+    A node has full access. Raises ConfigError or DataUnusable.
     """
     from shardkv.datadir import node_directory  # Imported lazily because it loads LevelDB.
     from shardkv.datadir.peer_directories import endpoints_of_nodes
@@ -138,9 +153,7 @@ def _node_credentials(request: Request, directory: Path) -> _ConnectionOptions:
     addresses = request.addresses() if request.endpoints else endpoints_of_nodes(known, [directory])
     read_secret = partial(node_secret.read, directory, settings.node_secret_file)
     read_secret()  # Report an unusable file before connecting.
-    return _ConnectionOptions(
-        settings.node, addresses, tls_files_of(settings) or request.tls(), None, read_secret
-    )
+    return settings.node, addresses, tls_files_of(settings) or request.tls(), read_secret
 
 
 def _fallback_secret_file(login: Login, found: ClusterInfo) -> Path | None:
@@ -173,7 +186,7 @@ async def discover_cluster(request: Request) -> ClusterInfo:
 
 @asynccontextmanager
 async def connect_cluster(
-    request: Request, name: str, login: Login | None = None
+    request: Request, name: str, login: Login | None = None, *, step_seconds: float = math.inf
 ) -> AsyncIterator[ClusterConnection]:
     """Discover the cluster ID from the endpoints, and stay connected for the duration of the block.
 
@@ -181,95 +194,109 @@ async def connect_cluster(
 
     Args:
         login: Credentials to use instead of those in the request.
+        step_seconds: A limit on the discovery and on each call to the controller, for a command
+            whose timeout covers many steps.
     """
-    if name in LOCAL_COMMANDS and request.as_node is None and (directory := request.directory()):
-        async with _connect_local(directory, name) as local:
-            yield local
-        return
+    deadline = asyncio.get_running_loop().time() + request.timeout
+    step = replace(request, timeout=min(request.timeout, step_seconds))
+    async with AsyncExitStack() as stack:
+        directory = request.directory() if name in LOCAL_COMMANDS and not request.as_node else None
+        link = _connect_local(directory, name) if directory else _connect_remote(step, name, login)
+        transport, addresses, cluster, identity, tls = await stack.enter_async_context(link)
+        controller = ControllerClient(
+            transport, [*map(Address, addresses)], SystemRandom(), timeout_seconds=step.timeout
+        )
+        stack.push_async_callback(controller.close)
+        conn = ClusterConnection(
+            transport, addresses, cluster, controller, request, deadline, identity, tls
+        )
+        try:
+            yield conn
+        except Unfinished:  # Its message already says what is pending.
+            raise
+        except (Unavailable, ControllerUnavailable) as error:
+            if not directory and (why := await conn.outage_reason()):
+                raise unavailable(why) from error
+            raise
+        except (OutcomeUnknown, ChangeUnknown) as error:
+            if not directory and (why := await conn.outage_reason()):
+                raise type(error)(f"the change may have been applied: {why}") from error
+            raise
+
+
+_Link = tuple[GrpcTransport, tuple[str, ...], bytes, Identity | None, Tls | None]
+
+
+@asynccontextmanager
+async def _connect_remote(request: Request, name: str, login: Login | None) -> AsyncIterator[_Link]:
     if request.as_node is not None:
-        caller = _node_credentials(request, request.as_node)
+        login = None
+        name, addresses, files, read_secret = _node_credentials(request, request.as_node)
     else:
-        caller = _ConnectionOptions(
-            name, request.addresses(), request.tls(), login or request.login()
-        )
-    addresses = caller.addresses
-    tls = caller.files.dialling(time.monotonic) if caller.files is not None else None
-    if caller.login is not None:
-        caller.login.check(addresses, tls)
+        addresses, files, login = request.addresses(), request.tls(), login or request.login()
+    tls = files.dialling(time.monotonic) if files is not None else None
+    if login is not None:
+        login.check(addresses, tls)
     found = await discover_at(request, addresses, tls)
-    if caller.login is not None and (file := _fallback_secret_file(caller.login, found)):
-        caller = caller._replace(
-            login=None, read_node_secret=partial(node_secret.read, Path(), file)
-        )
-    if caller.login is not None:
-        credential = await credential_for(caller.login, found, tls)
+    if login is not None and (file := _fallback_secret_file(login, found)):
+        login, read_secret = None, partial(node_secret.read, Path(), file)
+    if login is not None:
+        credential = await credential_for(login, found, tls)
     else:
-        credential = node_secret.reloading_proof(
-            caller.read_node_secret, found.cluster, caller.name
-        )
+        credential = node_secret.reloading_proof(read_secret, found.cluster, name)
     transport = GrpcTransport(
-        found.cluster, caller.name, tls=tls, credential=credential, connects_first=True
+        found.cluster, name, tls=tls, credential=credential, connects_first=True
     )
-    conn = ClusterConnection(transport, addresses, found.cluster, tls=tls)
     try:
-        if credential is not None and caller.login is not None:
-            conn = replace(
-                conn, identity=await fetch_identity(transport, addresses, STATUS_SECONDS)
-            )
-        yield conn
-    except Unfinished:  # Its message already says what is pending.
-        raise
-    except (Unavailable, ControllerUnavailable) as error:
-        if why := await conn.outage_reason():
-            raise unavailable(why) from error
-        raise
-    except (OutcomeUnknown, ChangeUnknown) as error:
-        if why := await conn.outage_reason():
-            raise type(error)(f"the change may have been applied: {why}") from error
-        raise
+        identity = None
+        if credential is not None and login is not None:
+            identity = await fetch_identity(transport, addresses, STATUS_SECONDS)
+        yield transport, addresses, found.cluster, identity, tls
     finally:
         await transport.close()
 
 
 @asynccontextmanager
-async def _connect_local(directory: Path, name: str) -> AsyncIterator[ClusterConnection]:
+async def _connect_local(directory: Path, name: str) -> AsyncIterator[_Link]:
     from shardkv.embedded.shared.client import SharedStore
 
     store = SharedStore(directory)
     cluster, new_transport = await store.attach(name)
     transport = new_transport()
     try:
-        yield ClusterConnection(transport, (store.ADDRESS,), cluster)
+        yield transport, (store.ADDRESS,), cluster, None, None
     finally:
         await transport.close()
         store.detach()
 
 
-@asynccontextmanager
-async def connect_controller(
-    request: Request, name: str
-) -> AsyncIterator[tuple[ControllerClient, ClusterConnection]]:
-    """Connect to a cluster for the duration of the block, and yield a controller client."""
-    async with connect_cluster(request, name) as conn:
-        client = ControllerClient(
-            conn.transport,
-            [Address(address) for address in conn.addresses],
-            SystemRandom(),
-            timeout_seconds=request.timeout,
-        )
-        try:
-            yield client, conn
-        finally:
-            await client.close()
+def on_cluster(
+    seconds: float = TIMEOUT_SECONDS, *, step_seconds: float = math.inf, sets: str = ""
+) -> Callable[[Callable[..., Awaitable[R]]], Callable[..., R]]:
+    """Make a `ctl` command of a coroutine function whose first parameter is the connection.
 
+    A command that has `--dry-run` counts as a write (see `run`) unless that option is given.
 
-async def ask_responding(
-    conn: ClusterConnection, found: Survey, method: str, kind: type[T]
-) -> dict[str, T]:
-    """Call every node that responded to a survey, and return the replies by client address."""
-    clients = [status.client for status in found.seen.values() if status is not None]
-    replies = await call_all(conn.transport, clients, method, kind)
-    return {address: reply for address, reply in replies.items() if isinstance(reply, kind)}
+    Args:
+        seconds: The default of `--timeout`.
+        step_seconds: See `connect_cluster`.
+        sets: The parameter without which the command only shows a setting.
+    """
+
+    def decorate(command: Callable[..., Awaitable[R]]) -> Callable[..., R]:
+        @cluster_options_with_timeout(seconds)
+        @wraps(command)
+        def connected(request: Request, **given: Any) -> R:
+            async def work() -> R:
+                async with connect_cluster(request, "ctl", step_seconds=step_seconds) as conn:
+                    return await command(conn, **given)
+
+            only_reads = given.get("dry_run", True) or (sets and given[sets] is None)
+            return run(work(), write=not only_reads)
+
+        return connected
+
+    return decorate
 
 
 async def fetch_statuses(

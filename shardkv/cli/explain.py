@@ -7,7 +7,6 @@ health report. Missing information is reported as unknown and never guessed.
 import asyncio
 import os
 import re
-import sys
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -16,9 +15,12 @@ import click
 
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import CONTROLLER, NO_GROUP, ShardConfig, ShardId
-from shardkv.cli.connection import connect_cluster, connect_controller
+from shardkv.cli.connection import (
+    ClusterConnection,
+    on_cluster,
+)
 from shardkv.cli.failures import refused
-from shardkv.cli.request import Request, cluster_options, print_json, run
+from shardkv.cli.request import print_result
 from shardkv.cluster.admin.replication_factor import spare_node_advice
 from shardkv.common.routing import SlotRouting
 from shardkv.diagnosis.balance import balance_json, format_peaks, notes_not_in
@@ -64,10 +66,6 @@ class Explanation(NamedTuple):
     healthy: bool
     where: Mapping[str, object]
     lines: tuple[str, ...]
-
-
-class TargetNotFound(Exception):
-    """The shard, group or node does not exist. The message lists the valid ones."""
 
 
 def parse_target(text: str) -> Target:
@@ -121,7 +119,7 @@ class Explainer:
         """Explain a target.
 
         Raises:
-            TargetNotFound: The target does not exist.
+            Failure: The target does not exist. The message lists the valid ones.
         """
         match target.kind:
             case "shard":
@@ -139,7 +137,7 @@ class Explainer:
         """Explain the shard that owns a key, without checking whether the key exists."""
         key = os.fsencode(target.name)  # the same encoding that `put` uses
         if not key:
-            raise TargetNotFound("the key must not be empty; use key:NAME")
+            raise refused("the key must not be empty; use key:NAME")
         shard = SlotRouting(self._nshards())(key)
         found = self._explain_shard(Target("shard", str(shard)))
         return found._replace(lines=(f"the key {quoted(key)} belongs to this shard", *found.lines))
@@ -150,9 +148,7 @@ class Explainer:
             return len(self._config.shards)
         known = next((status.nshards for status in self._seen.values() if status is not None), 0)
         if not known:
-            raise TargetNotFound(
-                "cannot determine the number of shards because no node is responding"
-            )
+            raise refused("cannot determine the number of shards because no node is responding")
         return known
 
     def _explain_shard(self, target: Target) -> Explanation:
@@ -160,7 +156,7 @@ class Explainer:
         if config is None:
             return self._explain_without_config(target)
         if shard >= len(config.shards):
-            raise TargetNotFound(
+            raise refused(
                 f"shard {shard} does not exist; valid shards are 0 to {len(config.shards) - 1}"
             )
         gid, holder = config.shards[shard], config.holder(ShardId(shard))
@@ -242,7 +238,7 @@ class Explainer:
         gid = target.number
         holders = [node for node, status in self._seen.items() if status and status.replica(gid)]
         if gid not in self._gids():
-            raise TargetNotFound(
+            raise refused(
                 f"group {gid} does not exist; known groups: {', '.join(map(str, self._gids()))}"
             )
         found = leader_of(gid, self._seen)
@@ -329,7 +325,7 @@ class Explainer:
         status, health = self._seen.get(node), self._health.get(node)
         if node not in self._seen and health is None:
             known = ", ".join(self._seen) or "none"
-            raise TargetNotFound(
+            raise refused(
                 f"unknown node {quoted(node)}; known nodes: {known}. To explain a key, use key:NAME"
             )
         member_of = [gid for gid in self._gids() if node in self._members(gid)]
@@ -443,8 +439,8 @@ Examples:
   shardkv ctl plan --json
 """
 )
-@cluster_options
-def plan(request: Request) -> None:
+@on_cluster()
+async def plan(conn: ClusterConnection) -> None:
     """Show the cluster's next self-healing step, and what prevents further steps.
 
     The controller leader plans and runs these steps once per second, unless `heal: false` is set on
@@ -455,29 +451,18 @@ def plan(request: Request) -> None:
 
     Exits with status 1 if the controller has no leader, in which case self-healing is paused.
     """
-
-    async def work() -> tuple[Survey, HealthReport | None, list[str]]:
-        async with connect_cluster(request, "ctl") as conn:
-            for _ in range(PLAN_ATTEMPTS):
-                found = await conn.survey()
-                report = await fetch_health_report(conn.transport, found.seen)
-                if report is not None or leader_of(CONTROLLER, found.seen) is None:
-                    break
-                await asyncio.sleep(HEALTH_SECONDS)
-            faults = await describe_unserved(conn.transport, found.config, found.seen)
-            return found, report, list(faults.values())
-
-    found, report, faults = run(work())
+    for _ in range(PLAN_ATTEMPTS):
+        found = await conn.survey()
+        report = await fetch_health_report(conn.transport, found.seen)
+        if report is not None or leader_of(CONTROLLER, found.seen) is None:
+            break
+        await asyncio.sleep(HEALTH_SECONDS)
     if report is None:
         raise refused(explain_missing_plan(found))
-    if request.as_json:
-        print_json({**health_json(report), "not_served": faults, "balance": balance_json(report)})
-    else:
-        idle = spare_node_advice(
-            found.view, [status for status in found.seen.values() if status is not None]
-        )
-        lines = [*faults, *plan_lines(report), *([idle] if idle else [])]
-        sys.stdout.write("\n".join(lines) + "\n")
+    faults = [*(await describe_unserved(conn.transport, found.config, found.seen)).values()]
+    idle = spare_node_advice(found.view, [*filter(None, found.seen.values())])
+    details = {**health_json(report), "not_served": faults, "balance": balance_json(report)}
+    print_result(conn.request, details, [*faults, *plan_lines(report), *filter(None, [idle])])
 
 
 def explain_missing_plan(found: Survey) -> str:
@@ -487,12 +472,7 @@ def explain_missing_plan(found: Survey) -> str:
         reason = found.outage_reason(CONTROLLER)
         return f"the controller has no leader, so self-healing is paused; {reason}"
     leader = leader_of(CONTROLLER, found.seen)
-    if outage is not None:
-        name = outage.leader
-    elif leader is not None:
-        name = leader[0]
-    else:
-        name = ""
+    name = outage.leader if outage else leader and leader[0]
     if not name:
         return "none of the responding nodes has a controller replica; try another endpoint"
     why = f" ({found.silent[name]})" if name in found.silent else ""
@@ -509,41 +489,28 @@ Examples:
 """
 )
 @click.argument("target", metavar="SHARD|GID|NODE|key:KEY")
-@cluster_options
-def explain(request: Request, target: str) -> None:
+@on_cluster()
+async def explain(conn: ClusterConnection, target: str) -> None:
     """Show the location and health of a key, shard, group or node, and explain any problems.
 
     Exits with status 1 if the target does not exist, is unavailable or is in an unknown state.
     """
-    wanted = parse_target(target)
-
-    async def work() -> Explanation:
-        async with connect_controller(request, "ctl") as (client, conn):
-            survey = await conn.survey()
-            report = await fetch_health_report(conn.transport, survey.seen)
-            config: ShardConfig | None
-            try:
-                config = (await client.newest(timeout=min(CONFIG_SECONDS, request.timeout))).config
-            except ShardCtrlerError:
-                config = None  # The explanation reports this.
-            last = survey.config if config is None else config
-            gids = tuple(map(int, last.groups)) if last is not None else ()
-            outages = {outage.gid: survey.outage_reason(outage.gid) for outage in survey.outages}
-            return Explainer(survey.seen, config, report, gids, outages).explain(wanted)
-
+    survey = await conn.survey()
+    report = await fetch_health_report(conn.transport, survey.seen)
+    seconds = min(CONFIG_SECONDS, conn.request.timeout)
     try:
-        found = run(work())
-    except TargetNotFound as error:
-        raise refused(str(error)) from error
-    if request.as_json:
-        print_json(_explanation_json(found))
-    else:
-        title = f"{found.target.kind} {found.target.name}: {found.state}\n"
-        sys.stdout.write(title + "".join(f"  {line}\n" for line in found.lines))
-    if found.state in UNSERVED:
-        raise refused(
-            f"{found.target.kind} {found.target.name} is {found.state}: {found.lines[-1]}"
-        )
+        config = (await conn.controller.newest(timeout=seconds)).config
+    except ShardCtrlerError:
+        config = None  # The explanation reports this.
+    last = survey.config if config is None else config
+    gids = tuple(map(int, last.groups)) if last is not None else ()
+    outages = {outage.gid: survey.outage_reason(outage.gid) for outage in survey.outages}
+    explainer = Explainer(survey.seen, config, report, gids, outages)
+    (kind, name), state, healthy, where, lines = explainer.explain(parse_target(target))
+    details = {kind: name, "state": state, "healthy": healthy, "where": where, "why": lines}
+    print_result(conn.request, details, [f"{kind} {name}: {state}", *(f"  {x}" for x in lines)])
+    if state in UNSERVED:
+        raise refused(f"{kind} {name} is {state}: {lines[-1]}")
 
 
 def health_json(report: HealthReport) -> Mapping[str, Any]:
@@ -589,13 +556,3 @@ def plan_lines(report: HealthReport) -> list[str]:
         lines.append(f"{node.node} {health}: {node.replicas} replicas, leads {node.leads}")
     lines += [f"done: {line}" for line in report.done]
     return lines
-
-
-def _explanation_json(found: Explanation) -> Mapping[str, Any]:
-    return {
-        found.target.kind: found.target.name,
-        "state": found.state,
-        "healthy": found.healthy,
-        "where": dict(found.where),
-        "why": list(found.lines),
-    }

@@ -24,13 +24,12 @@ from labrpc.system.durability import PeriodicSync, sync_file
 from raft import file_checks
 from shardkv.cli import output
 from shardkv.cli.failures import refused, usage_error
-from shardkv.cli.options import ReadOptions, read_options, single_option
-from shardkv.cli.progress_line import progress_line
-from shardkv.cli.request import PathType, Request, cluster_options, print_json, run
+from shardkv.cli.options import KEY, ReadOptions, read_options, single_option
+from shardkv.cli.output import note
+from shardkv.cli.request import PathType, Request, cluster_options, print_result, run
+from shardkv.cli.terminal import progress_line
 from shardkv.transfer.formats import native
-from shardkv.transfer.formats.native import (
-    starts_with_header,
-)
+from shardkv.transfer.formats.native import starts_with_header
 from shardkv.transfer.formats.rows import ExportResult
 from shardkv.transfer.formats.writers import FORMAT_OF_SUFFIX, WRITERS
 from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is_stream
@@ -151,7 +150,7 @@ Examples:
   shardkv import ./users/keys.jsonl --prefix copy/
 """,
 )
-@click.argument("prefix", type=click.UNPROCESSED)
+@click.argument("prefix", type=KEY)
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|FILE|-")
 @click.option("--format", "kind", type=click.Choice(list(WRITERS)), help="Format of FILE.")
 @click.option(
@@ -173,7 +172,7 @@ Examples:
 @cluster_options
 def export(
     request: Request,
-    prefix: str,
+    prefix: bytes,
     place: str,
     kind: str | None,
     backup: Path | None,
@@ -194,10 +193,10 @@ def export(
     backup and export it with --from. A key's remaining TTL starts again at the import.
     """
     to = place if place == STANDARD_OUTPUT else PathType().convert(place, None, None)
-    source = _open_cluster(request, options) if backup is None else _open_backup(backup)
+    source = request.store() if backup is None else _open_backup(backup)
     if kind is None and not file_checks.is_dir(Path(to)):
         kind = FORMAT_OF_SUFFIX.get(Path(to).suffix.lower())
-    work = _export(source, os.fsencode(prefix), to, kind, selection)
+    work = _export(source, prefix, to, kind, {**selection, **({} if backup else options)})
     if descriptor_of(to) != 1:
         _print_summary(request, *run(work))
         return
@@ -211,45 +210,36 @@ def export(
 
 def _print_summary(request: Request, result: ExportResult, seconds: float) -> None:
     rows, size, left_out, files = result
-    if request.as_json:
-        fields = {"rows": rows, "bytes": size, "left_out": left_out, "seconds": round(seconds, 3)}
-        print_json(fields | ({"files_left_out": files} if files else {}))
-        return
+    fields = {"rows": rows, "bytes": size, "left_out": left_out, "seconds": round(seconds, 3)}
     rate = rows / seconds if seconds else 0.0
-    sys.stdout.write(f"{rows} keys, {size} bytes in {seconds:.1f} s ({rate:.0f}/s)\n")
+    lines = [f"{rows} keys, {size} bytes in {seconds:.1f} s ({rate:.0f}/s)"]
     if left_out:
-        sys.stdout.write(f"skipped {left_out} keys that have a TTL\n")
+        lines.append(f"skipped {left_out} keys that have a TTL")
     if files:
-        sys.stdout.write(f"skipped {files} files and large Redis collections\n")
-
-
-_Source = contextlib.AbstractAsyncContextManager[tuple["FileSource", dict[str, Any]]]
-"""Opens what to export, and yields it with the read options that it takes."""
-
-
-@contextlib.asynccontextmanager
-async def _open_cluster(
-    request: Request, options: ReadOptions
-) -> AsyncIterator[tuple["FileSource", dict[str, Any]]]:
-    async with request.store() as store:
-        yield store, dict(options)
+        fields["files_left_out"] = files
+        lines.append(f"skipped {files} files and large Redis collections")
+    print_result(request, fields, lines)
 
 
 @contextlib.asynccontextmanager
-async def _open_backup(directory: Path) -> AsyncIterator[tuple["FileSource", dict[str, Any]]]:
+async def _open_backup(directory: Path) -> AsyncIterator["FileSource"]:
     from shardkv.cluster.backup.reader import BackupReader
     from shardkv.cluster.backup.retention import check_single_backup, unrelated_warnings
 
     check_single_backup(directory)
     with BackupReader(directory, wall_ms()) as backup:
-        click.echo(f"shardkv export: reading the backup of {backup.manifest.made}", err=True)
+        note(f"reading the backup of {backup.manifest.made}")
         for line in unrelated_warnings(directory, backup.manifest):
-            click.echo(f"shardkv export: {line}", err=True)
-        yield backup, {}
+            note(line)
+        yield backup
 
 
 async def _export(
-    source: _Source, prefix: bytes, to: str | Path, kind: str | None, selection: dict[str, Any]
+    source: contextlib.AbstractAsyncContextManager["FileSource"],
+    prefix: bytes,
+    to: str | Path,
+    kind: str | None,
+    options: dict[str, Any],
 ) -> tuple[ExportResult, float]:
     from shardkv.transfer.import_export import export_rows, open_export
 
@@ -257,10 +247,10 @@ async def _export(
         show(f"{rows} keys, {size >> 20} MiB")
 
     started = time.monotonic()
-    async with source as (store, options):
+    async with source as store:
         with progress_line() as show:
             out = open_export(to) if kind or is_stream(to) else _NewFile(Path(to))
             result = await export_rows(
-                store, prefix, out, kind or native.NAME, advance=advance, **selection | options
+                store, prefix, out, kind or native.NAME, advance=advance, **options
             )
     return result, time.monotonic() - started

@@ -1,14 +1,13 @@
 """File transfer helpers shared by `shardkv files` and `shardkv import`.
 
-These upload and download files of any size, walk directory trees, run transfers concurrently with a
-progress bar, and summarize the skipped files.
+These upload and download files of any size, walk directory trees, run transfers concurrently, and
+summarize the skipped files.
 """
 
 import asyncio
 import os
 import select
 import stat
-import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
 from raft import file_checks
 from raft.host.background import cancel_and_wait
+from shardkv.cli.output import note
 from shardkv.common.limits import KEY_BYTES_MAX, KIB, VALUE_BYTES_MAX
 from shardkv.errors import KeyTooLong, ValueTooLong
 from shardkv.util.output_files import POLL_SECONDS, open_output
@@ -79,17 +79,14 @@ def skipped_for(name: bytes, error: Exception) -> Skipped:
             )
 
 
-def summarize_skipped(skipped: Sequence[Skipped]) -> list[str]:
-    """Return one line per reason, with the number of skipped files and the first one's name."""
+def note_skipped(skipped: Sequence[Skipped]) -> None:
+    """Print one line per reason, with the number of skipped files and the first one's name."""
     kinds: dict[str, list[Skipped]] = {}
     for one in skipped:
         kinds.setdefault(one.kind, []).append(one)
-    return [
-        f"skipped {many[0]}"
-        if len(many) == 1
-        else f"skipped {len(many)}, {kind}: '{many[0].name}' and {len(many) - 1} more"
-        for kind, many in kinds.items()
-    ]
+    for kind, (first, *more) in kinds.items():
+        many = f"{len(more) + 1}, {kind}: '{first.name}' and {len(more)} more"
+        note(f"skipped {many if more else first}")
 
 
 def upload_jobs(directory: Path, prefix: bytes, totals: Totals) -> list[Job]:
@@ -145,30 +142,6 @@ async def transfer_all(
         await asyncio.gather(*workers)
     finally:
         await cancel_and_wait(*workers)
-
-
-@contextmanager
-def progress(
-    total: int, *, in_bytes: bool = False, label: str = "files"
-) -> Iterator[Callable[[int], None]]:
-    """Show a progress bar if stderr is a terminal, and yield a function that advances it."""
-    if not sys.stderr.isatty():
-        yield lambda _: None
-        return
-    from rich.console import Console
-    from rich.progress import (
-        BarColumn,
-        DownloadColumn,
-        Progress,
-        TimeRemainingColumn,
-        TransferSpeedColumn,
-    )
-
-    byte_columns = (DownloadColumn(binary_units=True), TransferSpeedColumn(), TimeRemainingColumn())
-    columns = (BarColumn(), *byte_columns) if in_bytes else Progress.get_default_columns()
-    with Progress(*columns, console=Console(stderr=True)) as bar:
-        task = bar.add_task(label, total=total or None)
-        yield lambda size: bar.advance(task, size)
 
 
 @contextmanager

@@ -19,26 +19,26 @@ from shardkv.cli.file_transfer import (
     Skipped,
     Totals,
     download_file,
+    note_skipped,
     open_regular,
-    progress,
-    summarize_skipped,
     transfer_all,
     upload,
     upload_jobs,
 )
 from shardkv.cli.main import LazyGroup
-from shardkv.cli.options import escaped_option, key_bytes
+from shardkv.cli.options import KEY, escaped_option
+from shardkv.cli.output import print_json
 from shardkv.cli.request import (
     Request,
     cluster_options_with_timeout,
-    print_json,
     print_result,
     run,
     run_on_store,
 )
+from shardkv.cli.terminal import progress_toward
 from shardkv.common.limits import KIB, MIB
 from shardkv.util.output_files import STANDARD_OUTPUT, descriptor_of, is_stream
-from shardkv.util.text import shown, shown_path, text_fields
+from shardkv.util.text import byte_size, plural, shown, shown_path, text_fields
 
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
@@ -92,9 +92,9 @@ Examples:
 """
 )
 @click.argument("source", metavar="FILE|DIRECTORY|-", type=click.UNPROCESSED)
-@click.argument("prefix", default="", type=click.UNPROCESSED)
+@click.argument("prefix", default="", type=KEY)
 @cluster_options_with_timeout(STEP_SECONDS)
-def put(request: Request, source: str, prefix: str) -> None:
+def put(request: Request, source: str, prefix: bytes) -> None:
     """Upload a file, or every file in a directory tree.
 
     The key is PREFIX followed by the file's name or, for a directory, by its relative path. For
@@ -103,10 +103,9 @@ def put(request: Request, source: str, prefix: str) -> None:
     Symbolic links to directories, special files and unreadable files inside the tree are skipped,
     and the command then exits with status 1.
     """
-    start = os.fsencode(prefix)
     place, totals = Path(source), Totals()
     if is_stream(source):
-        if not start:
+        if not prefix:
             raise usage_error(
                 "a key is required when uploading from a pipe or device; pass it as PREFIX"
             )
@@ -114,14 +113,14 @@ def put(request: Request, source: str, prefix: str) -> None:
             raise usage_error("cannot read `-`: standard input is closed")
         handle = 0 if source == "-" else os.open(place, os.O_RDONLY | os.O_CLOEXEC | os.O_NOCTTY)
         size = run_on_store(
-            request, lambda kv: upload(kv.files, handle, start, request.timeout), write=True
+            request, lambda kv: upload(kv.files, handle, prefix, request.timeout), write=True
         )
         _print_summary(request, Totals(1, size))
         return
     if file_checks.is_dir(place):
-        jobs = upload_jobs(place, start, totals)
+        jobs = upload_jobs(place, prefix, totals)
     elif file_checks.exists(place):
-        jobs = [Job(start + os.fsencode(place.name), place, place.stat().st_size)]
+        jobs = [Job(prefix + os.fsencode(place.name), place, place.stat().st_size)]
     else:
         raise usage_error(f"{shown_path(source)}: no such file or directory")
     run(_transfer_all(request, jobs, _put_one, totals), write=True)
@@ -143,11 +142,11 @@ Examples:
   shardkv files get video/ ./copies
 """
 )
-@click.argument("key", type=click.UNPROCESSED)
+@click.argument("key", type=KEY)
 @click.argument("to", required=False, type=click.UNPROCESSED, metavar="[PATH]")
 @escaped_option
 @cluster_options_with_timeout(STEP_SECONDS)
-def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
+def get(request: Request, key: bytes, to: str | None) -> None:
     """Download a file to PATH, or to standard output if PATH is `-` or omitted.
 
     The file appears at PATH only when it is complete, and replaces any existing file. Symbolic
@@ -158,25 +157,25 @@ def get(request: Request, key: str, to: str | None, escaped: bool) -> None:
     do not map to a path inside PATH, such as `../x`, are skipped, and the command then exits with
     status 1.
     """
-    name, totals = key_bytes(key, escaped=escaped), Totals()
+    totals = Totals()
     if to == "":
         raise usage_error("PATH must not be empty")
-    if not name.endswith(b"/"):
+    if not key.endswith(b"/"):
         if to is None and sys.stdout.isatty():
             raise usage_error(
                 "standard output is a terminal; specify a PATH or redirect the output"
             )
         if to is None or descriptor_of(to) == 1:
-            run(_get_stream(request, name))
+            run(_get_stream(request, key))
             return
         path = Path(to)
         if to.endswith("/") or file_checks.is_dir(path):
-            path /= os.fsdecode(name.rpartition(b"/")[2])
-        run(_transfer_all(request, [Job(name, path, 0)], _get_one, totals))
+            path /= os.fsdecode(key.rpartition(b"/")[2])
+        run(_transfer_all(request, [Job(key, path, 0)], _get_one, totals))
     elif to in (None, STANDARD_OUTPUT):
         raise usage_error("a destination directory is required to download a prefix")
     else:
-        run(_download_prefix(request, name, Path(to), totals))
+        run(_download_prefix(request, key, Path(to), totals))
     _print_summary(request, totals)
     if totals.skipped:
         raise refused("some files were not downloaded")
@@ -226,7 +225,7 @@ async def _transfer_all(
     totals: Totals,
 ) -> None:
     async with request.store(writes=copy is _put_one) as kv:
-        with progress(sum(job.size for job in jobs), in_bytes=True) as moved:
+        with progress_toward(sum(job.size for job in jobs), byte_size) as moved:
             await transfer_all(
                 jobs,
                 lambda job: copy(kv, job, request.timeout, moved),
@@ -237,11 +236,9 @@ async def _transfer_all(
 
 
 def _print_summary(request: Request, totals: Totals) -> None:
-    what = "file" if totals.files == 1 else "files"
-    print_result(request, totals.fields(), f"{totals.files} {what}, {totals.bytes} bytes\n")
-    sys.stdout.flush()
-    for line in summarize_skipped(totals.skipped):
-        click.echo(f"shardkv files: {line}", err=True)
+    text = f"{totals.files} {plural('file', totals.files)}, {totals.bytes} bytes"
+    print_result(request, totals.fields(), [text])
+    note_skipped(totals.skipped)
 
 
 @click.command(
@@ -251,14 +248,14 @@ Examples:
   shardkv files ls -l video/
 """
 )
-@click.argument("prefix", default="", type=click.UNPROCESSED)
+@click.argument("prefix", default="", type=KEY)
 @click.option("-l", "long", is_flag=True, help="Also show the size and modification time.")
 @cluster_options_with_timeout(STEP_SECONDS)
-def ls(request: Request, prefix: str, long: bool) -> None:
+def ls(request: Request, prefix: bytes, long: bool) -> None:
     """List the files whose keys start with PREFIX, in key order."""
 
     async def show(kv: "AsyncStore") -> None:
-        async for info in kv.files.list(os.fsencode(prefix), timeout=request.timeout):
+        async for info in kv.files.list(prefix, timeout=request.timeout):
             if request.as_json:
                 fields = {"size": info.size, "modified": info.modified, "etag": info.etag}
                 print_json(text_fields("key", info.key) | fields)
@@ -277,19 +274,17 @@ Examples:
   shardkv files rm video/a.mp4
 """
 )
-@click.argument("keys", metavar="KEY...", nargs=-1, required=True, type=click.UNPROCESSED)
+@click.argument("keys", metavar="KEY...", nargs=-1, required=True, type=KEY)
 @escaped_option
 @cluster_options_with_timeout(STEP_SECONDS)
-def rm(request: Request, keys: tuple[str, ...], escaped: bool) -> None:
+def rm(request: Request, keys: tuple[bytes, ...]) -> None:
     """Remove files. Their disk space is reclaimed after about 20 minutes."""
-    names = [key_bytes(key, escaped=escaped) for key in keys]
 
-    async def work() -> None:
-        async with request.store(writes=True) as kv:
-            for name in names:
-                await kv.files.delete(name, timeout=request.timeout)
+    async def remove(kv: "AsyncStore") -> None:
+        for key in keys:
+            await kv.files.delete(key, timeout=request.timeout)
 
-    run(work(), write=True)
+    run_on_store(request, remove, write=True)
     print_result(request, {"deleted": True}, "")
 
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Final
 
 from raft.errors import DataInUse, DataUnusable
-from shardkv.cli.connection import ClusterConnection, ask_responding
-from shardkv.diagnosis.survey import Survey
+from shardkv.cli.connection import ClusterConnection
+from shardkv.diagnosis.survey import Survey, addresses_of, call_nodes
 from shardkv.errors import Unfinished
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.settings.values import EVERY_KEY
-from shardkv.util.text import plural
+from shardkv.util.text import counted
 
 POLL_SECONDS: Final = 0.2
 OMITTED: Final = "not in this backup: "
@@ -27,8 +27,7 @@ async def hinted_writes_by_node(
     conn: ClusterConnection, found: Survey
 ) -> dict[str, HintQueueStatus]:
     """Return the hint queue status of each node that reports one."""
-    queues = await ask_responding(conn, found, HINT_STATUS, HintQueueStatus)
-    return {queue.node: queue for queue in queues.values()}
+    return await call_nodes(conn.transport, addresses_of(found.seen), HINT_STATUS, HintQueueStatus)
 
 
 def prefixes_of(statuses: Iterable[HintQueueStatus]) -> tuple[str, ...]:
@@ -119,7 +118,7 @@ async def pending_on_disk(conn: ClusterConnection, node: str, report: ProgressCa
         if left.cluster == conn.cluster:
             if not left.hinted_keys:
                 return ""
-            keys = f"{left.hinted_keys:,} {plural('key', left.hinted_keys)}"
+            keys = counted(left.hinted_keys, "key")
             return (
                 f"{node} holds undelivered hinted writes to {keys}, stored on no other disk; "
                 f"run `{location.command}` to deliver them"

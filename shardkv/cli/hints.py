@@ -9,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 import click
+from click.types import UnprocessedParamType
 
 from shardkv.util.text import quoted
 
@@ -227,7 +228,9 @@ def for_stray_words(error: click.ClickException, context: click.Context) -> str:
     free = [
         one.make_metavar(context)
         for one in context.command.params
-        if isinstance(one, click.Argument) and one.required and one.type is click.UNPROCESSED
+        if isinstance(one, click.Argument)
+        and one.required
+        and isinstance(one.type, UnprocessedParamType)
     ]
     if free and isinstance(error, click.NoSuchOption) and not error.option_name.startswith("--"):
         example = f"{context.command_path} -- {' '.join(free)}"

@@ -1,9 +1,7 @@
 """`shardkv import`: load a directory tree, an export, or a CSV or JSON file into the store."""
 
 import asyncio
-import os
 import shlex
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,15 +18,16 @@ from shardkv.cli.file_transfer import (
     Job,
     Skipped,
     Totals,
+    note_skipped,
     open_regular,
-    progress,
-    summarize_skipped,
     transfer_all,
     upload,
     upload_jobs,
 )
-from shardkv.cli.options import single_option
-from shardkv.cli.request import Request, cluster_options, print_json, run
+from shardkv.cli.options import KEY, single_option
+from shardkv.cli.output import note
+from shardkv.cli.request import Request, cluster_options, print_result, run
+from shardkv.cli.terminal import progress_toward
 from shardkv.common.limits import KIB, VALUE_BYTES_MAX
 from shardkv.errors import (
     InvalidArgument,
@@ -78,7 +77,7 @@ Examples:
 """,
 )
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|FILE|-")
-@single_option("--prefix", absent="", type=click.UNPROCESSED, help="Prefix to add to every key.")
+@single_option("--prefix", absent=b"", type=KEY, help="Prefix to add to every key.")
 @single_option("--format", type=click.Choice(list(WRITERS)), help="Format of FILE.")
 @single_option("--encoding", metavar="NAME", help="Text encoding, such as windows-1250.")
 @single_option("--separator", metavar="CHAR", help="CSV separator: one character, or `tab`.")
@@ -108,7 +107,7 @@ Examples:
 @click.option("--skip-empty-keys", is_flag=True, help="Skip and count rows with an empty key.")
 @click.option("--if-absent", is_flag=True, help="Skip and count the keys that already exist.")
 @cluster_options
-def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
+def import_(request: Request, place: str, prefix: bytes, **layout: Any) -> None:
     """Import a directory tree, an export, CSV or JSON.
 
     For a DIRECTORY, store every regular file under its relative path. Files up to 1 MiB become
@@ -135,25 +134,20 @@ def import_(request: Request, place: str, prefix: str, **layout: Any) -> None:
         if options != ImportOptions():
             raise usage_error(f"{shown_path(place)} is a directory, which accepts only --prefix")
         what = "files"
-        tally = run(_import(request, source, os.fsencode(prefix)), write=True)
+        tally = run(_import(request, source, prefix), write=True)
     else:
         what = "keys"
         with open_rereadable(0 if place == "-" else source) as file:
-            checked = _validate(source, file, os.fsencode(prefix), options)
-            work = _import_file(request, checked, os.fsencode(prefix), options)
+            checked = _validate(source, file, prefix, options)
+            work = _import_file(request, checked, prefix, options)
             tally = run(work, write=True)
     for message in warnings_for(tally.omitted):
-        click.echo(f"shardkv import: warning: {message}", err=True)
-    if request.as_json:
-        counts = {f"{why.name.lower()}_left_out": count for why, count in tally.omitted.items()}
-        print_json(tally.fields() | {"seconds": round(tally.seconds, 3)} | counts)
-    else:
-        rate = tally.files / tally.seconds if tally.seconds else 0.0
-        sys.stdout.write(
-            f"{tally.files} {what}, {tally.bytes} bytes in {tally.seconds:.1f} s ({rate:.0f}/s)\n"
-        )
-    for line in summarize_skipped(tally.skipped):
-        click.echo(f"shardkv import: {line}", err=True)
+        note(f"warning: {message}")
+    counts = {f"{why.name.lower()}_left_out": count for why, count in tally.omitted.items()}
+    rate = tally.files / tally.seconds if tally.seconds else 0.0
+    text = f"{tally.files} {what}, {tally.bytes} bytes in {tally.seconds:.1f} s ({rate:.0f}/s)"
+    print_result(request, tally.fields() | {"seconds": round(tally.seconds, 3)} | counts, [text])
+    note_skipped(tally.skipped)
     if tally.skipped:
         raise refused(f"import incomplete: {len(tally.skipped)} {what} could not be written")
 
@@ -173,7 +167,7 @@ async def _import(request: Request, directory: Path, prefix: bytes) -> ImportPro
     tally = ImportProgress()
     jobs = await asyncio.to_thread(upload_jobs, directory, prefix, tally)
     async with request.store(writes=True) as store:
-        with progress(len(jobs)) as advance:
+        with progress_toward(len(jobs), "{:,} files".format) as advance:
             await put_files(store, jobs, tally, advance)
     return tally
 
@@ -199,7 +193,7 @@ async def _import_file(
 
     async with request.store(writes=True) as store:
         writer = await prepare_import(store, source, prefix, options)
-        with progress(source.rows) as advance:
+        with progress_toward(source.rows, "{:,} rows".format) as advance:
             return await put_rows(store, source, writer, advance)
 
 
@@ -218,7 +212,7 @@ async def put_rows(
         with _with_progress_in_errors(lambda: f"{importer.progress()}. A write failed"):
             await importer.write_all(rows)
     except asyncio.CancelledError:
-        click.echo(f"shardkv import: {importer.progress()}", err=True)
+        note(importer.progress())
         raise
     written = importer.rows - writer.skipped_rows
     skipped = [Skipped(shown(key), INCOMPLETE, INCOMPLETE) for key in writer.incomplete]
@@ -242,7 +236,7 @@ def _with_progress_in_errors(written: Callable[[], str]) -> Iterator[None]:
             raise Failure(failure.status, message, failure.code) from error
         if isinstance(error, UniqueViolation):
             hint = "change or remove one of the two records, and run the command again"
-            raise Failure(failure.status, message, failure.code, hint) from error
+            raise failure.reworded(message, hint) from error
         raise Failure(Exit.UNKNOWN, message, failure.code, "run the command again") from error
 
 

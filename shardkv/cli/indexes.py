@@ -1,16 +1,15 @@
 """`shardkv indexes`: list the indexes of records, drop one, or finish an interrupted drop."""
 
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from shardkv.cli.confirmation import confirm, yes_option
-from shardkv.cli.failures import Exit, Failure, report_for, usage_error
-from shardkv.cli.options import escaped_option, key_bytes
-from shardkv.cli.progress_line import progress_line
+from shardkv.cli.failures import Exit, Failure, Interrupted, report_for, usage_error
+from shardkv.cli.options import KEY, escaped_option
+from shardkv.cli.output import note
 from shardkv.cli.request import Request, cluster_options, print_result, run_on_store
+from shardkv.cli.terminal import confirm, progress_line, yes_option
 from shardkv.client.fenced_by_env import is_under_lock
 from shardkv.client.internals import internals_of
 from shardkv.common.limits import KEY_BYTES_MAX
@@ -36,7 +35,7 @@ Examples:
   shardkv indexes user/ --drop email --unique --yes
 """
 )
-@click.argument("prefix", default="", type=click.UNPROCESSED)
+@click.argument("prefix", default="", type=KEY)
 @click.option(
     "--drop",
     "fields",
@@ -52,12 +51,11 @@ Examples:
 @cluster_options
 def indexes(
     request: Request,
-    prefix: str,
+    prefix: bytes,
     fields: tuple[str, ...],
     unique: bool,
     clean_up: bool,
     yes: bool,
-    escaped: bool,
 ) -> None:
     """List the indexes of all prefixes that start with PREFIX, or drop one.
 
@@ -67,16 +65,15 @@ def indexes(
     --drop asks for confirmation and never changes a record. If it is interrupted, run it again.
     Exits with status 1 if there is no such index.
     """
-    name = key_bytes(prefix, escaped=escaped)
     if not fields and (unique or yes):
         raise click.UsageError(f"{'--unique' if unique else '--yes'} requires --drop")
     if not (fields or clean_up):
-        _list(request, name)
+        _list(request, prefix)
         return
-    if not name:
+    if not prefix:
         raise click.UsageError(f"{'--drop' if fields else '--clean-up'} requires a PREFIX")
     try:
-        check_prefix(name)
+        check_prefix(prefix)
         if fields:
             check_fields(fields)
     except InvalidArgument as error:
@@ -84,9 +81,9 @@ def indexes(
     if is_under_lock():
         raise usage_error("an index cannot be dropped under `shardkv lock`, which cannot fence it")
     if fields:
-        _drop(request, name, fields, unique, is_confirmed=yes)
+        _drop(request, prefix, fields, unique, is_confirmed=yes)
     else:
-        _clean_up(request, name)
+        _clean_up(request, prefix)
 
 
 def _list(request: Request, start: bytes) -> None:
@@ -109,15 +106,15 @@ def _list(request: Request, start: bytes) -> None:
         found = run_on_store(request, measure)
     print_result(request, {"indexes": [*map(_document, found)]}, _table(found))
     if not request.as_json:
-        sys.stdout.flush()
         for line in dict.fromkeys(filter(None, map(_advice, found))):
-            click.echo(f"shardkv indexes: {line}", err=True)
+            note(line)
 
 
 def _drop(
     request: Request, prefix: bytes, fields: tuple[str, ...], unique: bool, *, is_confirmed: bool
 ) -> None:
-    found = _own_indexes(request, prefix)
+    below = run_on_store(request, lambda kv: find_indexes(internals_of(kv), prefix))
+    found = [each for each in below.values() if each.prefix == prefix]
     what = describe_index(prefix, fields, unique)
     if not any((each.fields, each.unique) == (fields, unique) for each in found):
         if any(each.state == DROPPING for each in found):  # The earlier run was interrupted.
@@ -140,11 +137,6 @@ def _clean_up(request: Request, prefix: bytes) -> None:
     print_result(request, {"dropped": False, "cleaned_up": count}, text)
 
 
-def _own_indexes(request: Request, prefix: bytes) -> list[IndexReport]:
-    found = run_on_store(request, lambda kv: find_indexes(internals_of(kv), prefix))
-    return [each for each in found.values() if each.prefix == prefix]
-
-
 def _change(request: Request, prefix: bytes, act: Callable[[PrefixIndexes], Awaitable[T]]) -> T:
     """Run a drop or a cleanup, and show its progress."""
     with progress_line() as show:
@@ -158,12 +150,11 @@ def _change(request: Request, prefix: bytes, act: Callable[[PrefixIndexes], Awai
                 lambda kv: act(PrefixIndexes(internals_of(kv), prefix, None, progress)),
                 write=True,
             )
-        except (ShardKVError, Failure) as error:  # Ctrl-C is a `Failure`.
+        except (ShardKVError, Interrupted) as error:
             end = report_for(error)
             if end.status is not Exit.UNKNOWN:
                 raise
-            hint = "run the command again to continue"
-            raise Failure(end.status, end.message, end.code, hint) from None
+            raise end.reworded(hint="run the command again to continue") from None
 
 
 def _document(index: IndexReport) -> dict[str, object]:

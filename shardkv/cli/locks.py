@@ -1,8 +1,6 @@
 """`shardkv lock` and `lease`: run a command while holding a distributed lock or a leased key."""
 
 import asyncio
-import os
-import sys
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -10,15 +8,9 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raft.host.background import cancel_and_wait, start_background_task
-from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes
-from shardkv.cli.request import (
-    BoundedInt,
-    Request,
-    Seconds,
-    cluster_options,
-    print_json,
-    run,
-)
+from shardkv.cli.options import BYTES, KEY, WrapperCommand, escaped_option
+from shardkv.cli.output import note
+from shardkv.cli.request import BoundedInt, Request, Seconds, cluster_options, print_result, run
 from shardkv.cli.run_command import (
     SignalInterceptor,
     exit_like_child,
@@ -58,7 +50,7 @@ Examples:
   shardkv lock                                       # list all locks
 """,
 )
-@click.argument("name", type=click.UNPROCESSED, required=False)
+@click.argument("name", type=KEY, required=False)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option(
     "--wait",
@@ -85,20 +77,19 @@ Examples:
 @click.option(
     "--value",
     default="",
-    type=click.UNPROCESSED,
+    type=BYTES,
     help="Value that identifies the holder to other clients.",
 )
 @escaped_option
 @cluster_options
 def lock(
     request: Request,
-    name: str | None,
+    name: bytes | None,
     command: tuple[str, ...],
     wait: float | None,
     ttl: float,
     conflict: int | None,
-    value: str,
-    escaped: bool,
+    value: bytes,
 ) -> None:
     """Run COMMAND while holding the distributed lock NAME.
 
@@ -116,16 +107,13 @@ def lock(
     if name is None:
         run(_list_locks(request))
         return
-    lock_name = key_bytes(name, escaped=escaped)
     if not command:
-        if not run(_show_queue(request, lock_name)):
-            click.echo(f"shardkv lock: {quoted(lock_name)} is not held", err=True)
+        if not run(_show_queue(request, name)):
+            note(f"{quoted(name)} is not held")
             raise click.exceptions.Exit(1)
         return
     try:
-        code = run(
-            with_signals(partial(_run_with_lock, request, lock_name, command, wait, ttl, value))
-        )
+        code = run(with_signals(partial(_run_with_lock, request, name, command, wait, ttl, value)))
     except LockTimeout as error:
         if conflict is None or error.holder is None:
             raise
@@ -137,33 +125,29 @@ async def _list_locks(request: Request) -> None:
     """Print the locks whose claims the group leaders have seen."""
     from shardkv.cli.connection import connect_cluster
     from shardkv.cli.failures import refused
-    from shardkv.diagnosis.survey import call_all
+    from shardkv.diagnosis.survey import addresses_of, call_nodes
     from shardkv.protocol.monitoring import DETAILS, DetailsRequest, NodeDetails
 
     async with connect_cluster(request, "lock") as conn:
         conn.require_operator()
-        clients = [one.client for one in (await conn.survey()).seen.values() if one is not None]
-        with_locks = DetailsRequest(locks=1)
-        replies = await call_all(conn.transport, clients, DETAILS, NodeDetails, request=with_locks)
-    details = [one for one in replies.values() if isinstance(one, NodeDetails)]
-    answers = [one.locks for one in details if one.locks is not None]
+        nodes, with_locks = addresses_of((await conn.survey()).seen), DetailsRequest(locks=1)
+        details = await call_nodes(conn.transport, nodes, DETAILS, NodeDetails, request=with_locks)
+    answers = [one.locks for one in details.values() if one.locks is not None]
     if len(answers) < len(details):
         raise refused("the locks cannot be listed until every node has been upgraded")
     found = sorted(lock for one in answers for lock in one.listed)
     for lock in found:
-        if request.as_json:
-            fields = {**text_fields("name", lock.name), **text_fields("value", lock.value)}
-            print_json({**fields, "token": lock.token, "waiting": lock.waiting})
-        else:
-            name = shown(lock.name, KEY_BYTES_MAX)
-            value = shown(lock.value, KEY_BYTES_MAX)
-            sys.stdout.write(f"{name}\t{value}\t{lock.waiting} waiting\n")
-    if more := sum(one.held for one in answers) - len(found):
-        click.echo(f"shardkv lock: and {more} more", err=True)
-    if silent := len(replies) - len(answers):
-        click.echo(
-            f"shardkv lock: {silent} of {len(replies)} nodes did not report their locks", err=True
+        fields = {**text_fields("name", lock.name), **text_fields("value", lock.value)}
+        line = f"{shown(lock.name, KEY_BYTES_MAX)}\t{shown(lock.value, KEY_BYTES_MAX)}"
+        print_result(
+            request,
+            {**fields, "token": lock.token, "waiting": lock.waiting},
+            [f"{line}\t{lock.waiting} waiting"],
         )
+    if more := sum(one.held for one in answers) - len(found):
+        note(f"and {more} more")
+    if silent := len(nodes) - len(answers):
+        note(f"{silent} of {len(nodes)} nodes did not report their locks")
 
 
 async def _show_queue(request: Request, name: bytes) -> int:
@@ -175,12 +159,11 @@ async def _show_queue(request: Request, name: bytes) -> int:
         claims = await list_claims(store, claim_prefix(name), None)
     for at, claim in enumerate(claims):
         value = claim.value or b""
-        if request.as_json:
-            fields = {**text_fields("key", claim.key), **text_fields("value", value)}
-            print_json({**fields, "token": claim.version, "holds": at == 0})
-        else:
-            words = "holds" if at == 0 else "waits"
-            sys.stdout.write(f"{words}\t{shown(value, KEY_BYTES_MAX)}\t{shown(claim.key, 300)}\n")
+        fields = {**text_fields("key", claim.key), **text_fields("value", value)}
+        line = (
+            f"{'waits' if at else 'holds'}\t{shown(value, KEY_BYTES_MAX)}\t{shown(claim.key, 300)}"
+        )
+        print_result(request, {**fields, "token": claim.version, "holds": at == 0}, [line])
     return len(claims)
 
 
@@ -190,7 +173,7 @@ async def _run_with_lock(
     command: Sequence[str],
     wait: float | None,
     ttl: float,
-    value: str,
+    value: bytes,
     signals: SignalInterceptor,
 ) -> int:
     """Run the command under the lock, and return its status in the form of `Popen.returncode`.
@@ -198,7 +181,7 @@ async def _run_with_lock(
     If a signal interrupts the wait for the lock, the claim is withdrawn.
     """
     async with request.store() as store:
-        lock = store.lock(name, wait=wait, ttl=ttl, value=os.fsencode(value))
+        lock = store.lock(name, wait=wait, ttl=ttl, value=value)
         held = await lock.acquire()
         signals.queue_signals()  # The lock is held, so signals now go to the command.
         code = None
@@ -235,8 +218,8 @@ Examples:
   shardkv list service/web/                  # list the running instances
 """,
 )
-@click.argument("key", type=click.UNPROCESSED)
-@click.argument("value", type=click.UNPROCESSED)
+@click.argument("key", type=KEY)
+@click.argument("value", type=BYTES)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, required=True)
 @click.option(
     "--ttl",
@@ -248,9 +231,7 @@ Examples:
 )
 @escaped_option
 @cluster_options
-def lease(
-    request: Request, key: str, value: str, command: tuple[str, ...], ttl: float, escaped: bool
-) -> None:
+def lease(request: Request, key: bytes, value: bytes, command: tuple[str, ...], ttl: float) -> None:
     """Keep KEY set to VALUE while COMMAND runs, for example for service discovery.
 
     If KEY expires because the cluster was unreachable for a whole TTL, it is written again, unless
@@ -258,8 +239,7 @@ def lease(
 
     Signals sent to `shardkv lease` are forwarded to COMMAND. Exits with the status of COMMAND.
     """
-    name = key_bytes(key, escaped=escaped)
-    work = partial(_run_with_lease, request, name, os.fsencode(value), command, ttl)
+    work = partial(_run_with_lease, request, key, value, command, ttl)
     exit_like_child(run(with_signals(work)))
 
 
@@ -300,9 +280,7 @@ async def _restore_on_expiry(store: "AsyncStore", lease: "Lease", key: bytes, va
                 lease.lost.clear()
                 continue
             if row.version and not (may_be_ours and row.value == value):
-                click.echo(
-                    f"shardkv lease: {quoted(key)} was taken over by another client", err=True
-                )
+                note(f"{quoted(key)} was taken over by another client")
                 return
             may_be_ours = True
             await lease.put(key, value)

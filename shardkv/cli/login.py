@@ -13,13 +13,14 @@ from typing import Final
 import click
 
 from labrpc.errors import RpcError
-from labrpc.grpc.client.discovery import fetch_cluster_info
+from labrpc.grpc.client.discovery import ClusterInfo, fetch_cluster_info
 from labrpc.transport import Address
 from raft import file_checks
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, check_name, derive_credential, parse_token
 from shardkv.cli.connection import connect_cluster, discover_cluster
 from shardkv.cli.failures import refused, usage_error
+from shardkv.cli.output import note
 from shardkv.cli.request import Request, cluster_options, print_result, run
 from shardkv.client import credentials
 from shardkv.client.credentials import Login, fetch_identity
@@ -79,11 +80,7 @@ def login(request: Request, name: str | None) -> None:
         raise usage_error(
             "specify a user: `shardkv login NAME` or `shardkv login --token-file FILE`"
         )
-    found = run(discover_cluster(request))
-    if not found.salt and request.retries_connect:
-        click.echo("shardkv login: waiting for the cluster to create its first user", err=True)
-        run(_wait_for_users(request))
-        found = run(discover_cluster(request))
+    found = run(_discover_users(request))
     if not found.salt:
         raise refused(NO_USERS)
     if request.token_file is not None:
@@ -107,11 +104,15 @@ def login(request: Request, name: str | None) -> None:
     _warn_if_env_overrides()
 
 
-async def _wait_for_users(request: Request) -> None:
-    """Wait until every responding endpoint knows of a user, or until the timeout.
+async def _discover_users(request: Request) -> ClusterInfo:
+    """Discover the cluster. With --timeout, wait until every responding endpoint knows of a user.
 
     The nodes receive the first user at different times, and any of them may verify the login.
     """
+    found = await discover_cluster(request)
+    if found.salt or not request.retries_connect:
+        return found
+    note("waiting for the cluster to create its first user")
     files = request.tls()
     tls = files.dialling() if files else None
 
@@ -126,8 +127,9 @@ async def _wait_for_users(request: Request) -> None:
     deadline = loop.time() + request.timeout
     while loop.time() < deadline:
         if not any(await asyncio.gather(*map(lacks_users, request.addresses()))):
-            return
+            break
         await asyncio.sleep(POLL_SECONDS)
+    return await discover_cluster(request)
 
 
 @click.command(epilog="Example: shardkv logout")
@@ -202,7 +204,7 @@ def _warn_if_env_overrides() -> None:
     environment = sources.environment()
     names = (credentials.TOKEN_FILE, credentials.TOKEN, credentials.USER)
     if name := next((name for name in names if environment.get(name)), None):
-        click.echo(f"warning: {name} is set and takes precedence over the saved login", err=True)
+        note(f"warning: {name} is set and takes precedence over the saved login")
 
 
 def format_permissions(user: User | Identity) -> str:

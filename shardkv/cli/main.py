@@ -17,9 +17,13 @@ from shardkv.common.version import __version__
 from shardkv.process.startup import reduce_garbage_collection, restore_sigterm, silence_grpc
 from shardkv.settings.env import carriage_return_hint_for, environment
 from shardkv.settings.values import boolean
+from shardkv.util.text import one_line
 
 if TYPE_CHECKING:
-    from shardkv.cli.failures import ErrorReport
+    from shardkv.cli.failures import Failure
+
+
+MESSAGE_CHARACTERS_MAX: Final = 2000
 
 
 class LazyGroup(click.Group):
@@ -171,12 +175,12 @@ CTL_COMMANDS: Final = {
     "leave": ("shardkv.cli.configuration:leave", "Remove groups from the configuration."),
     "move": ("shardkv.cli.configuration:move", "Assign a shard to a group."),
     "replace": ("shardkv.cli.replicas:replace", "Move a node's replicas to another node."),
-    "cordon": ("shardkv.cli.node_states:cordon", "Place no new replicas on nodes."),
+    "cordon": ("shardkv.cli.replicas:cordon", "Place no new replicas on nodes."),
     "uncordon": (
-        "shardkv.cli.node_states:uncordon",
+        "shardkv.cli.replicas:uncordon",
         "Return cordoned or drained nodes to service.",
     ),
-    "drain": ("shardkv.cli.node_states:drain", "Move all replicas off nodes to decommission them."),
+    "drain": ("shardkv.cli.replicas:drain", "Move all replicas off nodes to decommission them."),
     "add-replica": ("shardkv.cli.replicas:add_replica", "Add a replica to a group."),
     "remove-replica": ("shardkv.cli.replicas:remove_replica", "Remove a replica from a group."),
     "copies": (
@@ -246,7 +250,7 @@ USER_COMMANDS: Final = {
     "add": ("shardkv.cli.users:add", "Create a user."),
     "set": ("shardkv.cli.users:set_", "Replace a user's permissions."),
     "token": ("shardkv.cli.users:token", "Issue a new token or revoke old ones."),
-    "tokens": ("shardkv.cli.user_tokens:tokens", "Show when tokens expire and were last used."),
+    "tokens": ("shardkv.cli.users:tokens", "Show when tokens expire and were last used."),
     "password": ("shardkv.cli.users:password", "Change a user's password."),
     "remove": ("shardkv.cli.users:remove", "Remove a user and close its connections."),
     "list": ("shardkv.cli.users:list_", "List users and their permissions."),
@@ -276,8 +280,7 @@ class _Outcome(NamedTuple):
     """The exit status of a command, and its failure if any."""
 
     status: int
-    failure: "ErrorReport | None" = None
-    command: str = ""
+    failure: "Failure | None" = None
 
 
 def run(arguments: Sequence[str]) -> int:
@@ -287,18 +290,22 @@ def run(arguments: Sequence[str]) -> int:
         silence_grpc()
     if name in CREATING_COMMANDS:
         output.defer_output_errors()
+    output.COMMAND.set(_command_name(arguments))
     end = _invoke(arguments)
     lost = output.finish()
     if lost is not None:
         if lost.is_broken_pipe and not lost.is_report:
             return output.BROKEN_PIPE_STATUS
         if not lost.is_broken_pipe:
+            from shardkv.cli.failures import Exit, Failure
+
             done = "the command succeeded, but " if lost.is_report and end.status == 0 else ""
-            _report_lost_output(f"{done}the output could not be written: {lost.reason}", arguments)
+            message = f"{done}the output could not be written: {lost.reason}"
+            _print_failure(Failure(Exit.REFUSED, message, "AnswerLost"), arguments)
         if not lost.is_report:
             return 1
     if end.failure is not None:
-        _print_failure(end.failure, end.command, arguments)
+        _print_failure(end.failure, arguments)
     return end.status
 
 
@@ -312,25 +319,29 @@ def _invoke(arguments: Sequence[str]) -> _Outcome:
         click.echo(error.ctx.get_help() if error.ctx else str(error), err=True)
         return _Outcome(2)
     except click.ClickException as error:
-        return _usage_outcome(error, arguments)
+        return _usage_outcome(error)
     except click.exceptions.Exit as ended:
         return _Outcome(ended.exit_code)
     except output.OutputLost:
         return _Outcome(1)  # `run` reports the cause.
-    except (click.Abort, KeyboardInterrupt):
-        return _failure_outcome(KeyboardInterrupt(), arguments)
-    except Exception as error:
-        return _failure_outcome(error, arguments)
+    except (Exception, KeyboardInterrupt) as error:
+        from shardkv.cli.failures import report_for
+
+        if boolean(environment().get("SHARDKV_TRACEBACK", "")):
+            traceback.print_exception(error)
+        failure = report_for(KeyboardInterrupt() if isinstance(error, click.Abort) else error)
+        return _Outcome(failure.status, failure)
     return _Outcome(result if isinstance(result, int) else 0)
 
 
-def _usage_outcome(error: click.ClickException, arguments: Sequence[str]) -> _Outcome:
-    from shardkv.cli.failures import ErrorReport, Exit
+def _usage_outcome(error: click.ClickException) -> _Outcome:
+    from shardkv.cli.failures import Exit, Failure
 
     context = getattr(error, "ctx", None)
-    command = context.command_path if context is not None else _command_name(arguments)
+    if context is not None:
+        output.COMMAND.set(context.command_path)
     message = " ".join(error.format_message().split()).rstrip(".")
-    hint = f"see `{command} --help`"
+    hint = f"see `{output.COMMAND.get()} --help`"
     suggestion = None
     if context is not None and isinstance(error, click.NoSuchOption):
         suggestion = hints.for_option(error.option_name, context)
@@ -338,16 +349,7 @@ def _usage_outcome(error: click.ClickException, arguments: Sequence[str]) -> _Ou
         message = error.message.rstrip(".") + (f"; {suggestion}" if suggestion else "")
     if context is not None and not suggestion and (advice := hints.for_stray_words(error, context)):
         hint += f"; {advice}"
-    return _Outcome(Exit.USAGE, ErrorReport(Exit.USAGE, "UsageError", message, hint), command)
-
-
-def _failure_outcome(error: BaseException, arguments: Sequence[str]) -> _Outcome:
-    from shardkv.cli.failures import report_for
-
-    if boolean(environment().get("SHARDKV_TRACEBACK", "")):
-        traceback.print_exception(error)
-    failure = report_for(error)
-    return _Outcome(failure.status, failure, _command_name(arguments))
+    return _Outcome(Exit.USAGE, Failure(Exit.USAGE, message, "UsageError", hint))
 
 
 def _command_name(arguments: Sequence[str]) -> str:
@@ -360,32 +362,15 @@ def _command_name(arguments: Sequence[str]) -> str:
     return " ".join(["shardkv", *words])
 
 
-def _report_lost_output(message: str, arguments: Sequence[str]) -> None:
-    from shardkv.cli.failures import ErrorReport, Exit
-
-    report = ErrorReport(Exit.REFUSED, "AnswerLost", message)
-    _print_failure(report, _command_name(arguments), arguments)
-
-
-def _print_failure(failure: "ErrorReport", command: str, arguments: Sequence[str]) -> None:
-    from shardkv.cli.failures import MESSAGE_CHARACTERS_MAX, format_report
-    from shardkv.util.text import one_line
-
+def _print_failure(failure: "Failure", arguments: Sequence[str]) -> None:
+    message, hint = one_line(failure.message, MESSAGE_CHARACTERS_MAX), failure.hint
     # The invisible character may be the cause of a wrong password, a missing file and much else.
-    hint = carriage_return_hint_for(environment())
-    if hint and "carriage return" not in failure.message:
-        failure = failure._replace(hint="; ".join(filter(None, (failure.hint, hint))))
+    if "carriage return" not in failure.message:
+        hint = "; ".join(filter(None, (hint, carriage_return_hint_for(environment()))))
     if spellings.wants_json(arguments):
-        text = json.dumps(
-            {
-                "error": one_line(failure.message, MESSAGE_CHARACTERS_MAX),
-                "code": failure.code,
-                "hint": failure.hint,
-            }
-        )
+        click.echo(json.dumps({"error": message, "code": failure.code, "hint": hint}), err=True)
     else:
-        text = format_report(failure, command)
-    click.echo(text, err=True)
+        output.note(f"{message} ({hint})" if hint else message)
 
 
 @click.command(epilog="Example: shardkv version")

@@ -17,14 +17,8 @@ from labrpc.errors import Refused
 from raft import file_checks
 from shardkv.cli.failures import refused
 from shardkv.cli.options import port_conflict_hint
-from shardkv.cli.request import (
-    BoundedInt,
-    PathType,
-    Request,
-    Seconds,
-    display_path,
-    run,
-)
+from shardkv.cli.output import note
+from shardkv.cli.request import BoundedInt, PathType, Request, Seconds, display_path, run
 from shardkv.cluster.admin.cluster_init import (
     BASE_PORT_DEFAULT,
     GROUPS_MAX,
@@ -273,7 +267,7 @@ def run_auto(
             flags=flags,
             others=others,
             file=file,
-            report=lambda line: click.echo(f"shardkv auto: {line}", err=True),
+            report=note,
         )
     bootstrap = BootstrapOptions(groups=groups, replicas=replicas)
     return run(data.absolute(), flags=flags, bootstrap=bootstrap, file=file, lifeline=lifeline)
@@ -390,12 +384,9 @@ def up(
             click.echo(f"export {ENDPOINTS_VARIABLE}={endpoints}", err=True)
         click.echo(line)
 
-    def warn(line: str) -> None:
-        click.echo(f"shardkv up: {line}", err=True)
-
     advice = "with --base-port" if is_new else f"in {SETTINGS_FILE} in the node's directory"
     with port_conflict_hint(advice):
-        return launch(plan, report=report, warn=warn, redis=redis)
+        return launch(plan, report=report, warn=note, redis=redis)
 
 
 def _is_discovered(data: Path) -> bool:

@@ -1,4 +1,4 @@
-"""Handling of write errors on standard output and standard error.
+"""Standard output and standard error: notes, JSON, and the handling of write errors.
 
 **A mutating command** has already made its change when it prints. An output error must not look
 like a failed operation, or the caller would repeat the change. After `defer_output_errors`, the
@@ -14,11 +14,15 @@ SIGPIPE, as shells expect.
 
 import codecs
 import errno
+import json
 import os
 import signal
 import sys
+from contextvars import ContextVar
 from io import BufferedWriter, FileIO, TextIOWrapper
 from typing import Any, Final, NamedTuple, TextIO
+
+import click
 
 from shardkv.util.text import escaped
 
@@ -26,6 +30,21 @@ BROKEN_PIPE_STATUS: Final = 128 + signal.SIGPIPE
 """The exit status after a broken pipe."""
 ESCAPING: Final = "shardkv.escaping"
 """The name under which `_escape` is registered as a codec error handler."""
+
+
+COMMAND: Final = ContextVar("command", default="shardkv")
+"""The name of the running command, such as `shardkv ctl join`."""
+
+
+def note(line: str) -> None:
+    """Print a step, a warning or advice on standard error, after the name of the command."""
+    click.echo(f"{COMMAND.get()}: {line}", err=True)
+
+
+def print_json(value: object) -> None:
+    """Print a JSON value on one line of standard output."""
+    sys.stdout.write(json.dumps(value) + "\n")
+    sys.stdout.flush()  # A program reading `--watch` output gets each value immediately.
 
 
 class OutputLost(Exception):

@@ -1,7 +1,5 @@
 """`shardkv ctl recover`, `abandon` and `retire`: disaster recovery after a loss of quorum."""
 
-import asyncio
-import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,21 +12,21 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.errors import Unavailable
 from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
-from shardkv.cli.connection import connect_controller, fetch_statuses
-from shardkv.cli.failures import Exit, Failure, refused
+from shardkv.cli.configuration import format_ranges
+from shardkv.cli.connection import connect_cluster, fetch_statuses
+from shardkv.cli.failures import incomplete, refused
+from shardkv.cli.output import note
 from shardkv.cli.request import (
     BoundedInt,
     PathType,
     Request,
     cluster_options,
     dry_run_option,
-    print_json,
     print_result,
     run,
 )
 from shardkv.cluster.admin.configuration import GID_MAX
 from shardkv.cluster.admin.cordons import check_targets
-from shardkv.cluster.admin.registration import wait_until_registered
 from shardkv.cluster.recovery import controller_history, lost_shards
 from shardkv.cluster.recovery.abandon_group import AbandonProcedure
 from shardkv.cluster.recovery.abandoned_shards import ShardLosses
@@ -67,9 +65,9 @@ class ReachableCluster(NamedTuple):
     """The reachable part of a cluster."""
 
     client: ControllerClient
+    deadline: float
     recoverer: RecoveryProcedure
     procedure: AbandonProcedure
-    nodes: dict[str, str]  # name -> client address
     view: View | None  # None if the controller is not responding
     offline_replicas: tuple[SurvivingReplica, ...]  # replicas found in the --data-dir directories
 
@@ -82,11 +80,9 @@ class ReachableCluster(NamedTuple):
         if gid == CONTROLLER:
             return None
         if self.view is None:
-            raise Failure(
-                Exit.UNKNOWN,
+            raise incomplete(
                 "unavailable: the controller is not responding; recover it first (`shardkv "
-                "ctl recover plan 0`)",
-                "Unavailable",
+                "ctl recover plan 0`)"
             )
         record = self.view.directory.groups.get(GroupId(gid))
         if record is None or record.uuid == RETIRED:
@@ -146,10 +142,8 @@ def plan(request: Request, gid: int, directories: tuple[Path, ...]) -> None:
             return await _build_preview(conn, gid)
 
     planned = run(work())
-    if request.as_json:
-        print_json({**_as_json(planned.assessment), **_preview_as_json(planned)})
-    else:
-        sys.stdout.write("\n".join(_format_plan(planned)) + "\n")
+    details = _as_json(planned.assessment) | _preview_as_json(planned)
+    print_result(request, details, _format_plan(planned))
 
 
 @recover.command(
@@ -192,91 +186,83 @@ def apply(
     """
     offline_data = _read_directories(directories)
     names = () if nodes is None else tuple(nodes.split(","))
-    if dry_run:
-        _print_preview(request, gid, cluster, offline_data, names, although_former)
-        return
 
-    async def work() -> tuple[str, int]:
-        deadline = asyncio.get_running_loop().time() + request.timeout
+    async def work() -> None:
         async with _connect(request, cluster, offline_data, names) as conn:
-            _check_nodes(names, conn.nodes)
             planned = await _build_preview(conn, gid)
-            leader = _leader(planned.assessment)
-            if leader and names:
-                # An earlier run created the group; it only needs more voters.
-                node, number = leader, 0
-                if gid == CONTROLLER:
-                    await conn.recoverer.resume_controller_recovery(conn.client)
-            else:
-                for line in _format_plan(planned)[:-1]:
-                    _report(line)
-                node, number = await conn.recoverer.apply(
-                    conn.client,
-                    gid,
-                    directories=conn.offline_replicas,
-                    although_former=although_former,
-                    deadline=deadline,
-                )
-            if names:
-                directory = (await conn.client.newest()).directory
-                check_targets(directory, [name for name in names if name != node])
-                await conn.recoverer.add_voters(gid, names, deadline=deadline)
-            return node, number
+            # With a leader, an earlier run created the group, and it only needs more voters.
+            leader = next((one.node for one in planned.assessment.survivors if one.leads), "")
+            resumed = leader if names else ""
+            if dry_run:
+                lines = _steps(planned, resumed, names, although_former)
+                print_result(request, {"dry_run": True, "steps": lines}, lines)
+                return
+            node, number = await _recover(conn, planned, resumed, names, although_former)
+        nodes = _with_survivor(node, names)
+        text = f"group {gid} recovered from {node}"
+        text += f", in configuration {number}" if number else ""
+        text += f", on {','.join(nodes)}" if nodes else ""
+        print_result(request, {"gid": gid, "node": node, "config": number, "nodes": nodes}, [text])
+        if not names:
+            note(
+                f"the group has only one voter; to add more, run: shardkv ctl recover apply {gid} "
+                f"--cluster {cluster} --nodes NODE,..."
+            )
 
-    node, number = run(work(), write=True)
-    names = _with_survivor(node, names)
-    if request.as_json:
-        print_json({"gid": gid, "node": node, "config": number, "nodes": list(names)})
-        return
-    text = f"group {gid} recovered from {node}"
-    text += f", in configuration {number}" if number else ""
-    click.echo(text + (f", on {','.join(names)}" if names else ""))
-    if not names:
-        click.echo(
-            f"the group has only one voter; to add more, run: shardkv ctl recover apply {gid} "
-            f"--cluster {cluster} --nodes NODE,...",
-            err=True,
+    run(work(), write=not dry_run)
+
+
+async def _recover(
+    conn: ReachableCluster,
+    planned: RecoveryPreview,
+    resumed: str,
+    names: Sequence[str],
+    although_former: bool,
+) -> tuple[str, int]:
+    """Recover a group unless `resumed` already leads it, and expand it to `names`.
+
+    Returns:
+        The survivor's node, and the number of the new configuration or 0.
+    """
+    gid, node, number = planned.assessment.gid, resumed, 0
+    if not resumed:
+        for line in _format_plan(planned)[:-1]:
+            note(line)
+        node, number = await conn.recoverer.apply(
+            conn.client,
+            gid,
+            directories=conn.offline_replicas,
+            although_former=although_former,
+            deadline=conn.deadline,
         )
+    elif gid == CONTROLLER:
+        await conn.recoverer.resume_controller_recovery(conn.client)
+    if names:
+        directory = (await conn.client.newest()).directory
+        check_targets(directory, [name for name in names if name != node])
+        await conn.recoverer.add_voters(gid, names, deadline=conn.deadline)
+    return node, number
 
 
-def _leader(found: Assessment) -> str:
-    return next((one.node for one in found.survivors if one.leads), "")
+def _steps(
+    planned: RecoveryPreview, resumed: str, names: Sequence[str], although_former: bool
+) -> list[str]:
+    """Return what `_recover` would do, or fail if it would be rejected."""
+    gid, node, lines = planned.assessment.gid, resumed, []
+    if not resumed:
+        choice = choose_survivor(planned.assessment, although_former=although_former)
+        if gid == CONTROLLER:
+            check_history(choice, planned.missed)
+        node = choice.node
+        lines = [*_format_plan(planned)[:-1], f"group {gid}: recover from {node}"]
+    if names:
+        lines.append(f"group {gid}: expand to {','.join(_with_survivor(node, names))}")
+    return lines
 
 
 def _with_survivor(node: str, names: Sequence[str]) -> tuple[str, ...]:
     """Return a group's nodes after expanding it to `names`. The survivor always remains."""
     return tuple(names) if not names or node in names else (node, *names)
-
-
-def _describe_expansion(gid: int, node: str, names: Sequence[str]) -> str:
-    return f"group {gid}: expand to {','.join(_with_survivor(node, names))}"
-
-
-def _print_preview(
-    request: Request,
-    gid: int,
-    cluster: str,
-    offline_data: "Sequence[DirectoryContents]",
-    names: Sequence[str],
-    although_former: bool,
-) -> None:
-    """Print what `apply` would do, or fail if `apply` would be rejected."""
-
-    async def work() -> list[str]:
-        async with _connect(request, cluster, offline_data, names) as conn:
-            _check_nodes(names, conn.nodes)
-            planned = await _build_preview(conn, gid)
-            leader = _leader(planned.assessment)
-            if names and leader:
-                return [_describe_expansion(gid, leader, names)]
-            choice = choose_survivor(planned.assessment, although_former=although_former)
-            grown = [_describe_expansion(gid, choice.node, names)] if names else []
-            if gid == CONTROLLER:
-                check_history(choice, planned.missed)
-            return [*_format_plan(planned)[:-1], f"group {gid}: recover from {choice.node}", *grown]
-
-    lines = run(work())
-    print_result(request, {"dry_run": True, "steps": lines}, "\n".join(lines) + "\n")
 
 
 @click.command(
@@ -319,10 +305,9 @@ def abandon(
     """
 
     async def work() -> tuple[int, ShardLosses | None]:
-        deadline = asyncio.get_running_loop().time() + request.timeout
         async with _connect(request, cluster) as conn:
             number = await conn.procedure.was_abandoned(
-                conn.client, gid, deadline=deadline, lost_too=lost_too
+                conn.client, gid, deadline=conn.deadline, lost_too=lost_too
             )
             if number is not None:  # This is a rerun after an interruption.
                 return number, None
@@ -336,7 +321,7 @@ def abandon(
             return await conn.procedure.abandon(
                 conn.client,
                 gid,
-                deadline=deadline,
+                deadline=conn.deadline,
                 although_held=although_held,
                 lost_too=lost_too,
             )
@@ -346,15 +331,11 @@ def abandon(
         text = f"nothing to do: group {gid} was already abandoned\n"
         print_result(request, {"config": number}, text)
         return
-    if request.as_json:
-        head = {"dry_run": True} if dry_run else {}
-        print_json({**head, "config": number, **_losses_as_json(lost)})
-        return
+    details = ({"dry_run": True} if dry_run else {}) | {"config": number, **_losses_as_json(lost)}
     title = f"config {number} would abandon group {gid}" if dry_run else f"config {number}"
-    lines = [title, *_describe_losses(gid, lost)]
-    sys.stdout.write("\n".join(lines) + "\n")
+    print_result(request, details, [title, *_describe_losses(gid, lost)])
     for other in lost_too:
-        _report(f"shards may be blocked on group {other} until it is also abandoned")
+        note(f"shards may be blocked on group {other} until it is also abandoned")
 
 
 @click.command(
@@ -382,14 +363,14 @@ def retire(request: Request, gid: int, node: str, cluster: str, dry_run: bool) -
             return await conn.recoverer.retire(gid, node, dry_run=dry_run)
 
     held = run(work(), write=not dry_run)
-    if request.as_json:
-        head = {"dry_run": True} if dry_run else {}
-        print_json({**head, "gid": gid, "node": node, "held": held})
-    elif held:
-        verb = "delete" if dry_run else "deleted"
-        sys.stdout.write(f"{verb} the replica of the former group {gid} on {node}\n")
+    if held:
+        text = (
+            f"{'delete' if dry_run else 'deleted'} the replica of the former group {gid} on {node}"
+        )
     else:
-        sys.stdout.write(f"nothing to do: {node} has no replica of group {gid}\n")
+        text = f"nothing to do: {node} has no replica of group {gid}"
+    head = {"dry_run": True} if dry_run else {}
+    print_result(request, {**head, "gid": gid, "node": node, "held": held}, [text])
 
 
 @asynccontextmanager
@@ -411,7 +392,7 @@ async def _connect(
         RecoveryRefused: A directory belongs to another cluster. Its replicas would be mistaken for
             replicas of this cluster's groups.
     """
-    async with connect_controller(request, "recover") as (client, conn):
+    async with connect_cluster(request, "recover") as conn:
         conn.require_operator()
         for found in offline_data:
             if found.cluster != conn.cluster:
@@ -425,9 +406,9 @@ async def _connect(
         nodes |= {status.node: status.client for status in answered}
         view: View | None = None
         try:
-            view = await client.newest(timeout=min(request.timeout, CONTROLLER_SECONDS))
+            view = await conn.controller.newest(timeout=min(request.timeout, CONTROLLER_SECONDS))
         except Unavailable:  # The controller may be the group that was lost.
-            _report("the controller is not responding")
+            note("the controller is not responding")
         if view is None and not nodes.keys() >= set(awaited):
             # A restarted survivor lists no nodes, and an empty node may reject this client.
             nodes = {**(await survey(conn.transport, conn.addresses)).clients, **nodes}
@@ -438,19 +419,14 @@ async def _connect(
             )
         if view is not None:
             if starting := [n for n in awaited if n not in nodes and n not in view.directory.nodes]:
-                await wait_until_registered(
-                    client,
-                    starting,
-                    timeout=request.timeout,
-                    seconds=request.registration_seconds,
-                    progress=_report,
-                )
-                view = await client.newest(timeout=request.timeout)
+                await conn.wait_for_nodes(starting)
+                view = await conn.controller.newest()
             nodes |= {str(node): found.client for node, found in view.directory.nodes.items()}
-        recoverer = RecoveryProcedure(conn.transport, nodes, SystemRandom(), _report)
-        procedure = AbandonProcedure(conn.transport, nodes, _report)
+        recoverer = RecoveryProcedure(conn.transport, nodes, SystemRandom(), note)
+        procedure = AbandonProcedure(conn.transport, nodes, note)
         replicas = tuple(replica for found in offline_data for replica in found.replicas)
-        yield ReachableCluster(client, recoverer, procedure, nodes, view, replicas)
+        _check_nodes(awaited, nodes)
+        yield ReachableCluster(conn.controller, conn.deadline, recoverer, procedure, view, replicas)
 
 
 def _read_directories(directories: Sequence[Path]) -> "list[DirectoryContents]":
@@ -471,10 +447,6 @@ def _check_nodes(names: Sequence[str], known: dict[str, str]) -> None:
             )
 
 
-def _report(line: str) -> None:
-    click.echo(f"shardkv ctl: {line}", err=True)
-
-
 async def _build_preview(conn: ReachableCluster, gid: int) -> RecoveryPreview:
     recoverer, view = conn.recoverer, conn.view
     found = await recoverer.plan(gid, conn.record(gid), conn.offline_replicas)
@@ -492,7 +464,7 @@ async def _abandon_losses(conn: ReachableCluster, gid: int) -> ShardLosses | Non
     try:
         return await conn.procedure.stable_losses(conn.client, conn.view, gid)
     except GroupUnavailable as error:
-        _report(f"cannot determine what would be lost: {error}")
+        note(f"cannot determine what would be lost: {error}")
         return None
 
 
@@ -539,8 +511,6 @@ def _preview_as_json(planned: RecoveryPreview) -> dict[str, Any]:
 
 def _describe_losses(gid: int, lost: ShardLosses) -> list[str]:
     """Describe what is lost and what is kept when a group is abandoned."""
-    from shardkv.cli.configuration import format_ranges
-
     lines = [f"lost and reset to empty: shards {format_ranges(lost.lost)}"]
     lines += [f"kept: shard {shard} on group {holder}" for shard, holder in lost.kept]
     lines += [

@@ -5,17 +5,14 @@ start each node.
 """
 
 import asyncio
-import json
 import math
 import os
 import re
 import shlex
 import sys
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import (
-    asynccontextmanager,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
@@ -23,12 +20,10 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 import click
 
-from labrpc.system.locks import (
-    try_lock,
-)
+from labrpc.system.locks import try_lock
 from raft import file_checks
 from shardkv.cli import output
-from shardkv.cli.failures import Exit, Failure
+from shardkv.cli.failures import Interrupted
 from shardkv.common.consistency import ALL
 from shardkv.common.endpoints import check_no_credentials, named_directory
 from shardkv.errors import InvalidArgument, Unavailable, unavailable
@@ -194,8 +189,7 @@ class Request:
         ):
             variables[ENDPOINTS_VARIABLE] = ",".join(self.targets())
         if self.token_file is not None:
-            file = secret_files.path_of(self.token_file, "--token-file")
-            variables[TOKEN_FILE] = str(file.absolute())
+            variables[TOKEN_FILE] = str(self.login().file)
         return variables
 
     @asynccontextmanager
@@ -216,8 +210,8 @@ class Request:
                 again=self.retries_connect,
                 login=self.login(),
                 fenced=writes,
-            ) as clerk:
-                yield clerk
+            ) as kv:
+                yield kv
         except Unavailable as error:
             if not error.silent:
                 raise
@@ -336,6 +330,9 @@ def dry_run_option(effect: str = "Show the steps") -> Callable[[Any], Any]:
     return click.option("--dry-run", is_flag=True, help=f"{effect}, without changing anything.")
 
 
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
+
+
 def cluster_options(command: Callable[..., R]) -> Callable[..., R]:
     """Add the connection options to a command, and pass them first as a `Request`."""
     return cluster_options_with_timeout(TIMEOUT_SECONDS)(command)
@@ -368,7 +365,7 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
         @click.option(
             "--token-file", metavar="FILE", help="Authenticate with the token in this file."
         )
-        @click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
+        @json_option
         @wraps(command)
         def with_request(
             *args: Any,
@@ -399,13 +396,12 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
     try:
         return _run_in_new_loop(work)
     except KeyboardInterrupt:
-        message = (
+        if not write:
+            raise Interrupted from None
+        raise Interrupted(
             "interrupted; the outcome is unknown: the write may have been applied or may "
             "still be applied"
-            if write
-            else "interrupted"
-        )
-        raise Failure(Exit.UNKNOWN, message, "Interrupted") from None
+        ) from None
 
 
 def _run_in_new_loop(work: Coroutine[Any, Any, R]) -> R:
@@ -458,17 +454,10 @@ def run_write(
     )
 
 
-def print_progress(verb: str, line: str) -> None:
-    """Print a progress line of `shardkv ctl VERB` on standard error."""
-    click.echo(f"shardkv ctl {verb}: {line}", err=True)
-
-
-def print_json(value: object) -> None:
-    """Print a JSON value on one line of standard output."""
-    sys.stdout.write(json.dumps(value, ensure_ascii=True) + "\n")
-    sys.stdout.flush()  # A program reading `--watch` output gets each value immediately.
-
-
-def print_result(request: Request, details: dict[str, object], text: str) -> None:
-    """Print a command's result as text or JSON."""
-    sys.stdout.write(json.dumps(details) + "\n" if request.as_json else text)
+def print_result(request: Request, details: object, text: str | Iterable[str]) -> None:
+    """Print a command's result as JSON, or as a text that may be given as lines."""
+    if request.as_json:
+        output.print_json(details)
+        return
+    sys.stdout.write(text if isinstance(text, str) else "".join(f"{line}\n" for line in text))
+    sys.stdout.flush()  # Notes on standard error come after the result.

@@ -3,17 +3,17 @@
 import json
 import logging
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
 
 from raft.types import GroupId
 from shardkv.cli.failures import Exit
-from shardkv.cli.request import BoundedInt, PathType
+from shardkv.cli.request import BoundedInt, PathType, json_option
 from shardkv.common.limits import INTEGER_MAX, KEY_BYTES_MAX
 from shardkv.rescue.report import LOST_KEYS_FILE, LostKey, LostRange, Report, read_lost_keys
-from shardkv.util.text import plural, quoted, shown, text_fields
+from shardkv.util.text import counted, quoted, shown, text_fields
 
 
 @click.command(
@@ -44,7 +44,7 @@ Examples:
     is_flag=True,
     help="Also copy readable values that may be outdated or deleted. They are still listed.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
+@json_option
 def rescue(
     directory: Path, target: Path, gid: int | None, keep_uncertain: bool, as_json: bool
 ) -> int:
@@ -66,7 +66,7 @@ def rescue(
     if as_json:
         _print_json(report, target)
     else:
-        _print_text(report, target)
+        sys.stdout.writelines(f"{line}\n" for line in _lines(report, target))
     return Exit.DONE if report.is_complete else Exit.PARTIAL
 
 
@@ -91,25 +91,19 @@ def _range_fields(lost: LostRange) -> dict[str, object]:
     return {"shard": lost.shard, **start, **end, "only_ttls": lost.is_only_ttls}
 
 
-def _print_text(report: Report, target: Path) -> None:
-    _print_lines(map(_describe_key, read_lost_keys(target)))
-    _print_lines(map(_describe_range, report.ranges))
-    _print_lines(f"loss: {text}" for text in report.losses)
-    _print_lines(f"warning: {text}" for text in report.warnings)
-    summary = f"rescued {report.keys:,} {plural('key', report.keys)} to {quoted(target)}"
+def _lines(report: Report, target: Path) -> Iterator[str]:
+    yield from map(_describe_key, read_lost_keys(target))
+    yield from map(_describe_range, report.ranges)
+    yield from (f"loss: {text}" for text in report.losses)
+    yield from (f"warning: {text}" for text in report.warnings)
+    summary = f"rescued {counted(report.keys, 'key')} to {quoted(target)}"
     if report.is_complete:
-        _print_lines([f"{summary}; nothing was unreadable"])
+        yield f"{summary}; nothing was unreadable"
     else:
-        _print_lines(
-            [
-                f"{summary}; the rescue is partial. Keys listed above and in "
-                f"{quoted(target / LOST_KEYS_FILE)}: {report.lost_keys:,}"
-            ]
+        yield (
+            f"{summary}; the rescue is partial. Keys listed above and in "
+            f"{quoted(target / LOST_KEYS_FILE)}: {report.lost_keys:,}"
         )
-
-
-def _print_lines(lines: Iterable[str]) -> None:
-    sys.stdout.writelines(f"{line}\n" for line in lines)
 
 
 def _describe_key(lost: LostKey) -> str:

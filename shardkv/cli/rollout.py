@@ -21,16 +21,15 @@ from shardkv.cli.connection import (
     ClusterConnection,
     check_authenticated,
     connect_cluster,
-    connect_controller,
     fetch_statuses,
 )
 from shardkv.cli.failures import Failure, refused, usage_error
+from shardkv.cli.output import note
 from shardkv.cli.request import (
     BoundedInt,
     Request,
     cluster_options_with_timeout,
     dry_run_option,
-    print_progress,
     print_result,
     run,
 )
@@ -47,7 +46,7 @@ from shardkv.cluster.admin.rollout import (
 from shardkv.diagnosis.ask_nodes import views_of
 from shardkv.diagnosis.health import STALL_SECONDS
 from shardkv.diagnosis.health_checks import wait_until_healthy
-from shardkv.diagnosis.survey import Survey, call_all
+from shardkv.diagnosis.survey import Survey, call_nodes
 from shardkv.errors import Unavailable, Unfinished
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
@@ -131,17 +130,15 @@ def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool, dry_ru
     async def work() -> None:
         clock = asyncio.get_running_loop().time
         deadline = clock() + request.timeout
-        await _wait_until_clear(check, "pre-rollout", request.timeout)
+        await _wait_until_clear(check, request.timeout)
         # Healing may give an empty pod a replica at any moment. So cordon it, then check again.
         cordoned = await _cordon_surplus(request, found) if cordon else []
         if not cordoned:
             return
         try:
-            await _wait_until_clear(check, "pre-rollout", deadline - clock())
+            await _wait_until_clear(check, deadline - clock())
         except (Failure, Unfinished):
-            print_progress(
-                "pre-rollout", f"to undo the cordon: shardkv ctl uncordon {' '.join(cordoned)}"
-            )
+            note(f"to undo the cordon: shardkv ctl uncordon {' '.join(cordoned)}")
             raise
 
     run(work(), write=cordon)
@@ -152,17 +149,17 @@ async def _cordon_surplus(request: Request, pods: _Pods) -> list[str]:
     """Cordon the pods that will be removed, and return those that were not cordoned before."""
     nodes: list[str] = []
     try:
-        async with connect_controller(pods.request(request), "ctl") as (client, conn):
-            directory = (await client.newest()).directory
+        async with connect_cluster(pods.request(request), "ctl") as conn:
+            directory = (await conn.controller.newest()).directory
             surplus = pods.target.removed_nodes(directory.nodes)
             nodes = [node for node in surplus if not state_of(directory, node).refuses_replicas]
             if nodes:
                 conn.require_operator()
-                await client.set_node_states(partial(states_after_cordon, nodes=nodes))
-                print_progress("pre-rollout", f"cordoned {', '.join(nodes)}")
+                await conn.controller.set_node_states(partial(states_after_cordon, nodes=nodes))
+                note(f"cordoned {', '.join(nodes)}")
     except (Unavailable, ControllerUnavailable) as error:
         # Healing runs on the controller's leader, so without one it places no replicas either.
-        print_progress("pre-rollout", f"not cordoning any pod: {error}")
+        note(f"not cordoning any pod: {error}")
     return nodes
 
 
@@ -226,9 +223,9 @@ async def _observe(conn: ClusterConnection) -> Observation:
                 members = (*replica.voters, *replica.outgoing, *replica.learners)
                 seen |= dict.fromkeys(member.node for member in members)
     seen |= {status.node: status for status in up.values()}
-    hints = await call_all(conn.transport, list(up), HINT_STATUS, HintQueueStatus)
-    hinted = {one.node: one.keys for one in hints.values() if isinstance(one, HintQueueStatus)}
-    return Observation(seen, directory, hinted)
+    nodes = {status.node: to for to, status in up.items()}
+    hints = await call_nodes(conn.transport, nodes, HINT_STATUS, HintQueueStatus)
+    return Observation(seen, directory, {node: one.keys for node, one in hints.items()})
 
 
 @click.command("post-rollout", epilog="Example, in a pod: shardkv ctl post-rollout --pods 3")
@@ -248,15 +245,15 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
 
     async def forget(*, only_check: bool) -> str:
         try:
-            async with connect_controller(found.request(request), "ctl") as (client, conn):
+            async with connect_cluster(found.request(request), "ctl") as conn:
                 conn.require_operator()
-                directory = (await client.newest()).directory
+                directory = (await conn.controller.newest()).directory
                 relocation = await Relocation.create(
-                    client,
+                    conn.controller,
                     conn.transport,
                     timeout=CONNECT_SECONDS,
-                    deadline=asyncio.get_running_loop().time() + CONNECT_SECONDS,
-                    progress=partial(print_progress, "post-rollout"),
+                    deadline=conn.deadline,
+                    progress=note,
                 )
                 for node in found.target.removed_nodes(directory.nodes):
                     if only_check:
@@ -270,10 +267,10 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
     async def work() -> None:
         clock = asyncio.get_running_loop().time
         deadline = clock() + request.timeout
-        await _wait_until_clear(partial(forget, only_check=True), "post-rollout", request.timeout)
+        await _wait_until_clear(partial(forget, only_check=True), request.timeout)
         if not dry_run:
             forget_all = partial(forget, only_check=False)
-            await _wait_until_clear(forget_all, "post-rollout", deadline - clock(), 1)
+            await _wait_until_clear(forget_all, deadline - clock(), 1)
 
     run(work(), write=not dry_run)
     text = f"forgot {', '.join(forgotten)}" if forgotten else "no removed pod is registered"
@@ -283,7 +280,7 @@ def post_rollout(request: Request, pods: int, dry_run: bool) -> None:
 
 
 async def _wait_until_clear(
-    obstacle: Callable[[], Awaitable[str]], verb: str, seconds: float, rounds: int = CONFIRMATIONS
+    obstacle: Callable[[], Awaitable[str]], seconds: float, rounds: int = CONFIRMATIONS
 ) -> None:
     """Return once `obstacle` has returned "" in `rounds` consecutive calls.
 
@@ -303,5 +300,5 @@ async def _wait_until_clear(
             raise Unfinished(f"timed out waiting for the cluster: {reason}")
         if reason and reason != reported:
             reported = reason
-            print_progress(verb, f"waiting: {reason}")
+            note(f"waiting: {reason}")
         await asyncio.sleep(PAUSE_SECONDS)

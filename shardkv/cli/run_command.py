@@ -22,6 +22,7 @@ import click
 
 from labrpc.system.processes import adopt_orphans
 from shardkv.cli import supervisor
+from shardkv.cli.output import note
 from shardkv.settings.sources import environment
 from shardkv.util.text import shown_path
 
@@ -90,7 +91,7 @@ async def run_while(
     if result[0] == b"refused":
         number = int(result[1])
         why = os.strerror(number)
-        click.echo(f"shardkv: cannot run {shown_path(command[0])}: {why}", err=True)
+        note(f"cannot run {shown_path(command[0])}: {why}")
         return EXIT_NOT_FOUND if number == errno.ENOENT else EXIT_NOT_EXECUTABLE
     return int(result[1]) if result[0] == b"ended" else None
 

@@ -9,7 +9,7 @@ import click
 
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.records import IDENTITY_KEY, decode_identity
-from shardkv.cli.connection import connect_controller
+from shardkv.cli.connection import connect_cluster
 from shardkv.cli.failures import refused
 from shardkv.cli.request import PathType, Request, cluster_options_with_timeout, print_result, run
 from shardkv.client.engine.deliveries import Deliveries
@@ -71,7 +71,7 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
     disk = LevelDB.open(directory / node_directory.LOG_DATABASE, LOG_OPTIONS, trust_log=True)
     try:
         identity = decode_identity(disk.get(IDENTITY_KEY))
-        async with connect_controller(request, "ctl") as (client, conn):
+        async with connect_cluster(request, "ctl") as conn:
             conn.require_operator()
             if identity.cluster != conn.cluster:
                 raise refused(
@@ -80,14 +80,14 @@ async def _salvage(request: Request, directory: Path) -> HintedWriteQueue:
                 )
             await upgrade_log(disk)
             rng = SystemRandom()
-            deliveries = Deliveries(conn.transport, client, rng=rng)
+            deliveries = Deliveries(conn.transport, conn.controller, rng=rng)
             hint_queue = HintedWriteQueue(
                 identity.node,
                 (),
                 disk=disk,
                 routing=await deliveries.routing(request.timeout),
                 deliveries=deliveries,
-                reads=Operations(conn.transport, client, rng=rng),
+                reads=Operations(conn.transport, conn.controller, rng=rng),
                 replicas=Replicas({}),
                 rng=rng,
                 wall_ms=wall_ms,

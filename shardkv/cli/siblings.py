@@ -6,14 +6,13 @@ A sibling of `cart/7` is stored as `{cart/7}/copy/ID`, outside the prefix `cart/
 from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-import click
-
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.options import ReadOptions
+from shardkv.cli.output import note
 from shardkv.cli.request import Request
 from shardkv.errors import PermissionDenied, Unauthenticated
 from shardkv.protocol.lists import ListEntry
-from shardkv.util.text import quoted
+from shardkv.util.text import counted, quoted
 
 if TYPE_CHECKING:
     from shardkv.client.stores import ExportSource
@@ -26,19 +25,15 @@ async def with_siblings(
     prefix: bytes,
     values: bool,
     options: Mapping[str, Any],
-    listing: AsyncIterator[ListEntry] | None = None,
 ) -> AsyncIterator[ListEntry]:
     """Yield the keys with this prefix and then their siblings.
-
-    Args:
-        listing: The keys with this prefix. Defaults to a plain listing.
 
     Raises:
         Failure: The keys may have siblings, which the user may not list.
     """
     from shardkv.client.export_listing import unlisted_siblings
 
-    async for row in listing or store.list(prefix, values=values, **options):
+    async for row in store.list(prefix, values=values, **options):
         yield row
     has_begun = False
     try:
@@ -66,8 +61,7 @@ async def warn_of_unlisted(store: "AsyncStore", prefix: bytes, options: ReadOpti
     except PermissionDenied:
         return  # the user asked only for the keys; `--all` explains the missing permission
     if count:
-        siblings = "1 sibling" if count == 1 else f"{count:,} siblings"
-        click.echo(f"shardkv list: {siblings} of these keys not listed; add --all", err=True)
+        note(f"{counted(count, 'sibling')} of these keys not listed; add --all")
 
 
 async def _accepts_hinted_writes(request: Request, prefix: bytes) -> bool:

@@ -5,7 +5,7 @@ switch may have a value (`--json=false`), and a boolean setting may be negated (
 values of options and everything after `--` are never rewritten.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import click
@@ -45,6 +45,18 @@ def wants_json(arguments: Sequence[str]) -> bool:
         if name in ("--json", "-json"):
             wanted = not equals or boolean(value) is True
     return wanted
+
+
+def leading_words(
+    context: click.Context, words: Sequence[str]
+) -> Iterator[tuple[str, click.Option | None]]:
+    """Yield each argument and option up to `--`, with its declaration. Skip options' values."""
+    options, at = _options(context), 0
+    while at < len(words) and words[at] != "--":
+        name, equals, _ = words[at].partition("=")
+        option = options.get(name)
+        yield words[at], option
+        at += 1 + (_values_after(option, bool(equals), words[at + 1 :]) if option else 0)
 
 
 def _find_command(context: click.Context, words: list[str], start: int) -> _Located | None:

@@ -9,6 +9,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 from typing import Any, Final
@@ -23,9 +24,9 @@ from rich.text import Text
 from shardctrler.setting_types import NodeState
 from shardctrler.settings import states_in
 from shardctrler.types import CONTROLLER
-from shardkv.cli.connection import ClusterConnection, ask_responding, connect_cluster
+from shardkv.cli.connection import ClusterConnection, connect_cluster
 from shardkv.cli.explain import health_json
-from shardkv.cli.failures import Failure, refused
+from shardkv.cli.failures import Interrupted, refused
 from shardkv.cli.hinted_writes import hinted_writes_by_node, prefix_mismatches, prefixes_of
 from shardkv.cli.node_health import (
     ALIVE,
@@ -41,7 +42,8 @@ from shardkv.cli.node_health import (
     totals,
     totals_json,
 )
-from shardkv.cli.request import Request, cluster_options, print_json, run
+from shardkv.cli.output import print_json
+from shardkv.cli.request import Request, cluster_options, run
 from shardkv.cluster.admin.replication_factor import spare_node_advice
 from shardkv.common.limits import MOVE_BUDGET_PERCENT
 from shardkv.diagnosis.balance import (
@@ -76,6 +78,7 @@ from shardkv.protocol.admin import (
     NodeStorage,
     ReplicaStatus,
     ShardStatus,
+    leader_of,
 )
 from shardkv.protocol.backup import SETTINGS, NodeSettings
 from shardkv.protocol.hinted_handoff import HintQueueStatus
@@ -91,7 +94,7 @@ from shardkv.protocol.monitoring import (
 )
 from shardkv.protocol.self_check import SelfCheck, has_data_file_problems
 from shardkv.upgrade.previous_release.monitoring import upgrade_warnings
-from shardkv.util.text import duration_text, plural, shown
+from shardkv.util.text import counted, duration_text, shown
 
 _CLAUSE_BREAK: Final = re.compile(r"(?<=[,;:]) ")
 
@@ -266,8 +269,8 @@ def status(request: Request, watch: bool, events: bool) -> None:
             run(show_events(request, watch=watch))
             return
         problems = run(_watch(request) if watch else _show_once(request))
-    except Failure as failure:
-        if watch and failure.code == "Interrupted":
+    except Interrupted:
+        if watch:
             return  # Ctrl-C is the normal way to exit.
         raise
     if problems:
@@ -284,30 +287,30 @@ async def _show_once(request: Request) -> list[str]:
         elif any(one.kind is Kind.NODE_DOWN for one in snapshot.findings):
             # On a busy machine, a node or this process can miss a single deadline.
             snapshot = await _fetch_status_view(conn)
-    if request.as_json:
-        print_json(snapshot.as_json())
-    else:
-        console = Console(width=None if Console().is_terminal else PLAIN_COLUMNS)
-        console.print(snapshot.render())
+    _print_view(request, snapshot)
     return texts(snapshot.findings, ERROR)
 
 
 async def _watch(request: Request) -> list[str]:
     async with connect_cluster(request, "status") as conn:
-        if request.as_json:
-            while True:
-                print_json((await _fetch_status_view(conn)).as_json())
-                await asyncio.sleep(WATCH_SECONDS)
         console = Console()
-        # On such outputs, `Live` prints nothing until it exits.
-        if not console.is_terminal or console.is_dumb_terminal:
+        # On other outputs, `Live` prints nothing until it exits.
+        redraws = console.is_terminal and not (console.is_dumb_terminal or request.as_json)
+        with Live(console=console, auto_refresh=False) if redraws else nullcontext() as live:
             while True:
-                Console(width=PLAIN_COLUMNS).print((await _fetch_status_view(conn)).render())
+                snapshot = await _fetch_status_view(conn)
+                if live is None:
+                    _print_view(request, snapshot)
+                else:
+                    live.update(snapshot.render(), refresh=True)
                 await asyncio.sleep(WATCH_SECONDS)
-        with Live(console=console, auto_refresh=False, screen=False) as live:
-            while True:
-                live.update((await _fetch_status_view(conn)).render(), refresh=True)
-                await asyncio.sleep(WATCH_SECONDS)
+
+
+def _print_view(request: Request, snapshot: "StatusView") -> None:
+    if request.as_json:
+        print_json(snapshot.as_json())
+    else:
+        Console(width=None if Console().is_terminal else PLAIN_COLUMNS).print(snapshot.render())
 
 
 async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
@@ -317,7 +320,7 @@ async def _fetch_status_view(conn: ClusterConnection) -> "StatusView":
     observed, hint_queues, settings, details = await asyncio.gather(
         observe(conn.transport, found, parts=ReportRequest(storage=1)),
         hinted_writes_by_node(conn, found),
-        ask_responding(conn, found, SETTINGS, NodeSettings),
+        call_nodes(conn.transport, {at: at for at in nodes.values()}, SETTINGS, NodeSettings),
         call_nodes(conn.transport, nodes, DETAILS, NodeDetails, request=request),
     )
     unchecked = [one for node, one in details.items() if node not in observed.self_checks]
@@ -391,10 +394,9 @@ class StatusView:
             if replica.gid == gid and not replica.superseded
         ]
 
-    def leader(self, gid: int) -> tuple[NodeStatus, ReplicaStatus] | None:
-        """Return a group's leader. If several replicas claim to lead, pick the highest term."""
-        leading = [found for found in self.replicas(gid) if found[1].leads]
-        return max(leading, key=lambda found: found[1].term, default=None)
+    def leader(self, gid: int) -> tuple[str | None, ReplicaStatus | None]:
+        """Return the node and the replica that lead a group, or None for both."""
+        return leader_of(gid, self.observed.survey.seen) or (None, None)
 
     def as_json(self) -> dict[str, Any]:
         """Convert the view to JSON."""
@@ -440,25 +442,24 @@ class StatusView:
         }
 
     def _group_json(self, gid: int) -> dict[str, Any]:
-        leader = self.leader(gid)
-        status = leader[1] if leader is not None else None
+        leader, status = self.leader(gid)
         return {
             "gid": gid,
-            "leader": leader[0].node if leader is not None else None,
-            "term": status.term if status is not None else None,
-            "commit": status.commit if status is not None else None,
-            "config": status.config_number if status is not None else None,
-            "voters": [member.node for member in status.voters] if status is not None else None,
-            "learners": [member.node for member in status.learners] if status is not None else None,
-            "lost": [member.node for member in status.lost] if status is not None else None,
-            "changing": bool(status.outgoing) if status is not None else None,
-            "shards": {
+            "leader": leader,
+            "term": status and status.term,
+            "commit": status and status.commit,
+            "config": status and status.config_number,
+            "voters": status and [member.node for member in status.voters],
+            "learners": status and [member.node for member in status.learners],
+            "lost": status and [member.node for member in status.lost],
+            "changing": status and bool(status.outgoing),
+            "shards": status
+            and {
                 phase: [shard.shard for shard in status.shards if shard.phase == phase]
                 for phase in sorted({shard.phase for shard in status.shards})
-            }
-            if status is not None
-            else None,
-            "copies": [
+            },
+            "copies": status
+            and [
                 {
                     "shard": shard.shard,
                     "from": shard.peer,
@@ -468,9 +469,7 @@ class StatusView:
                 }
                 for shard in status.shards
                 if shard.phase == "arriving"
-            ]
-            if status is not None
-            else None,
+            ],
             "replicas": [
                 {
                     "node": node.node,
@@ -500,7 +499,7 @@ class StatusView:
         if self.report is not None and self.report.balance is not None:
             lines.append(_balance_line(self.report.balance, self.report.planned_steps))
         if (locks := self._lock_counts()) != (0, 0):
-            held, waiting = _pluralize(locks[0], "lock"), _pluralize(locks[1], "client")
+            held, waiting = counted(locks[0], "lock"), counted(locks[1], "client")
             lines.append(f"{held} held, {waiting} waiting")
         if prefixes := prefixes_of(self.hint_queues.values()):
             lines.append(f"hinted handoff prefixes: {', '.join(prefixes)}")
@@ -522,7 +521,7 @@ class StatusView:
             lines += [f"repair: {line}" for line in summary.repairs]
             lines += [f"rebalancing: {line}" for line in summary.rebalancing]
         if (migration := self.migration) is not None:
-            shards = _pluralize(migration["shards"], "shard")
+            shards = counted(migration["shards"], "shard")
             seconds = migration["seconds_left"]
             left = "" if seconds is None else f", about {duration_text(seconds)} left"
             lines.append(f"migration: {migration['arrived']} of {shards} done{left}")
@@ -562,7 +561,7 @@ class StatusView:
                 format_last_seen(by_node[node.node], self.at),
                 Text(node.client),  # Prevent Rich from parsing [fd00::1]:7400 as markup.
                 str(node.pid),
-                duration_text(node.uptime_ms // 1000),
+                _clock_time(node.uptime_ms // 1000),
                 *_format_storage(self.observed.progress.get(node.node, NodeReport()).storage),
                 " ".join(leads),
                 *([node.version] if len(versions) > 1 else []),
@@ -612,11 +611,10 @@ class StatusView:
     def _group_table(self) -> Table:
         table = _table("\ngroups", ("group", "leader", "term", "config", "applied (lag)", "shards"))
         for gid in self.gids:
-            leader = self.leader(gid)
-            status = leader[1] if leader is not None else None
+            leader, status = self.leader(gid)
             table.add_row(
                 "controller" if gid == 0 else str(gid),
-                leader[0].node if leader is not None else "[red]none[/red]",
+                leader or "[red]none[/red]",
                 str(status.term) if status is not None else "",
                 str(status.config_number) if status is not None and gid else "",
                 Text(", ".join(self._format_members(gid, status))),
@@ -692,6 +690,11 @@ def _format_storage(stored: NodeStorage | None) -> tuple[str, str]:
     return decimal(stored.stored_bytes, separator=""), hits
 
 
+def _clock_time(seconds: int) -> str:
+    """Format an uptime as `H:MM:SS`. With `duration_text`, the table would not fit 80 columns."""
+    return f"{seconds // 3600}:{seconds // 60 % 60:02d}:{seconds % 60:02d}"
+
+
 def _format_disk(disk: NodeDisk) -> str:
     return f"{disk.used_percent:.0f} % of {decimal(disk.total_bytes, separator='')}"
 
@@ -722,7 +725,3 @@ def _format_transfer(shard: ShardStatus) -> str:
         return shard.progress
     left, rate = shard.bytes_left / 2**20, shard.bytes_per_second / 2**20
     return f"{shard.progress}, {left:.1f} MiB left, {rate:.1f} MiB/s"
-
-
-def _pluralize(count: int, what: str) -> str:
-    return f"{count:,} {plural(what, count)}"

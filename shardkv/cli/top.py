@@ -19,31 +19,29 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from labrpc.errors import RpcError
-from labrpc.transport import Address
-from shardctrler.client import ControllerClient
-from shardctrler.errors import ShardCtrlerError
-from shardctrler.types import View
 from shardkv.cli.connection import (
     ClusterConnection,
     check_authenticated,
-    connect_controller,
-    fetch_statuses,
+    connect_cluster,
 )
-from shardkv.cli.failures import Failure
+from shardkv.cli.failures import Interrupted
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
-from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, print_json, run
+from shardkv.cli.output import print_json
+from shardkv.cli.request import Request, Seconds, cluster_options, known_locations, run
 from shardkv.cluster.healing.cluster_view import Health
-from shardkv.diagnosis.ask_nodes import fetch_newest_view
 from shardkv.diagnosis.reports import fetch_health_report
 from shardkv.diagnosis.shard_availability import SERVED
-from shardkv.diagnosis.survey import call_all
+from shardkv.diagnosis.survey import Survey, addresses_of, call_nodes, survey
 from shardkv.http.cluster import Sample, cluster_document
-from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.monitoring import REPORT, NodeReport
 from shardkv.util.text import byte_size
 
 _HEAD_LINES: Final = 4
+_FIGURES: Final = ("READ/S", "WRITE/S", "READ ms", "WRITE ms", "FSYNC ms", "WAIT")
+_NODE_COLUMNS: Final = ("NODE", "HEALTH", *_FIGURES, "LEADS")
+_GROUP_COLUMNS: Final = ("GROUP", "LEADER", "TERM", "COMMIT", "LAG", "REPLICAS", "SHARDS")
+_MOVE_COLUMNS: Final = ("SHARD", "FROM", "TO", "SOURCE", "STAGE", "LEFT", "RATE", "ETA")
+_RIGHT_ALIGNED: Final = (*_FIGURES, "TERM", "COMMIT", "LAG", "LEFT", "RATE", "ETA")
 _STYLES: Final = {ALIVE: "green", SUSPECT: "yellow", DEAD: "bold red"}
 
 
@@ -73,11 +71,13 @@ def render(document: dict[str, Any], *, height: int | None, width: int = 80) -> 
     sections = (len(document["nodes"]), len(document["groups"]), len(moves))
     outage_lines = len(wrap(outage, width, break_on_hyphens=False))
     shares = sections if height is None else _divide_rows(sections, height - outage_lines)
-    parts: list[RenderableType] = [*head, _node_table(document["nodes"], shares[0])]
-    parts.append(_group_table(document["groups"], shares[1]))
-    if shares[2] and moves:
-        parts.append(_move_table(moves, shares[2]))
-    return Group(*parts)
+    tables = [
+        _table(_NODE_COLUMNS, [*map(_node_row, document["nodes"])], shares[0]),
+        _table(_GROUP_COLUMNS, [*map(_group_row, document["groups"])], shares[1]),
+    ]
+    if shares[2]:
+        tables.append(_table(_MOVE_COLUMNS, [*map(_move_row, moves)], shares[2]))
+    return Group(*head, *tables)
 
 
 def _divide_rows(wanted: tuple[int, int, int], height: int) -> tuple[int, int, int]:
@@ -131,59 +131,58 @@ def _ms(value: float | None) -> str:
     return "-" if value is None else f"{value:g}"
 
 
-def _table(*columns: str, right: Sequence[str] = ()) -> Table:
+def _table(columns: Sequence[str], rows: Sequence[Sequence[str | Text]], limit: int) -> Table:
+    """Return a table of at most `limit` rows. If some are omitted, the last gives their number."""
     table = Table(box=None, pad_edge=False, header_style="reverse", padding=(0, 1))
     for column in columns:
-        justify = "right" if column in right else "left"
-        table.add_column(column, justify=justify, no_wrap=True, overflow="ellipsis")  # type: ignore[arg-type]
-    return table
-
-
-def _node_table(nodes: Sequence[dict[str, Any]], rows: int) -> Table:
-    figures = ("READ/S", "WRITE/S", "READ ms", "WRITE ms", "FSYNC ms", "WAIT")
-    table = _table("NODE", "HEALTH", *figures, "LEADS", right=figures)
-    for node in nodes[: _visible_rows(len(nodes), rows)]:
-        state = liveness_of(node)
-        seen = node["last_seen_seconds"]
-        health = Text(state, style=_STYLES[state])
-        if state != ALIVE and seen is not None:
-            health.append(f" {seen:.0f}s")
-        elif node["roomy"] is False or node["quick"] is False:
-            health.append(" full" if node["roomy"] is False else " slow", style="yellow")
-        elif node.get("shedding"):
-            health.append(" shed", style="yellow")
-        table.add_row(
-            node["node"],
-            health,
-            _format_count(node["reads_per_second"]),
-            _format_count(node["writes_per_second"]),
-            *(_format_latency(node[name]) for name in ("read_ms", "write_ms", "fsync_ms")),
-            _format_count(node["waiting"]),
-            " ".join("ctl" if gid == 0 else str(gid) for gid in node["leads"]),
+        table.add_column(
+            column,
+            justify="right" if column in _RIGHT_ALIGNED else "left",
+            no_wrap=True,
+            overflow="ellipsis",
         )
-    _add_overflow_row(table, len(nodes), rows)
+    if len(rows) > limit:
+        rows = [*rows[: limit - 1], [f"+{len(rows) - limit + 1} more"]] if limit else []
+    for row in rows:
+        table.add_row(*row)
     return table
 
 
-def _group_table(groups: Sequence[dict[str, Any]], rows: int) -> Table:
-    table = _table("GROUP", "LEADER", "TERM", "COMMIT", "LAG", "REPLICAS", "SHARDS",
-                   right=("TERM", "COMMIT", "LAG"))  # fmt: skip
-    for group in groups[: _visible_rows(len(groups), rows)]:
-        lags = {replica["node"]: replica["lag"] for replica in group["replicas"]}
-        members = [*group["voters"], *group["learners"]]
-        words = [_format_member(name, group, lags) for name in members or lags]
-        phases = sorted(group["phases"].items(), key=lambda phase: (-phase[1], phase[0]))
-        table.add_row(
-            "ctl" if group["gid"] == 0 else str(group["gid"]),
-            group["leader"] or Text("none", style="bold red"),
-            str(group["term"]),
-            f"{group['commit']:,}",
-            f"{max(lags.values(), default=0):,}",
-            " ".join(words),
-            ", ".join(f"{count} {phase}" for phase, count in phases),
-        )
-    _add_overflow_row(table, len(groups), rows)
-    return table
+def _node_row(node: dict[str, Any]) -> tuple[str | Text, ...]:
+    state = liveness_of(node)
+    seen = node["last_seen_seconds"]
+    health = Text(state, style=_STYLES[state])
+    if state != ALIVE and seen is not None:
+        health.append(f" {seen:.0f}s")
+    elif node["roomy"] is False or node["quick"] is False:
+        health.append(" full" if node["roomy"] is False else " slow", style="yellow")
+    elif node.get("shedding"):
+        health.append(" shed", style="yellow")
+    return (
+        node["node"],
+        health,
+        _format_count(node["reads_per_second"]),
+        _format_count(node["writes_per_second"]),
+        *(_format_latency(node[name]) for name in ("read_ms", "write_ms", "fsync_ms")),
+        _format_count(node["waiting"]),
+        " ".join("ctl" if gid == 0 else str(gid) for gid in node["leads"]),
+    )
+
+
+def _group_row(group: dict[str, Any]) -> tuple[str | Text, ...]:
+    lags = {replica["node"]: replica["lag"] for replica in group["replicas"]}
+    members = [*group["voters"], *group["learners"]]
+    words = [_format_member(name, group, lags) for name in members or lags]
+    phases = sorted(group["phases"].items(), key=lambda phase: (-phase[1], phase[0]))
+    return (
+        "ctl" if group["gid"] == 0 else str(group["gid"]),
+        group["leader"] or Text("none", style="bold red"),
+        str(group["term"]),
+        f"{group['commit']:,}",
+        f"{max(lags.values(), default=0):,}",
+        " ".join(words),
+        ", ".join(f"{count} {phase}" for phase, count in phases),
+    )
 
 
 def _format_member(name: str, group: dict[str, Any], lags: dict[str, int]) -> str:
@@ -209,37 +208,22 @@ def _migrating_shards(shards: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     return found
 
 
-def _move_table(moves: Sequence[dict[str, Any]], rows: int) -> Table:
-    table = _table("SHARD", "FROM", "TO", "SOURCE", "STAGE", "LEFT", "RATE", "ETA",
-                   right=("LEFT", "RATE", "ETA"))  # fmt: skip
-    for move in moves[: _visible_rows(len(moves), rows)]:
-        arriving, leaving = move["arriving"], move["leaving"]
-        source = arriving["other"] if arriving is not None else leaving["gid"]
-        target = arriving["gid"] if arriving is not None else leaving["other"]
-        left = arriving["bytes_left"] if arriving is not None else 0
-        rate = arriving["bytes_per_second"] if arriving is not None else 0
-        table.add_row(
-            str(move["shard"]),
-            str(source or "-"),
-            str(target or "-"),
-            leaving["phase"] if leaving is not None else "-",
-            arriving["progress"] if arriving is not None else "",
-            byte_size(left) if rate else "-",
-            f"{byte_size(rate)}/s" if rate else "-",
-            f"{left / rate:.1f} s" if rate else "-",
-        )
-    _add_overflow_row(table, len(moves), rows)
-    return table
-
-
-def _visible_rows(count: int, rows: int) -> int:
-    """Return how many rows of a section to show, reserving a line for the count of omitted rows."""
-    return count if count <= rows else max(rows - 1, 0)
-
-
-def _add_overflow_row(table: Table, count: int, rows: int) -> None:
-    if count > rows > 0:
-        table.add_row(f"+{count - _visible_rows(count, rows)} more")
+def _move_row(move: dict[str, Any]) -> tuple[str, ...]:
+    arriving, leaving = move["arriving"], move["leaving"]
+    source = arriving["other"] if arriving is not None else leaving["gid"]
+    target = arriving["gid"] if arriving is not None else leaving["other"]
+    left = arriving["bytes_left"] if arriving is not None else 0
+    rate = arriving["bytes_per_second"] if arriving is not None else 0
+    return (
+        str(move["shard"]),
+        str(source or "-"),
+        str(target or "-"),
+        leaving["phase"] if leaving is not None else "-",
+        arriving["progress"] if arriving is not None else "",
+        byte_size(left) if rate else "-",
+        f"{byte_size(rate)}/s" if rate else "-",
+        f"{left / rate:.1f} s" if rate else "-",
+    )
 
 
 def _format_count(value: float | None) -> str:
@@ -247,8 +231,6 @@ def _format_count(value: float | None) -> str:
 
 
 INTERVAL_SECONDS: Final = 1.0
-VIEW_SECONDS: Final = 1.0
-"""Timeout for fetching the latest configuration. On timeout, the previous one is shown."""
 
 
 @click.command(
@@ -278,15 +260,15 @@ def top(request: Request, interval: float, once: bool) -> None:
     live = sys.stdout.isatty() and not (once or request.as_json or Console().is_dumb_terminal)
     try:
         run(_show_live(request, interval) if live else _print_frames(request, interval, once=once))
-    except Failure as failure:
-        if failure.code != "Interrupted" or once:
+    except Interrupted:
+        if once:
             raise
 
 
 async def _print_frames(request: Request, interval: float, *, once: bool) -> None:
     """Print one frame or, with JSON and without `once`, a stream of them until Ctrl-C."""
-    async with connect_controller(request, "top") as (client, conn):
-        async for document in _Poller(client, conn).snapshots(interval):
+    async with connect_cluster(request, "top") as conn:
+        async for document in _documents(conn, interval):
             if request.as_json:
                 print_json(document)
                 if not once:
@@ -299,10 +281,10 @@ async def _print_frames(request: Request, interval: float, *, once: bool) -> Non
 async def _show_live(request: Request, interval: float) -> None:
     """Show the cluster on the alternate screen, and always restore the screen on exit."""
     console = Console()
-    async with connect_controller(request, "top") as (client, conn):
+    async with connect_cluster(request, "top") as conn:
         with _handle_quit_keys(), Live(console=console, screen=True, auto_refresh=False) as live:
             live.update("loading ...", refresh=True)
-            async for document in _Poller(client, conn).snapshots(interval):
+            async for document in _documents(conn, interval):
                 snapshot = render(document, height=console.height, width=console.width)
                 live.update(snapshot, refresh=True)
 
@@ -342,73 +324,38 @@ def _handle_quit_keys() -> Iterator[None]:
                 termios.tcsetattr(keyboard, termios.TCSANOW, before)
 
 
-class _Poller:
-    """Poll all nodes, and remember their addresses and when they last responded."""
-
-    def __init__(self, client: ControllerClient, conn: ClusterConnection) -> None:
-        self._client = client
-        self._connection = conn
-        self._view: View | None = None
-        self._clients: dict[str, str] = {}  # node -> client address
-        self._last_seen: dict[str, float] = {}
-
-    async def snapshots(self, interval: float) -> AsyncIterator[dict[str, Any]]:
-        """Yield the cluster's document (`shardkv/http/cluster.py`) every interval."""
-        before = await self._poll()
-        for number in itertools.count(1):
-            await asyncio.sleep(max(0.0, before.at + interval - time.monotonic()))
-            now = await self._poll()
+async def _documents(conn: ClusterConnection, interval: float) -> AsyncIterator[dict[str, Any]]:
+    """Yield the cluster's document (`shardkv/http/cluster.py`) every interval."""
+    addresses, locations = conn.addresses, known_locations(conn.addresses)
+    before: Sample | None = None
+    last_seen: dict[str, float] = {}
+    known: Survey | None = None  # the latest survey to which a node responded
+    for number in itertools.count():
+        started = time.monotonic()
+        found = await survey(conn.transport, addresses, locations)
+        if nodes := addresses_of(found.seen):
+            known = found
+            # Remember every node, because the endpoints may be the ones that fail next.
+            addresses = tuple({**found.clients, **nodes}.values())
+        else:
+            check_authenticated(found.silent.values())
+        if known is None:
+            raise next(iter(found.silent.values()))
+        seen = found.seen if nodes else dict.fromkeys(known.seen)
+        reports = await call_nodes(conn.transport, nodes, REPORT, NodeReport)
+        at = time.monotonic()
+        last_seen = last_seen | dict.fromkeys(nodes, at)
+        now = Sample(at, seen, reports, last_seen, await fetch_health_report(conn.transport, seen))
+        if before is not None:
+            when = datetime.now().astimezone().isoformat(timespec="seconds")
             yield cluster_document(
                 "shardkv top",
-                self._view,
+                known.view,
                 before,
                 now,
-                when=datetime.now().astimezone().isoformat(timespec="seconds"),
+                when=when,
                 number=number,
-                locations=known_locations(self._connection.addresses),
-            ) | {"cluster": self._connection.cluster.hex()}
-            before = now
-
-    async def _poll(self) -> Sample:
-        """Query all nodes concurrently. An unresponsive node delays this by at most 1 second."""
-        addresses = list(self._clients.values() or self._connection.addresses)
-        seen, reports, view = await asyncio.gather(
-            fetch_statuses(self._connection.transport, addresses),
-            call_all(self._connection.transport, addresses, REPORT, NodeReport),
-            self._fetch_view(),
-        )
-        self._view = view or self._view
-        answered = {
-            status.node: (status, reports[address])
-            for address, status in seen.items()
-            if isinstance(status, NodeStatus)
-        }
-        if not answered:
-            check_authenticated(seen.values())
-        if not answered and not self._clients:
-            raise next(error for error in seen.values() if isinstance(error, RpcError))
-        for status, _ in answered.values():
-            self._clients |= dict(status.known) | {status.node: status.client}
-        if self._view is not None:
-            registered = [str(node) for node in self._view.directory.nodes]
-            self._clients = {n: c for n, c in self._clients.items() if n in registered}
-        at = time.monotonic()
-        self._last_seen |= dict.fromkeys(answered, at)
-        names = sorted(self._clients, key=lambda name: (len(name), name))
-        known = {name: answered[name][0] if name in answered else None for name in names}
-        return Sample(
-            at,
-            known,
-            {name: one for name, (_, one) in answered.items() if isinstance(one, NodeReport)},
-            dict(self._last_seen),
-            await fetch_health_report(self._connection.transport, known),
-        )
-
-    async def _fetch_view(self) -> View | None:
-        try:
-            return await self._client.newest(timeout=VIEW_SECONDS)
-        except ShardCtrlerError:  # The view shows that the controller has no leader.
-            if self._view is not None:
-                return None
-            nodes = [Address(at) for at in self._connection.addresses]
-            return await fetch_newest_view(self._connection.transport, nodes)
+                locations=known.locations,
+            ) | {"cluster": conn.cluster.hex()}
+        before = now
+        await asyncio.sleep(max(0.0, started + interval - time.monotonic()))

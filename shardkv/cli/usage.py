@@ -1,25 +1,25 @@
 """`shardkv du` and `shardkv hot`: the largest and the busiest prefixes, keys and shards."""
 
-import os
-import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 import click
 
-from shardkv.cli.failures import Exit, Failure
-from shardkv.cli.options import escaped_option, key_bytes
-from shardkv.cli.progress_line import progress_line
-from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run_on_store
+from shardkv.cli.failures import incomplete
+from shardkv.cli.options import BYTES, KEY, escaped_option
+from shardkv.cli.request import BoundedInt, Request, cluster_options, print_result, run_on_store
+from shardkv.cli.terminal import progress_line
+from shardkv.client.internals import internals_of
 from shardkv.client.usage_reports import HotReport, UsageReport, hot_document, usage_document
 from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
-from shardkv.util.text import byte_size, shown, table_text, text_fields
+from shardkv.records.indexes.reports import measure_indexes
+from shardkv.util.text import byte_size, counted, shown, table_text, text_fields
 
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
 
-_prefix_argument: Final = click.argument("prefix", default="", type=click.UNPROCESSED)
+_prefix_argument: Final = click.argument("prefix", default="", type=KEY)
 _limit_option: Final = click.option(
     "--limit",
     type=BoundedInt(1, LIMIT_MAX),
@@ -42,7 +42,7 @@ Examples:
     "--delimiter",
     default="/",
     show_default=True,
-    type=click.UNPROCESSED,
+    type=BYTES,
     help="The text that separates the levels of a key.",
 )
 @click.option(
@@ -55,49 +55,34 @@ Examples:
 @_limit_option
 @escaped_option
 @cluster_options
-def du(
-    request: Request, prefix: str, delimiter: str, depth: int, limit: int, escaped: bool
-) -> None:
+def du(request: Request, prefix: bytes, delimiter: bytes, depth: int, limit: int) -> None:
     """Show the largest prefixes, keys and shards among the keys that start with PREFIX.
 
     A key's size is its length plus the length of its value or file, for one replica. The nodes scan
     the keys in small steps without sending any values. --timeout applies to each step. The
     indexes of prefixes that start with PREFIX are reported as a separate total.
     """
-    start = key_bytes(prefix, escaped=escaped)
 
     async def measure(kv: "AsyncStore") -> tuple[UsageReport, int]:
         report = await kv.usage(
-            start,
-            delimiter=os.fsencode(delimiter),
+            prefix,
+            delimiter=delimiter,
             depth=depth,
             limit=limit,
             progress=lambda so_far: show(f"scanned {so_far:,} keys"),
         )
-        return report, await _index_size(kv, start, show)
+        indexes = await measure_indexes(
+            internals_of(kv), [prefix], lambda so_far: show(f"scanned {so_far:,} rows of indexes")
+        )
+        return report, sum(index.size for index in indexes)
 
     with progress_line() as show:
         report, index_size = run_on_store(request, measure)
-    if request.as_json:
-        indexes = {"index_size": index_size} if index_size else {}
-        print_json(usage_document(report, text_fields) | indexes)
-        return
-    sys.stdout.write(usage_text(report, limit))
+    details, text = usage_document(report, text_fields), usage_text(report, limit)
     if index_size:
-        sys.stdout.write(
-            f"\nIndexes take another {byte_size(index_size)}; see `shardkv indexes`.\n"
-        )
-
-
-async def _index_size(kv: "AsyncStore", start: bytes, show: Callable[[str], None]) -> int:
-    """Return the size of the indexes whose prefixes begin with `start`."""
-    from shardkv.client.internals import internals_of
-    from shardkv.records.indexes.reports import measure_indexes
-
-    found = await measure_indexes(
-        internals_of(kv), [start], lambda so_far: show(f"scanned {so_far:,} rows of indexes")
-    )
-    return sum(index.size for index in found)
+        details["index_size"] = index_size
+        text += f"\nIndexes take another {byte_size(index_size)}; see `shardkv indexes`.\n"
+    print_result(request, details, text)
 
 
 @click.command(
@@ -115,7 +100,7 @@ Examples:
 @_limit_option
 @escaped_option
 @cluster_options
-def hot(request: Request, prefix: str, only_shards: bool, limit: int, escaped: bool) -> None:
+def hot(request: Request, prefix: bytes, only_shards: bool, limit: int) -> None:
     """Show the busiest shards, and the busiest keys that start with PREFIX.
 
     Rates are estimated from a sample of the operations of about the last 10 seconds. If a node does
@@ -123,21 +108,17 @@ def hot(request: Request, prefix: str, only_shards: bool, limit: int, escaped: b
     """
     if only_shards and prefix:
         raise click.UsageError("--shards shows the traffic of all keys, so omit PREFIX")
-    start = key_bytes(prefix, escaped=escaped)
-    report = run_on_store(request, lambda kv: kv.hot(start, limit=0 if only_shards else limit))
-    if request.as_json:
-        print_json(hot_document(report, text_fields))
-    else:
-        sys.stdout.write(hot_text(report, limit))
+    report = run_on_store(request, lambda kv: kv.hot(prefix, limit=0 if only_shards else limit))
+    print_result(request, hot_document(report, text_fields), hot_text(report, limit))
     if missing := "; ".join(f"{node} {reason}" for node, reason in report.missing.items()):
-        raise Failure(Exit.UNKNOWN, f"partial result: {missing}", "Unavailable")
+        raise incomplete(f"partial result: {missing}")
 
 
 def usage_text(report: UsageReport, limit: int) -> str:
     def row(keys: int, size: int, name: str) -> tuple[str, ...]:
         return byte_size(size), f"{size / report.size:.0%}", f"{keys:,}", name
 
-    total = f"{report.keys:,} {'key' if report.keys == 1 else 'keys'}, {byte_size(report.size)}\n"
+    total = f"{counted(report.keys, 'key')}, {byte_size(report.size)}\n"
     if not report.keys:
         return total
     prefixes = [

@@ -23,15 +23,19 @@ import click
 from labrpc.errors import RpcError
 from labrpc.system.durability import sync_directory, sync_file
 from raft import file_checks
-from shardctrler.client import ControllerClient
 from shardctrler.errors import OutcomeUnknown as ChangeUnknown
 from shardctrler.errors import ShardCtrlerError
-from shardkv.access import tokens
 from shardkv.access.table import ALL, ANYBODY, SecretKind, User, UserIndex, UserTable
-from shardkv.access.tokens import Credential
-from shardkv.cli.confirmation import confirm, yes_option
-from shardkv.cli.connection import ClusterConnection, connect_controller
-from shardkv.cli.failures import Exit, Failure, refused, usage_error
+from shardkv.access.tokens import (
+    PASSWORD_CHARACTERS_MIN,
+    SECRET_BYTES,
+    Credential,
+    check_name,
+    check_password,
+    derive_credential,
+)
+from shardkv.cli.connection import ClusterConnection, connect_cluster
+from shardkv.cli.failures import Exit, Failure, incomplete, refused, usage_error
 from shardkv.cli.login import (
     PasswordCommand,
     format_permissions,
@@ -42,18 +46,18 @@ from shardkv.cli.login import (
 )
 from shardkv.cli.main import ACCESS_COMMANDS, USER_COMMANDS, LazyGroup
 from shardkv.cli.options import escaped_option, key_bytes, single_option
-from shardkv.cli.request import (
-    PathType,
-    Request,
-    Seconds,
-    cluster_options,
-    print_json,
-    print_result,
-    run,
-)
+from shardkv.cli.output import note
+from shardkv.cli.request import PathType, Request, Seconds, cluster_options, print_result, run
+from shardkv.cli.terminal import confirm, yes_option
 from shardkv.client.credentials import read_token_file
 from shardkv.cluster.admin import users as edits
-from shardkv.cluster.admin.users import TableEdit, UserAdmin, UserChangeResult, UserPermissions
+from shardkv.cluster.admin.users import (
+    LastUsed,
+    TableEdit,
+    UserAdmin,
+    UserChangeResult,
+    UserPermissions,
+)
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
 from shardkv.settings.secret_files import describe_invisible
@@ -66,7 +70,6 @@ T = TypeVar("T")
 SENDER: Final = "shardkv-user"
 """The sender name of these commands, used to exclude them from the list of connected clients."""
 TOKEN_SECONDS_MAX: Final = 3650 * 86400
-_VERDICTS: Final = ("rejected", "allowed")
 
 
 @click.group(
@@ -195,7 +198,6 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
         write_all: bool,
         backup: bool,
         operate: bool,
-        escaped: bool,
         **kwargs: Any,
     ) -> None:
         if operate and (read or write or read_key or write_key or read_all or write_all):
@@ -206,9 +208,9 @@ def permission_options(command: Callable[..., None]) -> Callable[..., None]:
             raise usage_error("--operate grants full access and cannot be combined with --backup")
         if "" in kwargs["certificates"]:
             raise usage_error("--cert: the name must not be empty")
-        reads = _prefixes("--read", read, read_all, escaped)
-        writes = _prefixes("--write", write, write_all, escaped)
-        read_keys, write_keys = _keys(read_key, escaped), _keys(write_key, escaped)
+        reads = _prefixes("--read", read, read_all)
+        writes = _prefixes("--write", write, write_all)
+        read_keys, write_keys = _keys(read_key), _keys(write_key)
         permissions = UserPermissions(operate, reads, writes, backup, read_keys, write_keys)
         command(*args, permissions=permissions, **kwargs)
 
@@ -224,11 +226,11 @@ expires_option = single_option(
 )
 
 
-def _prefixes(option: str, given: Sequence[str], every: bool, escaped: bool) -> tuple[bytes, ...]:
+def _prefixes(option: str, given: Sequence[str], every: bool) -> tuple[bytes, ...]:
     """Return the prefixes of an option. One that may be meant as a whole name must end in `*`."""
     prefixes = []
     for text in given:
-        prefix = key_bytes(text.removesuffix("*"), escaped=escaped) if text.strip("*") else ALL
+        prefix = key_bytes(text.removesuffix("*")) if text.strip("*") else ALL
         if prefix == ALL:  # usually an unset shell variable
             raise usage_error(
                 f"{option}: an empty prefix would cover every key; use {option}-all if you intend "
@@ -244,14 +246,14 @@ def _prefixes(option: str, given: Sequence[str], every: bool, escaped: bool) -> 
     return (ALL,) if every else tuple(prefixes)
 
 
-def _keys(given: Sequence[str], escaped: bool) -> tuple[bytes, ...]:
+def _keys(given: Sequence[str]) -> tuple[bytes, ...]:
     if "" in given:
         raise usage_error("--read-key and --write-key: the key must not be empty")
-    return tuple(key_bytes(key, escaped=escaped) for key in given)
+    return tuple(key_bytes(key) for key in given)
 
 
 def _warn(text: str) -> None:
-    click.echo(f"warning: {text}", err=True)
+    note(f"warning: {text}")
 
 
 @click.command(
@@ -423,6 +425,54 @@ def token(
 
 
 @click.command(
+    epilog="""\b
+Examples:
+  shardkv user tokens
+  shardkv user tokens web --json
+"""
+)
+@click.argument("name", required=False)
+@operator_options
+def tokens(request: Request, name: str | None) -> None:
+    """Show when each token expires and when it was last used.
+
+    Lists the tokens of user NAME, or of all users, oldest first. The last use is the latest on any
+    node, to within a minute. An open connection counts as use.
+
+    Exits with status 3 if a node does not respond, because a token may have been used there.
+    """
+
+    async def fetch(admin: UserAdmin) -> tuple[UserIndex, LastUsed]:
+        return await admin.users(), await admin.last_used()
+
+    known, used = _query(request, fetch)
+    users = known.table.users if name is None else (edits.require_user(known.table, name),)
+    now, rows, cells = time.time(), [], []
+    for owner, held in [(one.name, held) for one in users for held in one.tokens]:
+        expires = utc_text(held.expires) if held.expires else None
+        last = utc_text(used.times[held.id]) if held.id in used.times else None
+        is_expired = held.is_expired(now)
+        rows.append(
+            {
+                "user": owner,
+                "id": held.id.hex(),
+                "expires": expires,
+                "expired": is_expired,
+                "last_used": last,
+            }
+        )
+        until = f"{expires} (expired)" if is_expired else expires or "never"
+        cells.append((owner, held.id.hex(), until, last or "not recorded"))
+    text = (
+        table_text(("USER", "TOKEN ID", "EXPIRES", "LAST USED"), cells) if cells else "no tokens\n"
+    )
+    print_result(request, {"tokens": rows, "missing_nodes": used.silent}, text)
+    if used.silent:
+        why = f"{', '.join(used.silent)} did not respond with them"
+        raise incomplete(f"the last-use times are incomplete: {why}")
+
+
+@click.command(
     cls=PasswordCommand,
     epilog="""\b
 Examples:
@@ -460,13 +510,11 @@ def remove(request: Request, name: str) -> None:
 @operator_options
 def list_(request: Request) -> None:
     """List all users with their permissions and authentication methods."""
-    known = query_users(request, UserAdmin.users)
-    if request.as_json:
-        print_json({"version": known.version, "users": [*map(_user_details, known.table.users)]})
-        return
+    known = _query(request, UserAdmin.users)
     users = known.table.users
     rows = [(one.name, format_permissions(one), _describe_credentials(one)) for one in users]
-    sys.stdout.write(table_text(("USER", "PERMISSIONS", "AUTHENTICATION"), rows))
+    details = {"version": known.version, "users": [*map(_user_details, users)]}
+    print_result(request, details, table_text(("USER", "PERMISSIONS", "AUTHENTICATION"), rows))
 
 
 @click.command(
@@ -496,7 +544,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
         table = (await admin.dry_run(closed)).table
         return table, _client_connections(await admin.connected_clients())
 
-    seen, programs = query_users(request, preview)
+    seen, programs = _query(request, preview)
     if closed(seen) != seen:
         click.echo(f"operators: {', '.join(seen.operators)}", err=True)
         if count := sum(not one.stays_connected for _, one in programs):
@@ -552,32 +600,29 @@ def who(request: Request) -> None:
         await admin.users()  # Rejects non-operators with the usual error.
         return await admin.connected_clients()
 
-    answers = query_users(request, fetch)
-    programs = _client_connections(answers)
-    if request.as_json:
-        print_json({"connections": [{"node": at, **_connection_json(one)} for at, one in programs]})
-    elif programs:
-        rows = [
-            (
-                at,
-                one.name or "(a node)",
-                _address(one),
-                one.sender,
-                f"{one.seconds} s",
-                _VERDICTS[one.stays_connected],
-            )
-            for at, one in programs
-        ]
-        sys.stdout.write(
-            table_text(("NODE", "USER", "FROM", "PROGRAM", "FOR", "WITH ACCESS ON"), rows)
+    answers = _query(request, fetch)
+    rows, cells = [], []
+    for at, one in _client_connections(answers):
+        address = unquote(one.address).removeprefix("ipv4:").removeprefix("ipv6:")
+        rows.append(
+            {
+                "node": at,
+                "user": one.name or None,
+                "address": address,
+                "program": one.sender,
+                "seconds": one.seconds,
+                "stays": bool(one.stays_connected),
+            }
         )
-    else:
-        sys.stdout.write("no clients are connected\n")
+        verdict = "allowed" if one.stays_connected else "rejected"
+        cells.append((at, one.name or "(a node)", address, one.sender, f"{one.seconds} s", verdict))
+    text = table_text(("NODE", "USER", "FROM", "PROGRAM", "FOR", "WITH ACCESS ON"), cells)
+    print_result(request, {"connections": rows}, text if cells else "no clients are connected\n")
     for node, reply in answers.items():
         if isinstance(reply, ConnectedClients) and reply.total > len(reply.callers):
             _warn(f"{node} has {reply.total - len(reply.callers)} more connections")
     if silent := [node for node, reply in answers.items() if isinstance(reply, RpcError)]:
-        raise Failure(Exit.UNKNOWN, f"no response from {', '.join(silent)}", "Unavailable")
+        raise incomplete(f"no response from {', '.join(silent)}")
 
 
 def _client_connections(
@@ -595,20 +640,6 @@ def _client_connections(
         if one.sender not in (SENDER, "up", GATEWAY_ITSELF)
         and (one.name or one.sender not in answers)
     ]
-
-
-def _address(one: ConnectedClient) -> str:
-    return unquote(one.address).removeprefix("ipv4:").removeprefix("ipv6:")
-
-
-def _connection_json(one: ConnectedClient) -> dict[str, object]:
-    return {
-        "user": one.name or None,
-        "address": _address(one),
-        "program": one.sender,
-        "seconds": one.seconds,
-        "stays": bool(one.stays_connected),
-    }
 
 
 def _describe_access(users: UserIndex) -> str:
@@ -639,29 +670,29 @@ class _AppliedChange(NamedTuple):
     """Whether the caller was unauthenticated."""
 
 
-def _user_admin(client: ControllerClient, conn: ClusterConnection) -> UserAdmin:
-    return UserAdmin(conn.transport, client, secrets.token_bytes, time.time)
+def _user_admin(conn: ClusterConnection) -> UserAdmin:
+    return UserAdmin(conn.transport, conn.controller, secrets.token_bytes, time.time)
 
 
-def query_users(request: Request, act: Callable[[UserAdmin], Awaitable[T]]) -> T:
+def _query(request: Request, act: Callable[[UserAdmin], Awaitable[T]]) -> T:
     """Connect to the controller, run an action that changes nothing, and disconnect."""
 
     async def work() -> T:
-        async with connect_controller(request, SENDER) as (client, conn):
-            return await act(_user_admin(client, conn))
+        async with connect_cluster(request, SENDER) as conn:
+            return await act(_user_admin(conn))
 
     return run(work())
 
 
 def _dry_run(request: Request, edit: TableEdit) -> None:
     """Dry-run an edit, so that it fails before the user is prompted for a password."""
-    query_users(request, lambda admin: admin.dry_run(edit))
+    _query(request, lambda admin: admin.dry_run(edit))
 
 
 def _change(request: Request, edit: TableEdit) -> _AppliedChange:
     async def work() -> _AppliedChange:
-        async with connect_controller(request, SENDER) as (client, conn):
-            changed = await _user_admin(client, conn).change(edit)
+        async with connect_cluster(request, SENDER) as conn:
+            changed = await _user_admin(conn).change(edit)
             is_anybody = conn.identity is not None and conn.identity.name == ANYBODY
             return _AppliedChange(changed, conn.cluster, is_anybody)
 
@@ -701,7 +732,7 @@ def _finish(
 ) -> None:
     known, lagging = done.changed
     details = {**details, "version": known.version, "lagging": list(lagging)}
-    print_result(request, details, "".join(f"{line}\n" for line in lines))
+    print_result(request, details, lines)
     if _all_operators_expire(known.table):
         _warn(
             "the operators have only expiring tokens; once these expire, you can manage users "
@@ -721,7 +752,7 @@ def _finish(
 
 def _new_token(name: str) -> Credential:
     try:
-        return Credential(tokens.check_name(name), secrets.token_bytes(tokens.SECRET_BYTES))
+        return Credential(check_name(name), secrets.token_bytes(SECRET_BYTES))
     except InvalidArgument as error:
         raise usage_error(str(error)) from None
 
@@ -734,10 +765,10 @@ def _expiry(lifetime: float | None) -> int:
 def _new_password(name: str) -> str:
     if name == ANYBODY:
         raise refused(f"{ANYBODY} represents unauthenticated clients and cannot have credentials")
-    minimum = tokens.PASSWORD_CHARACTERS_MIN
+    minimum = PASSWORD_CHARACTERS_MIN
     typed = read_password(f"New password for {name} (at least {minimum} characters): ")
     try:
-        tokens.check_password(typed)
+        check_password(typed)
     except InvalidArgument as error:
         raise usage_error(f"nothing was changed: {error}") from None
     if sys.stdin.isatty() and read_password("Retype password: ") != typed:
@@ -762,7 +793,7 @@ def _log_in(request: Request, done: _AppliedChange, name: str, typed: str) -> li
     if not was_saved and not (had_no_user and edits.require_user(table, name).is_operator):
         return []
     try:
-        save_token(done.cluster, tokens.derive_credential(name, typed, table.salt))
+        save_token(done.cluster, derive_credential(name, typed, table.salt))
     except OSError as error:
         _warn(f"you are not logged in: {file}: {error.strerror}")
         return []

@@ -1,15 +1,14 @@
 """`shardkv ctl verify`: check that the replicas of each group are identical."""
 
 import asyncio
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import click
 
-from shardkv.cli.connection import connect_cluster
-from shardkv.cli.progress_line import progress_line
-from shardkv.cli.request import BoundedInt, Request, cluster_options_with_timeout, print_json, run
+from shardkv.cli.connection import ClusterConnection, on_cluster
+from shardkv.cli.request import BoundedInt, print_result
+from shardkv.cli.terminal import progress_line
 from shardkv.cluster.admin.configuration import GID_MAX
 from shardkv.cluster.admin.replica_moves import groups_of, title
 from shardkv.cluster.verify.comparison import Comparison, DivergentReplica, Group, Verifier
@@ -32,8 +31,8 @@ Examples:
 """
 )
 @click.argument("gids", nargs=-1, type=BoundedInt(0, GID_MAX), metavar="[GID]...")
-@cluster_options_with_timeout(VERIFY_SECONDS)
-def verify(request: Request, gids: tuple[int, ...]) -> None:
+@on_cluster(VERIFY_SECONDS)
+async def verify(conn: ClusterConnection, gids: tuple[int, ...]) -> int:
     """Check that the replicas of each group, or of the given groups, are identical.
 
     The replicas of a group are compared shard by shard at the same log index, while writes and
@@ -43,33 +42,21 @@ def verify(request: Request, gids: tuple[int, ...]) -> None:
     Exits with status 1 if a replica differs or an index is damaged; the output names it and shows
     how to repair it. Exits with status 3 if some replicas could not be compared.
     """
-
-    async def work(show: Callable[[str], None]) -> list[Comparison]:
-        deadline = asyncio.get_running_loop().time() + request.timeout
-        async with connect_cluster(request, "ctl") as conn:
-            conn.require_operator()
-            survey = await conn.survey()
-            found = []
-            for gid in dict.fromkeys(gids or groups_of(survey.seen)):
-                for attempt in range(ATTEMPTS):
-                    if attempt:
-                        await asyncio.sleep(PAUSE_SECONDS)
-                        survey = await conn.survey()
-                    compared = await compare(conn.transport, gid, survey, deadline, show)
-                    if not compared.failure or asyncio.get_running_loop().time() > deadline:
-                        break
-                found.append(compared)
-            return found
-
+    conn.require_operator()
+    survey, found = await conn.survey(), []
     with progress_line() as show:
-        found = run(work(show))
-    if request.as_json:
-        identical = not any(map(_differs, found))
-        print_json({"alike": identical, "groups": list(map(_comparison_json, found))})
-    else:
-        sys.stdout.write("".join(f"{line}\n" for one in found for line in format_comparison(one)))
-    if status := exit_status(found):
-        raise SystemExit(status)
+        for gid in dict.fromkeys(gids or groups_of(survey.seen)):
+            for attempt in range(ATTEMPTS):
+                if attempt:
+                    await asyncio.sleep(PAUSE_SECONDS)
+                    survey = await conn.survey()
+                compared = await compare(conn.transport, gid, survey, conn.deadline, show)
+                if not compared.failure or asyncio.get_running_loop().time() > conn.deadline:
+                    break
+            found.append(compared)
+    details = {"alike": not any(map(_differs, found)), "groups": [*map(_comparison_json, found)]}
+    print_result(conn.request, details, [line for one in found for line in format_comparison(one)])
+    return exit_status(found)
 
 
 def exit_status(found: Sequence[Comparison]) -> int:

@@ -7,9 +7,16 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from shardkv.cli.failures import Failure
-from shardkv.cli.options import WrapperCommand, escaped_option, key_bytes, row_fields, row_line
-from shardkv.cli.request import BoundedInt, Request, cluster_options, print_json, run
+from shardkv.cli.failures import Interrupted
+from shardkv.cli.options import (
+    KEY,
+    WrapperCommand,
+    escaped_option,
+    row_fields,
+    row_line,
+)
+from shardkv.cli.output import print_json
+from shardkv.cli.request import BoundedInt, Request, cluster_options, run
 from shardkv.cli.run_command import (
     SignalInterceptor,
     exit_like_child,
@@ -40,7 +47,7 @@ Examples:
   shardkv watch nginx.conf --key -- sh -c 'cat > nginx.conf && nginx -s reload'
 """,
 )
-@click.argument("prefix", type=click.UNPROCESSED)
+@click.argument("prefix", type=KEY)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--key", "whole", is_flag=True, help="Treat PREFIX as an exact key.")
 @click.option("--existing", is_flag=True, help="Report the existing keys first.")
@@ -49,12 +56,11 @@ Examples:
 @cluster_options
 def watch(
     request: Request,
-    prefix: str,
+    prefix: bytes,
     command: tuple[str, ...],
     whole: bool,
     existing: bool,
     limit: int | None,
-    escaped: bool,
 ) -> None:
     """Watch the keys that start with PREFIX and print their changes until Ctrl-C.
 
@@ -66,13 +72,12 @@ def watch(
     the key in SHARDKV_KEY and the version in SHARDKV_VERSION (0 if the key was deleted). If COMMAND
     fails, the watch exits with its status.
     """
-    name = key_bytes(prefix, escaped=escaped)
 
     async def work(signals: SignalInterceptor | None) -> int:
         left = limit
         async with request.store() as store:
             watching = store.watch(
-                b"" if whole else name, key=name if whole else None, existing=existing
+                b"" if whole else prefix, key=prefix if whole else None, existing=existing
             )
             async with watching as watch:
                 while left is None or left > 0:
@@ -92,9 +97,7 @@ def watch(
 
     try:
         status = run(with_signals(work) if command else work(None))
-    except Failure as failure:
-        if failure.code != "Interrupted":
-            raise
+    except Interrupted:
         return  # Ctrl-C is the normal way to exit.
     if status not in (0, -signal.SIGINT):
         exit_like_child(status)

@@ -68,6 +68,11 @@ def plural(noun: str, count: int) -> str:
     return noun if count == 1 else f"{noun}s"
 
 
+def counted(count: int, noun: str) -> str:
+    """Return a count followed by a regular noun: `1 key`, `2,500 keys`."""
+    return f"{count:,} {plural(noun, count)}"
+
+
 def with_verb(names: Sequence[str], one: str, many: str) -> str:
     """Join names and add the singular or plural verb: `n1 is down`, `n1, n2 are down`."""
     return f"{', '.join(names)} {one if len(names) == 1 else many}"

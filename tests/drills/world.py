@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from contextvars import Context
 from dataclasses import replace
-from datetime import datetime
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -108,11 +107,6 @@ class World:
         patch.setattr(request, "_run_in_new_loop", lambda work: CURRENT.get().wait(work))
         patch.setattr(asyncio, "run", lambda work: CURRENT.get().wait(work))
         patch.setattr(backup, "NICENESS", 0)
-        patch.setattr(
-            backup,
-            "datetime",
-            SimpleNamespace(now=lambda zone: datetime.fromtimestamp(time.time(), zone)),
-        )
         patch.setattr(backup_history, "_scratch_database", lambda *_: nullcontext(MemoryDisk()))
         patch.setattr("simulator.cluster.RaftInvariants", NullInvariants)
         patch.setattr("simulator.node.watch_barrier", lambda *_: None)

@@ -6,7 +6,7 @@ import click
 import pytest
 
 import shardkv
-from shardkv.cli import progress_line
+from shardkv.cli import terminal
 from shardkv.cli.ranges import count
 from shardkv.cli.usage import du
 from shardkv.cli.verify import verify
@@ -36,7 +36,7 @@ def test_only_a_terminal_gets_progress(
 ) -> None:
     with shardkv.connect(cluster.endpoints) as kv:
         kv.put_many({f"shown/{number}": "v" for number in range(3)})
-    monkeypatch.setattr(progress_line, "INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(terminal, "INTERVAL_SECONDS", 0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
 
     command.main([argument, "--endpoints", cluster.endpoints[0]], standalone_mode=False)

@@ -66,8 +66,10 @@ def simulated_cli(capsys: pytest.CaptureFixture[str]) -> Iterator[SimulatedCli]:
     """Start a node with `heal: false`, and route the backup and key commands to it."""
 
     @asynccontextmanager
-    async def connect_controller(*_):
-        yield scene.controller, connection.ClusterConnection(scene.transport, ("n1",), CLUSTER)
+    async def connect_cluster(given: request.Request, _name: str):
+        yield connection.ClusterConnection(
+            scene.transport, ("n1",), CLUSTER, scene.controller, given, loop.time() + given.timeout
+        )
 
     @asynccontextmanager
     async def store(*_, **__):
@@ -94,7 +96,7 @@ def simulated_cli(capsys: pytest.CaptureFixture[str]) -> Iterator[SimulatedCli]:
         patch.setattr(backup_history, "_scratch_database", scratch_database)
         for module in (backup, backup_history):
             patch.setattr(module, "time", SimpleNamespace(time=cli.now))
-            patch.setattr(module, "connect_controller", connect_controller)
+            patch.setattr(module, "connect_cluster", connect_cluster)
         rng = scene.cluster.chance.rng("commands")
         patch.setattr(backup_history, "SystemRandom", lambda: rng)
         try:

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final
 
-from shardctrler.client import ControllerClient
 from shardkv.cluster.admin.operator import ProgressReporter, UnknownNode
 
 POLL_SECONDS: Final = 0.2
@@ -40,23 +39,3 @@ async def wait_until_known(
             raise error
         reporter.report_wait(f"{error}; it may still be starting")
         await asyncio.sleep(POLL_SECONDS)
-
-
-async def wait_until_registered(
-    client: ControllerClient,
-    nodes: Sequence[str],
-    *,
-    timeout: float,
-    seconds: float,
-    progress: Callable[[str], None],
-) -> None:
-    """Wait until all of `nodes` are in the controller's directory; see `wait_until_known`.
-
-    Args:
-        timeout: The timeout for each response of the controller, in seconds.
-    """
-
-    async def registered() -> Collection[str]:
-        return (await client.newest(timeout=timeout)).directory.client_addresses()
-
-    await wait_until_known(registered, nodes, seconds=seconds, progress=progress)

@@ -6,7 +6,8 @@ import pytest
 
 from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
-from shardkv.cli.explain import Explainer, Explanation, Target, TargetNotFound, parse_target
+from shardkv.cli.explain import Explainer, Explanation, Target, parse_target
+from shardkv.cli.failures import Failure
 from shardkv.common.routing import SlotRouting
 from shardkv.protocol.admin import (
     HealthReport,
@@ -205,7 +206,7 @@ def test_node_membership_includes_leaderless_groups() -> None:
 
 
 def test_key_cannot_be_explained_if_no_node_responds() -> None:
-    with pytest.raises(TargetNotFound, match="cannot determine the number of shards"):
+    with pytest.raises(Failure, match="cannot determine the number of shards"):
         explain("key:greeting", dict.fromkeys(SEEN), config=False)
 
 
@@ -254,7 +255,7 @@ def test_explanation_without_a_controller_states_what_is_unknown() -> None:
     ],
 )
 def test_unknown_target_is_an_error(text: str, expected: str) -> None:
-    with pytest.raises(TargetNotFound) as caught:
+    with pytest.raises(Failure) as caught:
         explain(text)
 
     assert str(caught.value) == expected

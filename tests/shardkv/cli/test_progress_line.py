@@ -1,11 +1,11 @@
-"""Tests for the progress line of `count`, `du`, `ctl verify` and `export`."""
+"""Tests for the progress line of long commands."""
 
 import sys
 
 import pytest
 
-from shardkv.cli import progress_line as module
-from shardkv.cli.progress_line import progress_line
+from shardkv.cli import terminal as module
+from shardkv.cli.terminal import progress_line, progress_toward
 
 
 def fail_after_showing(texts: dict[float, str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -36,3 +36,21 @@ def test_the_line_appears_only_on_a_terminal_and_is_erased(
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
     fail_after_showing(texts, monkeypatch)
     assert capsys.readouterr() == ("", expected)
+
+
+@pytest.mark.parametrize(
+    ("total", "expected"),
+    [(1000, "20% of 1,000 keys, 100 keys/s, about 8 s left"), (0, "200 keys, 100 keys/s")],
+)
+def test_a_known_total_gives_an_estimate(
+    total: int, expected: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    now = 0.0
+    monkeypatch.setattr(module, "monotonic", lambda: now)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    with progress_toward(total, "{:,} keys".format) as advance:
+        advance(50)
+        now = 2.0
+        advance(150)
+
+    assert capsys.readouterr().err.split("\r")[1] == expected

@@ -35,7 +35,6 @@ COMMAND = re.compile(
 COMPUTED_NAMES = {
     "shardkv/cli/demo.py: `shardkv ctl VALUE_`",  # the command that the demo runs
     "shardkv/cli/hints.py: `shardkv VALUE_ KEY - < FILE`",  # the command that the user ran
-    "shardkv/cli/request.py: `shardkv ctl VALUE_`",  # likewise
     "shardkv/cluster/healing/preconditions.py: `shardkv ctl VALUE_ VALUE_`",  # the blocked step
 }
 TEXT = ast.Constant | ast.JoinedStr | ast.BinOp | ast.FormattedValue | ast.IfExp

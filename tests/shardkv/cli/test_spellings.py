@@ -88,8 +88,8 @@ def test_equivalent_spellings_parse_the_same(line: str, same: str) -> None:
 
 
 def test_keys_and_values_are_never_rewritten() -> None:
-    assert parsed("txn --put -json -timeout=3")[1]["put"] == (("-json", "-timeout=3"),)
-    assert parsed("txn -put=k -json")[1]["put"] == (("k", "-json"),)
+    assert parsed("txn --put -json -timeout=3")[1]["put"] == ((b"-json", "-timeout=3"),)
+    assert parsed("txn -put=k -json")[1]["put"] == ((b"k", "-json"),)
     assert parsed("put -- -json --json=false")[1]["value"] == "--json=false"
     assert parsed("server -node-id -address")[1]["node_id"] == "-address"
 
