@@ -20,7 +20,7 @@ from tests.support.helm import CHART, DOMAIN, HELM_PYTHON, HookFailed, Release, 
 from tests.support.pods import LOAD
 from tests.support.processes import ROOT, run_program, wait_for
 from tests.support.restore_commands import packed, unpacking
-from tests.support.versions import RELEASE_0_3, extract, version_of
+from tests.support.versions import RELEASE_0_9, extract, version_of
 
 pytestmark = [pytest.mark.real, pytest.mark.retryable, pytest.mark.timeout(900)]
 
@@ -182,18 +182,18 @@ def test_the_hook_waits_for_a_pod_unless_the_rollout_replaces_it_first(release: 
     assert_serves(release)
 
 
-def test_a_release_of_0_3_0_upgrades(release: Release, tmp_path: Path) -> None:
-    old = tmp_path / "0.3.0"
-    release.host.add_image("shardkv:0.3.0", version_of(RELEASE_0_3, old), old)
-    archive = subprocess.check_output(["git", "archive", RELEASE_0_3, "deploy/helm"], cwd=ROOT)
+def test_the_previous_release_upgrades(release: Release, tmp_path: Path) -> None:
+    old = tmp_path / "0.9.0"
+    release.host.add_image("shardkv:0.9.0", version_of(RELEASE_0_9, old), old)
+    archive = subprocess.check_output(["git", "archive", RELEASE_0_9, "deploy/helm"], cwd=ROOT)
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         extract(tar, old)
     install(release, values(replicaCount=4, foundingNodes=4), old / "deploy/helm/shardkv")
 
-    pinned = {"image": {"tag": "0.3.0"}}
+    pinned = {"image": {"tag": "0.9.0"}}
     with pytest.raises(HookFailed, match="shardkv-3 has a replica"):
         release.upgrade(values())
-    with pytest.raises(HookFailed, match="refusing to remove shardkv-3"):
+    with pytest.raises(HookFailed, match="shardkv-3 has a replica"):
         release.upgrade(values(**pinned))
     release.shardkv("ctl", "drain", "shardkv-3")
     release.upgrade(values(foundingNodes=3, **pinned), wait=False)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from shardctrler.settings import last_point_time
-from shardkv.protocol.backup import HOLD, POINT, POINT_DONE
+from shardkv.protocol.backup import DONE, HOLD, POINT
 from tests.drills.model import (
     BAD_STOP,
     CRASH,
@@ -57,7 +57,7 @@ class Follower(Process):
     def on_call(self, cluster: bytes, method: str) -> None:
         if method in (HOLD, POINT):
             self._hold = self._world.now(), cluster
-        elif method == POINT_DONE:
+        elif method == DONE:
             self._reported.append(self.points[-1] if self.points else None)
 
     def on_file(self, path: Path) -> None:

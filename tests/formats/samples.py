@@ -616,6 +616,13 @@ def samples() -> dict[str, Sample]:
     for number, order in enumerate(CONTROLLER, 1):
         name = f"log: controller's command {number} {golden_name(order)}"
         found[name] = (controller.encode_command(order), controller.decode_command, order)
+    found["disk: the controller's settings"] = (
+        codec.encode_settings(EVERY_SETTING),
+        codec.decode_settings,
+        EVERY_SETTING,
+    )
+    view = View(VIEW.config, replace(VIEW.directory, settings=EVERY_SETTING))
+    found["log: view with settings"] = (codec.encode_view(view), codec.decode_view, view)
     return found | _node_states() | _growth_records() | _on_disk()
 
 

@@ -24,7 +24,6 @@ from tests.support.certs import Authority, variables
 from tests.support.processes import running, wait_for
 from tests.support.proxied_cluster import run_with_partitions
 from tests.support.thread_handoffs import hand_offs
-from tests.support.versions import RELEASE_0_7, version_of
 
 
 @pytest.fixture(params=["embedded", "cluster"])
@@ -304,21 +303,3 @@ def test_listings_are_complete_and_current_during_partitions(tmp_path, monkeypat
             warm(kv, "app/")
 
     run_with_partitions(tmp_path / "cluster", scenario)
-
-
-@pytest.mark.release
-def test_listings_work_throughout_an_upgrade_from_0_7(tmp_path):
-    version_of(RELEASE_0_7, tmp_path / "old")
-    settings = {"PYTHONPATH": str(tmp_path / "old")}
-    with running(tmp_path / "cluster", groups=2, settings=settings) as cluster:
-        del cluster.settings["PYTHONPATH"]
-        with shardkv.connect(cluster.endpoints, timeout=60) as kv:
-            for name in cluster.nodes:
-                for _ in range(30):
-                    kv.put_many(dict.fromkeys(Counters.KEYS, ""))
-                    assert tuple(keys_of(kv, "app/")) == Counters.KEYS
-                    assert keys_of(kv, "app/", reverse=True, limit=1) == [Counters.KEYS[-1]]
-                cluster.kill(name)
-                cluster.restart(name)
-            kv.put_many(dict.fromkeys(Counters.KEYS, ""))
-            warm(kv, "app/")

@@ -21,7 +21,7 @@ from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.following import History
 from tests.support.processes import PROGRAM, Cluster, environment, free_base_port, running, wait_for
 from tests.support.redis_gateways import gateway, is_served, program
-from tests.support.versions import RELEASE_0_5, RELEASE_0_9, version_of
+from tests.support.versions import RELEASE_0_9, version_of
 
 pytestmark = pytest.mark.release
 CHAIN = [b"chain/%d" % number for number in range(12)]
@@ -169,16 +169,16 @@ def test_a_prefix_delete_is_found_and_undone(cluster: Cluster, tmp_path: Path) -
 @pytest.mark.timeout(300)
 def test_points_begin_during_a_rolling_upgrade_and_survive_a_recovery(tmp_path: Path) -> None:
     history = History(tmp_path / "history")
-    settings = {"PYTHONPATH": version_of(RELEASE_0_5, tmp_path / "old")[-1]}
+    settings = {"PYTHONPATH": version_of(RELEASE_0_9, tmp_path / "old")[-1]}
     with running(tmp_path / "cluster", groups=2, settings=settings) as cluster:
         del cluster.settings["PYTHONPATH"]
         failed = cluster.cli("backup", str(tmp_path / "single"), "--wait", "1")
-        assert failed.status and "before 0.6.0" in failed.err, failed
+        assert failed.status and "run an older version" in failed.err, failed
         assert not (tmp_path / "single").exists()
         with following(cluster, history.directory) as process:
             with ordered_writer(cluster) as written:
                 log = history.directory.with_suffix(".log")
-                wait_for(lambda: "before 0.6.0" in log.read_text(), "the reason", 60)
+                wait_for(lambda: "run an older version" in log.read_text(), "the reason", 60)
                 for name in cluster.nodes:
                     cluster.kill(name)
                     cluster.restart(name)
@@ -251,10 +251,12 @@ def test_both_versions_back_up_throughout_an_upgrade_from_0_9(tmp_path: Path) ->
                 cluster.kill(name)
                 cluster.restart(name)
                 cluster.wait_until_healthy()
-            # After the last restart, the old version cannot read the rows of the new feature level.
-            for number, version in enumerate([PROGRAM] if name == "n3" else [PROGRAM, old]):
+            # The new version needs one upgraded node, and the old one cannot read feature level 9.
+            versions = {None: [old], "n3": [PROGRAM]}.get(name, [PROGRAM, old])
+            for number, version in enumerate(versions):
                 words = [*version, "backup", f"{name}-{number}", "--json"]
                 done = subprocess.run(
                     words, env=env, cwd=tmp_path, capture_output=True, check=False
                 )
                 assert done.returncode == 0 and json.loads(done.stdout)["exact"], done.stderr
+                assert b"not recorded" not in done.stderr

@@ -9,7 +9,6 @@ import pytest
 from tests.support.auth_setup import add_user, protect
 from tests.support.cluster_operations import ctl, http_nodes, status
 from tests.support.processes import Cluster, running, wait_for
-from tests.support.versions import RELEASE_0_6, version_of
 
 pytestmark = pytest.mark.release
 
@@ -49,22 +48,16 @@ def test_the_budget_is_set_shown_authorized_and_audited(tmp_path: Path) -> None:
 
 
 def test_the_command_names_the_nodes_that_did_not_take_the_budget(tmp_path: Path) -> None:
-    old = version_of(RELEASE_0_6, tmp_path / "old")
-    with running(tmp_path / "cluster", settings={"PYTHONPATH": old[-1]}) as cluster:
-        del cluster.settings["PYTHONPATH"]  # A node that restarts runs the current version.
-        for node in ("n1", "n2"):
-            cluster.kill(node)
-            cluster.restart(node)
-            cluster.wait_until_healthy()
+    with running(tmp_path / "cluster") as cluster:
         ctl_words = ("ctl", "move-budget", "40")
-        assert cluster.cli(*ctl_words).out == b"n1: 40%\nn2: 40%\n"
+        assert cluster.cli(*ctl_words).out == b"n1: 40%\nn2: 40%\nn3: 40%\n"
 
         cluster.kill("n2")
         ended = cluster.cli(*ctl_words)
-        assert (ended.status, ended.out) == (3, b"n1: 40%\n")
-        assert "n3 (upgrade it from 0.6.0 or older)" in ended.err and "n2 (" in ended.err
+        assert (ended.status, ended.out) == (3, b"n1: 40%\nn3: 40%\n")
+        assert "n2 (" in ended.err
 
         cluster.restart("n2")
         cluster.wait_until_healthy()
-        assert budgets(cluster) == {"n1": 40, "n2": 15, "n3": None}
-        assert b"move budget (default 15%): n1 40%, n2 15%\n" in cluster.cli("status").out
+        assert budgets(cluster) == {"n1": 40, "n2": 15, "n3": 40}
+        assert b"move budget (default 15%): n1 40%, n2 15%, n3 40%\n" in cluster.cli("status").out

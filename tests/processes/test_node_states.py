@@ -68,7 +68,7 @@ def test_states_are_set_shown_authorized_and_audited(tmp_path: Path) -> None:
         wait_for(audited, "the change in the audit log")
 
 
-def test_drains_work_across_a_rolling_upgrade_from_0_3(tmp_path: Path) -> None:
+def test_a_node_that_0_3_drained_stays_drained_after_the_upgrade(tmp_path: Path) -> None:
     old = version_of(RELEASE_0_3, tmp_path / "0.3.0")
 
     def old_ctl(*words: str) -> subprocess.CompletedProcess[str]:
@@ -84,25 +84,16 @@ def test_drains_work_across_a_rolling_upgrade_from_0_3(tmp_path: Path) -> None:
         cluster.disable_rebalancing()
         assert {node["version"] for node in status(cluster)["nodes"]} == {"0.3.0"}
         assert old_ctl("drain", "n2").returncode == 0
-        upgrade(cluster, "n3")
-        ctl(cluster, "transfer", "0", "n1")  # The controller's leader runs 0.3.0.
+        assert cluster.interrupt() == 0
 
-        refused = cluster.cli("ctl", "drain", "n4", "n5")
-        assert refused.status == 1 and "n2 is drained" in refused.err
-        ctl(cluster, "drain", "n5")
+        cluster.start()
 
-        assert voters(cluster) == [["n1", "n3", "n4"]] * 2
-        assert state("n5") == "drained"
-        ctl(cluster, "verify")  # Old and new controller replicas hold identical rows.
-        for name in ("n5", "n2", "n4", "n1"):
-            upgrade(cluster, name)
         wait_for(lambda: state("n2") == "drained", "the migration", 30)
         assert "drained (implicit)" in cluster.cli("status").out.decode()
-        ended = old_ctl("add-replica", "1", "n5")
-        assert ended.returncode == 1 and "n5 is drained" in ended.stderr
-        ctl(cluster, "cordon", "n2")
-        ctl(cluster, "uncordon", "n2", "n5")
-        assert old_ctl("drain", "n4").returncode == 0
+        refused = cluster.cli("ctl", "drain", "n4", "n5")
+        assert refused.status == 1 and "n2 is drained" in refused.err
+        ctl(cluster, "uncordon", "n2")
+        ctl(cluster, "drain", "n4")
         assert not any("n4" in each for each in voters(cluster))
 
 

@@ -140,8 +140,8 @@ def test_a_store_that_0_7_promoted_is_refused_and_still_runs_as_a_node(cluster: 
     peer = f"127.0.0.1:{cluster.base_port + 1}"
     flags = ("--client", cluster.endpoints[0], "--peer", peer, "--http", "off")
     first = cluster.start_node(store, *flags, program=old)
-    start_auto(cluster, "n2", cluster.endpoints[1], old)
-    start_auto(cluster, "n3", cluster.endpoints[2], old)
+    others = {"n2": cluster.endpoints[1], "n3": cluster.endpoints[2]}
+    processes = [start_auto(cluster, name, client, old) for name, client in others.items()]
     wait_until_redundant(cluster)
 
     check_refused(store, cluster.endpoints)
@@ -150,7 +150,11 @@ def test_a_store_that_0_7_promoted_is_refused_and_still_runs_as_a_node(cluster: 
     (store / node_directory.NODES_FILE).unlink()
     check_refused(store, ["n2", "n3"])
 
+    for process in processes:
+        kill(process)
     cluster.start_node(store, *flags)
+    for name, client in others.items():
+        start_auto(cluster, name, client)
     wait_until_redundant(cluster)
 
 

@@ -23,7 +23,7 @@ import shardkv
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, ROOT, SOON, Cluster, environment, running, wait_for
-from tests.support.versions import RELEASE_0_3, version_of
+from tests.support.versions import RELEASE_0_9, version_of
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
 
@@ -242,31 +242,20 @@ def test_the_command_of_the_follow_unit_resumes_after_a_restart(
     assert series["points"] >= 2
 
 
-def test_version_0_3_neither_gets_nor_misreads_the_new_fields(tmp_path: Path) -> None:
-    old = version_of(RELEASE_0_3, tmp_path / "0.3.0")
+def test_the_previous_release_manages_the_tokens_of_upgraded_nodes(tmp_path: Path) -> None:
+    old = version_of(RELEASE_0_9, tmp_path / "old")
 
-    def old_cli(token: Path | None, *words: str) -> subprocess.CompletedProcess[str]:
+    def old_cli(token: Path, *words: str) -> subprocess.CompletedProcess[str]:
         env = environment(SHARDKV_ENDPOINTS=cluster.endpoints[0], SHARDKV_TOKEN_FILE=str(token))
         return subprocess.run([*old, *words], capture_output=True, text=True, check=False, env=env)
 
-    sources = {"PYTHONPATH": str(tmp_path / "0.3.0")}
-    with running(tmp_path / "cluster", settings=sources) as cluster:
-        del cluster.settings["PYTHONPATH"]  # A node that restarts runs the current version.
+    with running(tmp_path / "cluster", nodes=1, replicas=1) as cluster:
         ops, file = protect(cluster), tmp_path / "new.token"
-        restart(cluster, "n1", crash=False)
-        for option in (("--expires", "90d"), ("--backup",)):
-            words = ("user", "add", "new", *option, "--token", str(file))
-            ended = cluster.cli(*words, SHARDKV_TOKEN_FILE=str(ops))
-            assert ended.status == 1 and "need feature level 5" in ended.err
-            assert not file.exists()
-        listed = cluster.cli("user", "tokens", SHARDKV_TOKEN_FILE=str(ops))
-        assert listed.status == 3 and "n3 runs an older version" in listed.err
+        words = ("user", "add", "new", "--backup", "--expires", "90d", "--token", str(file))
+        assert (ended := old_cli(ops, *words)).returncode == 0, ended.stderr
+        assert token_row(cluster, "new")["expires"]
+        assert (ended := old_cli(ops, "user", "tokens")).returncode == 0, ended.stderr
 
-        for name in ("n2", "n3"):
-            restart(cluster, name, crash=False)
-        add_user(cluster, "new", "--backup", "--expires", "90d")
-
-        before = token_row(cluster, "new")
-        assert old_cli(ops, "user", "set", "new", "--read-all").returncode != 0
-        assert token_row(cluster, "new") == before and before["expires"]
-        assert old_cli(ops, "whoami").stdout == "ops may do everything\n"
+        assert old_cli(ops, "user", "remove", "new").returncode == 0
+        assert "no user has this name and secret" in (refusal := old_cli(file, "whoami").stderr)
+        assert "[" not in refusal, "0.9.0 compares the whole text, so it must get no code"

@@ -75,7 +75,7 @@ def test_the_node_stays_empty_until_its_address_is_corrected(protection, tmp_pat
         wait_for(lambda: groups(cluster, **env) == even, "n4's share", SECONDS_MAX)
 
 
-def test_groups_that_the_previous_release_left_half_created_are_deleted(tmp_path: Path) -> None:
+def test_groups_that_0_5_left_half_created_are_deleted(tmp_path: Path) -> None:
     old = version_of(RELEASES["0.5.0"], tmp_path / "old")
     with running(tmp_path / "cluster", settings=LISTEN | {"PYTHONPATH": old[-1]}) as cluster:
         del cluster.settings["PYTHONPATH"]
@@ -92,6 +92,7 @@ def test_groups_that_the_previous_release_left_half_created_are_deleted(tmp_path
 
         for name in cluster.nodes:
             cluster.kill(name)
+        for name in cluster.nodes:
             cluster.restart(name)
         wait_for(lambda: groups(cluster) == {1: 8}, "the cleanup", SECONDS_MAX)
 

@@ -3,8 +3,6 @@
 import asyncio
 import json
 import shlex
-import signal
-import subprocess
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,23 +11,18 @@ import pytest
 
 import shardkv
 from shardkv import aio
-from shardkv.datadir import node_secret
 from shardkv.errors import PermissionDenied
 from tests.support.auth_setup import add_user, as_ops, protect
-from tests.support.certs import Authority, variables
 from tests.support.load import Load
 from tests.support.processes import (
     PROGRAM,
     SOON,
     Cluster,
     ProgramResult,
-    environment,
     run,
     running,
-    wait_for,
 )
 from tests.support.terminal import Terminal
-from tests.support.versions import BEFORE_USERS, version_of
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
 
@@ -285,97 +278,3 @@ def test_enabling_auth_does_not_disrupt_clients_with_tokens(
 
     with running(tmp_path, groups=2) as cluster:
         run(scenario(), 200)
-
-
-class Upgrade:
-    """A cluster that version 0.2.0 bootstraps and runs."""
-
-    def __init__(self, directory: Path, **tls: str) -> None:
-        self.old = version_of(BEFORE_USERS, directory / "old")
-        self.tls = tls
-        settings = {"PYTHONPATH": str(directory / "old"), "SHARDKV_HEAL": "false", **tls}
-        self.cluster = Cluster(directory / "cluster", settings=settings)
-
-    def start(self) -> Cluster:
-        self.cluster.start()
-        del self.cluster.settings["PYTHONPATH"]
-        return self.cluster
-
-    def stop(self, name: str) -> None:
-        self.cluster.send(name, signal.SIGTERM)
-        self.cluster.wait_ended(name)
-
-    def upgrade(self, name: str) -> None:
-        self.stop(name)
-        self.cluster.restart(name)
-        as_ops(self.cluster, "ctl", "wait", **self.tls)
-
-    def old_client(self, *words: str, **env: str) -> str:
-        env = environment(SHARDKV_ENDPOINTS=",".join(self.cluster.endpoints), **env)
-        done = subprocess.run(
-            [*self.old, *words], env=env, capture_output=True, text=True, timeout=60, check=False
-        )
-        return done.stdout + done.stderr
-
-
-def test_authentication_can_be_enabled_after_a_rolling_upgrade(tmp_path: Path) -> None:
-    world = Upgrade(tmp_path)
-    first_user = ("user", "add", "ops", "--operate", "--token", str(tmp_path / "early"))
-    try:
-        cluster = world.start()
-        assert world.old_client("put", "a", "old") == "version 1\n"
-        secret = node_secret.find_or_generate(())
-        for name in ("n1", "n2"):
-            node_secret.write(cluster.nodes[name].data, secret)
-            world.upgrade(name)
-        assert status_and_message(cluster.cli(*first_user)) == (
-            1,
-            "n3 runs an older version; upgrade it first",
-        )
-        world.upgrade("n3")
-        assert "n3 could not authenticate to the other nodes" in cluster.cli(*first_user).err
-        node_secret.write(cluster.nodes["n3"].data, secret)
-        world.upgrade("n3")
-
-        protect(cluster, keep_keys=True)
-        assert world.old_client("get", "a") == "old"
-        as_ops(cluster, "access", "on", "--yes")
-
-        assert "nothing was done" in world.old_client("get", "a", "--timeout", "3")
-        assert as_ops(cluster, "get", "a").out == b"old"
-        world.stop("n3")
-        assert cluster.restart("n3", wait=False, program=world.old).wait(SOON) == 4
-        assert "Start the newer version" in (cluster.directory / "n3.err").read_text()
-    finally:
-        world.cluster.close()
-
-
-def test_with_certificates_older_clients_are_users_and_older_nodes_are_refused(
-    tmp_path: Path,
-) -> None:
-    authority = Authority(tmp_path / "ca")
-    node, web, other = (
-        variables(authority.sign(name, [host]))
-        for name, host in (("node", "IP:127.0.0.1"), ("web", "web.example"), ("other", "other"))
-    )
-    world = Upgrade(tmp_path, **node)
-    del world.cluster.settings["PYTHONPATH"]
-    try:
-        cluster, n4 = world.cluster, world.cluster.data / "n4"
-        cluster.start()
-        port = f"127.0.0.1:{cluster.base_port + 30}"
-        joining = ("--node", "n4", "--client", port, "--join", cluster.endpoints[0])
-        assert "n4 of cluster" in world.old_client("init", "--data", str(n4), *joining, **node)
-        protect(cluster, **other)
-        as_ops(cluster, "user", "add", "web", "--write-all", "--cert", "web.example", **other)
-
-        assert world.old_client("put", "a", "b", **web) == "version 1\n"
-        assert "nothing was done" in world.old_client("get", "a", "--timeout", "3", **other)
-        cluster.start_node(n4, "--log-level", "debug", program=world.old)
-        log = n4 / "node.log"
-        wait_for(lambda: log.exists() and "who you are" in log.read_text(), "a refusal of n4")
-        directory = str(cluster.nodes["n1"].data)
-        assert b"web" in cluster.cli("user", "list", "--as-node", directory, **node).out
-        assert b"n4" not in as_ops(cluster, "status", **other).out
-    finally:
-        world.cluster.close()

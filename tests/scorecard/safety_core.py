@@ -41,7 +41,7 @@ AREAS: Final = {
         *_modules("shardkv/client/txn", "coordinator"),
         *_modules("shardkv/group/server", "abandoned_transactions"),
     ],
-    "controller": _modules("shardctrler", "assignment machine node_states rebalance"),
+    "controller": _modules("shardctrler", "assignment machine old_settings rebalance settings"),
 }
 
 

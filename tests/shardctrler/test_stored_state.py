@@ -27,7 +27,8 @@ from shardctrler.machine import (
     rewrite_restored_rows,
     stored_shard_count,
 )
-from shardctrler.settings import Reserved, write_command
+from shardctrler.setting_types import ClusterSettings
+from shardctrler.settings import settings_command
 from shardctrler.types import (
     NO_ACCESS,
     RETIRED,
@@ -161,8 +162,8 @@ def test_a_restore_rewrites_every_configuration_group_and_node(until, last):
     controller = populated()
     controller.join(3)
     controller.leave(2, 3)
-    metadata = Reserved.DEFAULT_FACTOR.record(3) | Reserved.AUTO_GROW.record(1)
-    controller.ask(write_command(controller.machine.view, metadata))
+    settings = ClusterSettings(default_factor=3, auto_grow=True)
+    controller.ask(settings_command(controller.machine.view, settings))
     controller.ask(SetAccess(0, b"users"))
     before, access, history = state(controller.machine)
     restored = {gid: GroupInfo(group(10 + gid).uuid, NEW.members) for gid in (1, 2)}
@@ -183,9 +184,9 @@ def test_a_restore_rewrites_every_configuration_group_and_node(until, last):
         1: GroupRecord(restored[1].uuid, 4, NEW.members),
         2: GroupRecord(restored[2].uuid, 5, NEW.members),
         3: GroupRecord(RETIRED, 0, ()),
-        **Reserved.RECOVERY_MARKER.record(0),
     }
-    assert view.directory == Directory(before.directory.version + 1, groups, nodes)
+    level = ClusterSettings(feature_level=9)
+    assert view.directory == Directory(before.directory.version + 1, groups, nodes, level)
 
 
 def test_a_restore_adds_no_configuration_to_a_controller_that_had_none():

@@ -21,7 +21,7 @@ from shardkv.cluster.backup.manifest import GroupFile, Manifest, decode, encode
 from shardkv.cluster.backup.restore import GroupBootstrap, create_first_replica
 from shardkv.cluster.backup.rows import BackupDamaged, check_cut
 from shardkv.protocol import admin as messages
-from shardkv.protocol.backup import NEXT, OPEN, NextChunk, OpenSnapshot, SnapshotOpened
+from shardkv.protocol.backup import NEXT, OPEN, NamedGroup, NextChunk, SnapshotOpened
 from shardkv.util.rate_limit import RateLimit
 from simulator.history import History
 from simulator.memory_backups import MemorySink
@@ -138,11 +138,11 @@ def test_backup_chunk_can_be_retried_but_not_skipped() -> None:
         await admin.newest()
         transport = cluster.network.transport(Address("operator"))
 
-        async def ask(method: str, question: OpenSnapshot | NextChunk) -> bytes:
+        async def ask(method: str, question: NamedGroup | NextChunk) -> bytes:
             body = messages.encode(question)
             return await transport.call(cluster.controllers[0], method, body, timeout=1.0)
 
-        opened = messages.decode(SnapshotOpened, await ask(OPEN, OpenSnapshot(0, b"")))
+        opened = messages.decode(SnapshotOpened, await ask(OPEN, NamedGroup(0, b"")))
         first = await ask(NEXT, NextChunk(opened.stream, 0))
         assert await ask(NEXT, NextChunk(opened.stream, 0)) == first, "a retry gets the same chunk"
         for number in (2, 7):

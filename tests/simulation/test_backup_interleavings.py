@@ -9,14 +9,14 @@ import pytest
 
 from labrpc.errors import Unknown
 from shardkv.protocol import admin
-from shardkv.protocol.backup import HOLD, LOG, NEXT, OPEN, PIN, POINT, RELEASE, HoldGroups
+from shardkv.protocol.backup import HOLD, LOG, NEXT, OPEN, POINT, RELEASE, HoldGroups
 from simulator.memory_backups import MemorySink, check_point
 from tests.support.backup_runs import Scene, intercept, quiet_cluster
 from tests.support.following import History
 from tests.support.one_node import in_virtual_time
 
 STEPS = {
-    "full": (PIN, HOLD, OPEN, RELEASE, NEXT),
+    "full": (POINT, HOLD, OPEN, RELEASE, NEXT),
     "point": (POINT, HOLD, RELEASE, LOG),
 }
 

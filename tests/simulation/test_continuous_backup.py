@@ -31,13 +31,13 @@ from shardkv.cluster.backup.history.segments import RangeDelete
 from shardkv.cluster.recovery.recover_group import RecoveryProcedure
 from shardkv.protocol import admin
 from shardkv.protocol.backup import (
+    DONE,
     HOLD,
     HOLD_MS_MAX,
     LOG,
     NEXT,
     OPEN,
     POINT,
-    POINT_DONE,
     RELEASE,
     RETAIN,
     HoldGroups,
@@ -559,7 +559,7 @@ async def test_a_series_whose_first_segment_disappears_is_replaced(scene, histor
         history.target.delete(old, "00000001-noted.segment")
         scene.transport.methods.clear()
         await asyncio.sleep(1.5)
-        assert POINT_DONE not in scene.transport.methods, "monitoring must not count a lost point"
+        assert DONE not in scene.transport.methods, "monitoring must not count a lost point"
         await asyncio.sleep(3.5)
         assert running.current.name != old
     shutil.rmtree(history.directory / old)

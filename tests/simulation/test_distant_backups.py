@@ -16,7 +16,7 @@ from raft.host.host import CompactionConfig
 from shardctrler.client import ControllerClient
 from shardkv.cluster.backup import holds
 from shardkv.cluster.backup.create import BackupFailed
-from shardkv.protocol.backup import PIN, POINT, RELEASE
+from shardkv.protocol.backup import POINT, RELEASE
 from simulator.memory_backups import MemorySink, check_point
 from tests.support.backup_runs import Scene, intercept, key_in, quiet_cluster
 from tests.support.following import History
@@ -175,19 +175,17 @@ async def test_a_backup_fails_if_no_point_can_be_made():
 
 @pytest.mark.parametrize("code", ["UNIMPLEMENTED", "PERMISSION_DENIED"])
 @in_virtual_time
-async def test_the_command_makes_the_point_for_nodes_that_lack_the_call(code, monkeypatch):
-    """Such a node stretches no hold, and denies an unknown call to all but operators."""
-    monkeypatch.setattr(holds, "STRETCH_MAX", 1)
-    async with quiet_cluster("old nodes", nodes=1) as scene, ordered_writes(scene) as check:
+async def test_a_backup_asks_for_an_upgrade_if_no_node_can_make_a_point(code):
+    """A node of 0.9.0 denies an unknown call to all but operators."""
+    async with quiet_cluster("old nodes", nodes=1) as scene:
         call = scene.transport.call
 
         async def to_an_old_node(to, method, body, *, timeout):
-            if method in (POINT, PIN):
+            if method == POINT:
                 raise Refused(code, "unknown method")
             return await call(to, method, body, timeout=timeout)
 
         scene.transport.call = to_an_old_node
-        check(await back_up(scene))
 
         with pytest.raises(BackupFailed, match="upgrade"):
-            await back_up(at_a_distance(scene, 0.5), 2)
+            await back_up(scene, 2)

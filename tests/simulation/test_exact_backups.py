@@ -25,7 +25,7 @@ from shardkv.protocol.backup import (
     HOLD,
     HOLD_MS_MAX,
     OPEN,
-    PIN,
+    POINT,
     RELEASE,
     Commits,
     HoldGroups,
@@ -254,10 +254,10 @@ async def test_a_snapshot_must_have_the_index_of_the_point(scene: Scene) -> None
 @in_virtual_time
 async def test_a_node_refuses_a_point_of_unknown_nodes_or_repeated_groups(leaders, error) -> None:
     async with quiet_cluster("refusals", nodes=1) as scene:
-        request = MakePoint(tuple(PointGroup(1, b"", name, name) for name in leaders), 0)
+        request = MakePoint(tuple(PointGroup(1, b"", name, name) for name in leaders), 0, 1)
 
         with pytest.raises(Refused, match=error):
-            await scene.access().call("n1", PIN, PointMade, request)
+            await scene.access().call("n1", POINT, PointMade, request)
 
 
 @in_quiet_cluster

@@ -19,7 +19,7 @@ from shardkv.cluster.verify.scrubber import RECHECK_SECONDS
 from shardkv.cluster.verify.service import DIVERGED_REASON, DROP_SECONDS
 from shardkv.errors import Unavailable
 from shardkv.group.statemachine.rows import DATA, encode_row, generation_prefix
-from shardkv.protocol.verify import METHODS
+from shardkv.protocol.verify import DIGEST
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
@@ -291,8 +291,7 @@ def test_node_without_verify_support_is_skipped_and_reported() -> None:
         node, _ = held(cluster, G1)
         transport = cluster.nodes[node].transport
         assert transport is not None
-        for method in METHODS:
-            del transport._handlers[method]
+        del transport._handlers[DIGEST]
 
         found = await run_verifier(cluster, G1)
 

@@ -13,7 +13,7 @@ from shardkv.cluster.admin import users
 from shardkv.cluster.admin.users import UserAdmin
 from shardkv.errors import InvalidArgument
 from shardkv.protocol import access, admin
-from shardkv.protocol.access import AccessStatus, TokenUsage
+from shardkv.protocol.access import AccessStatus
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from tests.support.controllers import ControllerWorld
 from tests.support.users import SALT
@@ -71,13 +71,12 @@ async def admin_of(table: UserTable, *, asks_certificates: bool = False) -> User
     level = ClusterSettings(feature_level=NEWEST_FORMAT)
     await controller.update_settings(lambda view: settings_command(view, level), None)
 
-    async def reply(message: AccessStatus | TokenUsage, _: bytes) -> bytes:
+    async def reply(message: AccessStatus, _: bytes) -> bytes:
         return admin.encode(message)
 
     for name in world.nodes:
         serve = world.network.process(Address(name)).serve  # type: ignore[attr-defined]
         serve(access.VERSION, partial(reply, AccessStatus(9, 0, b"same", int(asks_certificates))))
-        serve(access.USAGE, partial(reply, TokenUsage(())))
     made = partial(UserAdmin, world.network.transport(Address("admin")), world.client(), bytes)
     await made().change(lambda _: table)
     return made(lambda: NOW)

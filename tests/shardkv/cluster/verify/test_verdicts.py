@@ -32,19 +32,15 @@ from shardkv.group.statemachine.digests import Digest
 from shardkv.protocol import admin
 from shardkv.protocol.admin import STATUS, MemberStatus, NodeStatus, ReplicaStatus, leader_of
 from shardkv.protocol.verify import (
-    BEGIN,
     CONDEMN,
+    DIGEST,
     DONE,
     MARK,
-    PROGRESS,
     READING,
     WAITING,
-    BeginDigest,
-    BeginDigestReply,
+    DigestQuery,
     DiscardReplica,
     MarkerPosition,
-    ProgressQuery,
-    ReplicaDiscarded,
     ShardDigest,
     VerifyProgress,
 )
@@ -288,13 +284,13 @@ class Replicas:
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         node = self.nodes[to]
         answer: Any = MarkerPosition(5, 2)
-        if method == BEGIN:
-            assert admin.decode(BeginDigest, body) == BeginDigest(
-                1, UUID, (), comparison.RATE_BYTES
-            )
-            answer = BeginDigestReply(node.begins, 1) if type(node.begins) is int else node.begins
-        elif method == PROGRESS:
-            assert admin.decode(ProgressQuery, body) == ProgressQuery(1)
+        begin = DigestQuery(1, UUID, (), comparison.RATE_BYTES)
+        if method == DIGEST and admin.decode(DigestQuery, body) == begin:
+            answer = node.begins
+            if type(answer) is int:
+                answer = VerifyProgress(WAITING, 0, 0, 0, (), ticket=1)
+        elif method == DIGEST:
+            assert admin.decode(DigestQuery, body) == begin._replace(ticket=1)
             answer = node.progress_replies[min(self.asked[to], len(node.progress_replies) - 1)]
             self.asked[to] += 1
         else:
@@ -397,7 +393,7 @@ def test_condemn_request_carries_majority_digest_and_witnesses() -> None:
 
     async def call(to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         asked.append((to, method, admin.decode(DiscardReplica, body)))
-        return admin.encode(ReplicaDiscarded())
+        return admin.encode(admin.Empty())
 
     held = {"n1": {7: b"a", 8: b"c"}, "n2": {7: b"a"}, "n3": {7: b"b", 8: b"c"}, "n4": {7: b"a"}}
     found = Comparison(

@@ -23,9 +23,8 @@ from shardkv.protocol.verify import (
     READING,
     WAITING,
     AppendMarker,
-    BeginDigest,
+    DigestQuery,
     DiscardReplica,
-    ProgressQuery,
     ShardDigest,
 )
 from tests.support.memory_rows import MemoryRows
@@ -112,7 +111,11 @@ def run_scenario(
     return retired
 
 
-BEGIN = BeginDigest(0, UUID, (), 1_000_000)
+BEGIN = DigestQuery(0, UUID, (), 1_000_000)
+
+
+def polling(ticket: int) -> DigestQuery:
+    return BEGIN._replace(ticket=ticket)
 
 
 def test_digest_is_reported_after_rate_limited_read_completes(
@@ -124,17 +127,17 @@ def test_digest_is_reported_after_rate_limited_read_completes(
 
     async def scenario(verify: VerifyService, replica: Replica) -> None:
         loop = asyncio.get_running_loop()
-        ticket = (await verify.begin(BEGIN._replace(bytes_per_second=100))).ticket
-        assert (await verify.progress(ProgressQuery(ticket)))[:4] == (WAITING, 0, 0, 0)
+        ticket = (await verify.digest(BEGIN._replace(bytes_per_second=100))).ticket
+        assert (await verify.digest(polling(ticket)))[:4] == (WAITING, 0, 0, 0)
         begun = loop.time()
         (state,) = replica.apply_mark(rows)
         await asyncio.sleep(4.5)
-        assert await verify.progress(ProgressQuery(ticket)) == (READING, 9, 2, 500, (), ())
+        assert await verify.digest(polling(ticket)) == (READING, 9, 2, 500, (), (), ticket)
         assert not state.closed
 
-        while (progress := await verify.progress(ProgressQuery(ticket))).state != DONE:  # noqa: ASYNC110
+        while (progress := await verify.digest(polling(ticket))).state != DONE:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-        assert progress == (DONE, 9, 2, 1_000, (ShardDigest(*whole),), ())
+        assert progress == (DONE, 9, 2, 1_000, (ShardDigest(*whole),), (), ticket)
         assert 9.9 < loop.time() - begun < 10.5, "reading takes one second per 100 bytes"
         assert state.closed == 1
 
@@ -160,13 +163,13 @@ def test_a_comparison_pauses_in_proportion_to_the_client_load(
     async def scenario(verify: VerifyService, replica: Replica) -> None:
         loop = asyncio.get_running_loop()
         await asyncio.sleep(1)
-        ticket = (await verify.begin(BEGIN._replace(bytes_per_second=RATE_BYTES))).ticket
+        ticket = (await verify.digest(BEGIN._replace(bytes_per_second=RATE_BYTES))).ticket
         begun = loop.time()
         replica.apply_mark({})
         for _ in range(5):
             await asyncio.sleep(0)
         assert slices <= 5, "other tasks run between the slices"
-        while (await verify.progress(ProgressQuery(ticket))).state != DONE:  # noqa: ASYNC110
+        while (await verify.digest(polling(ticket))).state != DONE:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         assert least <= loop.time() - begun <= most
 
@@ -179,23 +182,23 @@ def test_captured_state_is_released_when_polling_stops(monkeypatch: pytest.Monke
 
     async def scenario(verify: VerifyService, replica: Replica) -> None:
         slow = BEGIN._replace(bytes_per_second=1)
-        tickets = [(await verify.begin(slow)).ticket for _ in range(JOBS_MAX - 2)]
+        tickets = [(await verify.digest(slow)).ticket for _ in range(JOBS_MAX - 2)]
         states = replica.apply_mark({b"a": b"", b"b": b"x" * 10_000})
-        tickets += [(await verify.begin(slow)).ticket for _ in range(2)]
+        tickets += [(await verify.digest(slow)).ticket for _ in range(2)]
         with pytest.raises(Refused) as full:
-            await verify.begin(slow)
+            await verify.digest(slow)
         assert full.value.code == "RESOURCE_EXHAUSTED"
         for _ in range(5):
             await asyncio.sleep(IDLE_SECONDS - 1)
-            await verify.progress(ProgressQuery(tickets[0]))
-            await verify.progress(ProgressQuery(tickets[-1]))
+            await verify.digest(polling(tickets[0]))
+            await verify.digest(polling(tickets[-1]))
 
         assert [state.closed for state in states] == [0] + [1] * (len(states) - 1)
         assert len(replica.waiting) == 1
         for ticket in tickets[1:-1]:
             with pytest.raises(Refused):
-                await verify.progress(ProgressQuery(ticket))
-        again = [(await verify.begin(slow)).ticket for _ in range(JOBS_MAX - 2)]
+                await verify.digest(polling(ticket))
+        again = [(await verify.digest(slow)).ticket for _ in range(JOBS_MAX - 2)]
         assert not {*again} & {*tickets}
         await verify.close()
         assert states[0].closed and not replica.waiting
@@ -215,13 +218,13 @@ def test_only_a_replica_that_differs_is_stopped(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(service, "can_still_commit", goes_on)
 
     async def scenario(verify: VerifyService, replica: Replica) -> None:
-        ticket = (await verify.begin(BEGIN)).ticket
+        ticket = (await verify.digest(BEGIN)).ticket
         question = DiscardReplica(ticket, 0, b"right", ("n1", "n2"), ("n1:1", "n2:1"))
         with pytest.raises(Refused):
             await verify.condemn(question)  # its digest is not known yet
         replica.apply_mark({b"a": b"1"})
         await asyncio.sleep(1)
-        (mine,) = (await verify.progress(ProgressQuery(ticket))).digests
+        (mine,) = (await verify.digest(polling(ticket))).digests
         with pytest.raises(Refused):
             await verify.condemn(question._replace(digest=mine.digest))
         with pytest.raises(Refused):
@@ -250,16 +253,16 @@ def test_missing_or_stopped_replica_refuses_verification() -> None:
         assert nobody.value.code == "ABORTED"
         replica.placed = SimpleNamespace(index=7, term=3)
         assert await verify.mark(AppendMarker(0, UUID)) == (7, 3)
-        ticket = (await verify.begin(BEGIN)).ticket
+        ticket = (await verify.digest(BEGIN)).ticket
         for question in (BEGIN._replace(gid=1), BEGIN._replace(uuid=b"x" * 16)):
             with pytest.raises(Refused) as unknown:
-                await verify.begin(question)
+                await verify.digest(question)
             assert unknown.value.code == "NOT_FOUND"
         replica.stop("its disk is full")
         for call in (
-            verify.begin(BEGIN),
+            verify.digest(BEGIN),
             verify.mark(AppendMarker(0, UUID)),
-            verify.progress(ProgressQuery(ticket)),
+            verify.digest(polling(ticket)),
         ):
             with pytest.raises(Refused, match="its disk is full") as stopped:
                 await call
