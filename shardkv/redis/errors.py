@@ -5,6 +5,7 @@ only if the command certainly had no effect. No client recognizes `OUTCOMEUNKNOW
 it automatically. During an outage, most commands get neither of them; see `outages.py`.
 """
 
+import logging
 from typing import Final
 
 from shardkv.errors import (
@@ -29,6 +30,8 @@ from shardkv.errors import (
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.util.text import one_line
 
+log = logging.getLogger("shardkv.redis")
+
 # Wire format: Redis clients choose an exception by the first word of each error in this module.
 NO_AUTH: Final = "NOAUTH Authentication required."
 COMMAND_ERRORS: Final = (ErrorReply, InvalidArgument, PermissionDenied, UniqueViolation)
@@ -40,8 +43,13 @@ def loading_reply(why: ShardKVError) -> ErrorReply:
     return ErrorReply(f"LOADING the gateway has not reached the cluster: {one_line(str(why), 500)}")
 
 
-def error_reply_for(error: ShardKVError) -> ErrorReply:
-    """Return the error reply for a store error."""
+def error_reply_for(error: Exception) -> ErrorReply:
+    """Return the error reply for an exception. An unexpected one is logged."""
+    if isinstance(error, ErrorReply):
+        return error
+    if not isinstance(error, ShardKVError):
+        log.error("unexpected error while running a command", exc_info=error)
+        return ErrorReply("ERR internal error")
     text = one_line(str(error), 500)
     match error:
         case OutcomeUnknown():

@@ -1,10 +1,12 @@
 """Connection and server commands, as used by client handshakes and by tools."""
 
+import resource
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
+from labrpc.system.resources import resident_bytes
 from shardkv.access.table import ANYBODY
 from shardkv.common.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.common.transactions import Range
@@ -21,7 +23,6 @@ from shardkv.redis.errors import NO_AUTH
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.keyspace_commands import KEYSPACE_COMMANDS
 from shardkv.redis.outages import OUTAGE_SECONDS
-from shardkv.redis.process_usage import cpu_fields, memory_fields
 from shardkv.redis.pubsub import SUBSCRIPTIONS
 from shardkv.redis.store_client import internals_of
 
@@ -253,7 +254,7 @@ def info(conn: Caller, args: Args) -> Reply:
             "blocked_clients": gateway.accounts.blocked,
         },
         "Memory": {
-            **memory_fields(),
+            **_memory_fields(),
             "mem_clients_normal": gateway.held_bytes + gateway.queued_bytes,
             "maxmemory": 0,
             "maxmemory_policy": "noeviction",
@@ -278,7 +279,7 @@ def info(conn: Caller, args: Args) -> Reply:
             **{f"rejected_{reason}": n for reason, n in gateway.admission.rejected.items()},
         },
         "Replication": {"role": "master", "connected_slaves": 0},
-        "CPU": cpu_fields(),
+        "CPU": _cpu_fields(),
         "Cluster": {"cluster_enabled": 0},
         "Errorstats": {f"errorstat_{word}": f"count={n}" for word, n in errors.items()},
         "Commandstats": {f"cmdstat_{name}": f"calls={n}" for name, n in commands.items()},
@@ -295,6 +296,31 @@ def info(conn: Caller, args: Args) -> Reply:
             if all_ or name.lower() in wanted
         ]
     ).encode()
+
+
+def _memory_fields() -> dict[str, object]:
+    """Report the resident set size. The data is on the nodes, so none of it is included."""
+    resident, peak = resident_bytes()
+    sizes = {
+        "used_memory": resident,
+        "used_memory_rss": resident,
+        "used_memory_peak": peak,
+    }
+    fields: dict[str, object] = {}
+    for name, size in sizes.items():
+        fields |= {name: size, f"{name}_human": f"{size / 2**20:.2f}M"}
+    # Python does not report its allocations, so the used memory is the resident memory.
+    return fields | {"mem_fragmentation_ratio": "1.00"}
+
+
+def _cpu_fields() -> dict[str, object]:
+    """Report CPU seconds. Script workers count as children once they have exited."""
+    fields: dict[str, object] = {}
+    for suffix, who in (("", resource.RUSAGE_SELF), ("_children", resource.RUSAGE_CHILDREN)):
+        usage = resource.getrusage(who)
+        fields[f"used_cpu_sys{suffix}"] = f"{usage.ru_stime:.6f}"
+        fields[f"used_cpu_user{suffix}"] = f"{usage.ru_utime:.6f}"
+    return fields
 
 
 SETTINGS: Final[Mapping[bytes, bytes]] = {

@@ -75,9 +75,7 @@ class TransactionState:
         self._queued_bytes = 0
 
     def begin(self, db: int) -> None:
-        """Start queueing commands. Raise `ErrorReply` if already inside MULTI."""
-        if self.queue is not None:
-            raise ErrorReply("ERR MULTI calls can not be nested")
+        """Start queueing commands."""
         self.queue = []
         self.is_aborted = False
         self.original_db = db

@@ -9,13 +9,13 @@ from collections import OrderedDict
 from collections.abc import Mapping, Sequence
 from itertools import islice
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from shardkv.common.limits import MIB
 from shardkv.redis.data.rows import ReadRow
 from shardkv.redis.data.structures import MemberCollection, Value
 from shardkv.redis.data.tree import Leaf, Node
-from shardkv.redis.data.values import Segment
-from shardkv.redis.large_keys import LargeKeys
+from shardkv.redis.data.values import Segment, is_segmented
 
 CACHE_BYTES_MAX: Final = 64 * MIB
 ENTRY_BYTES: Final = 1500
@@ -26,6 +26,8 @@ CHILD_BYTES: Final = 400
 """Estimated memory of a branch's reference to a child, without its pending changes."""
 MEMBER_BYTES: Final = 128
 """Estimated memory overhead of a member in the dictionary of a small collection."""
+LARGE_KEYS_MAX: Final = 8_192
+"""Maximum number of large keys that are remembered. The least recently seen one is dropped."""
 
 
 class CacheEntry(NamedTuple):
@@ -34,6 +36,30 @@ class CacheEntry(NamedTuple):
     row: ReadRow
     size: int
     """The estimated memory that the row occupies."""
+
+
+class LargeKeys:
+    """The keys at which a gateway has last seen a large collection.
+
+    `DEL` and `SET` do not read a key, so they cannot tell that they orphan its segments. For these
+    keys, they read the head first and delete the segments too. This is only a hint: a stale entry
+    costs one read, and a missing one leaves the segments to the periodic sweep (`segment_gc.py`).
+    """
+
+    def __init__(self) -> None:
+        self._checksums: OrderedDict[int, None] = OrderedDict()
+
+    def __contains__(self, name: bytes) -> bool:
+        return bool(self._checksums) and crc32(name) in self._checksums
+
+    def update(self, name: bytes, data: bytes | None) -> None:
+        """Record the value that a key has now, or None if it does not exist."""
+        if self._checksums:
+            self._checksums.pop(crc32(name), None)
+        if is_segmented(data):
+            self._checksums[crc32(name)] = None
+            if len(self._checksums) > LARGE_KEYS_MAX:
+                self._checksums.popitem(last=False)
 
 
 class ValueCache:

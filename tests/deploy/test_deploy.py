@@ -23,7 +23,7 @@ from shardkv.client import credentials
 from shardkv.cluster.backup.history.catalog import EVERY_SECONDS_MAX
 from shardkv.http.login import LOGIN_SECONDS
 from shardkv.process.auto import with_default_addresses
-from shardkv.redis.connection import ALL_AHEAD_BYTES_MAX
+from shardkv.redis.flow_control import ALL_AHEAD_BYTES_MAX
 from shardkv.redis.gateway import HELD_BYTES_MAX, UNSENT_BYTES_MAX
 from shardkv.redis.transaction import ALL_QUEUED_BYTES_MAX
 from shardkv.settings import sources, table

@@ -37,7 +37,7 @@ _ROWS = (
     (
         "Q31", "requests are read without limit from a client that reads no replies",
         Edit(
-            "shardkv.redis.connection",
+            "shardkv.redis.dispatcher",
             "while self.task is None and not flow.is_write_paused:",
             "while self.task is None:",
         ),

@@ -39,7 +39,7 @@ class Value:
 
     kind: ClassVar[bytes]
     """The name that `TYPE` returns."""
-    verbs: ClassVar[Mapping[str, Verb]]
+    verbs: ClassVar[Mapping[str, Verb]] = {}
     """The effects that the type supports. Every effect is deterministic."""
 
     def __init__(self, *trees: Tree) -> None:

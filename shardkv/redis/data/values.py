@@ -11,7 +11,7 @@ starts with `MARK` and continues in MessagePack, in one of two forms:
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 import msgpack
 
@@ -40,7 +40,6 @@ from shardkv.redis.data.structures import (
     Set,
     SortedSet,
     Value,
-    Verb,
     check_bytes,
 )
 from shardkv.util.text import shown
@@ -63,7 +62,6 @@ class CorruptValue(Value):
     """A value that starts with `MARK` but cannot be decoded, because another program changed it."""
 
     kind = b"unknown"
-    verbs: ClassVar[Mapping[str, Verb]] = {}
 
     def __init__(self) -> None:
         super().__init__()
@@ -83,7 +81,6 @@ class File(Value):
     """
 
     kind = b"file"
-    verbs: ClassVar[Mapping[str, Verb]] = {}
 
     def __init__(self, data: bytes | None = None) -> None:
         super().__init__()

@@ -15,6 +15,9 @@ from shardkv.redis.parsing import Parser, single_get_or_set
 from tests.support.redis_cluster import Client, World, run_with_gateways
 
 CONNECTIONS = 32
+CONNECTION_MODULES = tuple(
+    f"redis/{name}.py" for name in ("connection", "dispatcher", "flow_control", "reply_queue")
+)
 COMMANDS = {"GET {k}%d": "v", "SET {k}%d v": "OK"}
 """Commands and their replies. The hash tag puts all keys into one group."""
 CALLS_MAX = {"GET": 26, "SET": 31}
@@ -88,7 +91,7 @@ def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
                 calls.append(name)
         elif name in ("call_soon", "call_later", "ensure_future", "create_task"):
             assert caller is not None
-            if caller.f_code.co_filename.endswith("redis/connection.py"):
+            if caller.f_code.co_filename.endswith(CONNECTION_MODULES):
                 scheduled.append(name)
 
     async def scenario(world: World) -> None:

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 
 from shardkv import aio
-from shardkv.redis import connection, evaluation
+from shardkv.redis import connection, evaluation, flow_control
 from shardkv.redis.data.replies import encode
 from shardkv.redis.gateway import Gateway
 from shardkv.redis.listener import serving
 from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 from tests.support.redis_wire import Marked, wired
 
-MANY = ["PING"] * (connection.WAITING_MAX + 1)
+MANY = ["PING"] * (flow_control.WAITING_MAX + 1)
 
 
 class Slow(Client):
@@ -81,7 +81,7 @@ def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
 
             for _ in range(4):
                 client.unread_bytes -= reads
-                await asyncio.sleep(connection.STUCK_SECONDS * 0.9)
+                await asyncio.sleep(flow_control.STUCK_SECONDS * 0.9)
             assert client.is_closing() != reads == (not caplog.records)
             if reads:
                 client.read_on()
@@ -90,7 +90,7 @@ def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
             assert gateway.held_bytes == 0
         assert await world.client().ask("GET n") == "1"
 
-    monkeypatch.setattr(connection, bound, 20_000)
+    monkeypatch.setattr(flow_control, bound, 20_000)
     run_with_gateways(scenario, gateways=1)
 
 
