@@ -158,9 +158,8 @@ class CompoundMethods(ListingMethods):
         if transaction is not None:
             rows: Sequence[Row] = [*map(value_row, wanted, await transaction._rows(wanted))]
         else:
-            read_locked = self._internals.transactions().snapshot
             with Outside():
-                rows = await snapshot(self, self._operations, read_locked, wanted, timeout)
+                rows = await snapshot(self, self._internals.transactions(), wanted, timeout)
         return dict(zip(names, rows, strict=True))
 
     # Deleting many keys

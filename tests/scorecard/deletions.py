@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
+RUNNER = "shardkv.client.txn.transaction_runner"
 BYSTANDERS = "shardkv/test_deletions.py::test_"
 RETENTION = "shardkv/cluster/backup/test_retention.py::test_"
 SLOW_LINKS = "simulation/test_slow_links.py::test_"
@@ -191,17 +192,17 @@ _ROWS = (
     (
         "N32", "a client sends no keepalives for a slow transaction",
         SLOW_LINKS + "participant_stays_prepared_during_slow_send_to_another",
-        Edit("shardkv.client.txn.keepalive", "engine.start(prepare, SEND_SECONDS)", "pass"),
+        Edit(RUNNER, "engine.start(prepare, SEND_SECONDS)", "pass"),
     ),
     (
         "N33", "a stuck client sends keepalives forever",
         SLOW_LINKS + "client_stuck_on_one_group_releases_locks_in_the_other",
-        Edit("shardkv.client.txn.keepalive", "self._loop.time() >= self._until or ", ""),
+        Edit(RUNNER, "self._loop.time() >= self._alive_until or ", ""),
     ),
     (
         "N34", "the checks of a keepalive can pass",
         SLOW_LINKS + "a_keepalive_requires_a_key_to_be_both_absent_and_present",
-        Edit("shardkv.client.txn.keepalive", "key, None))", "key, 0))"),
+        Edit(RUNNER, "VERSION, key, None)", "VERSION, key, 0)"),
     ),
     (
         "N35", "a replica of a discarded group is deleted although it has held a shard",

@@ -13,22 +13,15 @@ from raft.host.sessions import SequenceCheck, SessionTable
 from raft.ports import Rows
 from shardctrler.types import ShardId
 from shardkv.client.txn import coordinator, snapshots
-from shardkv.client.txn.coordinator import (
-    AllocatedId,
-    Coordinator,
-    Decide,
-    FinishAll,
-    PrepareAll,
-    QueryOutcome,
-    ScheduleForget,
-)
+from shardkv.client.txn.coordinator import AllocatedId, Coordinator, Driver
 from shardkv.client.txn.snapshots import IncompleteReason
-from shardkv.client.txn.transaction import Replan, ShardPart, TransactionPending, WriteResults
+from shardkv.client.txn.transaction import Replan, TransactionPending, WriteResults
 from shardkv.client.txn.transaction_runner import ControlOperations
 from shardkv.client.txn.transactions import Transactions
 from shardkv.common.transactions import TxnResult
 from shardkv.common.types import Answer, Code
 from shardkv.common.types import Row as Row_
+from shardkv.errors import ShardKVError
 from shardkv.group.server.abandoned_transactions import TransactionResolver
 from shardkv.group.statemachine import execution, transactions, two_phase_commit
 from shardkv.group.statemachine.change_log import ChangeTrackingRows
@@ -52,6 +45,7 @@ from shardkv.protocol.commands import (
 )
 from tests.scorecard.trials import Row, Trial, _quietly, tests
 from tests.support import cross_group_model
+from tests.support.coordinator_steps import StepDriver
 from tests.support.simulated_transactions import transferred
 
 SEEDS = 60
@@ -265,59 +259,49 @@ def locks_do_not_migrate(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_before_finish(patch: pytest.MonkeyPatch) -> None:
-    def broken(
-        transaction: TransactionId, remote: Sequence[ShardPart], *, committed: bool
-    ) -> Generator[Any, Any, None]:
-        if remote and committed:
-            yield ScheduleForget(transaction)
-        if remote:
-            yield FinishAll(
-                transaction, tuple([share.part.shard for share in remote]), committed, 10.0
-            )
+    finish = coordinator._finish
 
-    patch.setattr(coordinator, "_finish_participants", broken)
+    async def broken(
+        driver: Driver, transaction: TransactionId, waves: Any, committed: bool
+    ) -> None:
+        if committed:
+            driver.forget(transaction)
+        await finish(driver, transaction, waves, committed)
+
+    patch.setattr(coordinator, "_finish", broken)
 
 
 def treat_timeout_as_rejection(patch: pytest.MonkeyPatch) -> None:
     """W1: the client aborts the participants because the response to its commit did not arrive."""
-    decide = Coordinator._decide
+    ask_home = StepDriver.ask_home
 
-    def broken(
-        self: Coordinator, allocated: AllocatedId, local: Any, remote: Any, tally: WriteResults
-    ) -> Generator[Any, Any, Any]:
-        steps = decide(self, allocated, local, remote, tally)
-        reply = None
-        while True:
-            try:
-                step = steps.send(reply)
-            except StopIteration as end:
-                return end.value
-            reply = yield step
-            if isinstance(step, Decide) and reply is None:
-                reply = Answer(Code.LOCK_CONFLICT)
-            elif isinstance(step, QueryOutcome):
-                reply = Answer(Code.OK, (0,))
+    async def broken(self: StepDriver, *arguments: Any) -> Any:
+        reply = await ask_home(self, *arguments)
+        return Answer(Code.LOCK_CONFLICT) if isinstance(reply, ShardKVError) else reply
 
-    patch.setattr(Coordinator, "_decide", broken)
+    patch.setattr(StepDriver, "ask_home", broken)
 
 
 def replan_with_same_id(patch: pytest.MonkeyPatch) -> None:
     """W3: after its shards move to different groups, the same commit is resent with fewer parts."""
     decide = Coordinator._decide
 
-    def broken(
-        self: Coordinator, allocated: AllocatedId, local: Any, remote: Any, tally: WriteResults
-    ) -> Generator[Any, Any, TxnResult | Any]:
+    async def broken(
+        self: Coordinator,
+        driver: Driver,
+        allocated: AllocatedId,
+        local: Any,
+        remote: Any,
+        tally: WriteResults,
+    ) -> Any:
         if len(local) > 1:
-            parts = tuple([share.part for share in local])
-            others = tuple(sorted([share.part.shard for share in remote]))
-            reply = yield Decide(allocated, parts, others, 3.0)
+            reply = await driver.ask_home(self._commit(allocated, local, remote), 3.0, 0.0)
             if isinstance(reply, Answer) and reply.code is Code.SHARD_NOT_LOCAL:
                 moved = local[1:]
-                replies = yield PrepareAll(allocated, tuple([share.part for share in moved]), 3.0)
+                replies = await driver.prepare(self._prepares(allocated, moved), 3.0)
                 if all(isinstance(answer, Answer) and answer.code is Code.OK for answer in replies):
                     local, remote = local[:1], [*remote, *moved]
-        return (yield from decide(self, allocated, local, remote, tally))
+        return await decide(self, driver, allocated, local, remote, tally)
 
     patch.setattr(Coordinator, "_decide", broken)
 

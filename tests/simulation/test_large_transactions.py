@@ -201,7 +201,7 @@ def test_a_transaction_waits_for_the_feature_level_until_its_timeout() -> None:
         puts = [Put(f"k{number}", "v") for number in range(513)]
         await clerk.txn([], puts[1:])
 
-        with pytest.raises(Unavailable, match=r"until every node is upgraded .*n2 runs an older"):
+        with pytest.raises(Unavailable, match="once every node is upgraded"):
             await clerk.txn([], puts, timeout=3.0)
         assert await clerk.get("k0") is None
         asyncio.get_running_loop().call_later(3.0, upgrade)

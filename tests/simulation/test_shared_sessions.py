@@ -155,7 +155,7 @@ def test_the_threads_session_is_lent_again_after_another_kind_of_write_used_it()
         sessions, loop = kv._internals.engine._sessions[0], asyncio.get_running_loop()
         sessions.lend(loop.time())
 
-        await kv.delete_prefix("absent/")
+        await kv.add("counter")
 
         assert sessions.borrow(Pending(loop.create_future(), b"key"), loop.time())
         assert session_counts(cluster) == [1]

@@ -10,10 +10,11 @@ from labrpc.sim.loop import run
 from labrpc.sim.network import HEALTHY
 from shardctrler.types import ShardId
 from shardkv import Put
-from shardkv.client.txn.keepalive import keepalive_part
+from shardkv.client.txn.transaction_runner import keepalive_for
 from shardkv.common.routing import SlotRouting
+from shardkv.common.types import SessionId
 from shardkv.group.server.abandoned_transactions import PART_TIMEOUT_SECONDS, PIECE_TIMEOUT_SECONDS
-from shardkv.protocol.commands import BatchWrite, Op, Participant
+from shardkv.protocol.commands import BatchWrite, Op, Prepare, TransactionId
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.simulated_transactions import unlocked
@@ -123,9 +124,11 @@ def test_client_stuck_on_one_group_releases_locks_in_the_other() -> None:
 
 @pytest.mark.smoke
 def test_a_keepalive_requires_a_key_to_be_both_absent_and_present() -> None:
-    part = Participant(ShardId(1), (), (BatchWrite(Op.PUT, b"key", b"value"),))
+    transaction = TransactionId(ShardId(2), SessionId(1), 1)
+    put = BatchWrite(Op.PUT, b"key", b"value")
+    prepare = Prepare(ShardId(1), SessionId(1), 1, 1, transaction, 1, (), (put,))
 
-    shard, checks, writes = keepalive_part(part)
+    shard, checks, writes = keepalive_for(prepare).part
 
     assert (shard, writes) == (1, ())
     assert {(check.key, check.operand) for check in checks} == {(b"key", 0), (b"key", None)}

@@ -23,7 +23,7 @@ from simulator.cluster import SimCluster
 def test_snapshot_retries_if_key_changes_before_validation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The home's keys are not locked: they are read, and then checked by the `Commit`."""
+    """The keys are locked at once, and one in the home shard is written all the time."""
     monkeypatch.setattr(snapshots, "CONFLICTS_MAX", 0)
 
     async def main() -> None:
@@ -61,7 +61,7 @@ def test_snapshot_retries_if_key_changes_before_validation(
     ("lost_max", "kind", "call"),
     [
         pytest.param(2, AsyncStore, "txn", id="the keys are checked"),
-        pytest.param(0, Transactions, "snapshot", id="the keys are locked"),
+        pytest.param(0, Transactions, "read_locked", id="the keys are locked"),
     ],
 )
 def test_snapshot_retries_if_validation_outcome_is_unknown(

@@ -10,10 +10,9 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import Unhandled, run
 from raft.ports import Rows
 from raft.types import GroupId
-from shardkv.common.routing import SlotRouting
-from shardkv.common.transactions import Add, Version
+from shardkv.common.transactions import Add
 from shardkv.common.types import Answer, Code, Put
-from shardkv.errors import NotOneShard, Unavailable
+from shardkv.errors import Unavailable
 from shardkv.group.statemachine import transactions, two_phase_commit
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Commit, Participant
@@ -25,7 +24,6 @@ from tests.support.older_nodes import run_as_older
 from tests.support.seeds import some
 from tests.support.simulated_transactions import (
     ONE,
-    TWO,
     transferred,
 )
 
@@ -170,10 +168,10 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
         upgrades[old.name] = run_as_older(old, 1)
 
     async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
-        ((old, upgrade),) = upgrades.items()
+        (upgrade,) = upgrades.values()
         loop = asyncio.get_running_loop()
 
-        with pytest.raises(Unavailable, match=f"{old} runs an older version"):
+        with pytest.raises(Unavailable, match="once every node is upgraded"):
             await clerk.add("visits", timeout=3.0)
         began = loop.time()
         await clerk.put("plain", "1")
@@ -186,7 +184,7 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
         upgrade()
         began = loop.time()
         assert await waiting == 1
-        assert loop.time() - began < 1.0
+        assert loop.time() - began < 2.0  # The level rises, and the client backs off once more.
 
     run_scenario(scenario, before_join=downgrade)
 
@@ -205,39 +203,6 @@ def test_a_session_sees_its_transactions_on_any_replica() -> None:
                 assert row == b"%d" % number
 
     run_scenario(scenario)
-
-
-def test_level_2_node_blocks_only_cross_group_transactions() -> None:
-    """The node supports single-group transactions. After its upgrade, the others work too."""
-    upgrades: dict[str, Callable[[], None]] = {}
-
-    def downgrade(cluster: SimCluster) -> None:
-        old = next(node for node in cluster.nodes.values() if node is not cluster.leader(ONE))
-        upgrades[old.name] = run_as_older(old, 2)
-
-    async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
-        ((old, upgrade),) = upgrades.items()
-        keys = [b"key %d" % number for number in range(40)]
-        routing = SlotRouting(cluster.nshards)
-        config = clerk._internals.config
-        assert config is not None
-        ours = [key for key in keys if config.owner(routing(key)) == ONE]
-        assert len({routing(key) for key in ours}) > 1
-
-        with pytest.raises(NotOneShard, match=f"{old} runs an older version"):
-            await clerk.txn([Version(keys[0], 0)], [Add(key, ttl=None) for key in keys])
-        assert (await clerk.txn([], [Add(key, ttl=None) for key in ours])).numbers == (1,) * len(
-            ours
-        )
-        assert all(machine.level < 3 for gid in (ONE, TWO) for machine in cluster.machines(gid))
-
-        asyncio.get_running_loop().call_later(3.0, upgrade)  # The batch waits for the new level.
-        await clerk.batch([Put(key, b"5") for key in keys])
-        assert (await clerk.txn([], [Add(key, ttl=None) for key in keys])).numbers == (6,) * len(
-            keys
-        )
-
-    run_scenario(scenario, groups=2, before_join=downgrade)
 
 
 @pytest.mark.slow

@@ -204,15 +204,14 @@ async def test_a_lost_decision_does_not_separate_a_record_from_its_fingerprint(m
     home = f"user/{await scene.key_in(G1)}"
     keys = [await scene.key_in(gid) for gid in (G2, G3)]
     owners = (await scene.world.admin.newest()).config.shards
-    finish = coordinator._finish_participants
 
-    def finish_only_the_record(transaction, remote, *, committed):
-        remote = [each for each in remote if not committed or owners[each.part.shard] == G2]
-        yield next(finish(transaction, remote, committed=committed), coordinator.Pause(0))
+    async def finish_only_the_record(driver, transaction, waves, committed):
+        shards = [shard for shard in waves[0] if not committed or owners[shard] == G2]
+        await driver.finish(transaction, shards, committed)
 
     await scene.leave_a_follower_behind()
     with monkeypatch.context() as patch:
-        patch.setattr(coordinator, "_finish_participants", finish_only_the_record)
+        patch.setattr(coordinator, "_finish", finish_only_the_record)
         patch.setattr(
             "shardkv.client.txn.transaction.TransactionPending.home_first_parts",
             lambda self, owner: sorted(self.parts, key=lambda each: owner(each.part.shard)),

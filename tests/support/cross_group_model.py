@@ -7,21 +7,7 @@ from typing import Any, Final, NamedTuple
 from raft.disk.overlay import Overlay
 from raft.types import GroupId, Index
 from shardctrler.types import ShardId
-from shardkv.client.txn.coordinator import (
-    AllocatedId,
-    AllocateId,
-    Coordinator,
-    Decide,
-    FinishAll,
-    Locate,
-    Pause,
-    PrepareAll,
-    QueryOutcome,
-    Release,
-    ReportResult,
-    RunInBackground,
-    ScheduleForget,
-)
+from shardkv.client.txn.coordinator import AllocatedId, Coordinator
 from shardkv.client.txn.transaction import split_by_shard
 from shardkv.common.limits import SESSION_WINDOW
 from shardkv.common.transactions import TxnResult
@@ -52,6 +38,19 @@ from simulator.commit_checker import State, Write
 from simulator.range_model import RangeModel
 from simulator.serializability import Step, find_anomaly
 from simulator.transaction_checker import Request, TransactionChecker
+from tests.support.coordinator_steps import (
+    AllocateId,
+    Decide,
+    FinishAll,
+    Pause,
+    PrepareAll,
+    QueryOutcome,
+    Release,
+    ReportResult,
+    RunInBackground,
+    ScheduleForget,
+    steps_of,
+)
 from tests.support.migration_model import ELSEWHERE, GIDS, SHARDS, Proposal, World
 from tests.support.stores import Group
 
@@ -524,7 +523,7 @@ class Client:
             rng=self.rng,
         )
         reported: list[TxnResult | ShardKVError] = []
-        steps = coordinator.run()
+        steps = steps_of(coordinator, lambda shard: world.knows(ForgetOutcomes(shard)))
         if self.rng.random() < 0.5:
             yield from self.carry_out(steps, reported)
             return reported[0]
@@ -550,8 +549,6 @@ class Client:
                 return
             answer = None
             match step:
-                case Locate(shards):
-                    answer = {shard: world.knows(ForgetOutcomes(shard)) for shard in shards}
                 case AllocateId(home):
                     has = yield from self.sessions_for([home])
                     answer = Unavailable("no session")
@@ -564,7 +561,7 @@ class Client:
                     (said,) = yield from send_with_retries(
                         [Commit(*number.id, number.floor, parts, others)], 5
                     )
-                    answer = None if said.code in RETRIABLE else said
+                    answer = OutcomeUnknown("silent") if said.code in RETRIABLE else said
                     if said.code is Code.SESSION_EXPIRED:
                         # An earlier duplicate may have been applied, which is especially likely in
                         # this model.

@@ -138,8 +138,14 @@ class Pending:
         """Return the key's new version or, for a delete, that of its tombstone if it left one."""
         return KeyVersion(answer.details[-1] if answer.details else 0)
 
+    def numbers(self) -> tuple[ShardId, SessionId, int, int]:
+        """Return the shard, session, sequence number and current floor that a write carries."""
+        session = self.session
+        assert session is not None, "a write must have a sequence number"
+        return self.shard, session.number, self.seq, session.floor
+
     def to_wire(self) -> Get | bytes:
-        """Return the wire form of the operation. A write carries its session's current floor."""
+        """Return the wire form of the operation."""
         if self.op is not None:
             assert self.session is not None and self.key is not None, (
                 "a write must have a sequence number"
@@ -190,10 +196,7 @@ class BatchPending(Pending):
         return [KeyVersion(detail) for detail in answer.details]
 
     def to_wire(self) -> bytes:
-        session = self.session
-        assert session is not None, "a write must have a sequence number"
-        numbers = session.number, self.seq, session.floor
-        return encode(Batch(self.shard, *numbers, self.writes, self.idempotency_key))
+        return encode(Batch(*self.numbers(), self.writes, self.idempotency_key))
 
 
 Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep

@@ -71,9 +71,6 @@ class SetTtlPending(RenewalPending):
         self.ttl_ms = ttl_ms
 
     def to_wire(self) -> bytes:
-        session = self.session
-        assert session is not None, "a write must have a sequence number"
+        shard, session, seq, floor = self.numbers()
         ttls = (self.ttl_ms,) * len(self.keys)
-        return encode(
-            RenewTtls(self.shard, self.keys, ttls, session.number, self.seq, session.floor)
-        )
+        return encode(RenewTtls(shard, self.keys, ttls, session, seq, floor))

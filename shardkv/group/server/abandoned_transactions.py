@@ -5,7 +5,7 @@ normally sends within milliseconds. If a prepared part still exists 2 seconds af
 received a `Prepare` of its transaction, the participant's leader sends `ResolveOutcome` to the home
 shard (coordinator), which aborts the transaction if it is still undecided. The leader then finishes
 the part accordingly. The pieces of a large transaction get 6 seconds. A client that is still
-sending data restarts these periods with keepalives (`shardkv/client/txn/keepalive.py`).
+sending data restarts these periods with keepalives (`shardkv/client/txn/transaction_runner.py`).
 
 The home shard keeps a commit record until all participants have finished. If a record still exists
 after 5 seconds, the home shard's leader finishes every participant and deletes the record.

@@ -35,7 +35,7 @@ async def times_out(message: str) -> AsyncIterator[None]:
     async with asyncio.timeout(TIMEOUT + 0.5):
         with pytest.raises(Unavailable, match=message):
             yield
-    assert loop.time() - started >= TIMEOUT
+    assert loop.time() >= started + TIMEOUT
 
 
 @pytest.mark.slow

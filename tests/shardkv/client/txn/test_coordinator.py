@@ -10,7 +10,8 @@ account. The total balance shows whether transactions were atomic, and the lists
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from random import Random
 from typing import Any
 
@@ -20,38 +21,33 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.txn import coordinator
-from shardkv.client.txn.coordinator import (
-    AllocatedId,
-    AllocateId,
-    Await,
-    Coordinator,
-    Decide,
-    FinishAll,
-    Locate,
-    Pause,
-    PrepareAll,
-    QueryOutcome,
-    Release,
-    ReportResult,
-    RunInBackground,
-    ScheduleForget,
-)
-from shardkv.client.txn.snapshots import LockedSnapshot
+from shardkv.client.txn.coordinator import AllocatedId, Coordinator, Reply
+from shardkv.client.txn.large import LockedRead
 from shardkv.client.txn.transaction import split_by_shard
 from shardkv.common.transactions import TxnResult
-from shardkv.common.types import Answer, Code, KeyVersion, Row, SessionId
+from shardkv.common.types import Answer, Code, SessionId
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError, Unavailable, possibly_applied
 from shardkv.protocol.commands import (
     Addition,
     BatchWrite,
     Check,
     CheckKind,
+    Commit,
     Op,
     Participant,
+    Prepare,
+    ResolveOutcome,
     TransactionId,
 )
 from simulator.serializability import Step as Done_
 from simulator.serializability import find_anomaly
+from tests.support.coordinator_steps import (
+    AllocateId,
+    Pause,
+    PrepareAll,
+    ReportResult,
+    steps_of,
+)
 from tests.support.seeds import some
 
 SHARDS = 4
@@ -129,13 +125,13 @@ class World:
 
     # Shard operations
 
-    def prepare(self, number: AllocatedId, part: Participant) -> Answer:
+    def prepare(self, command: Prepare, request: object) -> Answer:
+        part, at = command.part, ("prepare", request)
         shard = self.shards[part.shard]
-        at = ("prepare", number.id)
         if at not in shard.answers:
-            shard.answers[at] = answer = shard.judge(part, number.id)
+            shard.answers[at] = answer = shard.judge(part, command.id)
             if answer is OK:
-                shard.parts[number.id] = (self.loop.time(), part)
+                shard.parts[command.id] = (self.loop.time(), part)
                 # A part's result is known as soon as its keys are locked.
                 details: list[int] = []
                 for write in part.writes:
@@ -144,7 +140,7 @@ class World:
         return shard.answers[at]
 
     def commit(
-        self, number: AllocatedId, parts: Sequence[Participant], others: tuple[ShardId, ...]
+        self, number: Commit, parts: Sequence[Participant], others: tuple[ShardId, ...]
     ) -> Answer:
         home = self.shards[number.id.home]
         if number.id in home.answers:
@@ -248,48 +244,26 @@ class World:
         """Take locking snapshots, each of which must show the same total balance."""
         keys = [b"a%d" % account for account in range(ACCOUNTS)]
 
-        async def read() -> list[Row]:
-            found = []
+        exist = split_by_shard([Check(CheckKind.VERSION, key, None) for key in keys], (), shard_of)
+        balances: dict[bytes, int] = {}
+
+        async def read() -> None:
             for key in keys:
                 shard = self.shards[shard_of(key)]
                 while shard.is_locked(key):  # noqa: ASYNC110 - the real client polls too
                     await asyncio.sleep(0.001)
-                found.append(Row(b"%d" % shard.balances[key], KeyVersion(shard.versions[key])))
+                balances[key] = shard.balances[key]
                 await asyncio.sleep(self.late())
-            return found
 
-        async def carried_out(steps: Coordinator) -> TxnResult | ShardKVError:
-            reported: asyncio.Future[TxnResult | ShardKVError] = self.loop.create_future()
-            client.begin(client.carry_out(steps.run(), reported))
-            return await reported
-
-        async def one(seconds: float) -> LockedSnapshot:
-            steps = LockedSnapshot(
-                keys, await read(), read, shard_of,
-                clock=self.loop.time, deadline=self.loop.time() + seconds, rng=self.rng,
-            )  # fmt: skip
-            outcome = await carried_out(steps)
-            if isinstance(outcome, TxnResult):
-                assert sum(int(row.value or 0) for row in steps.rows) == ACCOUNTS * OPENING
-                self.saw["snapshot"] += 1
-            elif is_still:
-                raise outcome
-            return steps
-
-        is_still = False
         while not self.calm:
-            steps, before = await one(5), self.saw["snapshot"]
-            is_still = True
-            still = steps.home_lock(
-                SHARDS, lambda: one(self.rng.choice((0.02, 1))),
-                clock=self.loop.time, deadline=self.loop.time() + 5, rng=self.rng,
-            )  # fmt: skip
-            if isinstance(await carried_out(still), TxnResult):
-                assert self.saw["snapshot"] > before, (
-                    "the outer step succeeds only if the nested snapshot did"
-                )
-                self.saw["snapshot while its home is still"] += 1
-            is_still = False
+            deadline = self.loop.time() + 5
+            snapshot = LockedRead(
+                exist, read, clock=self.loop.time, deadline=deadline, rng=self.rng
+            )
+            if isinstance(await client.coordinate(snapshot), TxnResult):
+                assert sum(balances.values()) == ACCOUNTS * OPENING
+                self.saw["snapshot"] += 1
+            await asyncio.sleep(self.rng.uniform(0, 0.1))
 
     async def move(self) -> None:
         while not self.calm:
@@ -298,11 +272,11 @@ class World:
 
 
 class Client:
-    """Executes the steps that coordinators yield."""
+    """Runs coordinators against the model."""
 
     def __init__(self, world: World, name: int) -> None:
         self.world, self.session, self.seq = world, SessionId(name), 0
-        self.tasks: list[asyncio.Task[None]] = []
+        self.tasks: list[asyncio.Task[Any]] = []
 
     async def transfer(self, name: str) -> None:
         world, rng = self.world, self.world.rng
@@ -313,7 +287,6 @@ class Client:
         writes: list[BatchWrite | Addition] = [Addition(source, -amount)]
         writes += [Addition(target, amount // len(targets)) for target in targets]
         writes += [BatchWrite(Op.APPEND, key, name.encode()) for key in accounts]
-        reported: asyncio.Future[TxnResult | ShardKVError] = world.loop.create_future()
         began = world.loop.time()
         steps = Coordinator(
             split_by_shard(checks, writes, shard_of),
@@ -322,8 +295,7 @@ class Client:
             deadline=began + rng.choice((0.1, 1.0, 5.0)),
             rng=rng,
         )
-        self.begin(self.carry_out(steps.run(), reported))
-        outcome = await reported
+        outcome = await self.coordinate(steps)
         if isinstance(outcome, TxnResult):
             world.steps.append(Done_(name, began, world.loop.time(), tuple(accounts)))
         elif isinstance(outcome, OutcomeUnknown):
@@ -332,64 +304,57 @@ class Client:
             assert isinstance(outcome, CheckFailed | Unavailable), outcome
         world.saw[type(outcome).__name__] += 1
 
-    def begin(self, work: Any) -> None:
+    async def coordinate(self, coordinator: Coordinator) -> TxnResult | ShardKVError:
+        """Return the outcome, or `OutcomeUnknown` if the protocol continues past the deadline."""
+        task = self.world.loop.create_task(coordinator.run(self))
+        self.tasks.append(task)
+        await asyncio.wait([task], timeout=coordinator.deadline + 0.01 - self.world.loop.time())
+        return task.result() if task.done() else OutcomeUnknown("request timed out")
+
+    # The methods of `Driver`
+
+    def locate(self, shards: Sequence[ShardId]) -> dict[ShardId, GroupId]:
+        return {shard: self.world.shards[shard].group for shard in shards}
+
+    async def allocate_id(self, home: ShardId, seconds: float) -> AllocatedId:
+        self.seq += 1
+        return AllocatedId(TransactionId(home, self.session, self.seq), 1)
+
+    def release_id(self) -> None:
+        """The model has no sessions."""
+
+    async def prepare(self, commands: Sequence[Prepare], seconds: float) -> list[Reply]:
+        world = self.world
+        asks = [world.ask(partial(world.prepare, each, object()), seconds) for each in commands]
+        return [said or Unavailable("nobody answered") for said in await asyncio.gather(*asks)]
+
+    def keep_alive(self, commands: Sequence[Prepare], seconds: float) -> None:
+        """The model's leaders resolve transactions at any time."""
+
+    async def ask_home(
+        self, command: Commit | ResolveOutcome, seconds: float, linger: float
+    ) -> Reply:
+        world = self.world
+        if isinstance(command, Commit):
+            act = partial(world.commit, command, command.parts, command.participants)
+        else:
+            act = partial(world.settle, TransactionId(*command[:3]))
+        return await world.ask(act, seconds + linger) or OutcomeUnknown("nobody answered")
+
+    async def finish(
+        self, transaction: TransactionId, shards: Sequence[ShardId], committed: bool
+    ) -> bool:
+        finishes = [partial(self.world.finish, at, transaction, committed) for at in shards]
+        return all([await self.world.ask(each, 10.0) for each in finishes])
+
+    def forget(self, transaction: TransactionId) -> None:
+        self.spawn(self.world.ask(partial(self.world.forget, transaction), 1.0))
+
+    def spawn(self, work: Any) -> None:
         self.tasks.append(self.world.loop.create_task(work))
 
-    async def carry_out(
-        self,
-        steps: "Generator[Any, Any, None]",
-        reported: "asyncio.Future[TxnResult | ShardKVError]",
-    ) -> None:
-        reply: Any = None
-        while True:
-            try:
-                step = steps.send(reply)
-            except StopIteration:
-                return
-            reply = await self.do(step, reported)
-
-    async def do(self, step: Any, reported: "asyncio.Future[TxnResult | ShardKVError]") -> Any:
-        world = self.world
-        match step:
-            case Locate():
-                return {shard: world.shards[shard].group for shard in step.shards}
-            case AllocateId():
-                self.seq += 1
-                return AllocatedId(TransactionId(step.home, self.session, self.seq), 1)
-            case PrepareAll(number, parts, seconds):
-
-                async def one(part: Participant) -> Answer | ShardKVError:
-                    said = await world.ask(lambda: world.prepare(number, part), seconds)
-                    return said or Unavailable("nobody answered")
-
-                return await asyncio.gather(*[one(part) for part in parts])
-            case Decide(number, parts, others, seconds):
-                return await world.ask(lambda: world.commit(number, parts, others), seconds)
-            case QueryOutcome(number, seconds):
-                return await world.ask(lambda: world.settle(number.id), seconds)
-            case FinishAll(transaction, shards, done, seconds):
-                heard = [
-                    await world.ask(lambda at=at: world.finish(at, transaction, done), seconds)  # type: ignore[misc]
-                    for at in shards
-                ]
-                return all(heard)
-            case ScheduleForget(transaction):
-                await world.ask(lambda: world.forget(transaction), 1.0)
-            case RunInBackground():
-                self.begin(self.carry_out(step.steps, reported))
-            case ReportResult():
-                if not reported.done():
-                    reported.set_result(step.outcome)
-            case Await(call):
-                try:
-                    return await call()
-                except ShardKVError as error:
-                    return error
-            case Pause():
-                await asyncio.sleep(step.seconds)
-            case _:
-                assert isinstance(step, Release)
-        return None
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
 
     async def live(self, transfers: int) -> None:
         for at in range(transfers):
@@ -450,7 +415,6 @@ def test_transactions_are_atomic_under_message_loss_and_crashes(seeds: range) ->
 
     reached = {
         "snapshot",
-        "snapshot while its home is still",
         "over groups",
         "one group",
         "settled against",
@@ -466,15 +430,20 @@ def test_prepare_timeout_before_commit_fails_definitely() -> None:
     done"."""
     now = 0.0
     writes = [BatchWrite(Op.PUT, b"a0", b"x"), BatchWrite(Op.PUT, b"a1", b"x")]
-    asking = Coordinator(
-        split_by_shard((), writes, shard_of), writes, clock=lambda: now, deadline=1.0, rng=Random(1)
-    ).run()
+    asking = steps_of(
+        Coordinator(
+            split_by_shard((), writes, shard_of),
+            writes,
+            clock=lambda: now,
+            deadline=1.0,
+            rng=Random(1),
+        ),
+        lambda shard: GroupId(1 + shard),
+    )
     reply: Any = None
     while not isinstance(step := asking.send(reply), ReportResult):
         reply = None
         match step:
-            case Locate():
-                reply = {ShardId(0): GroupId(1), ShardId(1): GroupId(2)}
             case AllocateId(home):
                 reply = AllocatedId(TransactionId(home, SessionId(1), 1), 1)
             case PrepareAll():
@@ -488,15 +457,16 @@ def test_prepare_timeout_before_commit_fails_definitely() -> None:
 @pytest.mark.parametrize("order", [1, -1])
 def test_failed_check_is_reported_despite_unresponsive_shard(order: int) -> None:
     checks = [Check(CheckKind.AT_LEAST, key, 1) for key in (b"a0", b"a1", b"a2")]
-    asking = Coordinator(
-        split_by_shard(checks, (), shard_of), (), clock=lambda: 0.0, deadline=1.0, rng=Random(1)
-    ).run()
+    asking = steps_of(
+        Coordinator(
+            split_by_shard(checks, (), shard_of), (), clock=lambda: 0.0, deadline=1.0, rng=Random(1)
+        ),
+        lambda shard: GroupId(1 + shard),
+    )
     reply: Any = None
     while not isinstance(step := asking.send(reply), ReportResult | Pause):
         reply = None
         match step:
-            case Locate():
-                reply = {ShardId(number): GroupId(1 + number) for number in range(3)}
             case AllocateId(home):
                 reply = AllocatedId(TransactionId(home, SessionId(1), 1), 1)
             case PrepareAll():

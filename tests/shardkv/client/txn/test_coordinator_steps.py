@@ -7,27 +7,13 @@ import pytest
 
 from shardkv.client.engine.attempt_timeout import SLOW_LINK_BYTES
 from shardkv.client.txn.coordinator import (
-    FINISH_SECONDS,
     LINGER_SECONDS,
     PAUSE_SECONDS_MAX,
     PAUSE_SECONDS_MIN,
     PREPARE_SECONDS,
     SMALL_BYTES,
     AllocatedId,
-    AllocateId,
-    Await,
     Coordinator,
-    Decide,
-    FinishAll,
-    KeepAlive,
-    Locate,
-    Pause,
-    PrepareAll,
-    QueryOutcome,
-    Release,
-    ReportResult,
-    RunInBackground,
-    ScheduleForget,
 )
 from shardkv.client.txn.large import LargeCoordinator, LockedRead
 from shardkv.client.txn.transaction import split_by_shard
@@ -46,6 +32,20 @@ from shardkv.errors import (
     unavailable,
 )
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, TransactionId
+from tests.support.coordinator_steps import (
+    AllocateId,
+    Decide,
+    FinishAll,
+    KeepAlive,
+    Pause,
+    PrepareAll,
+    QueryOutcome,
+    Release,
+    ReportResult,
+    RunInBackground,
+    ScheduleForget,
+    steps_of,
+)
 from tests.support.stores import ok
 
 HOME, START, TIMEOUT = 3, 100.0, 10.0
@@ -83,7 +83,7 @@ class Transaction:
         """Run to the end, with the first replies to each type of step, and the time it takes."""
         self._replies = {kind: iter(each) for kind, each in (replies or {}).items()}
         self._durations = durations or {}
-        self._drive(self.coordinator.run())
+        self._drive(steps_of(self.coordinator, self.groups.__getitem__))
         return self
 
     def _drive(self, generator):
@@ -104,8 +104,6 @@ class Transaction:
 
     def _success(self, step):
         match step:
-            case Locate():
-                return {shard: self.groups[shard] for shard in step.shards}
             case AllocateId(home):
                 return AllocatedId(TransactionId(home, 1, len(self.all(AllocateId))), 1)
             case PrepareAll():
@@ -136,13 +134,13 @@ class Transaction:
 def test_a_transaction_prepares_other_groups_commits_finishes_and_forgets():
     txn = Transaction().run(durations={PrepareAll: 0.5})
 
-    assert txn.steps[:2] == [Locate((3, 2, 1, 0)), AllocateId(HOME)]
-    prepare, decide = txn.steps[2:4]
+    assert txn.steps[0] == AllocateId(HOME)
+    prepare, decide = txn.steps[1:3]
     assert (prepare.allocated, shards(prepare), prepare.seconds) == (FIRST, [1, 0], PREPARE_SECONDS)
     assert (decide.allocated, shards(decide), decide.others) == (FIRST, [3, 2], (0, 1))
     assert decide.seconds == TIMEOUT - 0.5
-    assert txn.steps[5:] == [
-        FinishAll(FIRST.id, (1, 0), True, FINISH_SECONDS),
+    assert txn.steps[3:] == [
+        FinishAll(FIRST.id, (1, 0), True),
         ScheduleForget(FIRST.id),
         Release(FIRST),
         ReportResult(RESULT),
@@ -173,7 +171,7 @@ def test_nothing_is_locked_until_the_home_shard_has_responded():
     retried = Transaction().run({AllocateId: [SILENCE]})
 
     assert (denied.kinds_after(AllocateId), denied.outcome) == ([ReportResult], DENIED)
-    assert (retried.kinds_after(AllocateId)[:2], retried.outcome) == ([Pause, Locate], RESULT)
+    assert (retried.kinds_after(AllocateId)[:2], retried.outcome) == ([Pause, AllocateId], RESULT)
 
 
 def test_any_failed_prepare_aborts_every_participant_without_a_commit():
@@ -185,8 +183,8 @@ def test_any_failed_prepare_aborts_every_participant_without_a_commit():
 
         txn = Transaction().run({PrepareAll: [list(replies)]})
 
-        abort = FinishAll(FIRST.id, (1, 0), False, FINISH_SECONDS)
-        assert txn.steps[4:6] == [Release(FIRST), abort], replies
+        abort = FinishAll(FIRST.id, (1, 0), False)
+        assert txn.steps[2:4] == [Release(FIRST), abort], replies
         final = next((reply for reply in replies if reply in (failed_check, DENIED)), None)
         if final is None:
             assert [step.allocated for step in txn.all(Decide)] == [SECOND], replies
@@ -225,7 +223,7 @@ def test_an_inconclusive_commit_that_was_aborted_is_replanned_under_a_new_id():
     for reply in INCONCLUSIVE:
         txn = Transaction().run({Decide: [reply], QueryOutcome: [ok(0)]})
 
-        assert txn.all(QueryOutcome) == [QueryOutcome(FIRST, TIMEOUT)], reply
+        assert txn.all(QueryOutcome) == [QueryOutcome(FIRST, TIMEOUT, LINGER_SECONDS)], reply
         if reply is DENIED:
             assert (txn.notified, txn.outcome) == ([(1, False)], DENIED)
             continue
@@ -235,11 +233,11 @@ def test_an_inconclusive_commit_that_was_aborted_is_replanned_under_a_new_id():
 
 
 def test_an_inconclusive_commit_that_was_applied_is_only_resent_for_its_result():
-    for reply, again in product(INCONCLUSIVE, (ok(13, 12), None, *INCONCLUSIVE)):
+    for reply, again in product(INCONCLUSIVE, (ok(13, 12), *INCONCLUSIVE)):
         txn = Transaction().run({Decide: [reply, again], QueryOutcome: [ok(1)]}, {QueryOutcome: 1})
 
         first, resent = txn.all(Decide)
-        assert resent == first._replace(seconds=TIMEOUT - 1), (reply, again)
+        assert resent == first._replace(seconds=TIMEOUT - 1, linger=0), (reply, again)
         assert txn.notified == [(1, True)], (reply, again)
         assert txn.kinds_after(ScheduleForget) == [Decide, Release, ReportResult], (reply, again)
         if again == ok(13, 12):
@@ -258,20 +256,19 @@ def test_a_transaction_with_an_unknown_outcome_is_never_retried():
 
 
 def test_the_protocol_continues_after_the_caller_has_timed_out():
+    unknown = possibly_applied("request timed out")
     for commit, queries, notified in (
         (ok(13, 12), [], [(1, True)]),
         (CONFLICT, [], [(1, False)]),
-        (None, [None, ok(1)], [(1, True)]),
-        (None, [None, ok(0)], [(1, False)]),
-        (None, [None, None], []),
+        (unknown, [ok(1)], [(1, True)]),
+        (unknown, [ok(0)], [(1, False)]),
+        (unknown, [unknown], []),
     ):
-        txn = Transaction().run({Decide: [None, commit], QueryOutcome: queries}, {Decide: TIMEOUT})
+        txn = Transaction().run({Decide: [commit], QueryOutcome: queries}, {Decide: TIMEOUT + 1})
 
-        first, report, second = txn.steps[4:7]
-        assert type(report.outcome) is OutcomeUnknown
-        assert second == first._replace(seconds=LINGER_SECONDS)
-        waits = [step.seconds for step in txn.all(QueryOutcome)]
-        assert waits == ([0, LINGER_SECONDS] if queries else [])
+        assert txn.all(Decide)[0][-2:] == (TIMEOUT, LINGER_SECONDS)
+        waits = [step[-2:] for step in txn.all(QueryOutcome)]
+        assert waits == ([(0, LINGER_SECONDS)] if queries else [])
         assert (txn.notified, txn.all(Release)) == (notified, [Release(FIRST)]), (commit, queries)
 
 
@@ -323,26 +320,27 @@ def test_only_a_transaction_with_much_data_gets_extra_time_and_keepalives():
     for prepare_takes, commit_gets in ((0, seconds), (TIMEOUT - 1, 1)):
         txn = Transaction(size=SLOW_LINK_BYTES).run(durations={PrepareAll: prepare_takes})
 
-        before, prepare, after = txn.steps[3:6]
+        before, prepare, after = txn.steps[1:4]
         assert txn.kinds_after(AllocateId)[:4] == [KeepAlive, PrepareAll, KeepAlive, Decide]
-        assert before == KeepAlive(FIRST, prepare.parts, seconds, False)
+        assert before == KeepAlive(FIRST, prepare.parts, seconds)
         assert (prepare.seconds, after) == (seconds, before._replace(seconds=commit_gets))
 
 
 def test_the_commit_of_a_large_transaction_has_no_parts():
     txn = Transaction((), kind=LargeCoordinator).run({Decide: [CONFLICT]}, {Decide: TIMEOUT})
 
-    assert txn.all(Decide) == [Decide(FIRST, (), (0, 1, 2, 3), TIMEOUT)]
+    assert txn.all(Decide) == [Decide(FIRST, (), (0, 1, 2, 3), TIMEOUT, LINGER_SECONDS)]
     assert "held '3a', '2a', '1a' and 1 other key:" in str(txn.outcome)
 
 
 def test_a_failed_read_under_locks_aborts_without_a_commit():
-    def locked_read(shares, _, **timing):
-        return LockedRead(shares, pytest.fail, **timing)
+    async def read():
+        raise DENIED
 
-    txn = Transaction(writes=(), kind=locked_read).run({Await: [DENIED]})
+    txn = Transaction(writes=(), kind=lambda shares, _, **more: LockedRead(shares, read, **more))
+    txn.run()
 
-    assert txn.kinds_after(Await) == [Release, FinishAll, ReportResult]
+    assert txn.kinds_after(PrepareAll) == [KeepAlive, Release, FinishAll, ReportResult]
     assert (txn.notified, txn.outcome) == ([(1, False)], DENIED)
 
 

@@ -14,17 +14,7 @@ from random import Random
 
 import pytest
 
-from shardctrler.types import ShardId
-from shardkv.client.txn.coordinator import (
-    AllocatedId,
-    AllocateId,
-    Coordinator,
-    Decide,
-    Locate,
-    PrepareAll,
-    QueryOutcome,
-    Release,
-)
+from shardkv.client.txn.coordinator import AllocatedId, Coordinator
 from shardkv.client.txn.transaction import split_by_shard
 from shardkv.common.types import Answer, Code, SessionId
 from shardkv.protocol.commands import (
@@ -36,6 +26,14 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 from simulator.commit_checker import State
+from tests.support.coordinator_steps import (
+    AllocateId,
+    Decide,
+    PrepareAll,
+    QueryOutcome,
+    Release,
+    steps_of,
+)
 from tests.support.cross_group_model import run, shard_of
 from tests.support.migration_model import GIDS, seen_in
 from tests.support.seeds import some
@@ -88,10 +86,9 @@ def test_replanning_settles_previous_transaction_id_first() -> None:
         split_by_shard((), writes, shard_of), writes, clock=lambda: 0.0, deadline=9.0, rng=Random(1)
     )
     number = AllocatedId(TransactionId(S3, SessionId(1), 1), 1)
-    steps = coordinator.run()
+    steps = steps_of(coordinator, lambda shard: GIDS[0])
 
-    assert next(steps) == Locate((S3, ShardId(0)))
-    assert steps.send({S3: GIDS[0], ShardId(0): GIDS[0]}) == AllocateId(S3)
+    assert next(steps) == AllocateId(S3)
     commit = steps.send(number)
     assert isinstance(commit, Decide) and len(commit.parts) == 2
     asks = steps.send(Answer(Code.SHARD_NOT_LOCAL, (0,)))
@@ -100,5 +97,5 @@ def test_replanning_settles_previous_transaction_id_first() -> None:
     step = steps.send(ok(0))
     while not isinstance(step, AllocateId):
         reported.append(step)
-        step = steps.send({S3: GIDS[0], ShardId(0): GIDS[1]} if isinstance(step, Locate) else "")
+        step = next(steps)
     assert Release(number) in reported and not any(isinstance(one, PrepareAll) for one in reported)

@@ -6,7 +6,6 @@ transaction over three groups and fails chosen commands.
 """
 
 import asyncio
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -62,22 +61,14 @@ class Commands:
 def commands(monkeypatch: pytest.MonkeyPatch) -> Commands:
     commands, start, run = Commands(), ControlOperations.start, Operations.run
 
-    def intercept(
-        self: ControlOperations,
-        pending: Pending,
-        seconds: float,
-        heard: Callable[[Any], None] | None = None,
-    ) -> None:
+    def intercept(self: ControlOperations, pending: Pending, seconds: float) -> None:
         failure = None
         if isinstance(pending, ControlPending):
             commands.sent.append(pending.command)
             failure = commands.failure_of(pending)
         if failure is None:
-            start(self, pending, seconds, heard)
-            return
-        if heard is not None:
-            pending.future.add_done_callback(heard)
-        if isinstance(failure, Answer):
+            start(self, pending, seconds)
+        elif isinstance(failure, Answer):
             pending.future.set_result(failure)
         else:
             pending.future.set_exception(failure)
