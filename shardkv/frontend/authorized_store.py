@@ -1,7 +1,7 @@
-"""A clerk wrapper that enforces the key permissions of a restricted user.
+"""A store wrapper that enforces the key permissions of a restricted user.
 
-HTTP and typed gRPC use the node's own clerk, which has full access. Code that serves a restricted
-user never gets that clerk, only an `AuthorizedStore`, which declares the keys and permission for
+HTTP and typed gRPC use the node's own store, which has full access. Code that serves a restricted
+user never gets that store, only an `AuthorizedStore`, which declares the keys and permission for
 each method. The wrapper denies by default: a method added to `AsyncStore` or `ClientInternals` is
 unavailable until it is declared here.
 """
@@ -62,7 +62,7 @@ def _requires_permission(
         @wraps(method)
         def guarded(self: "AuthorizedStore", key: Key, /, *args: P.args, **kwargs: P.kwargs) -> T:
             self.require(need, key)
-            result: T = getattr(self.clerk, method.__name__)(key, *args, **kwargs)
+            result: T = getattr(self._unrestricted, method.__name__)(key, *args, **kwargs)
             return result
 
         return guarded
@@ -71,18 +71,18 @@ def _requires_permission(
 
 
 class AuthorizedStore:
-    """A clerk for one request of a restricted user.
+    """A store for one request of a restricted user.
 
     Each method raises `PermissionDenied`, before reading or writing anything, if the user lacks a
     permission for one of its keys.
 
     Args:
-        clerk: A clerk with full access.
+        store: A store with full access.
         permissions: The user's current permissions. Call `reauthorize` after replacing them.
     """
 
-    def __init__(self, clerk: AsyncStore, permissions: KeyPermissions) -> None:
-        self.clerk = clerk
+    def __init__(self, store: AsyncStore, permissions: KeyPermissions) -> None:
+        self._unrestricted = store
         self.permissions = permissions
         self._ongoing: dict[tuple[RequiredPermission, bytes], None] = {}
 
@@ -114,40 +114,40 @@ class AuthorizedStore:
     async def put(self, key: bytes | str, value: bytes | str, **options: Any) -> KeyVersion:
         self.require(WRITE, key)
         with authorized_by(self._authorize_indexes):
-            return await self.clerk.put(key, value, **options)
+            return await self._unrestricted.put(key, value, **options)
 
     async def append(self, key: bytes | str, value: bytes | str, **options: Any) -> KeyVersion:
         self.require(WRITE, key)
         with authorized_by(self._authorize_indexes):
-            return await self.clerk.append(key, value, **options)
+            return await self._unrestricted.append(key, value, **options)
 
     async def merge(self, key: bytes | str, *arguments: Any, **options: Any) -> KeyVersion:
         self.require(HINTED_WRITE, key)  # It accepts only siblings of this key.
         with authorized_by(self._authorize_indexes):
-            return await self.clerk.merge(key, *arguments, **options)
+            return await self._unrestricted.merge(key, *arguments, **options)
 
     async def renew(
         self, keys: Mapping[bytes, KeyVersion], *, timeout: float | None = None
     ) -> Sequence[bytes]:
         self._authorize_all(WRITE, keys)
-        return await self.clerk.renew(keys, timeout=timeout)
+        return await self._unrestricted.renew(keys, timeout=timeout)
 
     async def delete_many(self, keys: Iterable[Key], **options: Any) -> dict[Key, bool]:
         key_list = list(keys)
         self._authorize_all(WRITE, key_list)
-        return await self.clerk.delete_many(key_list, **options)
+        return await self._unrestricted.delete_many(key_list, **options)
 
     async def delete_prefix(
         self, prefix: bytes | str, *, all_keys: bool = False, **options: Any
     ) -> int:
         self.require(DELETE_PREFIX, prefix_range(prefix, all_keys).prefix, ongoing=True)
-        return await self.clerk.delete_prefix(prefix, all_keys=all_keys, **options)
+        return await self._unrestricted.delete_prefix(prefix, all_keys=all_keys, **options)
 
     async def delete_range(
         self, start: bytes | str, end: bytes | str | None, *, all_keys: bool = False, **options: Any
     ) -> int:
         self.require(DELETE_PREFIX, key_range(start, end, all_keys).prefix, ongoing=True)
-        return await self.clerk.delete_range(start, end, all_keys=all_keys, **options)
+        return await self._unrestricted.delete_range(start, end, all_keys=all_keys, **options)
 
     async def snapshot(
         self,
@@ -160,10 +160,12 @@ class AuthorizedStore:
     ) -> dict[Any, Row]:
         if keys is None:
             self._authorize_range(prefix, {"start": start, "end": end})
-            return await self.clerk.snapshot(prefix=prefix, start=start, end=end, timeout=timeout)
+            return await self._unrestricted.snapshot(
+                prefix=prefix, start=start, end=end, timeout=timeout
+            )
         key_list = list(keys)
         self._authorize_all(READ, key_list)
-        return await self.clerk.snapshot(key_list, timeout=timeout)
+        return await self._unrestricted.snapshot(key_list, timeout=timeout)
 
     async def batch(
         self,
@@ -176,7 +178,7 @@ class AuthorizedStore:
         operation_list = list(operations)
         self._authorize_all(WRITE, [each.key for each in operation_list])
         with authorized_by(self._authorize_indexes):
-            return await self.clerk.batch(
+            return await self._unrestricted.batch(
                 operation_list,
                 session=session,
                 idempotency_key=idempotency_key,
@@ -198,30 +200,32 @@ class AuthorizedStore:
                 self._authorize_range(check.prefix, {"start": check.start, "end": check.end})
         self._authorize_all(WRITE, [write.key for write in all_writes])
         with authorized_by(self._authorize_indexes):
-            return await self.clerk.txn(all_checks, all_writes, session=session, timeout=timeout)
+            return await self._unrestricted.txn(
+                all_checks, all_writes, session=session, timeout=timeout
+            )
 
     async def list_page(self, prefix: bytes | str = b"", **options: Any) -> ListPage:
         self._authorize_range(prefix, options)
-        return await self.clerk.list_page(prefix, **options)
+        return await self._unrestricted.list_page(prefix, **options)
 
     def list(self, prefix: bytes | str = b"", **options: Any) -> AsyncIterator[ListEntry]:
         self._authorize_range(prefix, options)
-        return self.clerk.list(prefix, **options)
+        return self._unrestricted.list(prefix, **options)
 
     async def count(self, prefix: bytes | str = b"", **options: Any) -> int:
         self._authorize_range(prefix, options)
-        return await self.clerk.count(prefix, **options)
+        return await self._unrestricted.count(prefix, **options)
 
     async def usage(self, prefix: bytes | str = b"", **options: Any) -> UsageReport:
         self.require(LIST, prefix)
-        return await self.clerk.usage(prefix, **options)
+        return await self._unrestricted.usage(prefix, **options)
 
     async def hot(
         self, prefix: bytes | str = b"", *, limit: int = LIMIT_DEFAULT, timeout: float | None = None
     ) -> HotReport:
         if limit:  # Otherwise, the report names no keys.
             self.require(LIST, prefix)
-        return await self.clerk.hot(prefix, limit=limit, timeout=timeout)
+        return await self._unrestricted.hot(prefix, limit=limit, timeout=timeout)
 
     def watch(
         self, prefix: bytes | str = b"", *, key: bytes | str | None = None, **options: Any
@@ -230,7 +234,7 @@ class AuthorizedStore:
             self.require(LIST, prefix)
         else:
             self.require(READ, key)
-        return self.clerk.watch(prefix, key=key, **options)
+        return self._unrestricted.watch(prefix, key=key, **options)
 
     @property
     def _internals(self) -> "AuthorizedInternals":
@@ -238,11 +242,11 @@ class AuthorizedStore:
 
     @property
     def files(self) -> "AuthorizedFiles":
-        return AuthorizedFiles(self, self.clerk.files)
+        return AuthorizedFiles(self, self._unrestricted.files)
 
     def session(self, token: str | None = None) -> ReadSession:
         """Return a read session. Its token reveals no keys, so it needs no permission."""
-        return self.clerk.session(token)
+        return self._unrestricted.session(token)
 
     def _authorize_range(self, prefix: bytes | str, options: Mapping[str, Any]) -> None:
         self.require(LIST, select(prefix, options.get("start"), options.get("end")).scope)
@@ -257,7 +261,7 @@ class AuthorizedStore:
 
 
 Store = AsyncStore | AuthorizedStore
-"""The client that serves a request: the node's own clerk for full access, otherwise a wrapper."""
+"""The client that serves a request: the node's own store for full access, otherwise a wrapper."""
 
 
 def store_internals(store: Store) -> "ClientInternals | AuthorizedInternals":
@@ -270,7 +274,7 @@ class AuthorizedInternals:
 
     def __init__(self, store: AuthorizedStore) -> None:
         self._store = store
-        self._unrestricted = internals_of(store.clerk)
+        self._unrestricted = internals_of(store._unrestricted)
 
     def read_row(self, key: bytes, timeout: float | None = None) -> Awaitable[Row]:
         self._store.require(READ, key)

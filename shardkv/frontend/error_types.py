@@ -60,8 +60,3 @@ def error_row(error: errors.ShardKVError | controller.ShardCtrlerError) -> Error
         "unavailable", 503, "UNAVAILABLE" if error.retriable else "FAILED_PRECONDITION"
     )
     return next((_ROWS[kind] for kind in type(error).__mro__ if kind in _ROWS), default)
-
-
-def error_type(error: errors.ShardKVError | controller.ShardCtrlerError) -> str:
-    """Return the name of an error, such as `version-mismatch`."""
-    return error_row(error).name

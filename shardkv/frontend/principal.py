@@ -38,8 +38,8 @@ class Principal:
         "_authenticate",
         "_authenticator",
         "_checked_users",
-        "_clerk",
         "_rule",
+        "_store",
         "is_long_running",
         "is_public",
         "user",
@@ -57,7 +57,7 @@ class Principal:
         self._authenticate = authenticate
         self._audit_event = audit_event
         self._checked_users: UserIndex | None = None
-        self._clerk: Store | None = None
+        self._store: Store | None = None
         self.is_long_running = False
         """Whether the request may be long-running. Set it before calling `store`.
 
@@ -112,9 +112,9 @@ class Principal:
                     self._authenticator.anonymous.record(
                         self.audit_event, asyncio.get_running_loop().time()
                     )
-            if type(self._clerk) is AuthorizedStore:
-                self._clerk.permissions = self.user.permissions
-                self._clerk.reauthorize()
+            if type(self._store) is AuthorizedStore:
+                self._store.permissions = self.user.permissions
+                self._store.reauthorize()
             self._checked_users = users
 
     @asynccontextmanager
@@ -176,11 +176,11 @@ class Principal:
         if isinstance(error, PermissionDenied | TooManyLogins):
             self.audit.record_error(self.audit_event, error)
 
-    def store(self, clerk: AsyncStore) -> Store:
-        """Return the client for this request. Only an operator gets the unrestricted clerk."""
-        if self._clerk is None:
+    def store(self, store: AsyncStore) -> Store:
+        """Return the client for this request. Only an operator gets the unrestricted store."""
+        if self._store is None:
             is_unrestricted = self.user.is_operator and not self.is_long_running
-            self._clerk = (
-                clerk if is_unrestricted else AuthorizedStore(clerk, self.user.permissions)
+            self._store = (
+                store if is_unrestricted else AuthorizedStore(store, self.user.permissions)
             )
-        return self._clerk
+        return self._store

@@ -178,7 +178,7 @@ class RequestContext:
     @property
     def store(self) -> Store:
         """The caller's client. It reaches all groups, so any node can serve any key."""
-        return self.principal.store(require_started(self.state.node).clerk)
+        return self.principal.store(require_started(self.state.node).store)
 
     def open_session(self) -> ReadSession | None:
         """Return the session that the request's header asks for, or None if it has none."""

@@ -75,7 +75,7 @@ class RunningNode(NamedTuple):
     """The components of a node that has finished starting."""
 
     start: StartingNode
-    clerk: AsyncStore
+    store: AsyncStore
     host: Host
     assembly: GroupServices
     databases: NodeDatabases | None = None

@@ -12,8 +12,7 @@ from shardkv.http.admission import HttpAdmission
 from shardkv.http.app import App
 from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.cluster_events import ClusterMonitor
-from shardkv.http.context import HttpConfig as HttpConfig
-from shardkv.http.context import HttpState, Warnings
+from shardkv.http.context import HttpConfig, HttpState, Warnings
 from shardkv.http.load_history import LoadHistory
 from shardkv.http.login import UiSessions
 from shardkv.http.node_view import RunningNode, StartingNode

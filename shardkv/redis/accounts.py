@@ -1,14 +1,14 @@
 """Authentication of gateway clients, and the gateway's per-user state.
 
 The cluster authorizes every request; the gateway has no permissions of its own. Each credential
-that clients present gets an `Account`, which holds a clerk (store client) that authenticates to the
-cluster with that credential, and everything that is cached or batched through that clerk. Accounts
+that clients present gets an `Account`, which holds a store client that authenticates to the
+cluster with that credential, and everything that is cached or batched through that client. Accounts
 share none of this state, so data that one user has read is never served to another, and no write is
 committed under another user's name.
 
-An unauthenticated client is the user `anybody`, and its clerk says so explicitly. If the clerk sent
-no credential, the nodes would fall back to the gateway's certificate and give every client that
-certificate's permissions.
+An unauthenticated client is the user `anybody`, and its store client says so explicitly. If that
+sent no credential, the nodes would fall back to the gateway's certificate and give every client
+that certificate's permissions.
 
 Passwords are checked and throttled as on the nodes (`access/passwords.py`). Tokens are never
 throttled.

@@ -211,7 +211,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def account(self) -> Account:
-        """The account that commands run as, with the user's clerk and caches."""
+        """The account that commands run as, with the user's store client and caches."""
         assert self.user is not None, "unauthenticated connections must be rejected earlier"
         return self.user
 

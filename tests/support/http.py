@@ -286,11 +286,11 @@ class SimFront:
     @property
     def clerk(self) -> AsyncStore | None:
         """None while the node is starting."""
-        return self.front.node.clerk if self.front.node is not None else None
+        return self.front.node.store if self.front.node is not None else None
 
     @clerk.setter
     def clerk(self, clerk: AsyncStore | None) -> None:
-        self.front.node = None if clerk is None else self._runs._replace(clerk=clerk)
+        self.front.node = None if clerk is None else self._runs._replace(store=clerk)
 
     async def _add_statistics(self, report: NodeReport, request: ReportRequest) -> NodeReport:
         history = self.front.load_samples() if request.history else ()

@@ -26,7 +26,7 @@ from labrpc.grpc import kv_pb2 as kv
 from raft.disk import leveldb_binding
 from shardkv.datadir import node_directory
 from shardkv.datadir.disk_space import BALLAST_FILE, DiskUsage
-from shardkv.frontend.error_types import error_type
+from shardkv.frontend.error_types import error_row
 from shardkv.process import logs
 from shardkv.process.run import _open_log
 from shardkv.settings import sources
@@ -101,7 +101,7 @@ def audit_log(parts: Parts) -> Any:
 
 
 def listen_hosts(parts: Parts) -> list[str]:
-    bound = [*(server._bind for server in parts.servers), parts.http._config.address]
+    bound = [*(server._bind for server in parts.servers), parts.http.config.address]
     advertised = parts.registered.client, parts.registered.peer, parts.registered.http
     return ["off" if each in advertised else each.partition(":")[0] for each in bound]
 
@@ -211,7 +211,7 @@ def write_to_all(running: ThreadedNode) -> dict[str, str]:
                 *["k", "v"][: 1 + (verb == "put")], consistency="all", timeout=seconds
             )
         except shardkv.ShardKVError as error:
-            return error_type(error)
+            return error_row(error).name
         return "ok"
 
     def http(verb: str, seconds: float) -> str:
