@@ -84,7 +84,6 @@ nav:
       - design/backups.md
       - design/interfaces.md
       - design/deletions.md
-      - design/compatible-encodings.md
       - design/dependencies.md
       - optimizations.md
       - testing.md
