@@ -164,21 +164,21 @@ class RollingUpgrade:
 
     @contextmanager
     def following(self, version: Sequence[str]) -> Iterator[None]:
-        """Run a continuous backup, which must make a point after the block."""
+        """Run a continuous backup, which must record its time and make a point after the block."""
+        started = int(time.time())
         words = (*version, "backup", str(self.history.directory), "--follow", "--every", "1")
         log, endpoints = self.directory / "follow.log", ",".join(self.cluster.endpoints)
         with program(*words, log=log, SHARDKV_ENDPOINTS=endpoints) as follower:
             yield
             with self.stage("backing up continuously"):
                 self.wait_for_point()
+                wait_for(lambda: min(self.backup_times()) >= started, "its time", pause=0.2)
                 follower.send_signal(signal.SIGTERM)
                 assert follower.wait(30) == 0
 
     def wait_for_point(self) -> None:
-        """Wait until the history has a new point, and every node has the time of one."""
         now = time.time()
         wait_for(lambda: any(one.time > now for one in self.history.points), "a point", pause=0.2)
-        wait_for(lambda: min(self.backup_times()) >= int(now), "its recorded time", pause=0.2)
 
     def backup_times(self) -> list[float]:
         return [metric(at, "shardkv_last_backup_timestamp_seconds") for at in self.http.values()]

@@ -306,18 +306,6 @@ def test_user_table_is_replaced_by_compare_and_set() -> None:
     run(main())
 
 
-def test_older_server_without_the_access_rpc_has_no_users() -> None:
-    async def main() -> None:
-        world = ControllerWorld(17)
-        await world.start()
-        for node in world.nodes.values():
-            del world.network.process(node.address)._handlers[ACCESS]
-
-        assert await world.client().access() == NO_ACCESS
-
-    run(main())
-
-
 def test_a_watch_outlives_the_leader_that_held_it() -> None:
     async def main() -> None:
         world = ControllerWorld(5)

@@ -460,7 +460,7 @@ def test_rows_for_another_number_of_shards_or_of_a_newer_format_stop_the_replica
 
     with pytest.raises(StopReplica, match="10 shards, not 12"):
         ControllerMachine(12).reload(controller.rows)
-    controller.rows.put(b"m", b"\x02" + controller.rows.map[b"m"][1:])
+    controller.rows.put(b"m", b"\x03" + controller.rows.map[b"m"][1:])
     with pytest.raises(StopReplica, match="format"):
         controller.restarted()
 

@@ -6,6 +6,7 @@ import pytest
 
 from labrpc.sim.loop import run
 from raft.types import GroupId, NodeId
+from shardctrler.codec import decode_view
 from shardctrler.commands import Abandon, Code, RegisterNode, UpdateMembers
 from shardctrler.machine import rewrite_restored_rows
 from shardctrler.old_settings import decode_reply_view, encode_reply_view
@@ -92,7 +93,7 @@ def test_records_look_like_abandoned_groups_to_older_releases(
         )
     )
 
-    records = controller.machine.view.directory.groups
+    records = decode_view(encode_reply_view(controller.machine.view)).directory.groups
     kept = {gid: record for gid, record in records.items() if gid not in (1, 2)}
     assert len(kept) == 3
     assert all(gid > GID_MAX for gid in kept)

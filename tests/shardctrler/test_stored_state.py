@@ -149,7 +149,7 @@ def test_metadata_of_another_format_or_size_is_never_interpreted():
     meta = rows.get(b"m")
     assert (stored_shard_count(rows), stored_shard_count(MemoryRows())) == (NSHARDS, None)
 
-    for row in (b"\x02" + meta[1:], meta + b"\0", meta[:-1], b""):
+    for row in (b"\x03" + meta[1:], meta + b"\0", meta[:-1], b""):
         rows.put(b"m", row)
 
         assert stored_shard_count(rows) is None

@@ -5,8 +5,9 @@ from collections.abc import Mapping
 import pytest
 
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.setting_types import ReplicationFactors
-from shardctrler.settings import set_auto_grow_command, set_replication_factors_command
+from shardctrler.machine import dry_run
+from shardctrler.setting_types import ClusterSettings, ReplicationFactors
+from shardctrler.settings import set_auto_grow_command
 from shardctrler.types import (
     ConfigNumber,
     Directory,
@@ -44,9 +45,8 @@ def view(factors: ReplicationFactors, groups: Mapping[int, str], nodes: str) -> 
     )
     records = {gid: GroupRecord(uuids[gid], 1, members) for gid, members in found.items()}
     addresses = {NodeId(name): NodeAddresses(name, name) for name in nodes.split()}
-    return set_replication_factors_command(
-        View(config, Directory(1, records, addresses)), factors
-    ).view
+    settings = ClusterSettings(default_factor=factors.default, group_factors=factors.overrides)
+    return View(config, Directory(1, records, addresses, settings))
 
 
 CONTROLLER = node("n1", replica(1, gid=0, voters=members("1:n1")))
@@ -152,7 +152,9 @@ def test_unset_replication_factor_becomes_three_as_cluster_grows() -> None:
     ) -> ReplicationFactors:
         there = view(factors, {1: "n1"}, nodes)
         change = set_auto_grow_command(there, by_itself)
-        return desired_replication(there.directory if change is None else change.view.directory)
+        return desired_replication(
+            there.directory if change is None else dry_run(there, change).directory
+        )
 
     assert desired(ReplicationFactors(), "n1 n2") == ReplicationFactors(3)
     assert desired(ReplicationFactors(), "n1") == ReplicationFactors(), (
@@ -189,7 +191,7 @@ def test_spare_node_advice_names_the_node_and_how_to_use_it() -> None:
         "n4 has no replicas and will replace a node that fails; to assign shards now, run "
         "`shardkv ctl join 2=n2,n3,n4`"
     )
-    growing = set_auto_grow_command(whole, True).view
+    growing = dry_run(whole, set_auto_grow_command(whole, True))
     assert spare_node_advice(growing, [*nodes, node("n4")]) == "", (
         "automatic growth gives n4 its share instead"
     )

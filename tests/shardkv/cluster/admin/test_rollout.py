@@ -5,8 +5,7 @@ from collections.abc import Collection, Mapping
 import pytest
 
 from raft.types import GroupId, GroupUuid, NodeId
-from shardctrler.setting_types import ReplicationFactors
-from shardctrler.settings import set_replication_factors_command
+from shardctrler.setting_types import ClusterSettings
 from shardctrler.types import (
     Directory,
     GroupInfo,
@@ -15,7 +14,6 @@ from shardctrler.types import (
     NodeAddresses,
     ShardConfig,
     View,
-    first_config,
 )
 from shardkv.cluster.admin.bootstrap import Complete, Wait
 from shardkv.cluster.admin.rollout import Observation, StatefulSet, check_removal, rollout_findings
@@ -54,11 +52,9 @@ def cluster(
         if gid
     }
     nodes = {NodeId(f"kv-{pod}"): NodeAddresses("", "") for pod in range(6)}
-    view = set_replication_factors_command(
-        View(first_config(8), Directory(1, records, nodes)), ReplicationFactors(factor)
-    ).view
+    directory = Directory(1, records, nodes, ClusterSettings(default_factor=factor))
     seen = {f"kv-{pod}": None if pod in down else status(pod) for pod in range(6)}
-    return Observation(seen, view.directory, {})
+    return Observation(seen, directory, {})
 
 
 def check_health(target: StatefulSet, found: Observation) -> Wait | Complete:

@@ -10,7 +10,7 @@ from labrpc.errors import Refused, Unreachable
 from labrpc.sim.loop import run
 from labrpc.transport import Address
 from shardkv.access.rules import to_rpc_refusal
-from shardkv.access.table import ANYBODY, OPEN, User, UserIndex, UserTable
+from shardkv.access.table import ANYBODY, User, UserIndex, UserTable
 from shardkv.access.tokens import Credential
 from shardkv.cluster.admin import users
 from shardkv.cluster.admin.users import NodeResponse, UserAdmin, UserPermissions, check_nodes
@@ -22,7 +22,6 @@ from tests.support.users import OPS, TABLE, WRITER, secret
 
 SAME, OTHER, NONE = (AccessStatus(0, 0, mark, 0) for mark in (b"same", b"other", b""))
 CERTIFIED = AccessStatus(0, 0, b"", 1)
-OLDER = Refused("UNIMPLEMENTED", "no such method")
 SHUT_OUT = to_rpc_refusal(InvalidCredentials(), 2)
 
 
@@ -71,7 +70,7 @@ def test_concurrent_user_changes_are_all_applied() -> None:
     run(main())
 
 
-def test_user_change_is_refused_with_old_node_or_no_operator() -> None:
+def test_user_change_is_refused_with_a_silent_node_or_no_operator() -> None:
     async def main() -> None:
         cluster = Cluster(2)
         (ops,) = await cluster.admins(1)
@@ -80,8 +79,8 @@ def test_user_change_is_refused_with_old_node_or_no_operator() -> None:
             await ops.change(
                 partial(users.with_permissions, name=ANYBODY, permissions=users.NO_PERMISSIONS)
             )
-        cluster.says["n3"] = OLDER
-        with pytest.raises(InvalidArgument, match="n3 runs an older version; upgrade it first"):
+        cluster.says["n3"] = Refused("UNAVAILABLE", "starting")
+        with pytest.raises(ShardKVError, match="n3 did not respond"):
             await ops.change(partial(users.with_new_user, name="web"))
         await ops.change(
             partial(users.with_permissions, name=ANYBODY, permissions=users.ALL_PERMISSIONS)
@@ -128,7 +127,6 @@ BY_CERTIFICATE = UserTable(b"", (User(ANYBODY), User("ops", True, certificates=(
     [
         ((SAME, SAME, SAME), TABLE, ""),
         ((CERTIFIED, CERTIFIED), BY_CERTIFICATE, ""),
-        ((SAME, OLDER, OLDER), OPEN, "n2, n3 run an older version"),
         ((SAME, Unreachable("down")), TABLE, "n2 did not respond"),
         ((NONE,), TABLE, "openssl rand"),
         ((OTHER, SAME, SAME), TABLE, "n1 could not authenticate to the other nodes"),

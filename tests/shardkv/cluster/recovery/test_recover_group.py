@@ -27,7 +27,7 @@ from shardkv.protocol.recovery import (
     SurvivingReplica,
     Voter,
 )
-from shardkv.protocol.views import PAGE, Page, encode_page
+from shardkv.protocol.views import VIEW, Page, encode_page
 from tests.support.controller_machine import Controller
 from tests.support.controllers import group
 
@@ -57,7 +57,7 @@ class Nodes:
             return admin.encode(self._held[to])
         if method == SHARD_STATES:
             return admin.encode(ShardStates(to, 0, self._held[to].uuid, 1, ()))
-        if method == PAGE:
+        if method == VIEW and body:
             return encode_page(Page(self._newest, None))
         self.sent.append(method)
         raise Refused("UNAVAILABLE", "not here")
