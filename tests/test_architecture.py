@@ -157,7 +157,7 @@ SERVER_ONLY: Final = (
     "shardkv/embedded/",
     "labrpc/grpc/server/server.py",
     "shardkv/settings/yaml_file.py",
-    "shardkv/datadir/cluster_file.py",
+    "shardkv/datadir/",
 )
 """Modules that the client imports only to embed a store, listen on a port or read settings."""
 FEATURES: Final = ("records/", "recipes/", "transfer/")
