@@ -1,13 +1,15 @@
 """Tests which real releases a node accepts as clients and as peers."""
 
+import json
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.support.cluster_operations import bootstrapped_by
-from tests.support.processes import ROOT, Cluster, environment, running
+from tests.support.processes import ROOT, Cluster, environment, running, wait_for
 from tests.support.versions import RELEASES, version_of
 
 pytestmark = pytest.mark.release
@@ -68,6 +70,31 @@ def test_clients_and_leaders_of_0_9_and_of_this_release_work_together(tmp_path: 
                 done = run_program(cluster, sys.executable, "-c", OPERATIONS, *words)
                 assert done.stdout == "done\n", (client, leader, done.stderr)
         assert cluster.cli("ctl", "verify").status == 0
+
+
+def test_the_healers_of_0_9_and_of_this_release_see_each_others_nodes_alive(tmp_path: Path) -> None:
+    """A dead node's downtime is part of the heartbeat request, whose fields 0.9.0 does not know."""
+    settings = {"PYTHONPATH": version_of(RELEASES["0.9.0"], tmp_path / "old")[-1]}
+    settings |= {"SHARDKV_HEAL_SUSPECT_SECONDS": "2", "SHARDKV_HEAL_DEAD_SECONDS": "3"}
+
+    def after_watching() -> Any:
+        ended = cluster.cli("ctl", "plan", "--json")
+        report = json.loads(ended.out) if ended.status == 0 else None
+        return report if report and report["watched_seconds"] > 5 else None
+
+    with running(tmp_path / "cluster", nodes=4, groups=1, settings=settings) as cluster:
+        del cluster.settings["PYTHONPATH"]
+        cluster.kill("n1")
+        cluster.restart("n1")
+        cluster.wait_until_healthy()
+        cluster.kill("n4")
+        for leader in ("n2", "n1", "n3"):
+            assert cluster.cli("ctl", "transfer", "0", leader).status == 0
+
+            report = wait_for(after_watching, f"the healer of {leader}", 30, pause=1)
+
+            health = {name: node["health"] for name, node in report["nodes"].items()}
+            assert health == {"n1": "alive", "n2": "alive", "n3": "alive", "n4": "dead"}, leader
 
 
 def test_a_client_up_to_0_6_is_told_to_upgrade(tmp_path: Path) -> None:

@@ -142,9 +142,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         UPLOADS,
     ),
     "the file collector does not read the head again": (
-        Edit(
-            "shardkv.node.file_gc", "await clerk.files.names(record.key, file, None):  # c3", "0:"
-        ),
+        Edit("shardkv.node.file_gc", "await kv.files.names(record.key, file, None):  # c3", "0:"),
         UPLOADS,
     ),
     "a Redis command commits segments that the sweep has deleted": (

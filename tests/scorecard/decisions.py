@@ -85,7 +85,7 @@ _ROWS = (
         "W10", "the collector does not recheck a newly committed file", FILE_GC,
         Edit(
             "shardkv.node.file_gc",
-            "if await clerk.files.names(record.key, file, None):  # c3",
+            "if await kv.files.names(record.key, file, None):  # c3",
             "if False:",
         ),
     ),

@@ -44,6 +44,8 @@ class Connections:
         self._own = judged.cluster.network.transport(Address(name))
         shown = b"" if user.name == ANYBODY else secret(user.name).wire_form
         self._peer = PeerInfo(name, "", version, shown, (), "ipv4:127.0.0.1:9")
+        self.denied: list[Exception] = []
+        """The denials of single operations, which do not fail their call."""
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         node, named = self._judged.cluster.nodes[to], f"{self._name} {method}"
@@ -56,6 +58,7 @@ class Connections:
     async def _answer(self, port: Any, assembly: Any, method: str, body: bytes) -> bytes:
         authenticator = self._judged.authenticator
         judge = RpcAuthorizer(authenticator, CLUSTER, b"", None, keys=lambda: assembly.authorizing)
+        judge.on_denied = lambda _, error: self.denied.append(error)
         users, caller = authenticator.users, judge.policy_for(self._peer)
         handler = port._handlers.get(f"stands for {method}") or port._handlers.get(method)
         if handler is None:

@@ -27,7 +27,7 @@ batch-too-long 413 INVALID_ARGUMENT Refused
     BatchTooLong
 
 change-refused 409
-    controller.AccessChanged controller.ChangeRefused
+    controller.AccessChanged controller.ChangeRefused controller.DirectoryChanged
 
 check-failed 412 FAILED_PRECONDITION Refused
 | check 3
@@ -135,7 +135,7 @@ unavailable 503 UNAVAILABLE Refused
 
 unavailable 503 UNAVAILABLE Unreachable
 | retry-after: 1
-    Closed ContentionTimeout Forked IncompatibleCluster Unavailable Unfinished _LevelTooLow
+    Closed ContentionTimeout Forked IncompatibleCluster Unavailable Unfinished
 
 unique-violation 409 ALREADY_EXISTS Refused
     UniqueViolation

@@ -136,9 +136,7 @@ PROBES: dict[str, Callable[[Parts], list[Any]]] = {
     "direct_port_offset": lambda p: [server._direct_port_offset for server in p.servers],
     "http_get_writes": lambda p: [p.running.http("GET", "/set?key=k&value=v")[0] == 200],
     "http_actions": http_actions,
-    "seeds": lambda p: [
-        tuple(p.background.rediscovery._seeds[:-1])
-    ],  # The last is the node itself.
+    "seeds": lambda p: [tuple(p.node._seed_addresses()[:-1])],  # The last is the node itself.
     "rights_age_max_seconds": lambda p: [p.node._auth.access._age_max],
     "shards": lambda p: [len(p.assembly.feed.view.config.shards)],
     "heartbeat_ms": lambda p: [

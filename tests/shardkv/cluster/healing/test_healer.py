@@ -227,7 +227,7 @@ def test_abandoned_group_is_not_monitored() -> None:
     async def main() -> tuple[int, ...]:
         watching = Watching(Nodes())
         records = {GroupId(1): GroupRecord(RETIRED, 1, ())}
-        directory = Directory(2, {**MIGRATED, **records}, watching.view.directory.nodes)
+        directory = Directory(2, records, watching.view.directory.nodes, MIGRATED)
         await watching.healer._poll(watching.view._replace(directory=directory))
         return tuple(group.gid for group in watching.healer._cluster_view.groups)
 
@@ -330,7 +330,7 @@ def test_leader_with_stale_group_uuid_is_ignored() -> None:
         watching = Watching(Nodes({"n2": led_by_n2(), "n3": ALIVE}))
         record = GroupRecord(GroupUuid(b"another"), 1, ())
         watching.view = watching.view._replace(
-            directory=Directory(2, {**MIGRATED, GroupId(1): record}, watching.view.directory.nodes)
+            directory=Directory(2, {GroupId(1): record}, watching.view.directory.nodes, MIGRATED)
         )
         return (await look(watching)).leader
 

@@ -54,31 +54,25 @@ def factors(view: View, default: int, overrides: dict[int, int]) -> RestoreConfi
 
 
 def with_settings() -> View:
-    """Return a view with several settings, which most commands repeat without changing them."""
+    """Return a view with several settings, which a line must not name unless they change."""
     view = applied(VIEW, factors(VIEW, 3, {1: 5}))
     view = applied(view, set_auto_grow_command(view, True))
     view = applied(view, settings_command(view, ClusterSettings(feature_level=1)))
     return applied(view, record_backup_command(view, 500, is_point=True))
 
 
-def audited(
-    view: View | None, change: Change | None, expect: ConfigNumber | None = None
-) -> list[str]:
+def audited(change: Change | None, expect: ConfigNumber | None = None) -> list[str]:
     """Send the change as an operator, and return what the audit log says was done."""
     assert change is not None
     body, lines = encode_command(Request(1, 1, 0, change, expect)), list[str]()
 
     async def controller(_: bytes) -> bytes:
-        nonlocal view
-        if view is not None and isinstance(change, RestoreConfig):
-            view = applied(view, change)
         result = encode_result(CommandResult(Code.OK, (2,)))
         return ctrl.encode_reply(ctrl.Reply(ctrl.Status.OK, result))
 
     async def main() -> None:
         authenticator = Authenticator(UserIndex(1, TABLE), silent)
         authenticator.audit = AuditLog(lines.append)
-        authenticator.controller_view = lambda: view
         authorizer = RpcAuthorizer(authenticator, CLUSTER, b"", None)
         peer = PeerInfo("clerk", "n1:7400", 2, secret("ops").wire_form, (), "ipv4:10.0.0.7:9")
         policy = AuditedCalls(authorizer, authenticator, "clients").policy_for(peer)
@@ -103,7 +97,6 @@ ACTIONS: dict[str, Callable[[View], Change | None]] = {
     "record controller recovery 2 as complete": lambda v: settings_command(
         v, ClusterSettings(recoveries=2)
     ),
-    f"adopt configuration {NUMBER + 1}": lambda v: move_shards_command(v, {}),
     f"move shard 0 to group {GID}": lambda _: Move(0, GID),
     f"leave {GID}": lambda _: Leave((GID,)),
     f"forget node {NODE}": lambda _: ForgetNode(NODE),
@@ -112,37 +105,28 @@ ACTIONS: dict[str, Callable[[View], Change | None]] = {
 
 @pytest.mark.parametrize("line", ACTIONS)
 def test_an_action_is_logged_as_exactly_what_it_changes(line: str) -> None:
-    view = with_settings()
-
-    assert audited(view, ACTIONS[line](view)) == [line]
+    assert audited(ACTIONS[line](with_settings())) == [line]
 
 
 def test_a_first_setting_is_logged() -> None:
-    assert audited(VIEW, set_auto_grow_command(VIEW, True)) == ["turn auto-grow on"]
+    assert audited(set_auto_grow_command(VIEW, True)) == ["turn auto-grow on"]
 
 
 def test_a_new_assignment_is_logged_as_published() -> None:
     view = with_settings()
 
-    assert audited(view, move_shards_command(view, {0: GID}), NUMBER) == [
+    assert audited(move_shards_command(view, {0: GID}), NUMBER) == [
         f"publish configuration {NUMBER + 1}"
     ]
 
 
-def test_a_command_that_lost_a_race_is_not_logged_as_a_change_of_settings() -> None:
-    read = with_settings()
-    current = applied(read, set_auto_grow_command(read, False))
+def test_an_adopted_configuration_is_logged_with_its_settings() -> None:
+    view = applied(VIEW, set_auto_grow_command(VIEW, True))
 
-    assert audited(current, factors(read, 5, {1: 5})) == [
-        f"keep configuration {NUMBER} and its settings"
+    assert audited(move_shards_command(view, {})) == [
+        f"adopt configuration {NUMBER + 1}; turn auto-grow on"
     ]
 
 
 def test_the_points_of_a_continuous_backup_are_not_logged() -> None:
-    assert audited(VIEW, record_backup_command(VIEW, 1000, is_point=True)) == []
-
-
-def test_a_change_is_logged_even_if_the_previous_state_is_unknown() -> None:
-    assert audited(None, factors(VIEW, 5, {})) == [
-        f"publish or adopt configuration {NUMBER}, or change its settings"
-    ]
+    assert audited(record_backup_command(VIEW, 1000, is_point=True)) == []

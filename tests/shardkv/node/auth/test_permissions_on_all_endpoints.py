@@ -130,11 +130,15 @@ def test_every_rpc_enforces_its_permission() -> None:
                 port.serve(f"stands for {method}", nothing)
             may = set()
             for one in TABLE.users:
-                try:  # in protocol version 1, a denial always fails the whole call
-                    await world.connections(one, 1).call(to, method, body, timeout=5)
-                    may.add(one)
+                connections = world.connections(one)
+                try:
+                    await connections.call(to, method, body, timeout=5)
                 except Refused as refused:
-                    assert refused.code == "PERMISSION_DENIED", (method, refused)
+                    expected = "UNAUTHENTICATED" if one is NOBODY else "PERMISSION_DENIED"
+                    assert refused.code == expected, (method, refused)
+                else:
+                    if not connections.denied:
+                        may.add(one)
             return may
 
         for method, rule in (*METHODS.items(), ("new.method", None)):

@@ -92,10 +92,6 @@ def test_missing_or_wrong_credentials_are_rejected() -> None:
     }
     for stranger, message in cases.items():
         assert refusal(lambda stranger=stranger: callers().policy_for(stranger)) == message
-    older = peer()._replace(version=1)
-    assert refusal(lambda: callers().policy_for(older)).startswith(
-        "PERMISSION_DENIED: this cluster"
-    )
     assert refusal(lambda: callers(None).policy_for(peer(OPS.wire_form))).startswith("UNAVAILABLE")
 
 
