@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
@@ -15,11 +15,12 @@ from shardctrler.types import View
 from shardkv.access.table import OPEN, UserIndex, UserTable
 from shardkv.diagnosis.events import EventLog
 from shardkv.group.server.request_metrics import node_load
+from shardkv.http.app import App
 from shardkv.http.authentication import RequestAuthenticator
 from shardkv.http.context import HttpConfig, Warnings
-from shardkv.http.login import UiSessions
 from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
 from shardkv.http.node_view import RunningNode, StartingNode
+from shardkv.http.route import Route
 from shardkv.http.setup import NodeHttp
 from shardkv.node.admin_service import AdminService
 from shardkv.node.auth.authenticator import Authenticator
@@ -82,10 +83,12 @@ def credential_verifier(
     )
 
 
-def request_authenticator() -> RequestAuthenticator:
-    """Return the request authenticator for an application without a node."""
-    shown = credential_verifier()
-    return RequestAuthenticator(shown, UiSessions(shown, 7402, is_secure=False))
+def app_with(path: str, handler: Any, tracing: Any = None) -> App:
+    """Return the application of a node that is starting, with one route for GET."""
+    node, logins = StartingNode(*cast(Any, [None] * 6), tracing=tracing), credential_verifier()
+    state = NodeHttp(HttpConfig("127.0.0.1", 7402), node, logins, clock=float, wall_clock=float)
+    authenticator = RequestAuthenticator(logins, state.ui_sessions)
+    return App([Route("GET", path, "get", handler)], state, authenticator)
 
 
 class RecordingConnection:

@@ -3,32 +3,20 @@
 import asyncio
 from contextlib import nullcontext
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
-from shardkv.http.app import TRACEPARENT_HEADER, App
-from shardkv.http.context import HttpConfig
-from shardkv.http.node_view import StartingNode
+from shardkv.http.app import TRACEPARENT_HEADER
 from shardkv.http.replies import DEFAULT_HEADERS, Reply
-from shardkv.http.route import Route
-from shardkv.http.setup import NodeHttp
-from tests.support.http import Answer, answer_to, credential_verifier, request_authenticator
-
-
-def app_with(handler: Any, tracing: Any = None) -> App:
-    """Return the application of a node that is starting, with this handler serving `/docs`."""
-    node = StartingNode(*cast(Any, [None] * 6), tracing=tracing)
-    config = HttpConfig("127.0.0.1", 7402)
-    http = NodeHttp(config, node, credential_verifier(), clock=float, wall_clock=float)
-    return App([Route("GET", "/docs", "get", handler)], http, request_authenticator())
+from tests.support.http import Answer, answer_to, app_with
 
 
 def through(handler: Any, path: bytes = b"/docs") -> Answer:
     """Return the application's response to a request, with this handler serving `/docs`."""
 
     async def main() -> Answer:
-        return await answer_to(app_with(handler), path)
+        return await answer_to(app_with("/docs", handler), path)
 
     return asyncio.run(main())
 
@@ -68,7 +56,7 @@ def test_duplicate_traceparent_headers_are_ignored() -> None:
         return Reply(204)
 
     async def main() -> None:
-        app = app_with(handler, SimpleNamespace(request=request))
+        app = app_with("/docs", handler, SimpleNamespace(request=request))
         for count in range(3):
             answer = await answer_to(app, b"/docs", [(TRACEPARENT_HEADER, b"00-1-1-01")] * count)
             assert answer.status == 204

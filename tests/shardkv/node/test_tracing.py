@@ -25,33 +25,20 @@ from raft.errors import BadMessage
 from raft.host.envelope import Envelope
 from raft.host.frames import FrameCodec
 from raft.host.tracing import TRACES_MAX
-from raft.types import (
-    Entry,
-    EntryId,
-    EntryKind,
-    GroupId,
-    GroupUuid,
-    Index,
-    NodeId,
-    ReplicaId,
-    Term,
-)
+from raft.types import Entry, EntryId, EntryKind, GroupId, GroupUuid, Index, NodeId, ReplicaId, Term
 from shardctrler.client import ControllerClient
 from shardkv import aio
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.cluster.admin.configuration import join_initial_groups
 from shardkv.cluster.admin.operator import Operator
 from shardkv.datadir import node_directory
-from shardkv.http.app import App
 from shardkv.http.message import Peer
-from shardkv.http.metrics import HttpMetrics
 from shardkv.http.problems import not_ready
-from shardkv.http.route import Route
 from shardkv.node.tracing import ENTRIES_MAX, GroupTracer, Tracing, context_of
 from shardkv.process.node import Node
 from shardkv.settings.sources import Settings
 from shardkv.settings.table import NodeConfig
-from tests.support.http import answer_to, request_authenticator
+from tests.support.http import answer_to, app_with
 from tests.support.processes import free_base_port
 
 SECONDS = 60.0
@@ -438,10 +425,7 @@ def test_http_span_has_required_server_attributes() -> None:
         raise not_ready("nobody leads")
 
     async def main() -> None:
-        routes = [Route("GET", "/kv/{key}", "get", handler)]
-        tracing = Tracing(recorder.provider, "n1")
-        measures = HttpMetrics(lambda: 0.0)
-        app = App(routes, measures, request_authenticator(), host=None, tracing=tracing)
+        app = app_with("/kv/{key}", handler, Tracing(recorder.provider, "n1"))
         peer = Peer(("10.0.0.2", 50000), ("10.0.0.1", 7402), "https")
         await answer_to(app, b"/kv/%b?after=%b" % (SECRET, SECRET), peer=peer)
 

@@ -18,7 +18,7 @@ from tests.support.one_node import in_virtual_time
 
 NOT_OFFERED = {
     # The endpoints use other methods for these.
-    *("get", "get_many", "put_many", "add", "remaining", "transact"),
+    *("get", "get_many", "put_many", "add", "remaining", "transact", "wait_for_replicas"),
     # For long-lived clients.
     *("view", "cache", "lease", "lock", "holder", "shards_of"),
     "compact",  # for an embedded store
