@@ -101,8 +101,6 @@ A client opens more sessions to exceed this.
 """
 SESSIONS_MAX: Final = 4096
 """Maximum number of open sessions per shard. No more are opened until some expire."""
-ANSWER_BYTES_MAX: Final = 64
-"""Maximum size of a recorded response, which holds a code and small integers but no value."""
 EXPIRE_SESSIONS_MAX: Final = 1024
 """Maximum number of sessions in one expiry command."""
 

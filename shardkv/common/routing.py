@@ -55,12 +55,6 @@ class SlotRouting:
             key = hash_tag(key)
         return self._shards[crc_hqx(key, 0) % SLOTS]
 
-    def slots(self, shard: ShardId) -> range:
-        """Return the range of slots that `shard` owns."""
-        if not 0 <= shard < self.nshards:
-            raise ValueError(f"shard must be 0 to {self.nshards - 1}, not {shard}")
-        return range(-(-shard * SLOTS // self.nshards), -(-(shard + 1) * SLOTS // self.nshards))
-
 
 def pinned_shard(routing: Routing, prefix: bytes) -> ShardId | None:
     """Return the shard of all keys with this prefix, or None if they may be in several shards.

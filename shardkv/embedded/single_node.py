@@ -572,11 +572,11 @@ async def _raise_feature_level(server: GroupServer) -> None:
     reports what blocks it.
     """
     assert server.levels is not None
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + LEVEL_SECONDS
-    while (failure := await server.levels.ensure_level(NEWEST_FORMAT)) and loop.time() < deadline:
-        log.debug("the store is not at the newest feature level yet: %s", failure)
-        await asyncio.sleep(LEVEL_POLL_SECONDS)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(LEVEL_SECONDS):
+            while failure := await server.levels.ensure_level(NEWEST_FORMAT):
+                log.debug("the store is not at the newest feature level yet: %s", failure)
+                await asyncio.sleep(LEVEL_POLL_SECONDS)
 
 
 async def _join_store_group(assembly: GroupServices, host: Host, address: Address) -> None:

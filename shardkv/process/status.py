@@ -181,9 +181,10 @@ class StatusReporter:
     async def details(self, request: DetailsRequest) -> NodeDetails:
         """Return what only operators may see."""
         warnings = [f"{self.settings.config.node}: {text}" for text in self._connection_warnings()]
+        if (assembly := self.components.assembly) is not None:
+            warnings += assembly.cluster_level.warnings()
         locations = self.peer_directories.known()
         details = NodeDetails(self._alarms(True), tuple(warnings), locations, self.self_check(True))
-        assembly = self.components.assembly
         if request.locks:
             groups = assembly.locks().values() if assembly is not None else ()
             details = details._replace(locks=summarize_locks(groups))

@@ -27,6 +27,8 @@ import msgpack
 
 from labrpc.errors import Refused
 from raft.histogram import BOUNDS_US
+from shardkv.errors import BadCommand
+from shardkv.protocol.fields import as_tuple, blob, integer, list_of, optional, string
 
 FORMAT: Final = 1
 STATUS: Final = "admin.status"
@@ -36,7 +38,6 @@ CREATE_REPLICA: Final = "admin.create_replica"
 CHANGE_MEMBERS: Final = "admin.change_members"
 TRANSFER: Final = "admin.transfer"
 
-INTEGER_MAX: Final = 2**63 - 1
 TEXT_CHARACTERS_MAX: Final = 4096
 FIELD_BYTES_MAX: Final = 4096
 """Maximum length of a bytes field, which is enough for any key or lock name."""
@@ -246,12 +247,15 @@ def _decode(kind: type[T], data: bytes, *, is_reply: bool) -> T:
         raise BadAdmin(f"{kind.__name__}: invalid msgpack: {type(error).__name__}") from error
     if not isinstance(outer, list) or len(outer) != 2 or outer[0] != FORMAT:
         raise BadAdmin(f"{kind.__name__}: expected a message of format {FORMAT}")
-    value: T = _reader(kind, kind.__name__, is_reply)(outer[1])
+    try:
+        value: T = _reader(kind, kind.__name__, is_reply)(outer[1])
+    except BadCommand as error:
+        raise BadAdmin(str(error)) from None
     return value
 
 
 Reader: TypeAlias = Callable[[Any], Any]
-"""A function that converts a decoded msgpack value to the right type, or raises `BadAdmin`."""
+"""A function that converts a decoded msgpack value to the right type, like those of `fields.py`."""
 
 
 @cache
@@ -263,52 +267,26 @@ def _reader(kind: Any, path: str, is_reply: bool) -> Reader:
     more than the rest of the decoding.
     """
     if kind is int:
-        return partial(_read_integer, path)
+        return partial(integer, path)
     if kind is str:
-        return partial(_read_text, path)
+        return string(path, TEXT_CHARACTERS_MAX)
     if kind is bytes:
-        return partial(_read_bytes, path)
+        return blob(path, FIELD_BYTES_MAX)
     if isinstance(kind, types.UnionType):  # `X | None`
-        return partial(_read_optional, _reader(get_args(kind)[0], path, is_reply))
+        return optional(_reader(get_args(kind)[0], path, is_reply))
     if isinstance(kind, types.GenericAlias) and get_origin(kind) is tuple:
         inner = get_args(kind)
         if len(inner) == 2 and inner[1] is Ellipsis:
-            return partial(_read_items, path, _reader(inner[0], f"{path}[]", is_reply))
+            return list_of(
+                f"items in {path}", _reader(inner[0], f"{path}[]", is_reply), 0, ITEMS_MAX
+            )
         readers = [_reader(one, path, is_reply) for one in inner]
-        return partial(_read_fields, path, lambda *items: items, readers, len(inner), len(inner))
+        return partial(_read_fields, path, as_tuple, readers, len(inner), len(inner))
     hints = get_type_hints(kind).items()
     readers = [_reader(type_, f"{path}.{name}", is_reply) for name, type_ in hints]
     fewest = len(readers) - len(kind._field_defaults)
     most = ITEMS_MAX if is_reply else len(readers)
     return partial(_read_fields, path, kind, readers, fewest, most)
-
-
-def _read_optional(read: Reader, value: Any) -> Any:
-    return None if value is None else read(value)
-
-
-def _read_integer(path: str, value: Any) -> int:
-    if type(value) is not int or not 0 <= value <= INTEGER_MAX:
-        raise BadAdmin(f"{path} must be an integer from 0 to 2^63 - 1")
-    return value
-
-
-def _read_text(path: str, value: Any) -> str:
-    if type(value) is not str or len(value) > TEXT_CHARACTERS_MAX:
-        raise BadAdmin(f"{path} must be a string of at most {TEXT_CHARACTERS_MAX} characters")
-    return value
-
-
-def _read_bytes(path: str, value: Any) -> bytes:
-    if type(value) is not bytes or len(value) > FIELD_BYTES_MAX:
-        raise BadAdmin(f"{path} must be at most {FIELD_BYTES_MAX} bytes")
-    return value
-
-
-def _read_items(path: str, read: Reader, value: Any) -> tuple[Any, ...]:
-    if type(value) is not list or len(value) > ITEMS_MAX:
-        raise BadAdmin(f"{path} must be an array")
-    return tuple([read(item) for item in value])
 
 
 def _read_fields(

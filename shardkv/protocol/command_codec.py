@@ -38,6 +38,7 @@ from shardkv.protocol.fields import (
     flag,
     integer,
     list_of,
+    member_of,
     octets,
     optional,
     session_id,
@@ -456,7 +457,7 @@ def find_range_deletes(commands: Iterable[bytes]) -> Iterator[c.DeleteRange]:
 
 # Results
 
-_CODES: Final = {int(code): code for code in Code}
+decode_code: Final = member_of(Code, "result code")
 
 
 def decode_answer(data: bytes) -> Answer:
@@ -467,10 +468,8 @@ def decode_answer(data: bytes) -> Answer:
         raise BadCommand(f"result is not valid msgpack: {error}") from error
     if type(fields) is not list or not 1 <= len(fields) <= 1 + limits.DETAILS_MAX:
         raise BadCommand("result must be an array of a code and its fields")
-    code = _CODES.get(fields[0]) if type(fields[0]) is int else None
-    if code is None:
-        raise BadCommand(f"unknown result code {fields[0]!r}")
-    return stored_answer(code, tuple(integer("detail", detail) for detail in fields[1:]))
+    details = tuple(integer("detail", detail) for detail in fields[1:])
+    return stored_answer(decode_code(fields[0]), details)
 
 
 _WORD_BYTES: Final = 7

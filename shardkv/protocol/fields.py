@@ -7,6 +7,7 @@ the hand-written decoders of `write_codec.py` instead.
 """
 
 from collections.abc import Callable
+from enum import IntEnum
 from operator import call
 from typing import Any, Final, TypeVar
 
@@ -18,6 +19,7 @@ from shardkv.errors import BadCommand
 from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, check_key
 
 T = TypeVar("T")
+E = TypeVar("E", bound=IntEnum)
 GID_MAX: Final = 2**31 - 1
 """The highest valid group ID."""
 _NAME_CHARACTERS_MAX: Final = 300
@@ -38,10 +40,9 @@ def octets(what: str, value: Any, length_max: int = INTEGER_MAX) -> bytes:
     return value
 
 
-def text(what: str, value: Any) -> str:
-    """Return `value` if it is a string of at most `_NAME_CHARACTERS_MAX` characters."""
-    if type(value) is not str or len(value) > _NAME_CHARACTERS_MAX:
-        raise BadCommand(f"{what} must be a string of at most {_NAME_CHARACTERS_MAX} characters")
+def text(what: str, value: Any, length_max: int = _NAME_CHARACTERS_MAX) -> str:
+    if type(value) is not str or len(value) > length_max:
+        raise BadCommand(f"{what} must be a string of at most {length_max} characters")
     return value
 
 
@@ -100,8 +101,8 @@ def blob(what: str, length_max: int) -> Callable[[Any], bytes]:
     return lambda value: octets(what, value, length_max)
 
 
-def string(what: str) -> Callable[[Any], str]:
-    return lambda value: text(what, value)
+def string(what: str, length_max: int = _NAME_CHARACTERS_MAX) -> Callable[[Any], str]:
+    return lambda value: text(what, value, length_max)
 
 
 def flag(what: str) -> Callable[[Any], bool]:
@@ -109,6 +110,18 @@ def flag(what: str) -> Callable[[Any], bool]:
         if type(value) is not bool:
             raise BadCommand(f"{what} must be a boolean")
         return value
+
+    return read
+
+
+def member_of(kind: type[E], what: str) -> Callable[[Any], E]:
+    """Return a decoder for the members of an enum."""
+    members = {int(member): member for member in kind}
+
+    def read(value: Any) -> E:
+        if type(value) is not int or value not in members:
+            raise BadCommand(f"unknown {what} {value!r:.32}")
+        return members[value]
 
     return read
 
@@ -143,10 +156,11 @@ def array(
         make: Builds the result from the decoded fields.
         rule: Raises `BadCommand` if individually valid fields are inconsistent with each other.
     """
+    name = make.__name__ if isinstance(make, type) else "an item"
 
     def read(row: Any) -> T:
         if type(row) is not list or len(row) != len(readers):
-            raise BadCommand(f"{make.__name__} must be an array of {len(readers)} fields")
+            raise BadCommand(f"{name} must be an array of {len(readers)} fields")
         value = make(*map(call, readers, row))
         if rule is not None:
             rule(value)

@@ -20,7 +20,7 @@ from shardkv.common.types import KeyVersion
 from shardkv.errors import BadCommand, ShardKVError
 from shardkv.protocol.command_codec import read_base, read_stamp
 from shardkv.protocol.commands import NO_BASE, NO_STAMP, BaseVersion, WriteStamp
-from shardkv.protocol.fields import blob, decode_key, optional, string, uint
+from shardkv.protocol.fields import blob, decode_key, member_of, optional, string, uint
 from shardkv.protocol.kv import FORMAT, message, pack
 from shardkv.util.text import plural
 
@@ -153,7 +153,7 @@ def _check_value(request: HintedRequest) -> None:
 
 
 decode_hinted_request: Final = message(
-    HintedRequest, lambda op: HintedOp(uint("operation", 1, max(HintedOp))(op)), decode_key,
+    HintedRequest, member_of(HintedOp, "operation"), decode_key,
     optional(blob("value", VALUE_BYTES_MAX)), uint("ms", 1, WAIT_MS_MAX), read_base, read_stamp,
     bytes_max=KEY_BYTES_MAX + VALUE_BYTES_MAX + KIB, rule=_check_value,
 )  # fmt: skip
@@ -164,7 +164,7 @@ def encode_hinted_reply(reply: HintedReply) -> bytes:
 
 
 decode_hinted_reply: Final = message(
-    HintedReply, lambda status: HintedStatus(uint("status", 1, max(HintedStatus))(status)),
+    HintedReply, member_of(HintedStatus, "status"),
     lambda at: KeyVersion(uint("version")(at)), optional(blob("value", VALUE_BYTES_MAX)),
     string("node"), string("reason"), read_base, optional(uint("last change")),
 )  # fmt: skip

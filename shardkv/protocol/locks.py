@@ -18,12 +18,12 @@ the response is UNKNOWN, the caller must list the keys instead.
 
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raft.types import GroupId
 from shardkv.common.limits import KEY_BYTES_MAX, KIB
 from shardkv.protocol.change_feed import WAIT_MS_MAX
-from shardkv.protocol.fields import blob, group_id, integer, uint
+from shardkv.protocol.fields import blob, group_id, member_of, uint
 from shardkv.protocol.internal_keys import CLAIM as CLAIM
 from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack
 
@@ -101,13 +101,9 @@ def encode_queue_status(status: Status, queue_status: QueueStatus = QueueStatus.
     return pack((FORMAT, status, queue_status))
 
 
-def _queue_status(status: Status, queue_status: Any) -> QueueStatus:
-    if status is not Status.ANSWERED:
-        return QueueStatus.UNKNOWN
-    return QueueStatus(integer("standing", queue_status, 0, max(QueueStatus)))
-
-
-decode_queue_status: Final = message(_queue_status, decode_status, lambda status: status)
+decode_queue_status: Final = message(
+    lambda _, queue_status: queue_status, decode_status, member_of(QueueStatus, "queue status")
+)
 
 
 def summarize_locks(groups: Iterable[Iterable[LockInfo]]) -> Locks:

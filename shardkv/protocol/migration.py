@@ -29,14 +29,13 @@ from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.common.limits import CHUNK_BYTES_MAX, MIB
 from shardkv.common.types import NO_TRANSFER, Code, TransferId
-from shardkv.protocol.command_codec import decode, decode_cursor, encode
+from shardkv.protocol.command_codec import decode, decode_code, decode_cursor, encode
 from shardkv.protocol.commands import Chunk
 from shardkv.protocol.fields import (
     GID_MAX,
     blob,
     config_number,
     flag,
-    integer,
     octets,
     optional,
     shard_id,
@@ -47,8 +46,6 @@ from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 
 PULL: Final = "shard.pull"
 TAKEOVER: Final = "shard.settled"
-
-_CODES: Final = {int(code): code for code in Code}
 
 
 class PullRequest(NamedTuple):
@@ -120,13 +117,6 @@ def encode_pull_reply(reply: PullReply) -> bytes:
     return pack((FORMAT, data, code, end, changes_left, shard_bytes, leader))
 
 
-def _decode_code(value: object) -> Code:
-    code = _CODES.get(integer("code", value))
-    if code is None:
-        raise BadFrame(f"unknown result code {value}")
-    return code
-
-
 def _make_pull_reply(data: bytes | None, *rest: Any) -> PullReply:
     if data is None:
         return PullReply(None, b"", *rest)
@@ -140,7 +130,7 @@ def _make_pull_reply(data: bytes | None, *rest: Any) -> PullReply:
 
 
 decode_pull_reply: Final = message(
-    _make_pull_reply, optional(blob("chunk", 2 * MIB)), _decode_code, optional(uint("end")),
+    _make_pull_reply, optional(blob("chunk", 2 * MIB)), decode_code, optional(uint("end")),
     uint("remaining change rows"), uint("shard size"), string("leader"),
 )  # fmt: skip
 

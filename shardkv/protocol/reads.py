@@ -19,8 +19,9 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raft.types import GroupId
 from shardkv.common.consistency import STALE_SECONDS_MAX
 from shardkv.common.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, VALUE_BYTES_MAX
-from shardkv.common.types import Answer, Code, KeyVersion, Row
+from shardkv.common.types import Answer, KeyVersion, Row
 from shardkv.protocol.causal_tokens import ShardPosition
+from shardkv.protocol.command_codec import decode_code
 from shardkv.protocol.fields import (
     array,
     blob,
@@ -145,7 +146,6 @@ def _encode_result(result: Result) -> tuple[object, ...]:
 
 # Shared with lists (`shardkv/protocol/list_pages.py`)
 
-_CODES: Final = {int(code): code for code in Code}
 _FAILURE_REASONS: Final = {int(failure): failure for failure in ReadFailureReason}
 
 
@@ -162,10 +162,7 @@ def decode_refusal(row: Any) -> Answer | ReadRejection:
     failure = _FAILURE_REASONS.get(number)
     if failure is not None and len(details) == 1:
         return ReadRejection(failure, details[0])
-    code = _CODES.get(number)
-    if code is None:
-        raise BadFrame(f"invalid result: code {number} with {len(details)} fields")
-    return rejection_of(code, tuple(details))
+    return rejection_of(decode_code(number), tuple(details))
 
 
 _decode_value: Final = optional(blob("value", VALUE_BYTES_MAX))

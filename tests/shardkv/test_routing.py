@@ -2,7 +2,6 @@
 
 import pytest
 
-from shardctrler.types import ShardId
 from shardkv.common.routing import SlotRouting, hash_tag, slot_of
 
 
@@ -46,22 +45,14 @@ def test_first_nonempty_hash_tag_selects_the_shard(key: bytes, tag: bytes) -> No
 def test_shards_own_contiguous_ranges_that_cover_all_slots_evenly(nshards: int) -> None:
     routing = SlotRouting(nshards)
 
-    ranges = [routing.slots(ShardId(shard)) for shard in range(nshards)]
+    starts = [-(-shard * 16384 // nshards) for shard in range(nshards + 1)]
 
-    assert [slot for slots in ranges for slot in slots] == list(range(16384))
-    assert max(map(len, ranges)) - min(map(len, ranges)) <= 1
     for i in range(2000):
         key = b"key-%d{tag-%d}" % (i, i % 7) if i % 3 else b"key-%d" % i
-        assert slot_of(key) in routing.slots(routing(key))
+        assert starts[routing(key)] <= slot_of(key) < starts[routing(key) + 1]
 
 
 @pytest.mark.parametrize("nshards", [-1, 0, 16385])
 def test_impossible_numbers_of_shards_are_refused(nshards: int) -> None:
     with pytest.raises(ValueError, match=f"not {nshards}"):
         SlotRouting(nshards)
-
-
-@pytest.mark.parametrize("shard", [-1, 64])
-def test_a_shard_that_does_not_exist_has_no_slots(shard: int) -> None:
-    with pytest.raises(ValueError, match="0 to 63"):
-        SlotRouting(64).slots(ShardId(shard))

@@ -22,7 +22,7 @@ from shardkv.common.routing import SlotRouting
 from shardkv.common.transactions import Add
 from shardkv.common.types import KEEP, Put
 from shardkv.diagnosis.ask_nodes import call_node
-from shardkv.errors import NotOneShard, Unavailable
+from shardkv.errors import Unavailable
 from shardkv.group.server.cluster_level import raise_cluster_level
 from shardkv.protocol import admin as calls
 from shardkv.protocol.command_codec import NEWEST_FORMAT
@@ -148,20 +148,25 @@ def test_error_distinguishes_down_node_from_older_node() -> None:
         await asyncio.sleep(2.0)
         cluster.nodes["n5"].crash()
 
-        with pytest.raises(Unavailable) as both:
+        def warnings() -> set[str]:
+            running = [node.assembly for node in cluster.nodes.values() if node.assembly]
+            return {text for each in running for text in each.cluster_level.warnings()}
+
+        with pytest.raises(Unavailable, match=r"feature level above 1.*shardkv status"):
             await clerk.put("k", "v", ttl=60, timeout=3.0)
-        assert "n4 runs an older version: upgrade it" in str(both.value)
-        assert "n5 is down or unreachable" in str(both.value)
+        assert warnings() == {
+            "the cluster remains at feature level 1: n4 runs an older version: upgrade it"
+        }
 
         upgrades["n4"]()
-        with pytest.raises(Unavailable, match="shardkv ctl forget n5") as down:
-            await clerk.put("k", "v", ttl=60, timeout=3.0)
-        assert "older" not in str(down.value)
+        await asyncio.sleep(3.0)
+        (warning,) = warnings()
+        assert "n5 is down or unreachable" in warning and "shardkv ctl forget n5" in warning
         assert levels(cluster, ONE) == {1}, "n5 may come back with its older version"
 
         await admin.forget_node(NodeId("n5"))
         await asyncio.sleep(2.5)
-        assert levels(cluster, ONE) == {NEWEST_FORMAT}
+        assert levels(cluster, ONE) == {NEWEST_FORMAT} and not warnings()
 
     run(main(), seed="held back")
 
@@ -291,12 +296,12 @@ def test_each_transaction_kind_waits_for_its_feature_level() -> None:
         ours = [key for key in KEYS if config.owner(routing(key.encode())) == owner]
         assert 1 < len(ours) < len(KEYS)
 
-        with pytest.raises(Unavailable, match="older version"):
+        with pytest.raises(Unavailable, match="needs a feature level"):
             await clerk.txn([], [Add(key, ttl=None) for key in ours], timeout=3.0)
         upgrades["n3"]()
         assert set((await clerk.txn([], [Add(key, ttl=None) for key in ours])).numbers) == {1}
         assert levels(cluster, owner) == {2}
-        with pytest.raises(NotOneShard, match="older version"):
+        with pytest.raises(Unavailable, match="feature level above 2"):
             await clerk.txn([], [Add(key, ttl=None) for key in KEYS], timeout=3.0)
         upgrades["n2"]()
         await asyncio.sleep(2.0)
@@ -316,7 +321,7 @@ def test_level_3_node_blocks_only_writes_that_keep_a_ttl() -> None:
         clerk, _, upgrades = await mixed(cluster, {"n2": 3})
 
         await clerk.txn([], [Put(key, "1", ttl=600.0) for key in KEYS], timeout=3.0)
-        with pytest.raises(Unavailable, match="older version"):
+        with pytest.raises(Unavailable, match="needs a feature level"):
             await clerk.add(KEYS[0], ttl=KEEP, timeout=3.0)
         assert levels(cluster, ONE, TWO) == {3}
 

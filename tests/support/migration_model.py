@@ -20,7 +20,6 @@ from shardkv.group.migration.plan import (
     due_install,
     due_steps,
     matches_pull,
-    owners_since,
 )
 from shardkv.group.statemachine import execution
 from shardkv.group.statemachine.phases import SERVING_PHASES, SETTLED_PHASES, Phase
@@ -247,7 +246,8 @@ class World:
             case Pull():
                 return self.pull(step)
             case ConfirmTakeover(shard, number, _):
-                asked = self.rng.choice(owners_since(shard, number, self.history.configs))
+                owners = [each.shards[shard] for each in self.history.configs[number - 1 :]]
+                asked = self.rng.choice([*dict.fromkeys(filter(None, owners))])
                 taken = self.replica(asked).machine.has_taken_over(shard, number)
                 return [Drop(shard, number)] if taken else []
             case Freeze() | RestartTransfer():

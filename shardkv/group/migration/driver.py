@@ -47,7 +47,6 @@ from shardkv.group.migration.plan import (
     due_install,
     due_steps,
     matches_pull,
-    owners_since,
 )
 from shardkv.group.migration.progress import InflowMeter, Progress, ProgressMeter
 from shardkv.group.migration.reserve import (
@@ -668,7 +667,7 @@ class MigrationDriver:
             config = await self._feed.config(history.number)
             if config is None:
                 return ()
-            history.owners.update(dict.fromkeys(owners_since(step.shard, step.number, (config,))))
+            history.owners[config.shards[step.shard]] = None
             history.number = ConfigNumber(history.number + 1)
         return history.owners
 

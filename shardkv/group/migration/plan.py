@@ -45,11 +45,11 @@ correct, because a request with an unknown configuration number makes the source
 configurations.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from raft.types import GroupId
-from shardctrler.types import ConfigNumber, ShardConfig, ShardId
+from shardctrler.types import ConfigNumber, ShardId
 from shardkv.common.limits import CHANGE_ROWS_MAX, RESTARTS_MAX
 from shardkv.common.types import NO_TRANSFER, TransferId
 from shardkv.group.statemachine.epochs import is_renewed
@@ -78,7 +78,7 @@ class Pull(NamedTuple):
 class ConfirmTakeover(NamedTuple):
     """Step that checks whether an owner since configuration `number` has taken over `shard`.
 
-    `owners_since` lists these owners, starting with `owner`. The later ones are queried too,
+    The first of these owners is `owner`. The later ones are queried too,
     because `owner` may have received the shard, passed it on and been shut down. After a
     confirmation, the leader proposes `Drop(shard, number)`.
     """
@@ -190,19 +190,3 @@ def due_install(pull: Pull, chunk: Chunk | None, end: int | None) -> Install | N
     if end is None or cursor != changes_cursor(end):
         return None
     return Install(pull.shard, pull.number, transfer_id, end)
-
-
-def owners_since(
-    shard: ShardId, number: ConfigNumber, configs: Iterable[ShardConfig]
-) -> tuple[GroupId, ...]:
-    """Return the groups that own `shard` in configuration `number` or later, in that order.
-
-    Args:
-        configs: The known history in ascending order. Configurations before `number` are skipped.
-
-    Returns:
-        Each group once. The result never includes gid 0, which owns no shards.
-    """
-    owners = dict.fromkeys(config.shards[shard] for config in configs if config.number >= number)
-    owners.pop(GroupId(0), None)
-    return tuple(owners)

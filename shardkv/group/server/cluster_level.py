@@ -242,11 +242,23 @@ class ClusterLevel:
                     log.info("the cluster remains at feature level %d: %s", self.level, failure)
             await asyncio.sleep(RETRY_SECONDS)
 
-    async def _is_still_blocked(self) -> bool:
-        """Poll only one node that blocked the level, so that a long upgrade costs few RPCs."""
+    def warnings(self) -> list[str]:
+        """Tell an operator which node keeps the level from rising, if this node is polling one."""
+        reason = describe_blockers(self._first_blocker(), NEWEST_FORMAT) if self._leads() else ""
+        return [f"the cluster remains at feature level {self.level}: {reason}"] if reason else []
+
+    def _first_blocker(self) -> Formats:
         view = self.view
-        nodes = {} if view is None else node_addresses(view)
+        nodes = {} if view is None or self.level >= NEWEST_FORMAT else node_addresses(view)
         for node, found in self._formats.items():
             if node in nodes and (found or LEVEL_MIN) <= self.level:
-                return (await query_formats(self.transport, {node: nodes[node]}))[node] == found
-        return False
+                return {node: found}
+        return {}
+
+    async def _is_still_blocked(self) -> bool:
+        """Poll only one node that blocked the level, so that a long upgrade costs few RPCs."""
+        view, blocker = self.view, self._first_blocker()
+        if view is None or not blocker:
+            return False
+        addresses = {node: node_addresses(view)[node] for node in blocker}
+        return await query_formats(self.transport, addresses) == blocker

@@ -29,9 +29,7 @@ from labrpc.errors import Refused
 from raft.core.membership import members
 from raft.host.background import (
     cancel_and_wait,
-    start_background_task,
     start_supervised_task,
-    wait_shielded,
 )
 from raft.host.replica import Replica
 from shardkv.group.server.cluster_level import (
@@ -49,11 +47,8 @@ from shardkv.protocol.commands import RaiseFeatureLevel
 
 log = logging.getLogger("shardkv.levels")
 
-RAISE_WAIT_SECONDS: Final = 0.5
-"""How long a request waits for the level. Its client expects a response within 1 second."""
-CONFIRM_SECONDS: Final = RAISE_WAIT_SECONDS / 2
+CONFIRM_SECONDS: Final = 0.25
 """How long the leader waits for members that do not block the level by being unresponsive."""
-_IN_PROGRESS: Final = "the feature level is being raised; retry"
 
 
 class FeatureLevelUpgrader:
@@ -66,8 +61,7 @@ class FeatureLevelUpgrader:
         self._rsm = rsm
         self._machine = machine
         self._cluster = cluster
-        self._attempts: dict[tuple[int, bool], asyncio.Task[None]] = {}  # by (level, is_in_use)
-        self._failure = _IN_PROGRESS
+        self._attempt_lock = asyncio.Lock()
         self._proposed = LEVEL_MIN  # the highest level that this replica has proposed
         self._follow_task: asyncio.Task[None] | None = None
         self._closed = False
@@ -80,22 +74,18 @@ class FeatureLevelUpgrader:
         return self._cluster.level
 
     async def ensure_level(self, level: int, *, is_in_use: bool = False) -> str:
-        """Return "" once the group is at `level`, or after `RAISE_WAIT_SECONDS` why it is not.
+        """Try once to raise the group to `level`. Return why it is below that level, or "".
 
         Args:
             is_in_use: Whether another group is at this level, so that nodes that are down do not
                 block it.
         """
-        if self._machine.level >= level:
-            return ""
-        if self._machine.config is None:
-            return "the group has no configuration yet"
-        try:
-            async with asyncio.timeout(RAISE_WAIT_SECONDS):
-                await wait_shielded(self._start_attempt(level, is_in_use))
-        except TimeoutError:
-            pass  # the attempt continues, and the client retries
-        return "" if self._machine.level >= level else self._failure
+        async with self._attempt_lock:
+            if self._machine.level >= level:
+                return ""
+            if self._machine.config is None:
+                return "the group has no configuration yet"
+            return await self._propose_level(level, is_in_use)
 
     async def check_new_members(self, nodes: Sequence[str]) -> None:
         """Check that these nodes may become members. Add them before the next `await`.
@@ -127,7 +117,7 @@ class FeatureLevelUpgrader:
         if not self._closed:
             self._closed = True
             self._cluster.feed.unlisten(self._follow_if_behind)
-        await cancel_and_wait(self._follow_task, *self._attempts.values())
+        await cancel_and_wait(self._follow_task)
 
     def _is_behind(self) -> bool:
         machine, cluster = self._machine, self._cluster
@@ -142,22 +132,8 @@ class FeatureLevelUpgrader:
 
     async def _follow(self) -> None:
         while self._is_behind():
-            level = self._cluster.level
-            await wait_shielded(self._start_attempt(level, False))
-            if self._machine.level < level:
+            if await self.ensure_level(self._cluster.level):
                 await asyncio.sleep(RETRY_SECONDS)
-
-    def _start_attempt(self, level: int, is_in_use: bool) -> "asyncio.Task[None]":
-        """Start an attempt to reach `level`, unless the same attempt is in progress."""
-        attempt = self._attempts.get((level, is_in_use))
-        if attempt is None or attempt.done():
-            message = f"failed to raise the group to feature level {level}"
-            attempt = start_background_task(self._run_attempt(level, is_in_use), message)
-            self._attempts[level, is_in_use] = attempt
-        return attempt
-
-    async def _run_attempt(self, level: int, is_in_use: bool) -> None:
-        self._failure = await self._propose_level(level, is_in_use) or _IN_PROGRESS
 
     def _members(self) -> list[str]:
         return [str(member.node) for member in members(self._replica.core.membership).values()]
@@ -182,8 +158,6 @@ class FeatureLevelUpgrader:
             return failure
         if any(node not in nodes for node in self._members()):
             return "the group's members are changing; retry"
-        if self._machine.level >= level:
-            return ""
         self._proposed = max(self._proposed, level)
         outcomes = await self._rsm.submit_frame([encode(RaiseFeatureLevel(level))])
         if self._machine.level < level:

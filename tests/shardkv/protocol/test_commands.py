@@ -396,7 +396,7 @@ def test_digest_differs_by_command_but_not_by_retry() -> None:
 def test_answers_round_trip_within_size_limit(answer: Answer) -> None:
     data = answer.encode()
 
-    assert len(data) <= limits.ANSWER_BYTES_MAX
+    assert len(data) <= 64
     assert decode_answer(data) == answer
     assert type(decode_answer(data).code) is Code
 

@@ -88,10 +88,10 @@ def test_frame_with_traces_round_trips(wants_epochs: bool) -> None:
 @pytest.mark.parametrize(
     ("traces", "says"),
     [
-        pytest.param("text", "at most 16 traces", id="no list"),
-        pytest.param([[0, TRACEPARENT]] * (TRACES_MAX + 1), "at most 16 traces", id="17"),
-        pytest.param([[0]], "a position and a traceparent", id="no traceparent"),
-        pytest.param([[0, b"bytes"]], "a position and a traceparent", id="bytes"),
+        pytest.param("text", "0 to 16 traces", id="no list"),
+        pytest.param([[0, TRACEPARENT]] * (TRACES_MAX + 1), "0 to 16 traces", id="17"),
+        pytest.param([[0]], "an array of 2 fields", id="no traceparent"),
+        pytest.param([[0, b"bytes"]], "a traceparent must be a string", id="bytes"),
         pytest.param([[1, TRACEPARENT]], "position must be", id="past the operations"),
         pytest.param([[-1, TRACEPARENT]], "position must be", id="before them"),
         pytest.param([[True, TRACEPARENT]], "position must be", id="a flag"),

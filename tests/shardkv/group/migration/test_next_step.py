@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 import pytest
 
-from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.common.limits import RESTARTS_MAX
 from shardkv.common.types import NO_TRANSFER, Generation, TransferId
@@ -15,7 +14,6 @@ from shardkv.group.migration.plan import (
     Pull,
     due_install,
     matches_pull,
-    owners_since,
 )
 from shardkv.group.migration.plan import due_steps as due
 from shardkv.group.statemachine.phases import Phase
@@ -28,7 +26,7 @@ from shardkv.protocol.commands import (
     RestartTransfer,
     changes_cursor,
 )
-from tests.support.stores import S0, S1, S2, A, B, C, Group, History, configures
+from tests.support.stores import S0, S1, S2, A, B, C, Group, configures
 
 N2 = ConfigNumber(2)
 GENERATION = Generation(9)
@@ -134,15 +132,3 @@ def test_chunk_is_matched_to_its_pull() -> None:
         chunk._replace(cursor=b"da"),
     ):
         assert not matches_pull(pull, other)
-
-
-@pytest.mark.parametrize(
-    ("number", "owners"),
-    [(1, (A, B, C)), (2, (B, A, C)), (4, (A, C)), (5, (C,)), (6, ())],
-)
-def test_owners_since_lists_every_possible_holder(number: int, owners: tuple[GroupId, ...]) -> None:
-    history = History()
-    for owner in (A, B, 0, A, C):
-        history.then(owner, A, A, A)
-
-    assert owners_since(S0, ConfigNumber(number), history.configs) == owners
