@@ -59,6 +59,14 @@ async def wait_shielded(work: "asyncio.Future[T]") -> T:
     return work.result()
 
 
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
+    """Wait at most `seconds` for an event, and return whether it is set."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()
+
+
 async def _supervise(factory: Callable[[], Work], on_failure: str) -> None:
     pause = BACKOFF_SECONDS
     while (error := await _run_catching(factory())) is not None:

@@ -489,20 +489,6 @@ class NodeDatabases:
     are_rows_verified: bool = True
     """Whether the startup has read all rows. Otherwise, `background_check.py` must."""
 
-    @property
-    def alarms(self) -> tuple[str, ...]:
-        """The damage to the files that the last check found and could not repair."""
-        return self.monitor.alarms
-
-    @property
-    def warnings(self) -> tuple[str, ...]:
-        """The damage that was repaired recently, whose cause an operator should remove."""
-        return self.monitor.warnings
-
-    async def restart_problems(self) -> list[str]:
-        """Check and repair the files, and return what would still make a restart fail."""
-        return await self.monitor.restart_problems()
-
     async def disk_bytes(self) -> int:
         """Return the current size of both databases' files."""
         return await asyncio.to_thread(directory_bytes, self.log_disk.path, self.data_disk.path)

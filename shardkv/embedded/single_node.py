@@ -361,7 +361,7 @@ async def _checkpoint(host: Host, databases: node_directory.NodeDatabases) -> No
     for `shardkv rescue`.
     """
     disks = databases.log_disk, databases.data_disk
-    if host.log_bytes(GROUP) <= CLOSED_LOG_BYTES_MAX or databases.alarms:
+    if host.log_bytes(GROUP) <= CLOSED_LOG_BYTES_MAX or databases.monitor.alarms:
         return
     if host.has_disk_space() and all(d.can_create_files() and not d.has_failed for d in disks):
         with suppress(StorageFailed, TimeoutError):  # The database reports its own failure.
@@ -466,7 +466,7 @@ class _StorageFailureHandler:
         try:
             yield
         finally:
-            if databases.alarms or databases.data_disk.has_failed:
+            if databases.monitor.alarms or databases.data_disk.has_failed:
                 self._distrust_rows()
             self._data_disk = None
 

@@ -11,7 +11,6 @@ a measurement; the dead space that it finds decides.
 """
 
 import asyncio
-import contextlib
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -24,7 +23,7 @@ from raft.disk.dead_space import SizedRange
 from raft.disk.leveldb_space import CompactionDeferred, DatabaseSpace, SpaceEstimate
 from raft.disk.range_heads import Range
 from raft.errors import StorageFailed
-from raft.host.background import cancel_and_wait, start_supervised_task
+from raft.host.background import cancel_and_wait, start_supervised_task, wait_for_event
 from raft.host.host import Host
 from raft.host.log_trimming import LogTrimmer
 from shardkv.client.engine.arguments import positive_seconds
@@ -158,12 +157,6 @@ class Compactor:
         except StorageFailed:  # the database has reported it, and accepts no more work
             self._stop("its storage failed")
 
-    async def _sleep(self, seconds: float) -> None:
-        """Wait for `seconds`, or until there is a request."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._requested.wait()
-
     async def _wait_for_slow_scan(self, until: float) -> Sequence[Range]:
         """Return the ranges of slow scans, or nothing at time `until` or if there is a request."""
         database = self.databases[DATA_DATABASE]
@@ -175,7 +168,7 @@ class Compactor:
                 self._requested.set()
 
         database.space.on_slow_scan = on_slow_scan if self._clock() < until else None
-        await self._sleep(until - self._clock())
+        await wait_for_event(self._requested, until - self._clock())
         database.space.on_slow_scan = None
         if self._requests or not self._requested.is_set():
             return ()
@@ -294,7 +287,7 @@ class Compactor:
             took = self._clock() - started
             seconds += took
             if not requested:
-                await self._sleep(took)
+                await wait_for_event(self._requested, took)
         if freed and await self._can_flush(name):
             await database.space.flush()
             database.policy.record_flush(self._clock())
@@ -342,7 +335,7 @@ class Compactor:
             seconds += took
             database.dead_bytes -= piece.dead if surveyed else 0
             if not requested:
-                await self._sleep(took)
+                await wait_for_event(self._requested, took)
         self._set_deferred(name, deferred)
         if done < len(pieces):
             database.policy.record_deferral()

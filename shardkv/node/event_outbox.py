@@ -8,10 +8,10 @@ import asyncio
 import json
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 from labrpc.transport import Transport
+from raft.host.background import wait_for_event
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS, try_call
 from shardkv.diagnosis.events import Event, encode_event
 from shardkv.protocol.admin import Ack
@@ -52,9 +52,7 @@ class EventOutbox:
     async def run(self) -> None:
         """Deliver events until canceled."""
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_SECONDS if self._entries else None):
-                    await self._added.wait()
+            await wait_for_event(self._added, RETRY_SECONDS if self._entries else None)
             self._added.clear()
             now, peers = self._loop.time(), self._peers()
             due = [e for e in self._entries if e.expires_at > now and e.waiting & peers.keys()]

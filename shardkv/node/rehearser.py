@@ -11,13 +11,13 @@ Invariants:
 """
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection
 from math import inf
 from random import Random
 from typing import Final
 
+from raft.host.background import wait_for_event
 from shardkv.protocol.self_check import Rehearsal, SelfCheckRequest
 
 log = logging.getLogger("shardkv.rehearsal")
@@ -69,11 +69,11 @@ class Rehearser:
         self._wanted.update(request.nodes)
         self._is_requested.set()
         seconds = min(request.wait_ms / 1000, WAIT_SECONDS_MAX)
-        return await _wait(self._next_finished, seconds) and not self.latest.inconclusive
+        return await wait_for_event(self._next_finished, seconds) and not self.latest.inconclusive
 
     async def run(self) -> None:
         while True:
-            is_requested = await _wait(self._is_requested, self._interval())
+            is_requested = await wait_for_event(self._is_requested, self._interval())
             self._is_requested.clear()
             wanted, self._wanted = self._wanted, set()
             finished, self._next_finished = self._next_finished, asyncio.Event()
@@ -125,10 +125,3 @@ def _failures(result: Rehearsal) -> dict[str, str]:
 
 def _unreachable_nodes(result: Rehearsal) -> set[str]:
     return {one.node for one in result.unreachable}
-
-
-async def _wait(event: asyncio.Event, seconds: float) -> bool:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
-    return event.is_set()

@@ -71,7 +71,9 @@ class RestartChecks:
         await self.auth.reload()  # Success then also means that changed secrets are in effect.
         problems: list[Problem] = []
         if (databases := self.components.databases) is not None:
-            problems += [Problem(DATA_FILES, text) for text in await databases.restart_problems()]
+            problems += [
+                Problem(DATA_FILES, text) for text in await databases.monitor.restart_problems()
+            ]
         is_restoring = False
         result = Rehearsal()
         with _reporting(SETTINGS, problems):

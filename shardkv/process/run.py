@@ -28,7 +28,7 @@ from shardkv.process.node import Node
 from shardkv.process.node_auth import acting_as_node
 from shardkv.settings import sources
 from shardkv.settings.sources import Settings
-from shardkv.settings.table import ConfigError, NodeConfig
+from shardkv.settings.table import NodeConfig
 from shardkv.upgrade.settings import FIXED_PORTS
 
 log = logging.getLogger("shardkv.node")
@@ -127,19 +127,16 @@ async def _replicate_restored(directory: Path, config: NodeConfig) -> None:
 
 def _open_log(directory: Path, settings: Settings) -> None:
     config = settings.config
-    try:
-        if config.log_to == "stderr":
-            logs.to_stream(level=config.log_level, form=config.log_format)
-        else:
-            logs.to_file(
-                directory / node_directory.LOG_FILE,
-                level=config.log_level,
-                form=config.log_format,
-                bytes_max=config.log_bytes_max,
-                files=config.log_files,
-            )
-    except OSError as error:
-        raise ConfigError(f"{directory / node_directory.LOG_FILE}: {error.strerror}") from error
+    if config.log_to == "stderr":
+        logs.to_stream(level=config.log_level, form=config.log_format)
+    else:  # `check_start` has reported a file that cannot be opened.
+        logs.to_file(
+            directory / node_directory.LOG_FILE,
+            level=config.log_level,
+            form=config.log_format,
+            bytes_max=config.log_bytes_max,
+            files=config.log_files,
+        )
     given = [f"{key} from {by}" for key, by in settings.origins.items() if by != "default"]
     log.info(
         "starting with settings: %s; defaults for the rest",

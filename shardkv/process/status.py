@@ -209,7 +209,8 @@ class StatusReporter:
         """
         databases = self.components.databases
         rehearsal = self.rehearser.latest
-        damaged, repaired = (databases.alarms, databases.warnings) if databases else ((), ())
+        damaged = databases.monitor.alarms if databases else ()
+        repaired = databases.monitor.warnings if databases else ()
         found = (*(Problem(DATA_FILES, text) for text in damaged), *rehearsal.problems)
         problems = dict.fromkeys(
             Problem(subject, one_line(detail, DETAIL_CHARACTERS_MAX) if show_details else "")

@@ -2,6 +2,10 @@
 
 Replicas on draining nodes move to active nodes, one at a time, after lost replicas have been
 replaced. A drain therefore finishes even if the command that started it has died.
+
+Operators decide which nodes are out of service. `state_updates` only records the consequences: a
+drain has finished, a drained node is a member of a group after all, or an implicitly drained node
+is in use again.
 """
 
 from dataclasses import replace
@@ -11,7 +15,7 @@ from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.replica_placement import (
     added_closeness,
 )
-from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, HealPolicy
+from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, HealPolicy, NodeView
 from shardkv.cluster.healing.context import PlanningContext
 from shardkv.cluster.healing.preconditions import first_allowed
 from shardkv.cluster.healing.step_types import AbortChange, MoveReplica
@@ -98,3 +102,26 @@ def _is_moving_for_drain(context: PlanningContext, group: GroupView) -> bool:
     arriving = [member.node for member in group.learners if member.replica in group.promote]
     is_drain = any(context.state(node).must_be_empty for node in leaving)
     return is_drain and all(map(context.is_running, arriving))
+
+
+def state_updates(view: ClusterView) -> dict[str, NodeState]:
+    """Return the nodes whose recorded state is out of date, each with its new state."""
+    members = {member.node for group in view.groups for member in group.members}
+    updates = {}
+    for node in view.nodes:
+        if node.node not in members:
+            if node.state is NodeState.DRAINING and _is_empty(node, view):
+                updates[node.node] = NodeState.DRAINED
+        elif node.state is NodeState.DRAINED:
+            updates[node.node] = NodeState.DRAINING
+        elif node.state is NodeState.VACATED:
+            updates[node.node] = NodeState.ACTIVE
+    return updates
+
+
+def _is_empty(node: NodeView, view: ClusterView) -> bool:
+    """Return whether it is certain that no group needs a node that no leader lists as a member."""
+    if node.running:
+        held = dict(node.replicas)
+        return not any(group.gid in held for group in view.groups)
+    return all(group.leader and group.settled for group in view.groups)

@@ -51,16 +51,15 @@ from shardkv.cluster.healing.cluster_view import (
 )
 from shardkv.cluster.healing.context import PlanningContext
 from shardkv.cluster.healing.decision_events import DecisionEvents
-from shardkv.cluster.healing.draining import proposed_drain_move
+from shardkv.cluster.healing.draining import proposed_drain_move, state_updates
 from shardkv.cluster.healing.growth import serving_groups
 from shardkv.cluster.healing.heartbeats import add_replicas, fetch_heartbeat
 from shardkv.cluster.healing.observations import ClusterObserver
 from shardkv.cluster.healing.overflows import Overflows
-from shardkv.cluster.healing.peer_links import CHECK_SECONDS, LinkBroken, PeerLinks
+from shardkv.cluster.healing.peer_links import LinkBroken, PeerLinks
 from shardkv.cluster.healing.planner import Plan
 from shardkv.cluster.healing.preconditions import objections, required_links
 from shardkv.cluster.healing.shard_samples import ShardSamples, measure_shards
-from shardkv.cluster.healing.state_updates import state_updates
 from shardkv.cluster.healing.step_types import (
     HealingStep,
     MoveShards,
@@ -69,6 +68,7 @@ from shardkv.cluster.healing.step_types import (
 )
 from shardkv.cluster.healing.steps import execute_step
 from shardkv.cluster.healing.summaries import balance_report, plan_summary
+from shardkv.diagnosis.health_checks import LINK_SECONDS
 from shardkv.errors import ShardKVError
 from shardkv.protocol.admin import (
     HEALTH,
@@ -214,7 +214,7 @@ class Healer:
             observer.polled_at = loop.time()
         began = loop.time()
         await self._links.recheck([node.node for node in seen.nodes if node.running], clients)
-        observer.polled_at += min(loop.time() - began, CHECK_SECONDS)  # The rest was a pause.
+        observer.polled_at += min(loop.time() - began, LINK_SECONDS)  # The rest was a pause.
 
     async def _sample_shards(self, directory: Directory, now: float) -> None:
         """Measure the shards, unless all groups have the same nodes, where no move would help."""

@@ -16,12 +16,12 @@ from labrpc.transport import Transport
 from shardctrler.types import View
 from shardkv.cluster.healing.cluster_view import Link
 from shardkv.diagnosis.ask_nodes import try_call
+from shardkv.diagnosis.health_checks import failed_links
 from shardkv.errors import ShardKVError
 from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.placement import CHECK_PEERS, PING, PeerCheck, PeerCheckResult, Pong
 
 PING_SECONDS: Final = 1.5
-CHECK_SECONDS: Final = PING_SECONDS + 1.0
 RECHECK_SECONDS: Final = 5.0
 """The interval at which broken links are tested again."""
 
@@ -91,18 +91,8 @@ class PeerLinks:
             raise LinkBroken("{} cannot reach {}".format(*min(failed)))
 
     async def _check(self, links: Collection[Link], clients: Mapping[str, str]) -> frozenset[Link]:
-        async def failures_of(node: str) -> list[Link]:
-            request = PeerCheck(tuple(sorted([to for source, to in links if source == node])))
-            result = None
-            if node in clients:
-                result = await try_call(
-                    self._transport, clients[node], CHECK_PEERS, PeerCheckResult, request,
-                    seconds=CHECK_SECONDS,
-                )  # fmt: skip
-            return [(node, to) for to in (request.nodes if result is None else result.unreachable)]
-
-        results = await asyncio.gather(*map(failures_of, sorted({node for node, _ in links})))
-        failed = frozenset([link for result in results for link in result])
+        found = await failed_links(self._transport, links, clients)
+        failed = frozenset([link for link in links if link in found or (link[0], "") in found])
         self.broken = self.broken.difference(links) | failed
         if failed:
             self._checked_at = asyncio.get_running_loop().time()

@@ -18,13 +18,17 @@ switches all endpoints to it at once.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Final
 
 from labrpc.backoff import Backoff
-from raft.host.background import cancel_and_wait, start_supervised_task, wait_shielded
+from raft.host.background import (
+    cancel_and_wait,
+    start_supervised_task,
+    wait_for_event,
+    wait_shielded,
+)
 from shardctrler.client import ControllerClient
 from shardctrler.errors import PermissionDenied, ShardCtrlerError
 from shardctrler.types import NO_ACCESS, Access
@@ -178,9 +182,7 @@ class AccessFeed:
                     self._changed.set()
                     await asyncio.sleep(self._backoff.next())
             self._check_staleness()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(STALENESS_CHECK_SECONDS if self._age_max else None):
-                    await self._changed.wait()
+            await wait_for_event(self._changed, STALENESS_CHECK_SECONDS if self._age_max else None)
 
     def _check_staleness(self) -> None:
         if not (self._age_max and self._access and self._access.version) or self.awaits_users:

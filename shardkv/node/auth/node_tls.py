@@ -105,12 +105,7 @@ class NodeTls:
         self._clock = clock
         self._refreshing = threading.Lock()
         self._reloader = reloader = CertificateReloader(files, clock, self._roles)
-        self._validated = reloader.current()
-        self._validated_at = clock()
-        self._was_client = self._is_client()
-        self._not_after = self._warn_from = 0.0
         self._problems: tuple[str, ...] = ()
-        self._names: Sequence[str] = ()
         self._validate()
         common = (reloader.context, self._port_context, reloader.flaw)
         self.clients = Tls(reloader.current, ask_clients, None, *common)
@@ -126,6 +121,9 @@ class NodeTls:
 
     def _validate(self) -> None:
         """Validate the current certificates as a peer would, and log any new problems."""
+        self._validated = self._reloader.current()
+        self._validated_at = self._clock()
+        self._was_client = self._is_client()
         periods = tls_contexts.chain_validity(self._validated)
         self._not_after = min((period.end for period in periods), default=inf)
         self._warn_from = min(map(_warning_time, periods), default=inf)
@@ -144,23 +142,12 @@ class NodeTls:
         is_replaced = self._reloader.current() is not self._validated
         return is_replaced or self._is_client() != self._was_client
 
-    def _validate_if_changed(self) -> None:
-        if self._needs_validation():
-            self._validated = self._reloader.current()
-            self._validated_at = self._clock()
-            self._was_client = self._is_client()
-            self._validate()
-
-    def _validate_on_use(self) -> None:
-        if self._reloader.reloads_on_use:
-            self._validate_if_changed()
-
     async def refresh(self, run_in_thread: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
         """Return once the files are in effect, or `warnings` says why they are not.
 
-        After the first call, nothing else loads or validates certificates, so keep calling this.
-        That work takes up to several tenths of a second of CPU time. On the event loop of a busy
-        leader, it would delay the heartbeats for long enough to cause an election.
+        Nothing else validates certificates, or loads them after the first call, so keep calling
+        this. That work takes up to several tenths of a second of CPU time. On the event loop of a
+        busy leader, it would delay the heartbeats for long enough to cause an election.
         """
         self._reloader.reloads_on_use = False
         if self._reloader.is_outdated() or self._needs_validation() or self._refreshing.locked():
@@ -169,21 +156,19 @@ class NodeTls:
     def _reload_and_validate(self) -> None:
         with self._refreshing:
             self._reloader.reload_if_outdated()
-            self._validate_if_changed()
+            if self._needs_validation():
+                self._validate()
 
     def not_after(self) -> float:
         """Return when the current certificates expire, in seconds since the epoch."""
-        self._validate_on_use()
         return self._not_after
 
     def covers(self, address: str) -> bool:
         """Return whether the current certificate is valid for the host of an address."""
-        self._validate_on_use()
         return any(tls_contexts.covers(name, host_of(address)) for name in self._names)
 
     def warnings(self, now: float, *, show_paths: bool = True) -> tuple[str, ...]:
         """Return the warnings for health reports. `now` is in seconds since the epoch."""
-        self._validate_on_use()
         found = [problem for problem in self._problems if EXPIRED not in problem]
         if now >= self._warn_from:
             left = self._not_after - now

@@ -17,6 +17,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import Final
@@ -27,6 +28,7 @@ from raft.host.background import (
     cancel_and_wait,
     start_background_task,
     start_supervised_task,
+    wait_for_event,
     wait_shielded,
 )
 from raft.ports import Disk, Write
@@ -74,15 +76,13 @@ RETRY_SECONDS: Final = 1.0
 """The delay before retrying a write after a transient error, such as a full disk."""
 
 
+@dataclass(slots=True)
 class _KeyLock:
     """A lock that serializes the writes to one key."""
 
-    __slots__ = ("drained", "lock", "waiting")
-
-    def __init__(self) -> None:
-        self.lock = asyncio.Lock()
-        self.drained = asyncio.Event()
-        self.waiting = 0
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    drained: asyncio.Event = field(default_factory=asyncio.Event)
+    waiting: int = 0
 
 
 class HintedWriteQueue:
@@ -181,9 +181,8 @@ class HintedWriteQueue:
         self.is_stopping = True
         if self._key_locks:
             self._no_writers.clear()
-            with suppress(TimeoutError):  # the remaining callers get an error below
-                seconds = QUORUM_WAIT_SECONDS + REMOTE_READ_SECONDS
-                await asyncio.wait_for(self._no_writers.wait(), seconds)
+            # The callers that remain after this get an error.
+            await wait_for_event(self._no_writers, QUORUM_WAIT_SECONDS + REMOTE_READ_SECONDS)
         self._closed = True
         self._warn()
         await cancel_and_wait(*self._background_tasks, *self._delivery_tasks.values())
@@ -326,12 +325,9 @@ class HintedWriteQueue:
         if hints.newest.stamp != hint.stamp:
             reply = reply._replace(status=HintedStatus.FORKED)
         if key in self._in_flight and self._is_responsive(key):
-            try:
-                async with asyncio.timeout_at(until):
-                    await drained.wait()
-            except TimeoutError:
-                if key in self._hints:
-                    self._unresponsive[self._routing(key)] = None
+            is_drained = await wait_for_event(drained, until - self._loop.time())
+            if not is_drained and key in self._hints:
+                self._unresponsive[self._routing(key)] = None
         return reply
 
     async def _attempt(

@@ -121,7 +121,7 @@ async def running(directory: Path, *, large: bool = False) -> AsyncIterator[Node
         await node.databases.log_disk.flush()
         copy_at_one_instant(directory, node.old_copy)
         await node.store()
-        assert await node.databases.restart_problems() == []
+        assert await node.databases.monitor.restart_problems() == []
         await node.log()
         yield node
     finally:
@@ -214,19 +214,19 @@ def test_damage_is_repaired_or_reported(directory: Path, pattern: str, harm: Har
     async def scenario() -> None:
         async with running(directory, large="large" in pattern) as node:
             path = damage(node, pattern, harm)
-            problems = await node.databases.restart_problems()
+            problems = await node.databases.monitor.restart_problems()
             if not is_repairable(pattern, harm):
                 assert str(path) in " ".join(problems)
-                assert list(node.databases.alarms) == problems
+                assert list(node.databases.monitor.alarms) == problems
                 assert not node.databases.monitor.is_durable()
                 undo(node, path)
-                problems = await node.databases.restart_problems()
+                problems = await node.databases.monitor.restart_problems()
             assert problems == []
             await node.check_restart()
             await node.databases.log_disk.flush()
             await node.log(LARGE_BYTES)
             await node.store(LARGE_BYTES)
-            assert await node.databases.restart_problems() == []
+            assert await node.databases.monitor.restart_problems() == []
             await node.check_restart()
 
     asyncio.run(scenario())
@@ -251,7 +251,7 @@ def test_shutdown_right_after_a_deletion_saves_the_data(directory: Path, pattern
     async def scenario() -> None:
         async with running(directory) as node:
             path = damage(node, pattern, delete)
-        assert str(path) in " ".join(node.databases.warnings)
+        assert str(path) in " ".join(node.databases.monitor.warnings)
         await node.check_restart()
 
     asyncio.run(scenario())
@@ -268,7 +268,7 @@ def test_write_whose_check_was_skipped_is_saved(
             node.databases.log_disk.synced.before_sync = None
             damage(node, "log/*.log", delete)
             await node.log()
-            while not node.databases.warnings:  # noqa: ASYNC110 - there is no event for it
+            while not node.databases.monitor.warnings:  # noqa: ASYNC110 - there is no event for it
                 await asyncio.sleep(0.001)
             await node.check_restart()
 
@@ -297,7 +297,7 @@ def test_idle_node_repairs_a_deletion(
         async with running(directory) as node, asyncio.timeout(30):
             wait_for_new_timestamp(directory.with_name("clock"))
             damage(node, pattern, delete)
-            while not node.databases.warnings:  # noqa: ASYNC110 - there is no event for it
+            while not node.databases.monitor.warnings:  # noqa: ASYNC110 - there is no event for it
                 await asyncio.sleep(0.001)
             await node.check_restart()
 
@@ -318,7 +318,7 @@ def test_record_appended_while_the_manifest_is_copied_is_kept(
         async with running(directory) as node:
             monkeypatch.setattr(manifest, "restoring", flush_first)
             damage(node, "data/MANIFEST-*", delete)
-            assert await node.databases.restart_problems() == []
+            assert await node.databases.monitor.restart_problems() == []
             await node.check_restart()
 
     asyncio.run(scenario())
@@ -333,9 +333,9 @@ def test_inaccessible_file_is_reported(
             denied = node.find(pattern)
             with monkeypatch.context() as patch:  # Permission bits do not restrict root.
                 patch.setattr(os, "access", lambda path, *_, **__: Path(path) != denied)
-                (problem,) = await node.databases.restart_problems()
+                (problem,) = await node.databases.monitor.restart_problems()
             assert str(denied) in problem and "permissions" in problem
-            assert await node.databases.restart_problems() == []
+            assert await node.databases.monitor.restart_problems() == []
 
     asyncio.run(scenario())
 
@@ -347,7 +347,7 @@ def test_deleting_every_lock_file_admits_no_second_process(directory: Path) -> N
                 damage(node, name, delete)
             with pytest.raises(DataInUse):
                 await open_databases(directory, [])
-            assert await node.databases.restart_problems() == []
+            assert await node.databases.monitor.restart_problems() == []
             assert node_directory.running_pid(directory) == os.getpid()
 
     asyncio.run(scenario())
@@ -360,7 +360,7 @@ def test_large_value_is_restored_from_its_link_in_the_other_database(directory: 
             node.databases.data_disk.write([(b"z", node.stored[b"z"])])
             await node.databases.data_disk.flush()
             damage(node, "data/large", delete)
-            assert await node.databases.restart_problems() == []
+            assert await node.databases.monitor.restart_problems() == []
             await node.check_restart()
 
     asyncio.run(scenario())
@@ -375,7 +375,7 @@ def test_store_that_takes_over_the_path_is_not_touched(directory: Path) -> None:
         databases = await open_databases(directory, failures)
         replace_with_copy(directory, directory)
         before = contents()
-        assert "replaced" in " ".join(await databases.restart_problems())
+        assert "replaced" in " ".join(await databases.monitor.restart_problems())
         await databases.close()
         assert failures and contents() == before
 
@@ -396,9 +396,9 @@ def test_checks_and_repairs_are_correct_during_compactions(directory: Path, dele
             while not load.done():
                 if deleted:
                     damage(node, deleted, delete)
-                assert await node.databases.restart_problems() == []
+                assert await node.databases.monitor.restart_problems() == []
             await load
-            assert bool(node.databases.warnings) == bool(deleted)
+            assert bool(node.databases.monitor.warnings) == bool(deleted)
         await node.check_restart()
 
     asyncio.run(scenario())
@@ -431,7 +431,7 @@ def test_touched_tables_neither_delay_nor_block_writes(
             touch_all(directory)
             await node.log()
             verify.assert_not_called()
-            assert "No space" in " ".join(await node.databases.restart_problems())
+            assert "No space" in " ".join(await node.databases.monitor.restart_problems())
             assert node.databases.monitor.is_durable()
 
     asyncio.run(scenario())
@@ -447,8 +447,8 @@ def test_changed_obsolete_value_is_dropped_silently(directory: Path, is_damaged:
             node.stored = dict.fromkeys(node.stored, b"small")
             node.databases.data_disk.write(list(node.stored.items()))
             await node.databases.data_disk.space.drain_buffer()
-            assert await node.databases.restart_problems() == []
-            assert node.databases.warnings == ()
+            assert await node.databases.monitor.restart_problems() == []
+            assert node.databases.monitor.warnings == ()
         await node.check_restart()
 
     asyncio.run(scenario())
@@ -463,7 +463,7 @@ def test_database_replaced_by_its_copy_keeps_files_that_are_not_in_memory(
     async def scenario() -> None:
         async with running(directory, large=True) as node:
             damage(node, name, replace_with_copy)
-            assert await node.databases.restart_problems() == []
+            assert await node.databases.monitor.restart_problems() == []
             await node.check_restart()
 
     asyncio.run(scenario())
@@ -478,8 +478,8 @@ def test_lack_of_descriptors_is_named_if_it_blocks_writes(
             with monkeypatch.context() as patch:
                 patch.setattr(Path, "iterdir", Mock(side_effect=OSError(errno.EMFILE, "")))
                 await node.log()
-            assert "ulimit -n" in " ".join(node.databases.alarms)
-            assert await node.databases.restart_problems() == []
+            assert "ulimit -n" in " ".join(node.databases.monitor.alarms)
+            assert await node.databases.monitor.restart_problems() == []
             assert node.databases.monitor.is_durable()
 
     asyncio.run(scenario())
@@ -499,8 +499,8 @@ def test_no_file_is_restored_while_the_store_is_being_deleted(
             damage(node, "log/CURRENT", delete)
             with monkeypatch.context() as patch:
                 patch.setattr(asyncio, "sleep", delete_more)
-                await node.databases.restart_problems()
-            assert node.databases.warnings == ()
+                await node.databases.monitor.restart_problems()
+            assert node.databases.monitor.warnings == ()
 
     asyncio.run(scenario())
 

@@ -1,5 +1,6 @@
 """Tests that a renewed certificate must work in every role of its process."""
 
+import asyncio
 import itertools
 import time
 from pathlib import Path
@@ -88,10 +89,12 @@ def test_a_server_only_certificate_is_enough_until_the_node_has_a_peer(tmp_path:
     node = NodeTls(files, ask_clients=False, known=known, clock=itertools.count().__next__)
 
     install(ca.sign("n1", ["n1"], usage="serverAuth", days=1), tmp_path)
+    run(node.refresh(asyncio.to_thread))
     assert node.peers.current() == files.read()
     assert node.warnings(time.time() + 16 * 3600) == ()  # when cert-manager would renew it
 
     known.update_registered([("n2", ["n2:7400"])])
+    run(node.refresh(asyncio.to_thread))
     assert "clientAuth" in node.warnings(time.time())[0]
 
 

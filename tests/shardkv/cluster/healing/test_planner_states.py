@@ -4,8 +4,8 @@ import pytest
 
 from shardctrler.setting_types import NodeState
 from shardkv.cluster.healing.cluster_view import ClusterView, GroupView, NodeView
+from shardkv.cluster.healing.draining import state_updates
 from shardkv.cluster.healing.planner import plan
-from shardkv.cluster.healing.state_updates import state_updates
 from shardkv.cluster.healing.step_types import (
     AbortChange,
     AddVoters,
