@@ -50,7 +50,7 @@ class Nodes:
         self._held = {one.node: one for one in held}
         self._newest = newest
 
-    async def call(self, to: Address, method: str, _: bytes, *, timeout: float) -> bytes:
+    async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
         if method == SURVIVOR:
             if to not in self._held:
                 raise Unreachable("it does not run")
