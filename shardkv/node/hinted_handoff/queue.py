@@ -62,7 +62,7 @@ from shardkv.protocol.hinted_handoff import (
     is_covered,
 )
 
-log = logging.getLogger("shardkv.kept")
+log = logging.getLogger("shardkv.hinted_handoff")
 
 QUORUM_WAIT_SECONDS: Final = 2.0
 """How long a group may take to respond before a write is hinted; longer than an election."""
