@@ -27,10 +27,10 @@ class Route:
     kind: str
     """The route's label in metrics."""
     handler: Callable[..., Awaitable[Reply | StreamingReply]]
+    rule: AccessRule
     summary: str = ""
     """Without one, the route is omitted from the OpenAPI document."""
     _: KW_ONLY
-    rule: AccessRule = AccessRule.KEYS
     tag: str = "keys"
     parameters: Sequence[Spec] = ()
     body: Spec | None = None

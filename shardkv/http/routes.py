@@ -53,7 +53,7 @@ from shardkv.http.schemas import (
 )
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
 
-_OPEN, _USER, _OPERATE = AccessRule.OPEN, AccessRule.USER, AccessRule.OPERATE
+_OPEN, _USER, _KEYS = AccessRule.OPEN, AccessRule.USER, AccessRule.KEYS
 
 
 def in_query(name: str, description: str, value: Spec = STRING, **more: Any) -> Spec:
@@ -237,6 +237,7 @@ _SET: Final = Route(
     "/set",
     "put",
     keys.legacy_set,
+    _KEYS,
     "Write a key.",
     parameters=[_QUERY_KEY, in_query("value", "The value.", required=True), TIMEOUT, SESSION, TTL],
     responses=text_response("Written: `OK`."),
@@ -289,8 +290,8 @@ def _action(name: str, summary: str, required: Sequence[str], **fields: Spec) ->
         f"/cluster/{name}",
         name,
         getattr(actions, name),
+        AccessRule.OPERATE,
         summary,
-        rule=_OPERATE,
         tag="actions",
         parameters=[confirm],
         body={"required": True, "content": {JSON: {"schema": body}}},
@@ -379,7 +380,7 @@ async def _docs(request: RequestContext) -> Reply:
 
 ROUTES: Final = (
     Route(
-        "GET", "/kv/{key}", "get", keys.get,
+        "GET", "/kv/{key}", "get", keys.get, _KEYS,
         "Read a key.",
         parameters=[KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN, WAIT, WITH_TTL],
         responses={
@@ -389,7 +390,7 @@ ROUTES: Final = (
         problems=(404, 406, 412, 414),
     ),
     Route(
-        "PUT", "/kv/{key}", "put", keys.put,
+        "PUT", "/kv/{key}", "put", keys.put, _KEYS,
         "Write a key.",
         parameters=[
             KEY,
@@ -406,7 +407,7 @@ ROUTES: Final = (
         problems=_WRITE,
     ),
     Route(
-        "DELETE", "/kv/{key}", "delete", keys.delete,
+        "DELETE", "/kv/{key}", "delete", keys.delete, _KEYS,
         "Delete a key.",
         parameters=[
             KEY,
@@ -421,7 +422,7 @@ ROUTES: Final = (
         problems=(406, 408, 409, 412, 413, 414, 504),
     ),
     Route(
-        "POST", "/append/{key}", "append", keys.append,
+        "POST", "/append/{key}", "append", keys.append, _KEYS,
         "Append to a value.",
         parameters=[KEY, TIMEOUT, SESSION, IDEMPOTENCY_KEY, TTL],
         body=_VALUE_BODY,
@@ -430,14 +431,14 @@ ROUTES: Final = (
         hint="for a conditional append, use POST /batch with if_version",
     ),
     Route(
-        "GET", "/ttl/{key}", "ttl", ttl_keys.get,
+        "GET", "/ttl/{key}", "ttl", ttl_keys.get, _KEYS,
         "Get a key's remaining TTL.",
         parameters=[KEY, TIMEOUT],
         responses=_TTL_RESPONSE,
         problems=(404, 406, 414),
     ),
     Route(
-        "PUT", "/ttl/{key}", "ttl", ttl_keys.put,
+        "PUT", "/ttl/{key}", "ttl", ttl_keys.put, _KEYS,
         "Set the TTL of an existing key.",
         parameters=[KEY, TIMEOUT],
         body=json_body("TtlRequest", {"ttl": 3600}),
@@ -446,7 +447,7 @@ ROUTES: Final = (
         hint=_TTL_HINT,
     ),
     Route(
-        "DELETE", "/ttl/{key}", "ttl", ttl_keys.delete,
+        "DELETE", "/ttl/{key}", "ttl", ttl_keys.delete, _KEYS,
         "Remove the TTL of an existing key.",
         parameters=[KEY, TIMEOUT],
         responses=_TTL_RESPONSE,
@@ -454,7 +455,7 @@ ROUTES: Final = (
         hint=_TTL_HINT,
     ),
     Route(
-        "GET", "/files/{key}", "file", files.get,
+        "GET", "/files/{key}", "file", files.get, _KEYS,
         "Download a file or a byte range.",
         tag="files",
         parameters=[
@@ -483,7 +484,7 @@ ROUTES: Final = (
         problems=(404, 409, 412, 414, 416, 500),
     ),
     Route(
-        "PUT", "/files/{key}", "file", files.put,
+        "PUT", "/files/{key}", "file", files.put, _KEYS,
         "Upload a file of any size.",
         tag="files",
         parameters=[KEY, _IF_MATCH, _IF_UNMODIFIED, _IF_NEW, IDEMPOTENCY_KEY, _STEP],
@@ -500,7 +501,7 @@ ROUTES: Final = (
         hint="files have no TTL and remain until they are deleted",
     ),
     Route(
-        "DELETE", "/files/{key}", "file", files.delete,
+        "DELETE", "/files/{key}", "file", files.delete, _KEYS,
         "Delete a file.",
         tag="files",
         parameters=[KEY, _IF_MATCH, _IF_UNMODIFIED, _IF_NEW, _STEP],
@@ -511,7 +512,7 @@ ROUTES: Final = (
         hint="use If-Match to make retries safe",
     ),
     Route(
-        "GET", "/kv", "list", listing.list_,
+        "GET", "/kv", "list", listing.list_, _KEYS,
         "List keys by prefix or range.",
         parameters=[
             _LIST_PREFIX,
@@ -550,7 +551,7 @@ ROUTES: Final = (
         problems=(406,),
     ),
     Route(
-        "GET", "/count", "list", listing.count,
+        "GET", "/count", "list", listing.count, _KEYS,
         "Count keys by prefix or range.",
         parameters=[
             in_query("prefix", "Count only keys with this prefix."),
@@ -563,7 +564,7 @@ ROUTES: Final = (
         problems=(406,),
     ),
     Route(
-        "DELETE", "/kv", "delete_range", deletes.delete_range,
+        "DELETE", "/kv", "delete_range", deletes.delete_range, _KEYS,
         "Delete a prefix or a range of keys, not atomically.",
         parameters=[
             in_query("prefix", "Delete the keys with this prefix."),
@@ -590,7 +591,7 @@ ROUTES: Final = (
         hint=_MANY_HINT,
     ),
     Route(
-        "POST", "/delete", "delete_many", deletes.delete_many,
+        "POST", "/delete", "delete_many", deletes.delete_many, _KEYS,
         "Delete several keys and report which existed.",
         parameters=[TIMEOUT],
         body=json_body("DeleteRequest", {"keys": ["draft/1", "draft/2"]}),
@@ -599,7 +600,7 @@ ROUTES: Final = (
         hint=_MANY_HINT,
     ),
     Route(
-        "GET", "/copies", "list", siblings.keys,
+        "GET", "/copies", "list", siblings.keys, _KEYS,
         "List the keys that have siblings.",
         parameters=[_LIST_PREFIX, TIMEOUT],
         responses=json_response(
@@ -608,7 +609,7 @@ ROUTES: Final = (
         problems=(406,),
     ),
     Route(
-        "GET", "/copies/{key}", "list", siblings.get,
+        "GET", "/copies/{key}", "list", siblings.get, _KEYS,
         "Read a key and its siblings (conflicting hinted writes).",
         parameters=[KEY, TIMEOUT],
         responses=json_response(
@@ -617,7 +618,7 @@ ROUTES: Final = (
         problems=(406, 409, 414),
     ),
     Route(
-        "PUT", "/copies/{key}", "txn", siblings.merge,
+        "PUT", "/copies/{key}", "txn", siblings.merge, _KEYS,
         "Write a key and delete its siblings.",
         parameters=[KEY, _SEEN, TIMEOUT],
         body=_VALUE_BODY,
@@ -626,7 +627,7 @@ ROUTES: Final = (
         hint=_SEEN_HINT,
     ),
     Route(
-        "DELETE", "/copies/{key}", "txn", siblings.merge,
+        "DELETE", "/copies/{key}", "txn", siblings.merge, _KEYS,
         "Delete the siblings of a key.",
         parameters=[KEY, _SEEN, TIMEOUT],
         responses=_MERGED,
@@ -634,7 +635,7 @@ ROUTES: Final = (
         hint=_SEEN_HINT,
     ),
     Route(
-        "GET", "/watch", "watch", key_watches.stream,
+        "GET", "/watch", "watch", key_watches.stream, _KEYS,
         "Watch keys for changes.",
         parameters=[
             in_query("prefix", "Watch the keys with this prefix."),
@@ -661,7 +662,7 @@ ROUTES: Final = (
         problems=(414,),
     ),
     Route(
-        "POST", "/batch", "batch", transactions.batch,
+        "POST", "/batch", "batch", transactions.batch, _KEYS,
         "Write several keys atomically.",
         parameters=[TIMEOUT, SESSION, IDEMPOTENCY_KEY],
         body=json_body(
@@ -683,7 +684,7 @@ ROUTES: Final = (
         hint="use the if_version and ttl fields of each operation",
     ),
     Route(
-        "POST", "/txn", "txn", transactions.txn,
+        "POST", "/txn", "txn", transactions.txn, _KEYS,
         "Apply all writes atomically if all checks pass.",
         parameters=[TIMEOUT, SESSION],
         body=json_body(
@@ -703,7 +704,7 @@ ROUTES: Final = (
         hint=_TXN_HINT,
     ),
     Route(
-        "POST", "/add", "add", transactions.add,
+        "POST", "/add", "add", transactions.add, _KEYS,
         "Add to a number.",
         parameters=[TIMEOUT, SESSION],
         body=json_body("AddRequest", {"key": "visits"}),
@@ -712,7 +713,7 @@ ROUTES: Final = (
         hint=f"use the ttl field for a TTL, or POST /txn for a conditional add: {_TXN_HINT}",
     ),
     Route(
-        "POST", "/snapshot", "snapshot", transactions.snapshot,
+        "POST", "/snapshot", "snapshot", transactions.snapshot, _KEYS,
         "Read several keys, or a range, at a single point in time.",
         parameters=[TIMEOUT],
         body=json_body("SnapshotRequest", {"keys": ["stock", "order/7"]}),
@@ -720,7 +721,7 @@ ROUTES: Final = (
         problems=(406, 408, 409, 413, 415),
     ),
     Route(
-        "POST", "/renew", "renew", ttl_keys.renew,
+        "POST", "/renew", "renew", ttl_keys.renew, _KEYS,
         "Reset the TTL of keys to its full duration.",
         parameters=[TIMEOUT],
         body=json_body("RenewRequest", {"keys": [["service/web/7", 1712]]}),
@@ -731,7 +732,7 @@ ROUTES: Final = (
         hint="send each key's version in the body",
     ),
     Route(
-        "GET", "/get", "get", keys.legacy_get,
+        "GET", "/get", "get", keys.legacy_get, _KEYS,
         "Read a key as text.",
         parameters=[_QUERY_KEY, CONSISTENCY, MAX_AGE, TIMEOUT, SESSION, IF_MATCH, KNOWN],
         responses={
@@ -745,7 +746,7 @@ ROUTES: Final = (
         _SET, method="GET", summary="Write a key with GET, from a shell on the node's machine."
     ),
     Route(
-        "GET", "/files", "list", files.list_,
+        "GET", "/files", "list", files.list_, _KEYS,
         "List files.",
         tag="files",
         parameters=[
@@ -782,7 +783,7 @@ ROUTES: Final = (
         ),
     ),
     Route(
-        "GET", "/usage", "usage", usage.usage,
+        "GET", "/usage", "usage", usage.usage, _KEYS,
         "Get the sizes of prefixes and shards, and the largest keys.",
         parameters=[
             _REPORT_PREFIX,
@@ -811,7 +812,7 @@ ROUTES: Final = (
         ),
     ),
     Route(
-        "GET", "/hot", "usage", usage.hot,
+        "GET", "/hot", "usage", usage.hot, _KEYS,
         "Get the busiest shards and keys.",
         parameters=[_REPORT_PREFIX, _REPORT_LIMIT, TIMEOUT],
         responses=_report(
@@ -824,51 +825,44 @@ ROUTES: Final = (
         ),
     ),
     Route(
-        "GET", "/status", "status", status.node_status,
+        "GET", "/status", "status", status.node_status, _USER,
         "Get the status of the node and its replicas.",
-        rule=_USER,
         tag="node",
         responses=json_response("Status", "The node's status."),
     ),
     Route(
-        "GET", "/health", "probe", status.health,
+        "GET", "/health", "probe", status.health, _USER,
         "Check readiness, with reasons and warnings.",
-        rule=_USER,
         tag="node",
         responses=_HEALTH,
     ),
     Route(
-        "GET", "/readyz", "probe", status.health,
+        "GET", "/readyz", "probe", status.health, _OPEN,
         "Check readiness.",
-        rule=_OPEN,
         tag="node",
         responses=_HEALTH,
     ),
     Route(
-        "GET", "/livez", "probe", status.alive,
+        "GET", "/livez", "probe", status.alive, _OPEN,
         "Check liveness.",
-        rule=_OPEN,
         tag="node",
         responses=text_response("The process is running."),
     ),
     Route(
-        "GET", "/metrics", "metrics", status.metrics,
+        "GET", "/metrics", "metrics", status.metrics, _USER,
         "Get Prometheus metrics.",
-        rule=_USER,
         tag="node",
         responses=text_response("Metrics in the Prometheus text format."),
     ),
     Route(
-        "GET", "/cluster", "cluster", status.cluster,
+        "GET", "/cluster", "cluster", status.cluster, _USER,
         "Get a snapshot of all nodes, groups and shards.",
-        rule=_USER,
         tag="cluster",
         responses=json_response("Cluster", "The state of the cluster, at most 1.5 seconds old."),
     ),
     Route(
-        "GET", "/events", "events", status.events,
+        "GET", "/events", "events", status.events, _USER,
         "Stream cluster snapshots and events.",
-        rule=_USER,
         tag="cluster",
         parameters=[
             in_header(
@@ -888,9 +882,8 @@ ROUTES: Final = (
         },
     ),
     Route(
-        "GET", "/cluster/past", "cluster", status.history,
+        "GET", "/cluster/past", "cluster", status.history, _USER,
         "Get the load history of the last 5 minutes.",
-        rule=_USER,
         tag="cluster",
         responses=json_response(
             "Past", "One sample for each time step that any node has recorded, oldest first."
@@ -943,9 +936,8 @@ ROUTES: Final = (
         problems=(408, 413, 415, 428, 504),
     ),
     Route(
-        "GET", "/whoami", "login", page.whoami,
+        "GET", "/whoami", "login", page.whoami, _USER,
         "Get the current user and permissions.",
-        rule=_USER,
         tag="users",
         responses=json_response(
             closed_object([*_USER_FIELDS], **_USER_FIELDS),
@@ -953,9 +945,8 @@ ROUTES: Final = (
         ),
     ),
     Route(
-        "POST", "/login", "login", page.login,
+        "POST", "/login", "login", page.login, _OPEN,
         "Log in to the web UI.",
-        rule=_OPEN,
         tag="users",
         body={
             "required": True,
@@ -970,19 +961,18 @@ ROUTES: Final = (
         problems=(408, 413, 415),
     ),
     Route(
-        "POST", "/logout", "login", page.logout,
+        "POST", "/logout", "login", page.logout, _OPEN,
         "Log out of the web UI.",
-        rule=_OPEN,
         tag="users",
         responses={"204": {"description": "The session cookie is no longer valid."}},
         problems=(408, 413),
     ),
-    Route("GET", "/openapi.json", "other", _openapi, rule=_USER, tag=""),
-    Route("GET", "/docs", "other", _docs, rule=_USER, tag=""),
-    Route("GET", "/", "page", page.static_file, rule=_OPEN, tag=""),
-    Route("GET", "/index.html", "page", page.static_file, rule=_OPEN, tag=""),
-    Route("GET", "/favicon.svg", "page", page.static_file, rule=_OPEN, tag=""),
-    Route("GET", "/assets/{file}", "page", page.static_file, rule=_OPEN, tag=""),
+    Route("GET", "/openapi.json", "other", _openapi, _USER, tag=""),
+    Route("GET", "/docs", "other", _docs, _USER, tag=""),
+    Route("GET", "/", "page", page.static_file, _OPEN, tag=""),
+    Route("GET", "/index.html", "page", page.static_file, _OPEN, tag=""),
+    Route("GET", "/favicon.svg", "page", page.static_file, _OPEN, tag=""),
+    Route("GET", "/assets/{file}", "page", page.static_file, _OPEN, tag=""),
 )  # fmt: skip
 
 URGENT_PATHS: Final = frozenset(

@@ -23,12 +23,7 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Reserve, ReservedRange
-from shardkv.protocol.hinted_handoff import (
-    HINT,
-    HintedOp,
-    HintedRequest,
-    encode_hinted_request,
-)
+from shardkv.protocol.hinted_handoff import HINT, HintedOp, HintedRequest, encode_hinted_request
 from shardkv.protocol.kv import KV, KV_TXN, Get, encode_frame
 from shardkv.protocol.list_pages import LIST, Extra, encode_list
 from shardkv.protocol.locks import QUEUE, QueueRequest, encode_queue
@@ -122,7 +117,7 @@ WRITES = {
 
 async def write_through_clients(kind, scene):
     method, _, prefix = kind.partition(" ")
-    checks = [Range(prefix, await scene.versions(prefix))] if prefix else []
+    checks = [Range(prefix, await scene.versions(prefix))] if prefix in data.RANGES else []
     clerks = [scene.cluster.client()[0] for _ in range(10)]
     transports = list(map(scene.cluster.network.process, scene.cluster.client_addresses[-10:]))
 

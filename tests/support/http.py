@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardctrler.types import View
+from shardkv.access.rules import AccessRule
 from shardkv.access.table import OPEN, UserIndex, UserTable
 from shardkv.diagnosis.events import EventLog
 from shardkv.group.server.request_metrics import node_load
@@ -21,6 +22,7 @@ from shardkv.http.context import HttpConfig, Warnings
 from shardkv.http.message import Application, ClientGone, Header, Headers, Peer, Request
 from shardkv.http.node_view import RunningNode, StartingNode
 from shardkv.http.route import Route
+from shardkv.http.routes import in_query
 from shardkv.http.setup import NodeHttp
 from shardkv.node.admin_service import AdminService
 from shardkv.node.auth.authenticator import Authenticator
@@ -88,7 +90,8 @@ def app_with(path: str, handler: Any, tracing: Any = None) -> App:
     node, logins = StartingNode(*cast(Any, [None] * 6), tracing=tracing), credential_verifier()
     state = NodeHttp(HttpConfig("127.0.0.1", 7402), node, logins, clock=float, wall_clock=float)
     authenticator = RequestAuthenticator(logins, state.ui_sessions)
-    return App([Route("GET", path, "get", handler)], state, authenticator)
+    route = Route("GET", path, "get", handler, AccessRule.USER, parameters=[in_query("after", "")])
+    return App([route], state, authenticator)
 
 
 class RecordingConnection:
