@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol, runtime_checkable
 
-from raft.types import Entry, EntryId, Index, Membership, SnapshotMeta
+from raft.types import Entry, Index
 
 Write = tuple[bytes, bytes | None]
 """A key and the value to put, or None to delete the key."""
@@ -64,13 +64,6 @@ LazyWrite = tuple[bytes, bytes | LazyRow | None]
 """Like `Write`, but the value may be a `LazyRow`."""
 
 
-@runtime_checkable
-class SupportsLazyRows(Protocol):
-    """A disk whose `write` also accepts `LazyRow` values and encodes them on demand."""
-
-    supports_lazy_rows: bool
-
-
 Debt = tuple[float, str]
 """How close a disk is to blocking its writers, from 0 to 1, and the name of the cause."""
 NO_DEBT: Final[Debt] = (0.0, "")
@@ -110,7 +103,7 @@ class Disk(Reader, Protocol):
         """
         ...
 
-    def write(self, batch: Sequence[Write]) -> None:
+    def write(self, batch: Sequence[LazyWrite]) -> None:
         """Apply a batch atomically, in order. It is visible now, but durable only after `flush`."""
         ...
 
@@ -206,67 +199,3 @@ class StateMachine(Protocol):
     def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
         """Return deletes for up to `rows_max` rows that no command will read again."""
         ...
-
-
-class StagedSnapshot(Protocol):
-    """An incoming snapshot that is being received."""
-
-    def add(self, chunk: bytes) -> None:
-        """Add the next chunk, or raise `BadChunk`."""
-        ...
-
-    async def install(self) -> None:
-        """Durably replace the replica's state with the staged snapshot."""
-        ...
-
-    def abort(self) -> None: ...
-
-
-class Capture(Protocol):
-    """An outgoing snapshot: a consistent view of the state, read in size-limited chunks.
-
-    Any read may raise `SnapshotRevoked`.
-    """
-
-    @property
-    def meta(self) -> SnapshotMeta: ...
-
-    @property
-    def reader(self) -> Reader:
-        """The snapshot's rows, valid until `close`."""
-        ...
-
-    def chunks(self, bytes_max: int) -> Iterator[bytes]: ...
-
-    def close(self) -> None: ...
-
-
-class StateStore(Protocol):
-    """The storage for one replica's state machine and its applied index."""
-
-    @property
-    def applied(self) -> EntryId: ...
-
-    @property
-    def backpressure(self) -> "asyncio.Future[None] | None":
-        """The backpressure signal. See `Disk.backpressure`."""
-        ...
-
-    @property
-    def reader(self) -> Reader: ...
-
-    def overlay(self) -> Rows: ...
-
-    def commit(
-        self, rows: Sequence[LazyWrite], applied: EntryId, membership: Membership | None
-    ) -> None:
-        """Store all three in one atomic batch, visible now and durable after a flush."""
-        ...
-
-    async def flush(self) -> Index:
-        """Make the applied state durable and return its index."""
-        ...
-
-    def capture(self) -> Capture: ...
-
-    def stage(self, meta: SnapshotMeta) -> StagedSnapshot: ...

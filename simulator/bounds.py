@@ -175,7 +175,7 @@ def _orphan_keys(node: SimNode) -> Iterator[bytes]:
         if gid not in replicas:
             yield key
         elif key[:1] == ROWS:
-            prefix = rows_prefix(gid, replicas[gid].store.install)  # type: ignore[attr-defined]
+            prefix = rows_prefix(gid, replicas[gid].store.install)
             if not key.startswith(prefix) or key[len(prefix) :] not in live[gid]:
                 yield key
         elif key[:1] != PROGRESS:

@@ -386,7 +386,6 @@ class DriveImage:
 class SimDisk:
     """One process's handle to a map on its drive. It implements `Disk` and `SizeEstimator`."""
 
-    supports_lazy_rows = True  # but encodes them immediately, so that observers see bytes
     backpressure: "asyncio.Future[None] | None" = None  # set by the backlog, or by a test
 
     def __init__(self, drive: SimDrive, name: str, volume: _Volume) -> None:
@@ -436,8 +435,11 @@ class SimDisk:
         """Return a snapshot of the map's current state."""
         return SimDiskSnapshot(self._rows.snapshot())
 
-    def write(self, batch: Sequence[Write]) -> None:
-        """Apply a batch atomically. It is visible now, and durable after a later `flush`."""
+    def write(self, batch: Sequence[tuple[bytes, Any]]) -> None:
+        """Apply a batch atomically. It is visible now, and durable after a later `flush`.
+
+        Lazy rows are encoded immediately, so that observers see bytes.
+        """
         if self._dead:
             return  # a dead process cannot write
         encoded = tuple([(key, _to_bytes(value)) for key, value in batch])

@@ -17,11 +17,11 @@ while its old rows still exist. Delayed garbage collection therefore never touch
 import asyncio
 from collections.abc import Collection, Iterator, Sequence
 from itertools import islice
-from typing import Final, cast
+from typing import Final
 
 from raft.core.codec import encode_membership
 from raft.disk.log_store import LogStore
-from raft.disk.overlay import LazyOverlay, Overlay
+from raft.disk.overlay import LazyOverlay
 from raft.disk.range_heads import Range, RangeHead, heads
 from raft.disk.records import FORMAT, REJOIN_ADVICE, corruption_error, group_key, group_of, seal
 from raft.disk.state_rows import (
@@ -36,7 +36,7 @@ from raft.disk.state_rows import (
 from raft.disk.state_snapshots import Capture, StagedSnapshot
 from raft.disk.stored_rows import has_marker, stored_rows
 from raft.errors import DataUnusable
-from raft.ports import Disk, LazyWrite, Reader, SizeEstimator, SupportsLazyRows, Write
+from raft.ports import Disk, LazyWrite, Reader, SizeEstimator, Write
 from raft.types import ZERO, EntryId, GroupId, Index, Membership, SnapshotMeta
 
 GARBAGE_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -54,9 +54,6 @@ class ReplicaData:
         """
         self.gid = gid
         self._disk = disk
-        self._overlay: type[LazyOverlay] = (
-            LazyOverlay if isinstance(disk, SupportsLazyRows) else Overlay
-        )
         self._key = group_key(PROGRESS, gid)
         raw = disk.get(self._key)
         self._is_initialized = raw is not None
@@ -147,7 +144,7 @@ class ReplicaData:
 
     def overlay(self) -> LazyOverlay:
         """Return a view for applying entries. Pass its `writes()` to `commit`."""
-        return self._overlay(self)
+        return LazyOverlay(self)
 
     # Writing
 
@@ -175,7 +172,7 @@ class ReplicaData:
         prefix = self._prefix
         batch: list[LazyWrite] = [(prefix + key, value) for key, value in rows]
         batch.append(self._progress_write())
-        self._disk.write(cast(list[Write], batch))  # only a `SupportsLazyRows` disk gets lazy rows
+        self._disk.write(batch)
 
     async def flush(self) -> Index:
         """Make the applied state durable and return its index as of the start of the flush."""

@@ -1,4 +1,4 @@
-"""Makes a database unusable after its first storage error. `leveldb.py` gives the reason."""
+"""Makes a database or slot unusable after its first storage error. `leveldb.py` says why."""
 
 from pathlib import Path
 from typing import NoReturn
@@ -9,10 +9,10 @@ from raft.errors import StorageFailed
 
 
 class FailureGuard:
-    """Records the failure of one database, on whichever thread it occurs.
+    """Records the failure of one database or slot, on whichever thread it occurs.
 
     Attributes:
-        error: The cause, or None if the database has not failed.
+        error: The cause, or None if nothing has failed.
     """
 
     def __init__(self, path: Path, on_failure: OnFailure) -> None:

@@ -20,7 +20,6 @@ LEAF_ROWS_MAX: Final = 256
 class MemoryDisk:
     """An ordered map in memory. Writes are complete when the call returns."""
 
-    supports_lazy_rows = True
     backpressure: "asyncio.Future[None] | None" = None
 
     def __init__(self) -> None:

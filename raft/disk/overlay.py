@@ -13,7 +13,7 @@ from raft.ports import LazyRow, LazyWrite, Reader, Write
 
 
 class LazyOverlay:
-    """Buffers writes on top of a reader, for a disk that implements `SupportsLazyRows`."""
+    """Buffers writes on top of a reader, and leaves lazy rows for the disk to encode."""
 
     __slots__ = ("_base", "_get", "_rows")
 
@@ -65,7 +65,7 @@ class LazyOverlay:
 
 
 class Overlay(LazyOverlay):
-    """An overlay that works with any disk, because it encodes lazy rows immediately."""
+    """An overlay whose writes are all bytes, because it encodes lazy rows immediately."""
 
     __slots__ = ()
 

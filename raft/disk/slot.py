@@ -2,21 +2,22 @@
 
 import asyncio
 import os
+from functools import partial
 from pathlib import Path
 from threading import Lock
 
 from labrpc.system.durability import sync_data, sync_directory
 from raft.disk.integrity.damage import MODIFIED, Damage, check_access, restoring, unlinked_cause
+from raft.disk.leveldb_failure import FailureGuard
 from raft.disk.process import (
     OnFailure,
     abort_process,
     error_text,
     open_files_hint,
-    to_storage_error,
 )
 from raft.disk.records import REJOIN_ADVICE
 from raft.disk.worker import Worker, resolve_future
-from raft.errors import DataUnusable, StorageFailed
+from raft.errors import DataUnusable
 
 
 class FileSlot:
@@ -31,9 +32,8 @@ class FileSlot:
     ) -> None:
         self.path = path
         self._worker = worker
-        self._on_failure = on_failure
+        self._failure = FailureGuard(path, on_failure)
         self._file: int | None = None
-        self._failed: BaseException | None = None
         self._record = b""  # what the open file starts with
         self._inode = 0
         self._lock = Lock()  # separates writes from inspections and repairs
@@ -55,7 +55,7 @@ class FileSlot:
     def inspect(self) -> list[Damage]:
         """Check that the open file is in place and holds the last record. This blocks."""
         with self._lock:
-            if self._file is None or self._failed is not None:
+            if self._file is None or self._failure.error is not None:
                 return []
             cause = unlinked_cause(self.path, os.fstat(self._file))
             if cause or os.pread(self._file, len(self._record), 0) != self._record:
@@ -86,9 +86,8 @@ class FileSlot:
     def write(self, record: bytes) -> "asyncio.Future[None]":
         """Replace the record. The worker performs writes in order."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._worker.submit(
-            lambda: self._replace(record), lambda error: resolve_future(future, error)
-        )
+        job = partial(self._failure.run, partial(self._replace, record))
+        self._worker.submit(job, partial(resolve_future, future))
         return future
 
     def close(self) -> None:
@@ -98,18 +97,10 @@ class FileSlot:
             self._file = None
 
     def _replace(self, record: bytes) -> None:
-        if self._failed is not None:
-            raise StorageFailed(f"{self.path}: unusable after an earlier failure: {self._failed}")
-        try:
-            with self._lock:
-                file = self.open()
-                written = os.pwrite(file, record, 0)
-                self._record = record
-            if written != len(record):
-                raise OSError(f"only {written} of {len(record)} bytes were written")
-            sync_data(file)
-        except BaseException as error:
-            self._failed = error
-            storage_error = to_storage_error(self.path, error)
-            self._on_failure(storage_error)
-            raise storage_error from error
+        with self._lock:
+            file = self.open()
+            written = os.pwrite(file, record, 0)
+            self._record = record
+        if written != len(record):
+            raise OSError(f"only {written} of {len(record)} bytes were written")
+        sync_data(file)

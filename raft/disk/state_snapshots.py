@@ -34,6 +34,8 @@ class Capture:
     A chunk has a header (checksum, format, final flag, the snapshot's index and term, and the
     number of preceding rows) and a msgpack array of alternating keys and values in key order. The
     final chunk adds the count and a digest of all rows, so an incomplete stream is never accepted.
+
+    Any read may raise `SnapshotRevoked`.
     """
 
     def __init__(self, gid: GroupId, rows: DiskSnapshot, current: ApplyProgress) -> None:

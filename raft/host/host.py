@@ -355,9 +355,8 @@ class Host:
         if damage.key.startswith(ROWS):
             gid, install, _ = split_row_key(damage.key)
             replica = self.replicas.get(gid)
-            store = None if replica is None else replica.store
-            if isinstance(store, ReplicaData) and store.install == install:
-                self.replicas[gid].stop_as_unreadable(damage)
+            if replica is not None and replica.store.install == install:
+                replica.stop_as_unreadable(damage)
 
     def _entry_reader(self, gid: GroupId) -> Callable[[Index, Index, int], Sequence[Entry]]:
         return lambda lo, hi, bytes_max: self._log_store.read(gid, lo, hi, bytes_max)
@@ -692,8 +691,7 @@ class Host:
         more = False
         for replica in list(self.replicas.values()):
             more = replica.collect_garbage(rows_max) or more
-            if isinstance(replica.store, ReplicaData):
-                more = replica.store.collect_garbage(rows_max) or more
+            more = replica.store.collect_garbage(rows_max) or more
         if self._may_have_orphans:
             live_groups = {record.gid: None for record in self.records()} | self._dropping
             self._may_have_orphans = self._sweep.delete_batch(live_groups, rows_max)

@@ -49,7 +49,9 @@ from raft.core.messages import (
     TimeoutNow,
 )
 from raft.core.ready import EMPTY_READY, Ready
+from raft.disk.data_store import ReplicaData
 from raft.disk.log_store import LogStore, ReplicaRecord
+from raft.disk.state_snapshots import Capture
 from raft.errors import (
     LOST_DATA,
     UNREADABLE_DATA,
@@ -68,7 +70,7 @@ from raft.host.snapshot_stream import (
 )
 from raft.host.snapshot_transfers import SnapshotTransfers
 from raft.host.tracing import EntryTracer, Traces
-from raft.ports import Capture, StateMachine, StateStore
+from raft.ports import StateMachine
 from raft.types import (
     NO_REPLICA,
     Entry,
@@ -162,7 +164,7 @@ class Replica:
         record: ReplicaRecord,
         core: QuiescentRaft,
         log_store: LogStore,
-        store: StateStore,
+        store: ReplicaData,
         machine: StateMachine,
         sender: Sender,
         *,

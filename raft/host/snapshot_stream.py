@@ -21,7 +21,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
-from raft.ports import Capture, StagedSnapshot, StateStore
+from raft.disk.data_store import ReplicaData
+from raft.disk.state_snapshots import Capture, StagedSnapshot
 from raft.types import Index, ReplicaId, SnapshotMeta, Term
 
 CHUNK_BYTES_MAX: Final = 256 * 1024
@@ -61,7 +62,7 @@ class SnapshotReceiver:
     cannot abort a newer one.
     """
 
-    def __init__(self, store: StateStore) -> None:
+    def __init__(self, store: ReplicaData) -> None:
         self._store = store
         self._stream: tuple[Term, int] = (Term(0), 0)  # the newest stream started
         self._next_chunk = 0

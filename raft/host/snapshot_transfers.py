@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from raft.core.messages import InstallSnapshot
+from raft.disk.data_store import ReplicaData
 from raft.errors import BadChunk, SnapshotRevoked
 from raft.host.pacing import Pacer, is_optional_move
 from raft.host.quiescence import QuiescentRaft
@@ -23,7 +24,6 @@ from raft.host.snapshot_stream import (
     SnapshotReceiver,
     SnapshotSender,
 )
-from raft.ports import StateStore
 from raft.types import GroupId, Index, ReplicaId, Term
 
 log = logging.getLogger("raft.replica")
@@ -80,7 +80,7 @@ class SnapshotTransfers:
         gid: GroupId,
         replica: ReplicaId,
         core: QuiescentRaft,
-        store: StateStore,
+        store: ReplicaData,
         boot: int,
         *,
         post: Callable[[SnapshotChunk | ChunkReply], None],

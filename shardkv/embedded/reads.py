@@ -19,7 +19,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
-from raft.disk.data_store import ReplicaData
 from raft.disk.state_rows import rows_prefix
 from raft.errors import Unavailable
 from raft.ports import Reader
@@ -47,7 +46,7 @@ class EmbeddedReads:
         self.server = server
         self._get = get
         self._sampler = sampler
-        self._prefix = rows_prefix(server.gid, cast(ReplicaData, server.replica.store).install)
+        self._prefix = rows_prefix(server.gid, server.replica.store.install)
         self._rows = cast(Reader, self)  # `StoreMachine.get` needs only `get`.
         self.served: list[bytes] = []
         """The keys that have been read, until they are sampled."""

@@ -18,7 +18,7 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
-from raft.ports import Disk, SizeEstimator, Slot, SupportsLazyRows
+from raft.ports import Disk, SizeEstimator, Slot
 
 
 class Bench(Protocol):
@@ -173,7 +173,6 @@ class Late:
 def test_lazily_encoded_row_reads_as_bytes_on_every_path(bench: Bench) -> None:
     async def main() -> None:
         disk = bench.open()
-        assert isinstance(disk, SupportsLazyRows)
         rows: list[tuple[bytes, Any]] = [(b"a", Late(b"1")), (b"b", b"2"), (b"c", Late(b"3"))]
         made = [(b"a", b"1"), (b"b", b"2"), (b"c", b"3")]
 

@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from labrpc.sim.loop import run
+from raft.disk.state_snapshots import Capture
 from raft.errors import StopReplica
 from raft.host.rsm import NO_COMMANDS
-from raft.ports import Capture, Reader
+from raft.ports import Reader
 from raft.types import EntryId
 from tests.support import hosts
 from tests.support.hosts import GID, Ledger, World, ledger

@@ -20,10 +20,10 @@ import msgpack
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
+from raft.disk.state_snapshots import Capture
 from raft.errors import SnapshotDamaged, SnapshotRevoked
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
-from raft.ports import Capture
 from raft.types import GroupId, Index
 from shardctrler.types import View
 from shardkv.cluster.backup.holds import HoldService, LocalGroup, barrier_timeout

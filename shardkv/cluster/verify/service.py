@@ -29,12 +29,12 @@ from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
+from raft.disk.state_snapshots import Capture
 from raft.errors import Overloaded, SnapshotRevoked
 from raft.host.background import start_background_task
 from raft.host.host import Host
 from raft.host.replica import Replica
 from raft.host.rsm import NO_COMMANDS
-from raft.ports import Capture
 from raft.types import GroupId
 from shardkv.cluster.verify.replica_eviction import can_still_commit
 from shardkv.group.server.transfer_throttle import TransferThrottle
