@@ -22,7 +22,7 @@ from labrpc.limits import PortLimits
 from labrpc.transport import Address
 from tests.support import certs
 from tests.support.certs import Authority
-from tests.support.direct import HOST, PATIENCE, offered
+from tests.support.direct import HOST, offered
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 from tests.support.wire import (
@@ -57,7 +57,7 @@ def test_connection_without_a_valid_key_is_dropped(said: bytes) -> None:
 
             writer.close()
             with pytest.raises(DirectConnectFailed, match="did not accept the key"):
-                await connect(HOST, offer.number, bytes(KEY_BYTES), None, PATIENCE)
+                await connect(HOST, offer.number, bytes(KEY_BYTES), None, SOON)
             assert not offer.accepted.done()
 
     run(scenario())
@@ -71,7 +71,7 @@ def test_a_tls_peer_that_does_not_read_cannot_keep_its_socket_open(go: Run, tmp_
         port = DirectPort(certs.server_context(files))
         await port.open(HOST, 1)
         offer = port.offer(f"{HOST}:1", HOST)
-        idle = await connect(HOST, offer.number, offer.key, certs.client_context(files), PATIENCE)
+        idle = await connect(HOST, offer.number, offer.key, certs.client_context(files), SOON)
         idle._connection.pause_reading()
         accepted = await asyncio.wait_for(offer.accepted, SOON)
         offer.close()
@@ -122,10 +122,10 @@ def test_closing_the_port_drops_unauthenticated_connections(go: Run) -> None:
 def test_connection_key_is_single_use() -> None:
     async def scenario() -> None:
         async with offered() as (_, offer):
-            first = await connect(HOST, offer.number, offer.key, None, PATIENCE)
+            first = await connect(HOST, offer.number, offer.key, None, SOON)
 
             with pytest.raises(DirectConnectFailed):
-                await connect(HOST, offer.number, offer.key, None, PATIENCE)
+                await connect(HOST, offer.number, offer.key, None, SOON)
 
             assert not first.lost
 
@@ -244,7 +244,7 @@ async def offer_of(port: DirectPort, dialed: int, caller: str = HOST) -> DirectO
 
 
 async def accept(offer: DirectOffer, tls: ssl.SSLContext | None = None) -> DirectConnection:
-    connection = await connect(HOST, offer.number, offer.key, tls, PATIENCE)
+    connection = await connect(HOST, offer.number, offer.key, tls, SOON)
     await asyncio.wait_for(offer.accepted, SOON)
     return connection
 

@@ -358,7 +358,7 @@ def test_cancelling_a_call_does_not_cancel_its_handler(go: Run) -> None:
             gate.open.set()
 
             await until(lambda: gate.ended == 1)
-            await until(lambda: peer.server.operations == 0)
+            await until(lambda: peer.server.in_flight.operations == 0)
 
     go(scenario())
 
@@ -384,7 +384,7 @@ def test_cancelled_calls_leak_nothing() -> None:
                 call.cancel()
                 await asyncio.gather(call, return_exceptions=True)
             assert await me.call(peer.address, "brief", b"last", timeout=SOON) == b"last"
-            await until(lambda: peer.server.operations == 0)
+            await until(lambda: peer.server.in_flight.operations == 0)
             assert begun == ended
 
     run(scenario())

@@ -164,7 +164,7 @@ def test_connect_to_a_silent_listener_times_out_and_closes(go: Run) -> None:
         number = listener.sockets[0].getsockname()[1]
 
         with pytest.raises(DirectConnectFailed, match="TimeoutError"):
-            await connect(HOST, number, bytes(KEY_BYTES), None, (SOON, 0.05))
+            await connect(HOST, number, bytes(KEY_BYTES), None, 0.25)
 
         async with asyncio.timeout(SOON):
             await ended.wait()

@@ -95,7 +95,7 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
         async with offered(certs.server_context(pki.foreign)) as (_, offer):
             context = certs.client_context(pki.client)
             with pytest.raises(DirectConnectFailed, match="certificate verify failed"):
-                await connect("127.0.0.1", offer.number, offer.key, context, (SOON, SOON))
+                await connect("127.0.0.1", offer.number, offer.key, context, SOON)
 
     run(scenario(), loop_factory)
 
@@ -200,7 +200,7 @@ def test_tls_mismatch_is_rejected_with_a_reason(
             with pytest.raises(Refused, match="UNAUTHENTICATED") as caught:
                 await fetch_cluster_info(peer.address, timeout=SOON, tls=of(dialled))
             assert reason in caught.value.message
-            assert peer.server.operations == 0
+            assert peer.server.in_flight.operations == 0
 
     run(scenario())
 

@@ -156,3 +156,13 @@ async def test_a_ping_may_queue_behind_a_request(size: int) -> None:
     assert call.is_closed == (size == 1)
     await asyncio.sleep(30)
     assert call.is_closed
+
+
+async def test_the_trailers_of_a_call_are_available_when_it_has_ended() -> None:
+    peer = Server()
+    call = await peer.call()
+    trailers = {":status": "200", "grpc-status": "9", "shardkv-bootstrapping": "1"}
+
+    peer.send(last_headers(1, hpack.Encoder().encode(trailers)))
+
+    assert "shardkv-bootstrapping" in await call.trailing_metadata()

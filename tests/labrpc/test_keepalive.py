@@ -121,7 +121,7 @@ async def main():
     port = DirectPort(None)
     await port.open("127.0.0.1", 1)
     offer = port.offer("127.0.0.1:1", "127.0.0.1")
-    here = await connect("127.0.0.1", offer.number, offer.key, None, (5, 5))
+    here = await connect("127.0.0.1", offer.number, offer.key, None, 5)
     there = await asyncio.wait_for(offer.accepted, 5)
     if sys.argv[1] == "sends":
         here.send(b"x")

@@ -61,7 +61,7 @@ def test_local_and_remote_calls_have_the_same_outcomes(is_local: bool) -> None:
             assert await call(b"fail") == "INTERNAL"
             assert await call(b"abandoned") == "INTERNAL"
             assert await call(b"echo", 0) == "Unreachable"
-            assert port.server.operations == 0
+            assert port.server.in_flight.operations == 0
             # Local calls may also use the reserve, which is one call here.
             hanging = [call(b"hang", 0.3) for _ in range(1 + is_local)]
             crowd = await asyncio.gather(*hanging, call(b"echo"))
@@ -84,11 +84,11 @@ def test_cancelling_the_caller_cancels_a_local_call() -> None:
         try:
             call = asyncio.create_task(caller.call(address, "m", b"hang", timeout=30))
             await asyncio.sleep(0)
-            assert port.server.operations == 1
+            assert port.server.in_flight.operations == 1
             call.cancel()
             await asyncio.wait([call])
             assert call.cancelled()
-            assert port.server.operations == 0
+            assert port.server.in_flight.operations == 0
         finally:
             await caller.close()
 

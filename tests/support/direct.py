@@ -10,7 +10,6 @@ from labrpc.grpc.direct.direct_port import DirectOffer, DirectPort
 from tests.support.wire import SOON
 
 HOST = "127.0.0.1"
-PATIENCE = (SOON, SOON)
 """The timeouts for `connect`."""
 
 
@@ -34,7 +33,7 @@ async def offered(
 async def pair() -> AsyncIterator[tuple[DirectConnection, DirectConnection]]:
     """Yield the dialing and the accepting end of a direct connection."""
     async with offered() as (_, offer):
-        here = await connect(HOST, offer.number, offer.key, None, PATIENCE)
+        here = await connect(HOST, offer.number, offer.key, None, SOON)
         try:
             yield here, await asyncio.wait_for(offer.accepted, SOON)
         finally:

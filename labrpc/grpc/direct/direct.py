@@ -323,14 +323,14 @@ async def connect(
     port: int,
     key: bytes,
     tls: ssl.SSLContext | None,
-    timeouts: tuple[float, float],
+    seconds: float,
     open_socket: OpenSocket | None = None,
 ) -> DirectConnection:
     """Open the direct connection that a peer has offered.
 
     Args:
-        timeouts: The timeouts in seconds for the peer's machine to accept the connection, and then
-            for the peer to accept the key.
+        seconds: The timeout for the peer's machine to accept the connection, and again for the peer
+            to accept the key.
         open_socket: Supplies the socket. If None, `host` is dialed.
 
     Raises:
@@ -339,13 +339,13 @@ async def connect(
     loop = asyncio.get_running_loop()
     is_open = False
     try:
-        async with asyncio.timeout(timeouts[0]) as limit:
+        async with asyncio.timeout(seconds) as limit:
             if open_socket is None:
                 _, connection = await loop.create_connection(DirectConnection, host, port)
             else:
                 connected = await open_socket(port)
                 _, connection = await loop.create_connection(DirectConnection, sock=connected)
-            limit.reschedule(loop.time() + timeouts[1])
+            limit.reschedule(loop.time() + seconds)
             try:
                 if tls is not None:
                     await connection.start_tls(tls, host)

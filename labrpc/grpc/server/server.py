@@ -96,16 +96,6 @@ class GrpcServer:
         self._admission = KvAdmission(hooks or AdmissionHooks(), self.in_flight.connections)
 
     @property
-    def operations(self) -> int:
-        """The number of calls in flight."""
-        return self.in_flight.operations
-
-    @property
-    def refused(self) -> int:
-        """The number of calls rejected because a limit was reached."""
-        return self.in_flight.refused + self.in_flight.connections.rejected
-
-    @property
     def warnings(self) -> tuple[str, ...]:
         """The port's problems that an operator should know about, one sentence each."""
         direct = self.wire.direct
