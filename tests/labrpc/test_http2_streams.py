@@ -158,6 +158,7 @@ async def test_a_ping_may_queue_behind_a_request(size: int) -> None:
     assert call.is_closed
 
 
+@in_virtual_time
 async def test_the_trailers_of_a_call_are_available_when_it_has_ended() -> None:
     peer = Server()
     call = await peer.call()
