@@ -278,7 +278,7 @@ class Process:
 
     async def _query_controller(self, body: bytes) -> bytes:
         machine = self._cluster.machine
-        view = View(machine.config(ctrl.decode_query(body).number), machine.view.directory)
+        view = View(machine.config(ctrl.decode_number(body, ctrl.NEWEST)), machine.view.directory)
         return self._redirect() or ctrl.encode_reply(ctrl.Reply(ctrl.Status.OK, encode_view(view)))
 
     async def _change_controller(self, body: bytes) -> bytes:

@@ -10,6 +10,7 @@ import pytest
 from labrpc.errors import Refused, Unknown
 from labrpc.transport import Address
 from shardctrler.client import ControllerClient
+from shardkv.client.engine.row_reads import read_row
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unauthenticated, Unavailable
 from shardkv.protocol.hinted_handoff import HINT, HINT_STATUS
@@ -201,7 +202,7 @@ async def read_through_n2_without_a_replica(
             raise Unknown("the connection was reset")
         return await call(to, method, body, timeout=timeout)
 
-    await queue._clerk._internals.read_row(key)  # it learns the leader
+    await read_row(queue._reads, key)  # it learns the leader
     with monkeypatch.context() as patch:
         patch.setattr(queue._replicas, "_groups", {})
         patch.setattr(transport, "call", lossy)
