@@ -187,7 +187,7 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
         resumed = [data["number"] for kind, data in messages(again.body) if kind == "log"]
         assert resumed[0] == 2
         assert front.http_stats().watchers == 0
-        watcher = front._monitor
+        watcher = front.monitor
         assert watcher is not None
         await asyncio.sleep(LINGER_SECONDS + 2)
         looks = watcher._number
