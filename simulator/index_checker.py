@@ -19,8 +19,7 @@ from typing import Final
 from raft.ports import Reader
 from shardkv.common.routing import hash_tag
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES, after_prefix, decode_row
-from shardkv.protocol.index_losses import LOSS_REPORT
-from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
+from shardkv.protocol.indexes import CATALOG, INDEX_ROWS, LOSS_REPORT
 from simulator.commit_checker import State
 from simulator.index_model import UNBUILT_STATES, IndexCopy, IndexModel, indexes_in
 from simulator.observer import Observer

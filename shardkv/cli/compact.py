@@ -11,7 +11,7 @@ from shardkv.cluster.admin.compaction import NodeCompaction, compact_nodes, comp
 from shardkv.cluster.admin.registration import wait_until_known
 from shardkv.diagnosis.survey import addresses_of
 from shardkv.errors import Unavailable
-from shardkv.protocol.compaction import COMPACT_SECONDS
+from shardkv.protocol.admin import COMPACT_SECONDS
 from shardkv.util.text import byte_size
 
 

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from shardkv.client.credentials import Login
     from shardkv.common.transactions import Range
     from shardkv.datadir.cluster_file import ClusterFile
-    from shardkv.protocol.data_directories import NodeLocation
+    from shardkv.protocol.admin import NodeLocation
     from shardkv.settings.tls import TlsFiles
     from shardkv.store.async_store import AsyncStore
 

@@ -12,7 +12,7 @@ from raft.errors import DataUnusable
 from shardkv.common.endpoints import RecordedEndpoints
 from shardkv.datadir import cluster_file, node_directory
 from shardkv.datadir.node_directory import NODES_FILE
-from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.admin import NodeLocation
 from shardkv.settings.table import ConfigError
 
 

@@ -17,8 +17,7 @@ from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.diagnosis.ask_nodes import call_node, fetch_newest_view
 from shardkv.diagnosis.quorum_loss import Outage, describe_outages, find_outages
 from shardkv.protocol import admin
-from shardkv.protocol.admin import NO_USER_TABLE, BadAdmin, NodeStatus, Statuses
-from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.admin import NO_USER_TABLE, BadAdmin, NodeLocation, NodeStatus, Statuses
 from shardkv.protocol.monitoring import DETAILS, NodeDetails
 
 STATUS_SECONDS: Final = 1.0

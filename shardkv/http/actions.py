@@ -32,7 +32,7 @@ from shardkv.http.node_view import RunningNode
 from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import expect_json, json_flag, json_integer, json_text, parse_json
-from shardkv.protocol.compaction import COMPACT_SECONDS
+from shardkv.protocol.admin import COMPACT_SECONDS
 from shardkv.settings.table import ConfigError
 
 log = logging.getLogger("shardkv.http.actions")

@@ -21,13 +21,13 @@ from shardkv.diagnosis.survey import Survey, members_of
 from shardkv.protocol.admin import (
     HealthReport,
     NodeLoad,
+    NodeLocation,
     NodeStatus,
     ReplicaStatus,
     Statuses,
     leader_of,
     percentile_ms,
 )
-from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.monitoring import NodeReport
 from shardkv.protocol.self_check import SelfCheck

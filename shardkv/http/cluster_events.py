@@ -24,8 +24,7 @@ from shardkv.diagnosis.survey import call_nodes
 from shardkv.errors import Unavailable
 from shardkv.http.cluster import Sample, cluster_document
 from shardkv.http.replies import RETRY_MS, encode_json
-from shardkv.protocol.admin import STATUS, NodeLoad, NodeStatus
-from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.admin import STATUS, NodeLoad, NodeLocation, NodeStatus
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
 from shardkv.protocol.monitoring import DETAILS, NodeDetails, ReportRequest
 

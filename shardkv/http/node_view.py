@@ -22,8 +22,7 @@ from shardkv.node.assembly import GroupServices
 from shardkv.node.auth.audit import AuditEndpoint
 from shardkv.node.compaction import Compactor
 from shardkv.node.event_log import EventRecorder
-from shardkv.protocol.admin import NodeLoad, NodeStatus, NodeStorage
-from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.admin import NodeLoad, NodeLocation, NodeStatus, NodeStorage
 from shardkv.protocol.hinted_handoff import HintQueueStatus
 from shardkv.protocol.self_check import SelfCheck
 from shardkv.store.async_store import AsyncStore

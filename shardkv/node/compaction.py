@@ -31,8 +31,7 @@ from shardkv.client.engine.operations import TIMEOUT_SECONDS_MAX
 from shardkv.datadir.node_directory import DATA_DATABASE, LOG_DATABASE, NodeDatabases
 from shardkv.errors import Closed, Unavailable
 from shardkv.node.compaction_policy import CHECK_SECONDS, CompactionPolicy
-from shardkv.protocol.admin import Empty, rpc_handler
-from shardkv.protocol.compaction import COMPACT, COMPACT_SECONDS, Compacted
+from shardkv.protocol.admin import COMPACT, COMPACT_SECONDS, Compacted, Empty, rpc_handler
 
 log = logging.getLogger("shardkv.compaction")
 

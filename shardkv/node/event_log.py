@@ -46,9 +46,8 @@ from shardkv.diagnosis.survey import Survey, survey
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.node.event_outbox import RETAIN_SECONDS, EventOutbox, from_message, send_events
 from shardkv.node.migration_monitor import MigrationMonitor
-from shardkv.protocol.admin import Ack, rpc_handler
-from shardkv.protocol.data_directories import NodeLocation
-from shardkv.protocol.events import SHARE_EVENTS, SharedEvents
+from shardkv.protocol.admin import Ack, NodeLocation, rpc_handler
+from shardkv.protocol.monitoring import SHARE_EVENTS, SharedEvents
 
 POLL_SECONDS: Final = 1.0
 UNRESPONSIVE_SECONDS: Final = 3.0

@@ -15,7 +15,7 @@ from raft.host.background import wait_for_event
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS, try_call
 from shardkv.diagnosis.events import Event, encode_event
 from shardkv.protocol.admin import Ack
-from shardkv.protocol.events import SHARE_EVENTS, SharedEvent, SharedEvents
+from shardkv.protocol.monitoring import SHARE_EVENTS, SharedEvent, SharedEvents
 
 BACKLOG_MAX: Final = 100
 RETRY_SECONDS: Final = 5.0

@@ -15,8 +15,7 @@ from shardkv.group.server.group import GroupServer
 from shardkv.group.server.leader_task import LeaderTask
 from shardkv.protocol.commands import BatchWrite, Op
 from shardkv.protocol.index_advice import suspension_notice
-from shardkv.protocol.index_losses import encode_report, report_key
-from shardkv.protocol.indexes import CATALOG, prefix_of
+from shardkv.protocol.indexes import CATALOG, encode_report, prefix_of, report_key
 from shardkv.store.async_store import AsyncStore
 
 log = logging.getLogger("shardkv.indexes")

@@ -9,6 +9,7 @@ reply ignores the fields that it does not know (`decode_reply`), but a request w
 rejected (`decode`). A part of a reply that is missing decodes as None, which means "unknown".
 """
 
+import shlex
 import types
 from collections.abc import Awaitable, Callable, Mapping
 from functools import cache, partial
@@ -144,6 +145,23 @@ class NodeStatus(NamedTuple):
     def replica(self, gid: int) -> ReplicaStatus | None:
         """Return the node's replica of a group, if it has one."""
         return next((replica for replica in self.replicas if replica.gid == gid), None)
+
+
+class NodeLocation(NamedTuple):
+    """A node's name, client address and data directory.
+
+    When a node is down, the others are queried for its directory, which gives the command that
+    restarts it. `shardkv/datadir/peer_directories.py` explains how they learn it.
+    """
+
+    node: str
+    client: str
+    directory: str
+
+    @property
+    def command(self) -> str:
+        """The shell command that starts the node."""
+        return shlex.join(["shardkv", "node", "--data", self.directory])
 
 
 class CreateGroup(NamedTuple):
@@ -476,3 +494,27 @@ class HealthReport(NamedTuple):
     def planned_steps(self) -> tuple[str, ...]:
         """The next step, and the steps that will follow unless the situation changes."""
         return (*filter(None, [self.step]), *(self.summary.announced if self.summary else ()))
+
+
+COMPACT: Final = "admin.compact"
+"""The RPC that makes a node free the disk space of deleted data now.
+
+The request is `Empty`. The node replies with `Compacted` when it has finished, and it finishes even
+if the caller stops waiting.
+"""
+COMPACT_SECONDS: Final = 600.0
+"""How long a caller waits for one node by default."""
+
+
+class Compacted(NamedTuple):
+    """The disk usage of a node's databases before and after a compaction, in bytes."""
+
+    before: int
+    after: int
+    incomplete: str = ""
+    """Why some data was not compacted, or "" if all of it was."""
+
+    @property
+    def freed(self) -> int:
+        """The bytes freed, or 0 if concurrent writes added more than that."""
+        return max(0, self.before - self.after)

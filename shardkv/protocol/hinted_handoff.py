@@ -143,10 +143,6 @@ class HintQueueStatus(NamedTuple):
         return tuple(messages)
 
 
-def encode_hinted_request(request: HintedRequest) -> bytes:
-    return pack((FORMAT, *request))
-
-
 def _check_value(request: HintedRequest) -> None:
     if (request.value is None) is (request.op is HintedOp.PUT):
         raise BadCommand("a put must have a value, and no other request may have one")

@@ -30,6 +30,7 @@ from typing import Any, Final
 
 import msgpack
 
+from shardctrler.types import ShardId
 from shardkv.common.limits import (
     INDEX_FIELD_BYTES_MAX,
     INDEX_FIELDS_MAX,
@@ -39,6 +40,7 @@ from shardkv.common.limits import (
 from shardkv.common.routing import SlotRouting, hash_tag
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.files import GUARD as GUARD
+from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.files import INDEX_ROWS as INDEX_ROWS
 from shardkv.protocol.index_fields import MISFIT, Field, decode_field, starts_like_an_object
 from shardkv.protocol.index_terms import DEPTH_MAX, END, NULL, Document, encode_text, term_at
@@ -308,6 +310,26 @@ def _decode_index(
     return Index(
         prefix, id_, tuple(fields), is_unique, IndexState(state), definitions, tuple(readers)
     )
+
+
+# Losses of writes
+
+LOSS_REPORT: Final = row_head(INDEX_ROWS + b"l", HIDDEN)
+"""Starts the key of the row that tells whether a shard's latest loss of writes has been *reported*.
+
+Every loss starts a new epoch of the shard's versions (`statemachine/shard.py`). Once the unique
+indexes that the loss may have broken are suspended, the start of that epoch is stored in this row.
+It is a row of indexes, for a prefix that cannot have any. `group/server/admission/lost_writes.py`
+states the invariant.
+"""
+
+
+def report_key(shard: ShardId, nshards: int) -> bytes:
+    return LOSS_REPORT + shard_tags(nshards)[shard]
+
+
+def encode_report(epoch_start: int) -> bytes:
+    return b"%d" % epoch_start
 
 
 # Listings of entries

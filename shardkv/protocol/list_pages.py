@@ -67,7 +67,16 @@ from shardkv.protocol.fields import (
     shard_id,
     uint,
 )
-from shardkv.protocol.kv import FORMAT, BadFrame, Status, decode_status, message, pack, unpack
+from shardkv.protocol.kv import (
+    FORMAT,
+    BadFrame,
+    Status,
+    decode_status,
+    encode_message,
+    message,
+    pack,
+    unpack,
+)
 from shardkv.protocol.lists import ListEntry, named_tuples
 from shardkv.protocol.ranges import BOUND_BYTES_MAX, WHOLE_PREFIX, Bounds
 from shardkv.protocol.reads import AGE_MS_MAX, ReadRejection, decode_refusal, encode_refusal
@@ -212,9 +221,7 @@ def merge_pages(pages: Sequence[ListReply], reverse: bool) -> ListReply:
 # Requests
 
 
-@lru_cache(CACHED_OPTIONS_MAX)
-def _encode_options(options: PageOptions) -> bytes:
-    return pack((FORMAT, *options))
+_encode_options: Final = lru_cache(CACHED_OPTIONS_MAX)(encode_message)
 
 
 def encode_list(request: ListRequest) -> bytes:

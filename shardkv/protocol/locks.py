@@ -16,7 +16,7 @@ first, or after `wait_ms`. Older nodes do not implement these methods. In that c
 the response is UNKNOWN, the caller must list the keys instead.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
@@ -81,10 +81,6 @@ class QueueRequest(NamedTuple):
     key: bytes
 
 
-def encode_queue(request: QueueRequest) -> bytes:
-    return pack((FORMAT, *request))
-
-
 def _check_prefix(request: QueueRequest) -> None:
     if not request.key.startswith(request.prefix):
         raise BadFrame("the key must start with the queue prefix")
@@ -101,7 +97,7 @@ def encode_queue_status(status: Status, queue_status: QueueStatus = QueueStatus.
     return pack((FORMAT, status, queue_status))
 
 
-decode_queue_status: Final = message(
+decode_queue_status: Final[Callable[[bytes], QueueStatus]] = message(
     lambda _, queue_status: queue_status, decode_status, member_of(QueueStatus, "queue status")
 )
 

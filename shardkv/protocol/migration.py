@@ -94,10 +94,6 @@ class TakeoverReply(NamedTuple):
     leader: str = ""
 
 
-def encode_pull(request: PullRequest) -> bytes:
-    return pack((FORMAT, *request))
-
-
 def _check_cursor(value: Any) -> bytes:
     decode_cursor(value)
     return octets("cursor", value)
@@ -135,15 +131,7 @@ decode_pull_reply: Final = message(
 )  # fmt: skip
 
 
-def encode_takeover(request: TakeoverRequest) -> bytes:
-    return pack((FORMAT, *request))
-
-
 decode_takeover: Final = message(TakeoverRequest, *_SHARD_FIELDS)
-
-
-def encode_takeover_reply(reply: TakeoverReply) -> bytes:
-    return pack((FORMAT, *reply))
 
 
 decode_takeover_reply: Final = message(

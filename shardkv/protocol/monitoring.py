@@ -2,8 +2,9 @@
 
 from typing import Final, NamedTuple
 
-from shardkv.protocol.admin import NodeLoad, NodeStorage
-from shardkv.protocol.data_directories import NodeLocation
+from shardkv.protocol.admin import NodeLoad, NodeLocation, NodeStorage
+from shardkv.protocol.fields import uint
+from shardkv.protocol.kv import message
 from shardkv.protocol.locks import Locks
 from shardkv.protocol.self_check import SelfCheck
 
@@ -135,3 +136,28 @@ class Probed(NamedTuple):
     """The reply to `PROBE`: the groups whose replica on this node passed `Replica.probe`."""
 
     groups: tuple[int, ...]
+
+
+SHARE_EVENTS: Final = "admin.share_events"
+"""The RPC that spreads cluster events."""
+
+
+class SharedEvent(NamedTuple):
+    """An event for the receiver's log. See `shardkv.diagnosis.events.Event`."""
+
+    key: tuple[str, ...]
+    kind: str
+    text: str
+    details: str  # a JSON object
+    ago_ms: int
+
+
+class SharedEvents(NamedTuple):
+    """The request of `admin.share_events`. The reply is `Ack`."""
+
+    events: tuple[SharedEvent, ...]
+
+
+FORMAT_QUERY: Final = "admin.speaks"
+"""The RPC that returns the newest command format that a node can read."""
+decode_newest_format: Final = message(int, uint("format"))

@@ -76,10 +76,6 @@ class ReplicaReport(NamedTuple):
         return max(awaited, self.write_quorum, len(self.voters) // 2 + 1)
 
 
-def encode_wait(request: WaitRequest) -> bytes:
-    return pack((FORMAT, *request))
-
-
 decode_wait: Final = message(
     WaitRequest, group_id, uint("config number"), uint("wait_ms", 0, WAIT_MS_MAX),
     list_of("shards", shard_id, 1, SLOTS), bytes_max=3 * SLOTS + KIB,

@@ -76,7 +76,6 @@ from shardkv.node.hinted_handoff.writes import DedupId, Hint, KeyHints, sibling_
 from shardkv.protocol import (
     admin,
     hinted_handoff,
-    index_losses,
     indexes,
     kv,
     redis_segments,
@@ -93,7 +92,8 @@ from shardkv.protocol.command_codec import (
     is_deferred_step,
 )
 from shardkv.protocol.commands import ROWS_DONE, TOKEN_BYTES, IdempotencyKey, changes_cursor
-from shardkv.protocol.indexes import IndexState
+from shardkv.protocol.indexes import IndexState, encode_report, report_key
+from shardkv.protocol.kv import encode_message
 from shardkv.protocol.range_checks import KEYS_END, digest_of
 from shardkv.protocol.redis_segments import MARK
 from shardkv.redis.data import pubsub_messages as published
@@ -598,7 +598,7 @@ def samples() -> dict[str, Sample]:
             state,
         )
     found["disk: key and value that report a loss"] = (
-        report := index_losses.report_key(ShardId(3), 16) + index_losses.encode_report(2**41),
+        report := report_key(ShardId(3), 16) + encode_report(2**41),
         bytes,
         report,
     )
@@ -831,7 +831,7 @@ def _on_disk() -> dict[str, Sample]:
             lambda raw: hinted_handoff.is_deletion(raw, b""), True,
         ),
         "wire: keep.2": (
-            hinted_handoff.encode_hinted_request(TO_KEEP._replace(own_base=BASE, stamp=STAMP)),
+            encode_message(TO_KEEP._replace(own_base=BASE, stamp=STAMP)),
             hinted_handoff.decode_hinted_request,
             TO_KEEP._replace(own_base=BASE, stamp=STAMP),
         ),

@@ -23,10 +23,10 @@ from shardkv.protocol.change_feed import (
 )
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Reserve, ReservedRange
-from shardkv.protocol.hinted_handoff import HINT, HintedOp, HintedRequest, encode_hinted_request
-from shardkv.protocol.kv import KV, KV_TXN, Get, encode_frame
+from shardkv.protocol.hinted_handoff import HINT, HintedOp, HintedRequest
+from shardkv.protocol.kv import KV, KV_TXN, Get, encode_frame, encode_message
 from shardkv.protocol.list_pages import LIST, Extra, encode_list
-from shardkv.protocol.locks import QUEUE, QueueRequest, encode_queue
+from shardkv.protocol.locks import QUEUE, QueueRequest
 from shardkv.protocol.reads import READ, KeyRead, ReadFrame, encode_read
 from tests.overload import scene as data
 from tests.overload.scene import CLIENTS, SHARDS
@@ -66,12 +66,12 @@ def poll(scene, number):
 
 
 def place_in_queue(scene, number):
-    return encode_queue(QueueRequest(scene.gid, 0, 500, b"{lock}/", QUEUED[number % len(QUEUED)]))
+    return encode_message(QueueRequest(scene.gid, 0, 500, b"{lock}/", QUEUED[number % len(QUEUED)]))
 
 
 def hinted_get(scene, number):
     request = HintedRequest(HintedOp.GET, LARGE[0], None, 1000)
-    return encode_hinted_request(request)
+    return encode_message(request)
 
 
 def size_scan(scene, number):

@@ -26,8 +26,8 @@ from shardkv.errors import Unavailable
 from shardkv.group.server.cluster_level import raise_cluster_level
 from shardkv.protocol import admin as calls
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import pack
+from shardkv.protocol.monitoring import FORMAT_QUERY
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.older_nodes import run_as_older

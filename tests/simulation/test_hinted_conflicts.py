@@ -14,6 +14,7 @@ from shardkv.errors import OutcomeUnknown
 from shardkv.node.hinted_handoff.service import HintedHandoffService
 from shardkv.protocol import hinted_handoff
 from shardkv.protocol.hinted_handoff import HintedStatus
+from shardkv.protocol.kv import encode_message
 from shardkv.store.async_store import AsyncStore
 from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, crash_after_delivery, run_scenario
 
@@ -378,9 +379,7 @@ def test_a_client_moves_to_the_next_node_when_its_node_shuts_down() -> None:
         assert await kv.get(OLD, consistency="one") == b"second"
         with pytest.raises(Refused, match="shutting down") as refusal:  # as a 0.3.0 client asks
             await HintedHandoffService(local_queue).handle_request(
-                hinted_handoff.encode_hinted_request(
-                    hinted_handoff.HintedRequest(3, OLD, None, 1000)
-                ),
+                encode_message(hinted_handoff.HintedRequest(3, OLD, None, 1000)),
                 TimeSlice(lambda: 0.0),
             )
         assert refusal.value.code == "UNAVAILABLE"

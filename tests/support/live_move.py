@@ -22,6 +22,7 @@ from shardkv.protocol.commands import (
     WithShardTimes,
     cursor_counter,
 )
+from shardkv.protocol.kv import encode_message
 from tests.support.memory_rows import MemoryRows
 from tests.support.stores import A, B, Group, configures
 
@@ -168,7 +169,7 @@ class LiveMove:
         request = migration.PullRequest(
             pull.source, shard, pull.number, pull.transfer_id, pull.cursor, self.chunk_bytes
         )
-        reply = self._serve(migration.decode_pull(migration.encode_pull(request)))
+        reply = self._serve(migration.decode_pull(encode_message(request)))
         commands = []
         if reply.chunk is not None:
             assert matches_pull(pull, reply.chunk)

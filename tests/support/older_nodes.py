@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from shardkv.protocol.feature_levels import FORMAT_QUERY
 from shardkv.protocol.kv import pack
+from shardkv.protocol.monitoring import FORMAT_QUERY
 from simulator.node import SimNode
 
 

@@ -6,14 +6,8 @@ from typing import Final
 from labrpc.errors import RpcError
 from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.operations import Operations
-from shardkv.protocol.kv import BadFrame
-from shardkv.protocol.locks import (
-    QUEUE,
-    QueueRequest,
-    QueueStatus,
-    decode_queue_status,
-    encode_queue,
-)
+from shardkv.protocol.kv import BadFrame, encode_message
+from shardkv.protocol.locks import QUEUE, QueueRequest, QueueStatus, decode_queue_status
 
 QUEUE_SECONDS: Final = 5.0
 """How long a leader holds a long poll for a position in a lock queue."""
@@ -54,7 +48,7 @@ class QueuePolls:
         try:
             while leader is not None:
                 wait_ms = int(min(max(until - self._loop.time(), 0.0), QUEUE_SECONDS) * 1000)
-                body = encode_queue(QueueRequest(gid, view.config.number, wait_ms, prefix, key))
+                body = encode_message(QueueRequest(gid, view.config.number, wait_ms, prefix, key))
                 timeout = wait_ms / 1000 + RESPONSE_SECONDS
                 try:
                     reply = await network.leaders.call(

@@ -7,8 +7,7 @@ from labrpc.errors import RpcError, Unknown
 from labrpc.transport import Transport
 from shardkv.cluster.admin.operator import UnknownNode
 from shardkv.diagnosis.ask_nodes import call_node
-from shardkv.protocol.admin import BadAdmin
-from shardkv.protocol.compaction import COMPACT, Compacted
+from shardkv.protocol.admin import COMPACT, BadAdmin, Compacted
 
 
 class NodeCompaction(NamedTuple):

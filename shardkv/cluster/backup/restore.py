@@ -107,7 +107,7 @@ from shardkv.group.statemachine.rows import (
     record_shard,
 )
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.protocol.index_losses import report_key
+from shardkv.protocol.indexes import report_key
 from shardkv.settings import backup_settings, sources, values
 from shardkv.settings.table import ConfigError
 from shardkv.util.text import plural, quoted, shown

@@ -135,7 +135,7 @@ class SharedStore:
     async def compact(self, transport: Transport, timeout: float | None) -> int:
         """Implement `AsyncStore.compact` for a shared store."""
         with fork_safe():
-            from shardkv.protocol.compaction import COMPACT, COMPACT_SECONDS, Compacted
+            from shardkv.protocol.admin import COMPACT, COMPACT_SECONDS, Compacted
 
         seconds = positive_seconds(COMPACT_SECONDS if timeout is None else timeout)
         deadline = asyncio.get_running_loop().time() + min(seconds, TIMEOUT_SECONDS_MAX)

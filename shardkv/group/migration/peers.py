@@ -14,6 +14,7 @@ from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.protocol import migration
+from shardkv.protocol.kv import encode_message
 
 RPC_SECONDS: Final = 1.0
 """Timeout of one RPC to another group."""
@@ -47,7 +48,7 @@ class Peers:
             BadFrame: A member's response could not be decoded.
         """
         gid, shard = request.gid, request.shard
-        body = migration.encode_pull(request)
+        body = encode_message(request)
         for _ in range(ATTEMPTS):
             member = self._pick_member(gid, shard, leader=request.freeze)
             if member is None:
@@ -75,7 +76,7 @@ class Peers:
         member = self._pick_member(gid, shard, leader=True)
         if member is None:
             return None
-        body = migration.encode_takeover(migration.TakeoverRequest(gid, shard, number))
+        body = encode_message(migration.TakeoverRequest(gid, shard, number))
         try:
             data = await self._call(member, gid, shard, migration.TAKEOVER, body)
         except RpcError:

@@ -36,8 +36,8 @@ from shardkv.group.server.config_feed import ConfigFeed
 from shardkv.group.statemachine.rows import LEVEL_MIN
 from shardkv.protocol.admin import STATUS, NodeStatus
 from shardkv.protocol.command_codec import NEWEST_FORMAT
-from shardkv.protocol.feature_levels import FORMAT_QUERY, decode_newest_format
 from shardkv.protocol.kv import BadFrame, pack
+from shardkv.protocol.monitoring import FORMAT_QUERY, decode_newest_format
 
 log = logging.getLogger("shardkv.levels")
 

@@ -32,8 +32,8 @@ from shardkv.client.engine.cluster_view import members_of
 from shardkv.common.types import SessionId
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import decode_or_refuse
+from shardkv.protocol.access import OWNER, decode_owner_reply, decode_owner_request
 from shardkv.protocol.kv import FORMAT, BadFrame, pack
-from shardkv.protocol.session_owners import OWNER, decode_owner_reply, decode_owner_request
 from shardkv.util.singleflight import SingleFlight
 
 LOOKUP_SECONDS: Final = 0.5

@@ -22,7 +22,7 @@ invariant rests on these rules:
 
 This module evaluates the checks. `transaction_table.py` has the locks, and
 `shardkv/client/txn/ranges.py` the client's rules. `server/reservations.py` only adds fairness.
-`protocol/range_checks.py` defines the digest, and `server/admission/check_costs.py` the cost.
+`protocol/range_checks.py` defines the digest, and `server/admission/weights.py` the cost.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -32,9 +32,8 @@ from shardkv.protocol.hinted_handoff import (
     HintedRequest,
     HintedStatus,
     decode_hinted_reply,
-    encode_hinted_request,
 )
-from shardkv.protocol.kv import BadFrame
+from shardkv.protocol.kv import BadFrame, encode_message
 
 REMOTE_READ_SECONDS: Final = 1.0
 """How long the node waits for another node's replica."""
@@ -159,7 +158,7 @@ class NodeView:
     ) -> KeyState | None:
         await asyncio.sleep(delay)
         peek = HintedRequest(HintedOp.PEEK, key, None, 1, stamp=reader)
-        request = encode_hinted_request(peek)
+        request = encode_message(peek)
         try:
             body = await self._network.transport.call(node, HINT, request, timeout=PEEK_SECONDS)
             reply = decode_hinted_reply(body)

@@ -17,8 +17,7 @@ from shardkv.access.rpc_table import (
 from shardkv.datadir import node_directory
 from shardkv.node.auth.rpc_authorizer import RestrictedCalls
 from shardkv.process.node import Node
-from shardkv.protocol.events import SHARE_EVENTS
-from shardkv.protocol.monitoring import REPORT
+from shardkv.protocol.monitoring import REPORT, SHARE_EVENTS
 from shardkv.settings import sources
 from shardkv.upgrade.previous_release.aliases import ALIASES, with_aliases
 from tests.support.ports import free_base_port

@@ -29,12 +29,12 @@ from shardkv.protocol.admin import (
     MemberStatus,
     NodeHealth,
     NodeLoad,
+    NodeLocation,
     NodeStatus,
     NodeStorage,
     ReplicaStatus,
     ShardStatus,
 )
-from shardkv.protocol.data_directories import NodeLocation
 from shardkv.protocol.monitoring import NodeReport
 
 NOW = datetime(2026, 1, 15, 10, 30, 45, tzinfo=UTC)

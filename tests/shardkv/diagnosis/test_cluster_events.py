@@ -18,8 +18,8 @@ from shardkv.datadir.node_directory import NODES_FILE
 from shardkv.datadir.peer_directories import PeerDirectories
 from shardkv.diagnosis.events import EventLog, LocalGroupView, local_events
 from shardkv.node.event_log import EventRecorder, RecorderContext
-from shardkv.protocol.data_directories import NodeLocation
-from shardkv.protocol.events import SHARE_EVENTS
+from shardkv.protocol.admin import NodeLocation
+from shardkv.protocol.monitoring import SHARE_EVENTS
 
 NAMES = ("n1", "n2", "n3")
 

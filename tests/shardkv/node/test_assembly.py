@@ -26,7 +26,16 @@ from shardkv.group.statemachine import idempotency
 from shardkv.protocol import commands, migration
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import Batch, BatchWrite, Mutation, Op, OpenSession
-from shardkv.protocol.kv import KV, FailureReason, Get, Reply, Status, decode_reply, encode_frame
+from shardkv.protocol.kv import (
+    KV,
+    FailureReason,
+    Get,
+    Reply,
+    Status,
+    decode_reply,
+    encode_frame,
+    encode_message,
+)
 from shardkv.store.async_store import AsyncStore
 from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
@@ -271,9 +280,7 @@ def test_invalid_shard_pull_returns_specific_error_code() -> None:
             request = migration.PullRequest(
                 GroupId(gid), ShardId(shard), ConfigNumber(number), NO_TRANSFER, b"", 1000
             )
-            body = await stranger.call(
-                to, migration.PULL, migration.encode_pull(request), timeout=1.0
-            )
+            body = await stranger.call(to, migration.PULL, encode_message(request), timeout=1.0)
             return migration.decode_pull_reply(body).code
 
         assert await pull(1, 0, 1) is Code.TRANSFER_MISMATCH

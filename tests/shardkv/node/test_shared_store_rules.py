@@ -19,8 +19,7 @@ from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.embedded.shared.client import RETRY_SECONDS, START_SECONDS, SharedStore
 from shardkv.embedded.shared.server import serving
 from shardkv.embedded.single_node import GROUP, EmbeddedNode, open_node
-from shardkv.protocol.admin import STATUS, Empty, NodeStatus, rpc_handler
-from shardkv.protocol.compaction import Compacted
+from shardkv.protocol.admin import STATUS, Compacted, Empty, NodeStatus, rpc_handler
 from shardkv.protocol.monitoring import DETAILS, DetailsRequest, NodeDetails
 from tests.support.steady_loop import SteadyLoop, run_steadily
 

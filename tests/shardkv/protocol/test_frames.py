@@ -40,6 +40,7 @@ from shardkv.protocol.kv import (
     decode_frame,
     decode_reply,
     encode_frame,
+    encode_message,
     encode_reply,
 )
 
@@ -235,9 +236,9 @@ def test_shard_transfer_messages_round_trip() -> None:
     given = migration.PullReply(chunk, encode(chunk), Code.OK, 5, 6, 7, "host:1")
     refused = migration.PullReply(code=Code.TRANSFER_MISMATCH)
 
-    assert migration.decode_pull(migration.encode_pull(pull)) == pull
-    assert migration.decode_takeover(migration.encode_takeover(settled)) == settled
-    assert migration.decode_takeover_reply(migration.encode_takeover_reply(reply)) == reply
+    assert migration.decode_pull(encode_message(pull)) == pull
+    assert migration.decode_takeover(encode_message(settled)) == settled
+    assert migration.decode_takeover_reply(encode_message(reply)) == reply
     for one in (given, refused):
         assert migration.decode_pull_reply(migration.encode_pull_reply(one)) == one
 

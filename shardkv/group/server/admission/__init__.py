@@ -5,6 +5,6 @@
 3. `proposal_filter.py` rejects a command that would fail, or for which there is no disk space.
    `lost_writes.py` tells it which writes must wait after a shard has lost data.
 4. `weights.py` rejects a command that is expensive to apply while many others are in flight.
-   `check_costs.py` estimates the work of range checks, and `index_costs.py` that of indexes and
-   appends. The latter also refuses a command that is too expensive on its own.
+   It estimates the work of range checks, and `index_costs.py` that of indexes and appends.
+   The latter also refuses a command that is too expensive on its own.
 """

@@ -2,7 +2,7 @@
 
 A short write may change the entries of dozens of indexes, and an append of one byte makes a replica
 rewrite the whole value, and parse it if it is indexed. The leader adds such work to the weight of a
-command (`check_costs.py`). No other write parses a large old record (`statemachine/indexes.py`).
+command (`weights.py`). No other write parses a large old record (`statemachine/indexes.py`).
 
 A command is applied in one step, so the leader refuses one whose appends exceed
 `APPENDED_BYTES_MAX`. **Invariant: a refusal never contradicts a result.** It is not recorded, and

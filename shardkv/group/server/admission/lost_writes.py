@@ -39,14 +39,15 @@ from shardkv.protocol.commands import (
     parts_of,
 )
 from shardkv.protocol.index_fields import starts_like_an_object
-from shardkv.protocol.index_losses import encode_report, report_key
 from shardkv.protocol.indexes import (
     CATALOG,
     GUARD,
     SUSPENSION_LEVEL,
     IndexState,
     decode_catalog,
+    encode_report,
     prefix_of,
+    report_key,
 )
 from shardkv.protocol.internal_keys import form_of
 

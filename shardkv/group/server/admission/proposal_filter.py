@@ -44,13 +44,13 @@ from shardkv.protocol.commands import (
     unlocks_keys,
 )
 from shardkv.protocol.files import GUARD
-from shardkv.protocol.index_losses import LOSS_REPORT
 from shardkv.protocol.indexes import (
     CATALOG,
     DEFINITIONS_LEVEL,
     ENTRY,
     GUARD_BYTES_MAX,
     INDEX_ROWS,
+    LOSS_REPORT,
     Index,
     IndexState,
     check_fields,

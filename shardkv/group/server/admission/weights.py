@@ -1,7 +1,14 @@
 """Limits the work that a leader has proposed and that its replicas have not applied yet.
 
 A command's *weight* estimates that work in bytes of an entry. It is the sum of what its range
-checks (`check_costs.py`) and its indexes (`index_costs.py`) cost, and is zero for most commands.
+checks and its indexes (`index_costs.py`) cost, and is zero for most commands.
+
+A check of a few bytes may read thousands of rows and megabytes of values, so the limits on the size
+of entries do not bound the time that they take. The leader therefore counts the weight toward the
+size of an entry, and limits the weight in flight. No result depends on it.
+
+A check stops at the first key beyond those that it declares, so a false count does not make it
+cheaper than it is. Only the internal rows that a check skips are not included in the estimate.
 """
 
 import asyncio
@@ -9,16 +16,61 @@ from collections.abc import Sequence
 from typing import Final, TypeVar
 
 from raft.host.replica import Replica
-from shardkv.group.server.admission.check_costs import weight_of
+from shardkv.common.limits import VALUE_BYTES_MAX
 from shardkv.group.server.admission.index_costs import index_weight
+from shardkv.group.statemachine.range_checks import BYTES_MAX
 from shardkv.group.statemachine.store_machine import StoreMachine
-from shardkv.protocol.commands import Commit, IndexStep, Mutation, Prepare, unlocks_keys
+from shardkv.protocol.commands import (
+    ClientRequest,
+    Commit,
+    IndexStep,
+    Mutation,
+    Prepare,
+    RangeState,
+    parts_of,
+    unlocks_keys,
+)
 from shardkv.protocol.kv import FailureReason, Proposal, Result
 
 T = TypeVar("T")
 
 IN_FLIGHT_WEIGHT_MAX: Final = 1024 * 1024
 """The weight of 16 full entries, behind which any other write may have to wait."""
+SEEK_ROWS: Final = 3
+"""Finding a range in one shard takes as long as checking this many rows."""
+ROW_WEIGHT: Final = 16
+"""What a checked row counts toward the size of its entry, in bytes. An entry checks 4,096 rows."""
+VALUE_WEIGHT: Final = 512
+"""The same for a value, whose size is unknown. At worst, an entry reads 128 of the largest."""
+INDEXED_ROW_WEIGHT: Final = 128
+"""The same for a record that a step of an index's build examines."""
+STEP_WEIGHT: Final = 16 * 1024
+"""The same for the step itself. However few keys it may examine, one may have the largest value."""
+VALUES_MAX: Final = BYTES_MAX // VALUE_BYTES_MAX
+"""This many of the largest values exhaust what one command may read."""
+
+
+def checked_rows(command: ClientRequest) -> tuple[int, int]:
+    """Return the seeks that a command's checks need, and the keys that its ranges declare."""
+    if not isinstance(command, Commit | Prepare) or not command.ticket:
+        return 0, 0
+    seeks = keys = 0
+    for _, checks, _ in parts_of(command):
+        seeks += len(checks)
+        for _, _, state in checks:
+            if isinstance(state, RangeState):
+                keys += state.keys
+    return seeks, keys
+
+
+def weight_of(command: ClientRequest) -> int:
+    """Return what a command's checks count toward the size of its entry, in bytes."""
+    if isinstance(command, IndexStep):
+        return STEP_WEIGHT + INDEXED_ROW_WEIGHT * command.keys_max
+    seeks, keys = checked_rows(command)
+    if not seeks:
+        return 0
+    return ROW_WEIGHT * (SEEK_ROWS * seeks + keys) + VALUE_WEIGHT * min(keys + 1, VALUES_MAX)
 
 
 def may_have_weight(machine: StoreMachine, proposals: Sequence[Proposal]) -> bool:

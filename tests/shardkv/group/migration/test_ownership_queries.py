@@ -27,12 +27,8 @@ from shardkv.group.server.incoming_shards import IncomingShardWaiters
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol.commands import Freeze
-from shardkv.protocol.migration import (
-    TAKEOVER,
-    TakeoverReply,
-    decode_takeover,
-    encode_takeover_reply,
-)
+from shardkv.protocol.kv import encode_message
+from shardkv.protocol.migration import TAKEOVER, TakeoverReply, decode_takeover
 from tests.support.stores import S0, A, B, C, Group, History, configure, group_info
 
 N2 = ConfigNumber(2)
@@ -110,7 +106,7 @@ class CopySource:
         answer = self.answers[to]
         if answer is None:
             raise Unreachable("no connection")
-        return encode_takeover_reply(answer)
+        return encode_message(answer)
 
     async def stands_of(self, gid: GroupId, times: int) -> list[int]:
         """Query a group's applied configuration `times` times, and return the replies."""

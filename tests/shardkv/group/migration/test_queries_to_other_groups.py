@@ -22,6 +22,7 @@ from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.rows import ShardRecord
 from shardkv.protocol import migration
 from shardkv.protocol.commands import Freeze, RestartTransfer
+from shardkv.protocol.kv import encode_message
 
 DEAD, ALIVE, LEADS = (Address(name) for name in ("dead", "alive", "leads"))
 NUMBER = ConfigNumber(5)
@@ -41,9 +42,7 @@ class Members:
         await asyncio.sleep(0.001)
         if self.all_dead or to == DEAD:
             raise Unreachable("down")
-        return migration.encode_takeover_reply(
-            migration.TakeoverReply(False, NUMBER, self.staged, LEADS)
-        )
+        return encode_message(migration.TakeoverReply(False, NUMBER, self.staged, LEADS))
 
 
 def driver(members: Members, records: Sequence[ShardRecord], *, leads: bool) -> MigrationDriver:

@@ -49,6 +49,7 @@ from shardkv.protocol.files import (
 )
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.protocol.internal_keys import PUBSUB_PREFIX
+from shardkv.protocol.kv import encode_message
 from shardkv.protocol.redis_segments import homes_prefix
 from shardkv.recipes import file_writer
 from shardkv.recipes.lock_queue import claim_prefix as claims_of
@@ -602,7 +603,7 @@ def test_waiting_requests_are_reauthorized_before_the_reply() -> None:
             change_feed.CHANGE_FEED: change_feed.encode_feed_request(
                 change_feed.ChangeFeedRequest(gid, 0, 5000, b"web/", False, (place,))
             ),
-            locks.QUEUE: locks.encode_queue(locks.QueueRequest(gid, 0, 500, claim, mine)),
+            locks.QUEUE: encode_message(locks.QueueRequest(gid, 0, 500, claim, mine)),
         }
         server.incoming.hold(0)
         waiting = asyncio.gather(

@@ -31,8 +31,7 @@ from shardkv.protocol.commands import (
     RenewTtls,
     WithShardTimes,
 )
-from shardkv.protocol.index_losses import encode_report, report_key
-from shardkv.protocol.indexes import SUSPENSION_LEVEL
+from shardkv.protocol.indexes import SUSPENSION_LEVEL, encode_report, report_key
 from tests.support.recovered_machines import NEW, OLD, config_with_new_uuid, config_without_group
 from tests.support.stores import (
     S0,

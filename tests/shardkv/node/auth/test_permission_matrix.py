@@ -43,6 +43,7 @@ from shardkv.protocol import commands as c
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.indexes import ENTRY, row_head
+from shardkv.protocol.kv import encode_message
 from shardkv.protocol.redis_segments import MARK, NODE, new_home, segment_key
 from tests.support.http import JSON
 from tests.support.internal_rows import raw_rows
@@ -583,7 +584,7 @@ def feed(gid, shard, keys):
 def hint(op, gid, shard, keys):
     value = b"new" if op is hinted_handoff.HintedOp.PUT else None
     request = hinted_handoff.HintedRequest(op, keys.key, value, 1000)
-    return hinted_handoff.encode_hinted_request(request)
+    return encode_message(request)
 
 
 def read(is_stale, gid, shard, keys):
@@ -598,7 +599,7 @@ def scan(gid, shard, keys):
 
 
 def queue(gid, shard, keys):
-    return locks.encode_queue(locks.QueueRequest(gid, 0, 0, keys.prefix, keys.prefix + b"1"))
+    return encode_message(locks.QueueRequest(gid, 0, 0, keys.prefix, keys.prefix + b"1"))
 
 
 HINT_NEEDS = {"PUT": WRITE, "DELETE": WRITE, "GET": READ, "PEEK": READ}

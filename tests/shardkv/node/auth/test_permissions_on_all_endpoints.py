@@ -44,6 +44,7 @@ from shardkv.protocol import (
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Commit, Mutation, Op, Participant, RenewTtls
+from shardkv.protocol.kv import encode_message
 from shardkv.settings import sources
 from shardkv.store.async_store import AsyncStore
 from shardkv.upgrade.previous_release.aliases import ALIASES
@@ -98,15 +99,15 @@ def examples(gid: int, key: bytes) -> tuple[dict[str, bytes], dict[str, bytes]]:
             usage.ScanRequest(gid, 0, usage.ScanOptions(key, b"/", 1, 9), ((0, b""),))
         ),
         usage.HOT: admin.encode(usage.HotRequest(key, 9)),
-        locks.QUEUE: locks.encode_queue(locks.QueueRequest(gid, 0, 0, key, key)),
-        hinted_handoff.HINT: hinted_handoff.encode_hinted_request(
+        locks.QUEUE: encode_message(locks.QueueRequest(gid, 0, 0, key, key)),
+        hinted_handoff.HINT: encode_message(
             hinted_handoff.HintedRequest(hinted_handoff.HintedOp.GET, key, None, 1000)
         ),
     }
     writing = {
         kv.KV: kv.encode_frame(gid, 0, [encode(Mutation(Op.DELETE, 0, 9, 1, 1, key))]),
         kv.KV_TXN: kv.encode_frame(gid, 0, [commit, encode(RenewTtls(0, ((key, 1),)))]),
-        hinted_handoff.HINT: hinted_handoff.encode_hinted_request(
+        hinted_handoff.HINT: encode_message(
             hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, key, b"1", 1000)
         ),
     }
