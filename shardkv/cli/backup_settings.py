@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from shardkv.cli.connection import ClusterConnection
-from shardkv.cli.hinted_writes import OMITTED, backup_warnings
+from shardkv.cli.hinted_writes import undelivered_writes
 from shardkv.cli.output import note
 from shardkv.cluster.backup.cluster import CALL_SECONDS
 from shardkv.diagnosis.survey import addresses_of, call_nodes
@@ -28,9 +28,9 @@ async def fetch_settings(
 
 async def report_omissions(conn: ClusterConnection, settings: BackupSettings | None) -> bool:
     """Report what a backup that starts now may lack, and return whether that is certain."""
-    lines = await backup_warnings(conn)
+    lines = await undelivered_writes(conn)
     if settings is None:
-        lines.append(f"{OMITTED}the nodes' settings, because no node reported them")
+        lines.append("the nodes' settings, because no node reported them")
     for line in lines:
-        note(line)
-    return any(line.startswith(OMITTED) for line in lines)
+        note(f"not in this backup: {line}")
+    return bool(lines)

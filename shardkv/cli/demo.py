@@ -32,17 +32,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
 from labrpc.grpc.transport import GrpcTransport
 from raft import file_checks
 from raft.host.background import cancel_and_wait
+from shardctrler.types import CONTROLLER
 from shardkv import aio
 from shardkv.cli.failures import Exit
 from shardkv.cli.request import BoundedInt, PathType
 from shardkv.cluster.admin.operator import Operator
+from shardkv.cluster.admin.replica_moves import groups_of
 from shardkv.common.limits import VALUE_BYTES_MAX
 from shardkv.common.routing import SlotRouting
 from shardkv.common.transactions import Add, AtLeast
@@ -52,7 +54,7 @@ from shardkv.datadir.cluster_file import ClusterFile
 from shardkv.errors import CheckFailed, OutcomeUnknown, ShardKVError
 from shardkv.process.event_loop import loop_factory
 from shardkv.process.up import START_SECONDS
-from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of
+from shardkv.protocol.admin import ReplicaStatus, Statuses, leader_of, leaders_of
 from shardkv.settings import sources, tls, values
 from shardkv.settings.shared import check_shareable
 from shardkv.settings.values import ConfigError
@@ -71,8 +73,8 @@ REFUSED_PAUSE_SECONDS: Final = 0.1
 T = TypeVar("T")
 
 
-class SumChanged(Exception):
-    """The account balances no longer add up, or one is negative."""
+class DemoFailed(Exception):
+    """The store lost, duplicated or reordered data, or did not recover."""
 
 
 async def retry_until_answered(call: Callable[[], Awaitable[T]], *, reads: bool = False) -> T:
@@ -105,7 +107,6 @@ class Accounts:
         self._stopping = stopping
         self._names = [f"account/{number}" for number in range(ACCOUNTS)]
         self.transfers = 0  # committed; excludes those rejected for insufficient funds
-        self.unknown = 0
         self.snapshots = 0
 
     async def open(self) -> None:
@@ -130,10 +131,8 @@ class Accounts:
             try:
                 await retry_until_answered(partial(store.txn, checks, writes))
                 self.transfers += 1
-            except CheckFailed:
-                pass  # insufficient funds
-            except OutcomeUnknown:
-                self.unknown += 1  # applied atomically or not at all
+            except (CheckFailed, OutcomeUnknown):
+                pass  # insufficient funds, or applied atomically or not at all
             await asyncio.sleep(TRANSFER_PAUSE_SECONDS)
 
     async def _audit_loop(self) -> None:
@@ -145,7 +144,7 @@ class Accounts:
         """Check the balances in a snapshot of all accounts.
 
         Raises:
-            SumChanged: The total has changed or a balance is negative.
+            DemoFailed: The total has changed or a balance is negative.
         """
         rows = await retry_until_answered(
             lambda: self._stores[-1].snapshot(self._names), reads=True
@@ -155,10 +154,10 @@ class Accounts:
 
 
 def check_total(rows: Sequence[Row]) -> None:
-    """Raise `SumChanged` if the total has changed or a balance is negative."""
+    """Raise `DemoFailed` if the total has changed or a balance is negative."""
     balances = [int(row.value or 0) for row in rows]
     if sum(balances) != ACCOUNTS * OPENING or min(balances) < 0:
-        raise SumChanged(
+        raise DemoFailed(
             f"the account balances sum to {sum(balances)} (expected {ACCOUNTS * OPENING}), and "
             f"the lowest balance is {min(balances)}"
         )
@@ -188,10 +187,6 @@ DISK_BYTES_MAX: Final = 1_500_000_000
 """Upper bound on the cluster's disk usage."""
 COUNTER: Final = b"counter.log"
 FILES: Final = b"lib/"
-
-
-class DemoFailed(Exception):
-    """The store lost, duplicated or reordered data, or did not recover."""
 
 
 @dataclass(slots=True)
@@ -477,6 +472,9 @@ def key_per_shard() -> dict[int, bytes]:
 class Demo:
     """The demo scenario. `report` receives one line for each step."""
 
+    _operator: Operator
+    _load: Workload
+
     def __init__(self, cluster: Cluster, report: Callable[[str], None]) -> None:
         self._cluster = cluster
         self._report = report
@@ -505,11 +503,11 @@ class Demo:
             client_tls = files.dialling() if files is not None else None
             transport = GrpcTransport(bytes.fromhex(file.cluster), "demo", tls=client_tls)
             stack.push_async_callback(transport.close)
-            operator = Operator(transport, self._cluster.clients)
-            load = Workload(stores, Files(contents))
+            self._operator = Operator(transport, self._cluster.clients)
+            load = self._load = Workload(stores, Files(contents))
             await load.start()
             try:
-                outage, unavailable = await self._inject_faults(operator, load)
+                outage, unavailable = await self._inject_faults()
                 await load.stop()
             finally:
                 await load.abort()
@@ -534,59 +532,56 @@ class Demo:
             "duplicated"
         )
 
-    async def _inject_faults(self, operator: Operator, load: Workload) -> tuple[float, float]:
+    async def _inject_faults(self) -> tuple[float, float]:
         """Run all the faults and reconfigurations.
 
         Returns:
             The failover time after the leader was killed, and the longest time that a shard was
             unavailable during migration, both in seconds.
         """
-        loop = asyncio.get_running_loop()
+        loop, load = asyncio.get_running_loop(), self._load
         # The cluster waits before it rebalances, so n4 joins as soon as the workload runs.
         self._log("a fourth node joins; the cluster rebalances automatically")
         await self._cluster.grow(INITIAL_NODES + 1)
         began = loop.time()
-        await self._wait_for_shares(operator, load, INITIAL_NODES + 1)
+        await self._wait_for_shares(INITIAL_NODES + 1)
         unavailable = load.probes.longest(began)
         self._log(f"{load.operations / load.seconds:,.0f} writes per second so far")
-        outage = await self._kill_leader(operator, load)
+        outage = await self._kill_leader()
         began = loop.time()
         self._log("two more nodes join")
         await self._cluster.grow(NODES)
-        config = await self._wait_for_shares(operator, load, NODES)
+        config = await self._wait_for_shares(NODES)
         await self._ctl("leave", "1")
         migration = f"the migration to configuration {config + 1} to finish"
-        await self._wait_for_status(migration, partial(has_settled, config + 1), operator, load)
+        await self._wait(migration, partial(has_settled, config + 1))
         unavailable = max(unavailable, load.probes.longest(began))
         self._log("group 1 has left and holds no shards")
-        await self._wait_for_passes(load)
+        await self._wait_for_passes()
         await self._cluster.kill_all()
         self._log("kill -9 of all processes at the same time")
         await self._cluster.start()
         self._log("the cluster has restarted and is ready")
-        await self._wait_for_passes(load)
+        await self._wait_for_passes()
         return outage, unavailable
 
-    async def _kill_leader(self, operator: Operator, load: Workload) -> float:
+    async def _kill_leader(self) -> float:
         """Kill and later restart the leader of group 1, and return the downtime in seconds."""
-        node, group = await self._wait_for_status(
-            "group 1 to elect a leader", partial(leader_of, 1), operator, load
-        )
+        node, group = await self._wait("group 1 to elect a leader", partial(leader_of, 1))
         shards = frozenset(shard.shard for shard in group.shards if shard.phase == "serving")
-        killed = asyncio.get_running_loop().time()
+        killed, probes = asyncio.get_running_loop().time(), self._load.probes
         self._cluster.kill(node)
         self._log(f"kill -9 of {node}, the leader of group 1")
 
-        async def served() -> bool:
-            return shards <= {shard for shard, started, _ in load.probes.done if started > killed}
+        def is_served(_: Statuses) -> bool:
+            return shards <= {shard for shard, started, _ in probes.done if started > killed}
 
-        await self._wait_until("failover to complete", served, load)
-        outage = load.probes.longest(killed, shards)
+        await self._wait("failover to complete", is_served)
+        outage = probes.longest(killed, shards)
         self._log(f"all shards of group 1 are available again after {outage:.2f} s")
-        await self._wait_for_passes(load)
+        await self._wait_for_passes()
         await self._cluster.restart(node)
-        caught_up = partial(has_caught_up, node)
-        await self._wait_for_status(f"{node} to catch up", caught_up, operator, load)
+        await self._wait(f"{node} to catch up", partial(has_caught_up, node))
         self._log(f"{node} has restarted and caught up")
         return outage
 
@@ -612,44 +607,25 @@ class Demo:
                 raise DemoFailed(f"`shardkv ctl {' '.join(arguments)}` failed")
             self._log("... timed out; retrying, which is safe")
 
-    async def _wait_for_shares(self, operator: Operator, load: Workload, size: int) -> int:
+    async def _wait_for_shares(self, size: int) -> int:
         """Wait until `size` nodes hold even shares, and return the configuration's number."""
-        seen = await self._wait_for_status(
-            f"{size} nodes to hold even shares",
-            lambda seen: seen if is_even(size, seen) else None,
-            operator,
-            load,
+        seen = await self._wait(
+            f"{size} nodes to hold even shares", lambda seen: seen if is_even(size, seen) else None
         )
         shares = ", ".join(f"{node} {n}" for node, n in sorted(shards_by_node(seen).items()))
         self._log(f"every node has its share of the {SHARDS} shards' replicas: {shares}")
         return newest_config(seen)
 
-    async def _wait_for_status(
-        self, what: str, check: Callable[[Statuses], T | None], operator: Operator, load: Workload
-    ) -> T:
-        """Poll the nodes until `check` returns a truthy result for their statuses."""
-
-        async def poll() -> T | None:
-            return check(await operator.observe())
-
-        return await self._wait_until(what, poll, load)
-
-    async def _wait_for_passes(self, load: Workload) -> None:
+    async def _wait_for_passes(self) -> None:
         """Wait until the current pass over the files completes."""
-        before = load.files.passes
+        before = self._load.files.passes
+        await self._wait("another pass", lambda _: self._load.files.passes > before)
 
-        async def done() -> bool:
-            return load.files.passes > before
-
-        await self._wait_until("another pass", done, load)
-
-    async def _wait_until(
-        self, what: str, poll: Callable[[], Awaitable[T | None]], load: Workload
-    ) -> T:
-        """Call `poll` until it returns a truthy result, and return that."""
+    async def _wait(self, what: str, check: Callable[[Statuses], T | None]) -> T:
+        """Poll the nodes until `check` returns a truthy result for their statuses."""
         began = reported_at = time.monotonic()
-        while not (found := await poll()):
-            load.check()
+        while not (found := check(await self._operator.observe())):
+            self._load.check()
             now = time.monotonic()
             if now - began > STEP_SECONDS:
                 raise DemoFailed(f"timed out after {STEP_SECONDS:g} s waiting for {what}")
@@ -677,16 +653,12 @@ def has_caught_up(node: str, seen: Statuses) -> bool:
 
 def has_settled(config: int, seen: Statuses) -> bool:
     """Return whether every group has finished migrating to `config` and all shards are served."""
-    serving = 0
-    for gid in _data_groups(seen):
-        found = leader_of(gid, seen)
-        if found is None or found[1].config_number < config:
-            return False
-        phases = [shard.phase for shard in found[1].shards]
-        if phases.count("serving") != len(phases):
-            return False
-        serving += len(phases)
-    return serving == SHARDS
+    groups = [leader_of(gid, seen) for gid in groups_of(seen) if gid != CONTROLLER]
+    if not all(found and found[1].config_number >= config for found in groups):
+        return False
+    return [shard.phase for group in _leaders(seen) for shard in group.shards] == [
+        "serving"
+    ] * SHARDS
 
 
 def is_even(size: int, seen: Statuses) -> bool:
@@ -712,21 +684,11 @@ def newest_config(seen: Statuses) -> int:
 
 
 def _leaders(seen: Statuses) -> list[ReplicaStatus]:
-    return [found[1] for gid in _data_groups(seen) if (found := leader_of(gid, seen))]
-
-
-def _data_groups(seen: Statuses) -> set[int]:
-    return {replica.gid for status in seen.values() if status for replica in status.replicas} - {0}
-
-
-class ReadableStore(Protocol):
-    """The store operations that verification uses."""
-
-    async def get_row(self, key: bytes) -> Row: ...
+    return [group for _, group in leaders_of(seen) if group.gid != CONTROLLER]
 
 
 async def check_files(
-    store: ReadableStore, files: Files, waiting: Iterator[tuple[bytes, bytes]]
+    store: AsyncStore, files: Files, waiting: Iterator[tuple[bytes, bytes]]
 ) -> None:
     """Check that each file has the right contents and the version that its last write returned.
 
@@ -830,7 +792,7 @@ async def _run(directory: Path, base_port: int, report: Callable[[str], None]) -
         status = await cluster.stop()
         if status != 0:
             raise DemoFailed(f"`shardkv up` exited with status {status}")
-    except (DemoFailed, SumChanged, ShardKVError) as error:
+    except (DemoFailed, ShardKVError) as error:
         report(f"FAILED: {error}")
         return 1
     finally:

@@ -1,29 +1,24 @@
 """`shardkv export`: write keys to a checksummed export, or to CSV, JSON Lines or JSON.
 
-`shardkv/transfer/formats/native.py` describes the checksummed format. An export to a directory
-appears atomically. It is written under a temporary name, fsynced, and then given its final name
-unless that name exists. All of these steps use the directory descriptor that was opened at the
-start, so later changes to the path have no effect. Paths that contain `..` are rejected.
+`shardkv/transfer/formats/native.py` describes the checksummed format. An exported file appears
+atomically and never replaces another (`output_files.NewFile`).
 
 The destination can also be standard output, a pipe or a device, which receives the lines directly.
 """
 
 import contextlib
-import os
-import secrets
 import sys
 import time
 from collections.abc import AsyncIterator
 from contextlib import redirect_stdout
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from labrpc.system.durability import PeriodicSync, sync_file
 from raft import file_checks
 from shardkv.cli import output
-from shardkv.cli.failures import refused, usage_error
+from shardkv.cli.failures import usage_error
 from shardkv.cli.options import KEY, ReadOptions, read_options, single_option
 from shardkv.cli.output import note
 from shardkv.cli.request import PathType, Request, cluster_options, print_result, run
@@ -32,7 +27,8 @@ from shardkv.transfer.formats import native
 from shardkv.transfer.formats.native import starts_with_header
 from shardkv.transfer.formats.rows import ExportResult
 from shardkv.transfer.formats.writers import FORMAT_OF_SUFFIX, WRITERS
-from shardkv.util.output_files import STANDARD_OUTPUT, Output, descriptor_of, is_stream
+from shardkv.util import output_files
+from shardkv.util.output_files import STANDARD_OUTPUT, NewFile, descriptor_of, is_stream
 from shardkv.util.text import shown
 from shardkv.util.wall_clock import wall_ms
 
@@ -41,8 +37,8 @@ if TYPE_CHECKING:
 
 
 NAME: Final = "keys.jsonl"
-PARTIAL: Final = f".{NAME}.partial-"
-"""Prefix of an export's temporary file name."""
+PARTIAL: Final = (output_files.PARTIAL, f".{NAME}{output_files.PARTIAL}")
+"""The prefixes of the temporary files that a killed export, of any version, may have left."""
 
 
 def is_export(path: Path) -> bool:
@@ -54,88 +50,30 @@ def is_export(path: Path) -> bool:
         return False
 
 
-class _NewFile(Output):
-    """An export file that is being written. Its directory is created if necessary."""
+class _NewFile(NewFile):
+    """The file of an export to a directory, which is created if necessary."""
 
     def __init__(self, directory: Path) -> None:
         if ".." in directory.parts:
             raise usage_error(f"{shown(directory)}: the path must not contain '..'")
-        self._path = directory.resolve()
-        # For messages, which would truncate a long absolute path.
-        self._display_path = directory / NAME
-        self._partial = PARTIAL + secrets.token_hex(4)
-        self._created_directory = False
+        self._created: Path | None = None
         with contextlib.suppress(FileExistsError):
-            self._path.mkdir(0o700)
-            self._created_directory = True
-        self._directory = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        self._file: BinaryIO | None = None
-        self._sync = PeriodicSync()
+            directory.resolve().mkdir(0o700)
+            self._created = directory.resolve()
         try:
-            if _exists(NAME, self._directory):
-                raise self._exists_error()
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-            handle = os.open(self._partial, flags, 0o600, dir_fd=self._directory)
-            self._file = os.fdopen(handle, "wb", buffering=0)
+            super().__init__(directory / NAME)
         except BaseException:
-            self.discard()
+            self._remove_if_empty()
             raise
-
-    def write(self, data: bytes | bytearray | memoryview) -> None:
-        assert self._file is not None, "the file was already discarded"
-        rest = memoryview(data)
-        while rest:
-            rest = rest[self._file.write(rest) :]
-        self._sync.record_write(self._file.fileno(), len(data))
-
-    def finish(self) -> None:
-        assert self._file is not None, "the file was already discarded"
-        sync_file(self._file.fileno())
-        here = self._directory
-        try:
-            self._rename_into_place(here)
-        except FileExistsError:
-            raise self._exists_error() from None
-        self._created_directory = False
-        sync_file(here)
-
-    def _rename_into_place(self, here: int) -> None:
-        """Give the file its final name, or raise `FileExistsError` if that name exists."""
-        try:
-            os.link(self._partial, NAME, src_dir_fd=here, dst_dir_fd=here, follow_symlinks=False)
-        except FileExistsError:
-            raise
-        except OSError:  # No hard link support: reserve the name with an empty file first.
-            os.close(os.open(NAME, os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, 0o600, dir_fd=here))
-            try:
-                os.rename(self._partial, NAME, src_dir_fd=here, dst_dir_fd=here)
-            except BaseException:
-                os.unlink(NAME, dir_fd=here)
-                raise
 
     def discard(self) -> None:
-        """Remove the temporary file, and the directory if it was created for a failed export."""
-        if self._file is not None:
-            self._file.close()
-        if self._directory >= 0:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(self._partial, dir_fd=self._directory)
-            os.close(self._directory)
-            self._directory = -1
-        if self._created_directory:
-            with contextlib.suppress(OSError):  # Another process has put a file there.
-                self._path.rmdir()
+        super().discard()
+        self._remove_if_empty()
 
-    def _exists_error(self) -> Exception:
-        return refused(f"{shown(self._display_path)} already exists; choose another directory")
-
-
-def _exists(name: str, directory: int) -> bool:
-    try:
-        os.stat(name, dir_fd=directory, follow_symlinks=False)
-    except FileNotFoundError:
-        return False
-    return True
+    def _remove_if_empty(self) -> None:
+        if self._created is not None:
+            with contextlib.suppress(OSError):  # It has the export, or another process's file.
+                self._created.rmdir()
 
 
 @click.command(

@@ -49,19 +49,15 @@ STEP_SECONDS: Final = 60.0
 """Default `--timeout`, which applies to each step, such as one chunk of a file."""
 
 
-COMMANDS: Final = {
-    "put": ("shardkv.cli.files:put", "Upload a file or a directory tree."),
-    "get": ("shardkv.cli.files:get", "Download a file, or all files under a prefix."),
-    "ls": ("shardkv.cli.files:ls", "List files."),
-    "rm": ("shardkv.cli.files:rm", "Remove files."),
-}
-"""The import path and summary line of each subcommand."""
-
-
 @click.group(
     "files",
     cls=LazyGroup,
-    table=COMMANDS,
+    table={
+        "put": ("shardkv.cli.files:put", "Upload a file or a directory tree."),
+        "get": ("shardkv.cli.files:get", "Download a file, or all files under a prefix."),
+        "ls": ("shardkv.cli.files:ls", "List files."),
+        "rm": ("shardkv.cli.files:rm", "Remove files."),
+    },
     suggestions={
         **dict.fromkeys(("delete", "del", "remove"), "rm"),
         **dict.fromkeys(("cat", "download"), "get"),

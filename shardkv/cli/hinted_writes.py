@@ -5,12 +5,13 @@ those of an unresponsive node unless its directory is on this machine.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 from raft.errors import DataInUse, DataUnusable
 from shardkv.cli.connection import ClusterConnection
+from shardkv.cli.output import note
 from shardkv.diagnosis.survey import Survey, addresses_of, call_nodes
 from shardkv.errors import Unfinished
 from shardkv.protocol.hinted_handoff import HINT_STATUS, HintQueueStatus
@@ -18,9 +19,6 @@ from shardkv.settings.values import EVERY_KEY
 from shardkv.util.text import counted
 
 POLL_SECONDS: Final = 0.2
-OMITTED: Final = "not in this backup: "
-
-ProgressCallback = Callable[[str], None]
 
 
 async def hinted_writes_by_node(
@@ -46,27 +44,24 @@ def prefix_mismatches(queues: Mapping[str, HintQueueStatus]) -> list[str]:
     ]
 
 
-def _unresponsive_warning(node: str, queues: Mapping[str, HintQueueStatus]) -> list[str]:
-    """Return the warning for an unresponsive node, if any node has hinted handoff enabled."""
-    if not prefixes_of(queues.values()):
-        return []
-    return [
-        f"{node} is not responding; any hinted writes that it holds exist only on its disk and "
-        "will be delivered if it restarts"
-    ]
+def _warn_of_unresponsive(node: str, queues: Mapping[str, HintQueueStatus]) -> None:
+    if prefixes_of(queues.values()):  # Some node has hinted handoff enabled.
+        note(
+            f"{node} is not responding; any hinted writes that it holds exist only on its disk and "
+            "will be delivered if it restarts"
+        )
 
 
-async def backup_warnings(conn: ClusterConnection) -> list[str]:
-    """Return warnings about acknowledged writes that a backup starting now would miss."""
+async def undelivered_writes(conn: ClusterConnection) -> list[str]:
+    """Describe the writes that a backup starting now would miss, and warn of unresponsive nodes."""
     found = await conn.survey()
     queues = await hinted_writes_by_node(conn, found)
-    omitted = [OMITTED + line for one in queues.values() for line in one.warnings]
-    return omitted + [line for node in found.silent for line in _unresponsive_warning(node, queues)]
+    for node in found.silent:
+        _warn_of_unresponsive(node, queues)
+    return [line for one in queues.values() for line in one.warnings]
 
 
-async def wait_for_handoff(
-    conn: ClusterConnection, node: str, deadline: float | None, report: ProgressCallback
-) -> None:
+async def wait_for_handoff(conn: ClusterConnection, node: str, deadline: float | None) -> None:
     """Wait until a node has no hinted writes, or is unresponsive and its directory is not local.
 
     Args:
@@ -90,20 +85,20 @@ async def wait_for_handoff(
             )
         if queue.keys != reported:
             reported = queue.keys
-            report(f"waiting: {queue.warnings[0]}")
+            note(f"waiting: {queue.warnings[0]}")
         await asyncio.sleep(POLL_SECONDS)
     if queue is not None:
         for line in queue.warnings:
-            report(line)
-    elif node in found.silent and _unresponsive_warning(node, queues):
-        left = await pending_on_disk(conn, node, report)
+            note(line)
+    elif node in found.silent and prefixes_of(queues.values()):
+        left = await pending_on_disk(conn, node)
         if left and deadline is not None:
             raise Unfinished(left)
         if left:
-            report(left)
+            note(left)
 
 
-async def pending_on_disk(conn: ClusterConnection, node: str, report: ProgressCallback) -> str:
+async def pending_on_disk(conn: ClusterConnection, node: str) -> str:
     """Describe a stopped node's known undelivered hinted writes and the remedy, or return ""."""
     from shardkv.datadir import offline  # Imported lazily because it loads LevelDB.
 
@@ -123,6 +118,5 @@ async def pending_on_disk(conn: ClusterConnection, node: str, report: ProgressCa
                 f"{node} holds undelivered hinted writes to {keys}, stored on no other disk; "
                 f"run `{location.command}` to deliver them"
             )
-    for line in _unresponsive_warning(node, await hinted_writes_by_node(conn, found)):
-        report(line)
+    _warn_of_unresponsive(node, await hinted_writes_by_node(conn, found))
     return ""

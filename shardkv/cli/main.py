@@ -65,7 +65,9 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args and args[0] not in self._table and not args[0].startswith("-"):
+        if args and args[0] in self._table:
+            output.COMMAND.set(f"{ctx.command_path} {args[0]}")
+        elif args and not args[0].startswith("-"):
             message = hints.unknown_command(args[0], self._table, self._suggestions)
             raise click.UsageError(message, ctx)
         return super().resolve_command(ctx, args)
@@ -89,8 +91,8 @@ COMMANDS: Final = {
     "batch": ("shardkv.cli.transactions:batch", "Write several keys atomically."),
     "txn": ("shardkv.cli.transactions:txn", "Run a conditional transaction."),
     "snapshot": ("shardkv.cli.transactions:snapshot", "Read several keys at one point in time."),
-    "list": ("shardkv.cli.keys:list_", "List keys in order."),
-    "count": ("shardkv.cli.ranges:count", "Count keys."),
+    "list": ("shardkv.cli.listing:list_", "List keys in order."),
+    "count": ("shardkv.cli.listing:count", "Count keys."),
     "indexes": ("shardkv.cli.indexes:indexes", "List the indexes of records, or drop one."),
     "lock": ("shardkv.cli.locks:lock", "Run a command while holding a lock."),
     "lease": ("shardkv.cli.locks:lease", "Keep a key alive while a command runs."),
@@ -246,22 +248,6 @@ def ctl() -> None:
     """
 
 
-USER_COMMANDS: Final = {
-    "add": ("shardkv.cli.users:add", "Create a user."),
-    "set": ("shardkv.cli.users:set_", "Replace a user's permissions."),
-    "token": ("shardkv.cli.users:token", "Issue a new token or revoke old ones."),
-    "tokens": ("shardkv.cli.users:tokens", "Show when tokens expire and were last used."),
-    "password": ("shardkv.cli.users:password", "Change a user's password."),
-    "remove": ("shardkv.cli.users:remove", "Remove a user and close its connections."),
-    "list": ("shardkv.cli.users:list_", "List users and their permissions."),
-}
-ACCESS_COMMANDS: Final = {
-    "on": ("shardkv.cli.users:on", "Require authentication."),
-    "off": ("shardkv.cli.users:off", "Allow full access without authentication."),
-    "who": ("shardkv.cli.users:who", "List connected clients and which would be rejected."),
-}
-
-
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command line, and exit with its status."""
     restore_sigterm()
@@ -290,7 +276,7 @@ def run(arguments: Sequence[str]) -> int:
         silence_grpc()
     if name in CREATING_COMMANDS:
         output.defer_output_errors()
-    output.COMMAND.set(_command_name(arguments))
+    output.COMMAND.set(f"shardkv {name}".rstrip())
     end = _invoke(arguments)
     lost = output.finish()
     if lost is not None:
@@ -350,16 +336,6 @@ def _usage_outcome(error: click.ClickException) -> _Outcome:
     if context is not None and not suggestion and (advice := hints.for_stray_words(error, context)):
         hint += f"; {advice}"
     return _Outcome(Exit.USAGE, Failure(Exit.USAGE, message, "UsageError", hint))
-
-
-def _command_name(arguments: Sequence[str]) -> str:
-    """Return the command's name for messages, such as `shardkv put` or `shardkv ctl join`."""
-    at = next((at for at, word in enumerate(arguments) if word in COMMANDS), len(arguments))
-    words = [*arguments[at : at + 1]]
-    below = {"ctl": CTL_COMMANDS, "user": USER_COMMANDS, "access": ACCESS_COMMANDS}
-    if words and words[0] in below:
-        words += [word for word in arguments[at + 1 :] if word in below[words[0]]][:1]
-    return " ".join(["shardkv", *words])
 
 
 def _print_failure(failure: "Failure", arguments: Sequence[str]) -> None:

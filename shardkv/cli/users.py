@@ -44,7 +44,7 @@ from shardkv.cli.login import (
     token_file,
     user_json,
 )
-from shardkv.cli.main import ACCESS_COMMANDS, USER_COMMANDS, LazyGroup
+from shardkv.cli.main import LazyGroup
 from shardkv.cli.options import escaped_option, key_bytes, single_option
 from shardkv.cli.output import note
 from shardkv.cli.request import PathType, Request, Seconds, cluster_options, print_result, run
@@ -74,7 +74,15 @@ TOKEN_SECONDS_MAX: Final = 3650 * 86400
 
 @click.group(
     cls=LazyGroup,
-    table=USER_COMMANDS,
+    table={
+        "add": ("shardkv.cli.users:add", "Create a user."),
+        "set": ("shardkv.cli.users:set_", "Replace a user's permissions."),
+        "token": ("shardkv.cli.users:token", "Issue a new token or revoke old ones."),
+        "tokens": ("shardkv.cli.users:tokens", "Show when tokens expire and were last used."),
+        "password": ("shardkv.cli.users:password", "Change a user's password."),
+        "remove": ("shardkv.cli.users:remove", "Remove a user and close its connections."),
+        "list": ("shardkv.cli.users:list_", "List users and their permissions."),
+    },
     suggestions={
         **dict.fromkeys(("create", "new"), "add"),
         **dict.fromkeys(("delete", "del", "rm"), "remove"),
@@ -102,7 +110,11 @@ def user() -> None:
 
 @click.group(
     cls=LazyGroup,
-    table=ACCESS_COMMANDS,
+    table={
+        "on": ("shardkv.cli.users:on", "Require authentication."),
+        "off": ("shardkv.cli.users:off", "Allow full access without authentication."),
+        "who": ("shardkv.cli.users:who", "List connected clients and which would be rejected."),
+    },
     suggestions={"enable": "on", "disable": "off", "status": "'who', or `shardkv user list`"},
     epilog="""\b
 Examples:

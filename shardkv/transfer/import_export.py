@@ -4,7 +4,6 @@ Files are read and written in a worker thread, so that they do not block the eve
 """
 
 import asyncio
-import errno
 import os
 import warnings
 from collections import Counter
@@ -15,7 +14,6 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from labrpc.calls import BULK
-from raft import file_checks
 from shardkv.client.engine.priority import prioritized
 from shardkv.client.export_listing import indexes_for_export, siblings_for_export
 from shardkv.client.stores import ViewInternals
@@ -42,7 +40,7 @@ from shardkv.transfer.formats.writers import FORMAT_OF_SUFFIX, WRITERS, check_fo
 from shardkv.transfer.import_pacing import ImportPacer
 from shardkv.transfer.row_export import FileSource, RowExporter, with_ttls
 from shardkv.transfer.row_import import INCOMPLETE, ImportStore, RowImporter
-from shardkv.util.output_files import Output, is_stream, open_output
+from shardkv.util.output_files import NewFile, Output, is_stream, open_output
 from shardkv.util.text import quoted, shown
 
 BATCH_ROWS: Final = 1_024
@@ -225,9 +223,7 @@ async def export_rows(
 
 def open_export(place: str | Path, *, overwrite: bool = False) -> Output:
     """Open a stream, or a private file that appears only when it is complete."""
-    if not overwrite and not is_stream(place) and file_checks.lexists(place):
-        raise FileExistsError(errno.EEXIST, "already exists; choose another name", str(place))
-    return open_output(place, mode=0o600)
+    return open_output(place, mode=0o600) if overwrite or is_stream(place) else NewFile(Path(place))
 
 
 def _check_text(name: str, value: object) -> None:

@@ -24,7 +24,7 @@ from types import TracebackType
 from typing import IO, Final, Self
 
 from labrpc.system import descriptors
-from labrpc.system.durability import PeriodicSync, sync_file
+from labrpc.system.durability import PeriodicSync, sync_directory, sync_file
 from labrpc.system.files import allocate, copy_owner
 from labrpc.system.sockets import unix_family
 from raft import file_checks
@@ -284,3 +284,51 @@ class _Replacement(Output):
             self._file.close()
         if self._temp_path is not None:
             self._temp_path.unlink(missing_ok=True)  # an abandoned thread may have renamed it
+
+
+class NewFile(_Replacement):
+    """A private file that appears only when it is complete and durable, and never replaces another.
+
+    Raises:
+        FileExistsError: The name exists now or, from `finish`, was taken in the meantime.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._exists = FileExistsError(
+            errno.EEXIST, "already exists; choose another name", str(path)
+        )
+        if file_checks.lexists(path):
+            raise self._exists
+        super().__init__(path.parent.resolve() / path.name, 0o600)
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self._file.write(data)
+        self._sync.record_write(self._file.fileno(), len(data))
+
+    def finish(self) -> None:
+        self._file.flush()
+        sync_file(self._file.fileno())
+        self._file.close()  # Windows cannot rename an open file.
+        if self._temp_path is None:  # `__init__` found a file that had just been created.
+            raise self._exists
+        try:
+            _link_or_rename(self._temp_path, self._target)
+        except FileExistsError:
+            raise self._exists from None
+        with suppress(PermissionError):  # A write-only directory cannot be opened to sync it.
+            sync_directory(self._target.parent)
+
+
+def _link_or_rename(source: Path, target: Path) -> None:
+    """Give a file a new name, or raise `FileExistsError` if that name exists."""
+    try:
+        os.link(source, target)
+    except FileExistsError:
+        raise
+    except OSError:  # No hard link support: reserve the name with an empty file first.
+        target.touch(0o600, exist_ok=False)
+        try:
+            source.replace(target)
+        except BaseException:
+            target.unlink()
+            raise

@@ -18,7 +18,6 @@ from typing import Final, TypeAlias
 from shardkv.util import text_files
 
 REDACTED: Final = "(redacted)"
-CERTIFICATE: Final = "CERTIFICATE"
 KEY: Final = "PRIVATE KEY"
 ENCRYPTED: Final = "ENCRYPTED PRIVATE KEY"
 LINE_CHARACTERS: Final = 64

@@ -13,7 +13,7 @@ import shardkv
 import shardkv.aio
 from labrpc.transport import Address
 from shardkv.cli.connection import connect_cluster
-from shardkv.cli.hinted_writes import backup_warnings, wait_for_handoff
+from shardkv.cli.hinted_writes import undelivered_writes, wait_for_handoff
 from shardkv.cli.request import Request
 from shardkv.errors import OutcomeUnknown, Unavailable, Unfinished
 from shardkv.protocol.hinted_handoff import original_of
@@ -113,13 +113,11 @@ async def is_waited_for(cluster: Cluster, hint_node: str) -> None:
 
     The commands themselves reach these checks only if there are other groups.
     """
-    request, said = Request(",".join(cluster.endpoints), 10, as_json=False), list[str]()
+    request = Request(",".join(cluster.endpoints), 10, as_json=False)
     async with connect_cluster(request, "test") as reached:
         with pytest.raises(Unfinished, match="leave the node running"):
-            await wait_for_handoff(
-                reached, hint_node, asyncio.get_running_loop().time() + 1, said.append
-            )
-        assert f"not in this backup: {hint_node} holds" in (await backup_warnings(reached))[0]
+            await wait_for_handoff(reached, hint_node, asyncio.get_running_loop().time() + 1)
+        assert f"{hint_node} holds" in (await undelivered_writes(reached))[0]
 
 
 def test_hinted_write_survives_a_node_kill_and_is_delivered_on_drain(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 import shardkv
 from shardkv.cli import terminal
-from shardkv.cli.ranges import count
+from shardkv.cli.listing import count
 from shardkv.cli.usage import du
 from shardkv.cli.verify import verify
 from tests.support.processes import Cluster

@@ -144,8 +144,7 @@ _ROWS = (
     (
         "N23", "an export replaces a file that appeared while it was running",
         "shardkv/cli/test_export.py::test_concurrently_created_file_is_not_overwritten",
-        Edit("shardkv.cli.export_command", "self._rename_into_place(here)",
-             "os.rename(self._partial, NAME, src_dir_fd=here, dst_dir_fd=here)"),
+        Edit("shardkv.util.output_files", "os.link(source, target)", "os.rename(source, target)"),
     ),
     (
         "N24", "all outputs in a directory share one temporary file",

@@ -56,7 +56,7 @@ _ROWS = (
     (
         "Z07", "a listing succeeds with some of the siblings after its user lost permission",
         CUTS + "listing_fails_if_the_user_loses_permission_among_the_siblings",
-        Edit("shardkv.cli.siblings", "has_begun = True", "pass"),
+        Edit("shardkv.cli.listing", "has_begun = True", "pass"),
     ),
     (
         "Z08", "an export from Python omits the siblings when its token expires",

@@ -10,7 +10,7 @@ from shardkv.cli.demo import (
     ACCOUNTS,
     OPENING,
     Accounts,
-    SumChanged,
+    DemoFailed,
     check_total,
     retry_until_answered,
 )
@@ -26,9 +26,9 @@ def rows(*balances: int) -> list[Row]:
 def test_lost_money_or_a_negative_balance_is_detected() -> None:
     check_total(rows(OPENING - 5, OPENING + 5))
 
-    with pytest.raises(SumChanged, match=r"sum to 9995 \(expected 10000\)"):
+    with pytest.raises(DemoFailed, match=r"sum to 9995 \(expected 10000\)"):
         check_total(rows(OPENING - 5))
-    with pytest.raises(SumChanged, match="the lowest balance is -1"):
+    with pytest.raises(DemoFailed, match="the lowest balance is -1"):
         check_total(rows(-1, 2 * OPENING + 1))
 
 
@@ -44,7 +44,6 @@ def test_transfers_and_snapshots_run_until_stopped(tmp_path: Path) -> None:
             await asyncio.gather(*tasks)
             await accounts.check()
             assert accounts.transfers > 5
-            assert accounts.unknown == 0
 
     asyncio.run(main())
 

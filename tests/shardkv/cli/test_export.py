@@ -12,8 +12,8 @@ import shardkv
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv import aio
-from shardkv.cli.export_command import NAME, PARTIAL, _NewFile, is_export
-from shardkv.cli.failures import Exit, Failure
+from shardkv.cli.export_command import NAME, _NewFile, is_export
+from shardkv.cli.failures import Exit, Failure, report_for
 from shardkv.cli.file_transfer import Totals, upload_jobs
 from shardkv.cli.import_command import ImportProgress, _resolve_export_path, put_rows
 from shardkv.cli.main import run
@@ -24,6 +24,7 @@ from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.redis_collections import CollectionSurvey
 from shardkv.transfer.formats.native import read_export
 from shardkv.transfer.formats.rows import MalformedFile, Record
+from shardkv.transfer.import_export import open_export
 from shardkv.transfer.row_import import RowImporter
 from tests.support.exports import ExportWriter
 from tests.support.platforms import needs_linux
@@ -121,7 +122,8 @@ def touched(file: Path) -> list[tuple[str, bytes]]:
 def test_partial_file_of_a_killed_export_is_ignored(tmp_path: Path) -> None:
     """Otherwise the directory would be imported as plain files, and none of its keys restored."""
     file = write(tmp_path / "out", [(b"a", b"1")])
-    (file.parent / f"{PARTIAL}12").write_bytes(b"half")
+    for name in (".partial-12", ".keys.jsonl.partial-12"):
+        (file.parent / name).write_bytes(b"half")
 
     assert _resolve_export_path(file.parent) == file
 
@@ -201,21 +203,31 @@ def test_existing_file_is_not_overwritten(tmp_path: Path) -> None:
     file = write(tmp_path / "out", [(b"a", b"1")])
     before = file.read_bytes()
 
-    with pytest.raises(Failure, match="already exists") as caught:
+    with pytest.raises(FileExistsError, match="already exists") as caught:
         write(tmp_path / "out", [(b"b", b"2")])
 
-    assert caught.value.status == Exit.REFUSED
+    assert report_for(caught.value).status == Exit.REFUSED
     assert file.read_bytes() == before
     assert [path.name for path in file.parent.iterdir()] == [NAME]
 
 
 def test_concurrently_created_file_is_not_overwritten(tmp_path: Path) -> None:
     directory = tmp_path / "out"
-    with pytest.raises(Failure, match="already exists"), ExportWriter(directory, b""):
+    with pytest.raises(FileExistsError, match="already exists"), ExportWriter(directory, b""):
         (directory / NAME).write_bytes(b"somebody else's")
 
     assert (directory / NAME).read_bytes() == b"somebody else's"
     assert [path.name for path in directory.iterdir()] == [NAME]
+
+
+def test_a_file_created_during_an_export_to_its_name_is_not_overwritten(tmp_path: Path) -> None:
+    file = tmp_path / "users.csv"
+    with pytest.raises(FileExistsError, match="already exists"), open_export(file) as out:
+        out.write(b"key,value")
+        file.write_bytes(b"another program's")
+
+    assert file.read_bytes() == b"another program's"
+    assert list(tmp_path.iterdir()) == [file]
 
 
 def test_an_export_that_fails_leaves_nothing_behind(tmp_path: Path) -> None:
@@ -271,7 +283,7 @@ def test_export_works_without_hard_links(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.setattr(os, "link", link)
 
     file = write(tmp_path / "out", [(b"a", b"1")])
-    with pytest.raises(Failure, match="already exists"):
+    with pytest.raises(FileExistsError, match="already exists"):
         write(tmp_path / "out", [(b"a", b"2")])
 
     assert read(file) == [(b"a", b"1")]
@@ -291,7 +303,7 @@ def test_symlink_at_the_export_file_is_not_followed(tmp_path: Path) -> None:
     directory.mkdir()
     (directory / NAME).symlink_to(tmp_path / "elsewhere")
 
-    with pytest.raises(Failure, match="already exists"):
+    with pytest.raises(FileExistsError, match="already exists"):
         write(directory, [(b"a", b"1")])
 
     assert not (tmp_path / "elsewhere").exists()
