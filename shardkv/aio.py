@@ -168,8 +168,8 @@ def open(  # The name deliberately mirrors the builtin.
 ) -> Opening:
     """Open an embedded store that runs inside this process, on disk or in memory.
 
-    The store is opened, and errors are raised, when the result is awaited or entered with `async
-    with`.
+    With `shardkv.aio`, the store is opened, and errors are raised, when the result is awaited or
+    entered with `async with`.
 
     Args:
         path: The store's directory, which is created if it is missing. `":memory:"` opens a new,
@@ -285,8 +285,8 @@ def connect(
 ) -> Opening:
     """Connect to a running cluster.
 
-    The connection is made, and errors are raised, when the result is awaited or entered with `async
-    with`.
+    With `shardkv.aio`, the connection is made, and errors are raised, when the result is awaited or
+    entered with `async with`.
 
     Args:
         endpoints: The client addresses (`host:port`) of one or more nodes, as a comma-separated
@@ -308,8 +308,9 @@ def connect(
         password: The password of `user`.
         clear_login: Allow credentials to be sent to other machines without TLS.
         lazy: Return a client without contacting the cluster, so that a program can start while it
-            is down. The first call connects within its own timeout. If that fails, the call raises
-            the error, and the next call tries again.
+            is down. The first call connects: an asyncio call within its own timeout, and a blocking
+            call within an additional `timeout`. If that fails, the call raises the error, and the
+            next call tries again.
 
     Raises:
         InvalidArgument: `endpoints` is empty or contains an invalid address.

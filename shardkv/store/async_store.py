@@ -131,11 +131,11 @@ class Store(CompoundMethods):
         """Create a client-side read cache for the keys that start with `prefix`.
 
         A watch invalidates changed keys, usually within milliseconds. Starting the cache raises the
-        same errors as `watch`.
+        same errors as `watch`. With the asyncio client, use `async with`.
 
         ```python
-        async with kv.cache("config/") as config:
-            color = await config.get("config/color")
+        with kv.cache("config/") as config:
+            color = config.get("config/color")
         ```
 
         Args:
@@ -152,12 +152,12 @@ class Store(CompoundMethods):
     def lease(self, ttl: float | timedelta = LEASE_SECONDS) -> "Lease":
         """Create a lease for ephemeral keys, which exist only while this process is alive.
 
-        The client renews the keys in the background and deletes them at the end of the `async with`
-        block.
+        The client renews the keys in the background and deletes them at the end of the `with`
+        block. With the asyncio client, use `async with`.
 
         ```python
-        async with kv.lease() as lease:
-            await lease.put("service/web/7", "10.0.0.7:80")
+        with kv.lease() as lease:
+            lease.put("service/web/7", "10.0.0.7:80")
         ```
 
         Args:
@@ -176,15 +176,15 @@ class Store(CompoundMethods):
         ttl: float | timedelta = LOCK_SECONDS,
         value: bytes | str = b"",
     ) -> "Lock":
-        """Create a distributed lock, which is acquired by entering an `async with` block.
+        """Create a distributed lock, which is acquired by entering a `with` block.
 
         One client holds the lock at a time, and waiting clients acquire it in FIFO order. Every
-        write that the block and its tasks make through this store is fenced: it raises `LockLost`
-        if the lock has been lost.
+        write that the block and its threads or tasks make through this store is fenced: it raises
+        `LockLost` if the lock has been lost. With the asyncio client, use `async with`.
 
         ```python
-        async with kv.lock("stock", wait=30):
-            await kv.put("stock/7", "4")
+        with kv.lock("stock", wait=30):
+            kv.put("stock/7", "4")
         ```
 
         Args:

@@ -53,13 +53,7 @@ from shardkv.common.limits import LEASE_SECONDS
 from shardkv.common.types import Keep
 from shardkv.common.version import __version__
 from shardkv.errors import Closed, Unavailable
-from shardkv.store.async_store import (
-    CACHE_MIB,
-    CACHE_SECONDS,
-    LOCK_SECONDS,
-    TIMEOUT_SECONDS,
-    AsyncStore,
-)
+from shardkv.store.async_store import CACHE_MIB, CACHE_SECONDS, TIMEOUT_SECONDS, AsyncStore
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
@@ -208,6 +202,13 @@ def _listing(
 
     iterate.__wrapped__ = call  # type: ignore[assignment]  # as for the other methods
     return iterate
+
+
+def _blocking_form_of(
+    twin: Callable[Concatenate[AsyncStore, P], object],
+) -> Callable[[Callable[Concatenate["Store", P], T]], Callable[Concatenate["Store", P], T]]:
+    """Give a method with its own body and result the parameters and docstring of its twin."""
+    return lambda method: wraps(twin)(method)
 
 
 class Store:
@@ -369,19 +370,8 @@ class Store:
         )
         return row.value is not None
 
+    @_blocking_form_of(AsyncStore.session)
     def session(self, token: str | None = None) -> ReadSession:
-        """Create a session for read-your-writes and monotonic reads.
-
-        A read that is passed the session, on any replica, reflects everything that earlier calls
-        with the same session have read or written.
-
-        Args:
-            token: The token (`str(session)`) of an earlier session to resume, or None to start a
-                new session.
-
-        Raises:
-            InvalidArgument: The token was truncated or modified, or belongs to another cluster.
-        """
         return self._wrapped.session(token)
 
     def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
@@ -490,21 +480,8 @@ class Store:
 
         return Files(self)
 
+    @_blocking_form_of(AsyncStore.lease)
     def lease(self, ttl: float | timedelta = LEASE_SECONDS) -> "Lease":
-        """Create a lease for ephemeral keys, which exist only while this process is alive.
-
-        The client renews the keys in the background and deletes them at the end of the `with`
-        block.
-
-        ```python
-        with kv.lease() as lease:
-            lease.put("service/web/7", "10.0.0.7:80")
-        ```
-
-        Args:
-            ttl: The time after which the keys expire if the process dies, in seconds or as a
-                `timedelta`, from 5 seconds to 1 day.
-        """
         # Imported on first use.
         from shardkv.recipes.blocking_leases import Lease
         from shardkv.recipes.leases import lease_seconds
@@ -512,99 +489,27 @@ class Store:
         seconds = lease_seconds(ttl)
         return Lease(lambda: self._wrapped.lease(seconds), lambda: self._on_loop)
 
-    def lock(
-        self,
-        name: bytes | str,
-        *,
-        wait: float | None = None,
-        ttl: float | timedelta = LOCK_SECONDS,
-        value: bytes | str = b"",
-    ) -> "Lock":
-        """Create a distributed lock, which is acquired by entering a `with` block.
-
-        One client holds the lock at a time, and waiting clients acquire it in FIFO order. Every
-        write that the block and its threads make through this store is fenced: it raises `LockLost`
-        if the lock has been lost.
-
-        ```python
-        with kv.lock("stock", wait=30):
-            kv.put("stock/7", "4")
-        ```
-
-        Args:
-            name: The name of the lock, 1 to 1,024 bytes.
-            wait: The number of seconds to wait before raising `LockTimeout`. Use 0 to try once, or
-                None to wait forever.
-            ttl: The time after which the lock is released if the process dies, in seconds or as a
-                `timedelta`, from 5 seconds to 1 day.
-            value: Up to 4,096 bytes that identify the holder. Other clients read them with
-                `holder`.
-        """
+    @_blocking_form_of(AsyncStore.lock)
+    def lock(self, *arguments: Any, **options: Any) -> "Lock":
         from shardkv.recipes.blocking_locks import Lock  # Imported on first use.
 
         return Lock(
-            lambda: self._wrapped.lock(name, wait=wait, ttl=ttl, value=value),
+            lambda: self._wrapped.lock(*arguments, **options),
             lambda: self._on_loop,
             lazy=self._is_lazy,
         )
 
-    def watch(
-        self,
-        prefix: bytes | str = b"",
-        *,
-        key: bytes | str | None = None,
-        existing: bool = False,
-        timeout: float | None = None,
-    ) -> "Watch":
-        """Watch a prefix or a single key for changes.
-
-        The watch yields a `Change` with the latest state of each key that changed. Intermediate
-        states may be skipped, but no key is missed, even across failovers and shard migrations. The
-        watch is established when this method returns.
-
-        ```python
-        for change in kv.watch("config/"):
-            print(change.key, change.value)  # value is None if the key was deleted
-        ```
-
-        Args:
-            prefix: Watch all keys that start with this prefix.
-            key: Watch only this key, instead of a prefix.
-            existing: Report the keys that already exist first.
-            timeout: The time allowed for establishing the watch, in seconds. The watch then runs
-                until it is closed.
-
-        Raises:
-            InvalidArgument: An argument is invalid, or more than 1,000,000 keys match.
-            Unavailable: The watch could not be established in time.
-            PermissionDenied: The user may not watch these keys.
-        """
+    @_blocking_form_of(AsyncStore.watch)
+    def watch(self, *arguments: Any, **options: Any) -> "Watch":
         from shardkv.client.blocking_watches import Watch  # Imported on first use.
 
-        watch = self._on_loop(
-            self._wrapped.watch, prefix, key=key, existing=existing, timeout=timeout
-        )
+        watch = self._on_loop(self._wrapped.watch, *arguments, **options)
         return Watch(self._on_loop, watch)
 
+    @_blocking_form_of(AsyncStore.cache)
     def cache(
         self, prefix: bytes | str, *, mib: float = CACHE_MIB, max_age: float = CACHE_SECONDS
     ) -> "Cache":
-        """Create a client-side read cache for the keys that start with `prefix`.
-
-        A watch invalidates changed keys, usually within milliseconds. Starting the cache raises the
-        same errors as `watch`.
-
-        ```python
-        with kv.cache("config/") as config:
-            color = config.get("config/color")
-        ```
-
-        Args:
-            prefix: The prefix of the keys to cache.
-            mib: The memory limit in MiB.
-            max_age: The number of seconds after which a cached value is read again. No value is
-                older than this, even if the watch fails.
-        """
         from shardkv.recipes.blocking_cache import Cache  # Imported on first use.
 
         if self._transaction() is not None:

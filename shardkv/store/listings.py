@@ -259,13 +259,14 @@ class ListingMethods(KeyMethods):
         states may be skipped, but no key is missed, even across failovers and shard migrations.
 
         ```python
-        async for change in kv.watch("config/"):
+        for change in kv.watch("config/"):
             print(change.key, change.value)  # value is None if the key was deleted
         ```
 
-        The watch starts in the background, and covers every later write of this client. Await or
-        enter it to be sure of other clients' writes too. Invalid arguments are reported
-        immediately, and all other errors when the watch is first awaited, entered or iterated.
+        A blocking watch is established when this method returns. An asyncio watch, which is used
+        with `async for`, starts in the background and covers every later write of this client.
+        Await or enter it to be sure of other clients' writes too. It reports invalid arguments
+        immediately, and all other errors when it is first awaited, entered or iterated.
 
         Args:
             prefix: Watch all keys that start with this prefix.
