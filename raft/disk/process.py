@@ -19,7 +19,6 @@ from pathlib import Path
 from threading import Thread
 from typing import Final, NoReturn
 
-from labrpc.system import locks
 from labrpc.system.descriptors import close_now
 from labrpc.system.resources import lower_native_thread_priority, open_file_limit
 from raft.disk.records import REJOIN_ADVICE
@@ -125,7 +124,7 @@ def release_lock(handle: int, *, unlock: bool = True) -> None:
     if handle in _lock_fds:
         _lock_fds.remove(handle)
         if unlock:  # Closing is not enough, because a new child may share the file.
-            locks.unlock(handle)
+            unlock(handle)
         close_now(handle)
 
 
