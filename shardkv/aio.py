@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from shardkv.recipes.leases import Lease as Lease
     from shardkv.recipes.locks import HeldLock as HeldLock
     from shardkv.recipes.locks import Lock as Lock
-    from shardkv.records.async_query import Query as Query
+    from shardkv.records.async_view import Query as Query
     from shardkv.records.async_view import TransactionView as TransactionView
     from shardkv.records.async_view import View as View
     from shardkv.records.async_view import ViewWatch as ViewWatch
@@ -78,8 +78,9 @@ _LAZY: Final = {
     **dict.fromkeys(("FileOpening", "FileReader", "Files", "FileWriter"), "shardkv.recipes.files"),
     **dict.fromkeys(("HeldLock", "Lock"), "shardkv.recipes.locks"),
     "Lease": "shardkv.recipes.leases",
-    "Query": "shardkv.records.async_query",
-    **dict.fromkeys(("TransactionView", "View", "ViewWatch"), "shardkv.records.async_view"),
+    **dict.fromkeys(
+        ("Query", "TransactionView", "View", "ViewWatch"), "shardkv.records.async_view"
+    ),
     "Watch": "shardkv.client.watches",
 }
 """Public classes that are imported on first use. This repeats the imports above for run time."""

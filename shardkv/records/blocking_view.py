@@ -1,10 +1,11 @@
-"""The blocking client's typed view of a prefix.
+"""The blocking client's typed view of a prefix, and its queries.
 
 It runs the methods of `async_view.View` on the calling thread (`inline.py`). Only `get`, `put` and
 the iterators call the store directly, because a coroutine for each key would slow them down.
 """
 
 from collections.abc import (
+    Callable,
     ItemsView,
     Iterable,
     Iterator,
@@ -14,15 +15,19 @@ from collections.abc import (
 )
 from contextlib import suppress
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, cast, overload
 
 from shardkv.client.blocking import LoopCaller, Transaction, blocking, current_transaction
+from shardkv.client.txn.joined import refuse_older_iterator
 from shardkv.client.txn.optimistic import check_own_transaction
+from shardkv.client.txn.read_write_set import next_moment
+from shardkv.common.limits import PAGE_ROWS_MAX
 from shardkv.errors import InvalidArgument, ShardKVError
+from shardkv.protocol.lists import ListEntry
 from shardkv.records import async_view
-from shardkv.records.blocking_query import Query
-from shardkv.records.inline import InlineStore, InlineTransaction, run_inline
-from shardkv.records.results import ViewChange
+from shardkv.records.inline import InlineRows, InlineStore, InlineTransaction, run_inline
+from shardkv.records.queries import BaseQuery, Cursor
+from shardkv.records.results import ViewChange, ViewPage
 from shardkv.records.schema import MISSING, Schema, WriteTtl, or_default
 
 if TYPE_CHECKING:
@@ -32,11 +37,87 @@ if TYPE_CHECKING:
     from shardkv.client.stores import BlockingViewStore
     from shardkv.common.coordination import Change
 
+T = TypeVar("T")
 V = TypeVar("V")
 Default = TypeVar("Default")
 
 UPDATE_KEYS: Final = 1_000
 """Number of items that `update` holds in memory and writes concurrently."""
+
+
+class Query(BaseQuery[V]):
+    """The records of a view that match some conditions, returned by `View.where`.
+
+    Iterating over it yields keys with their records, in the order of the index and then by key.
+    Every iteration reads the store again, a page at a time.
+
+    Outside a transaction, the result is not a snapshot. Each record matched when it was read, and
+    none appears twice. One whose indexed fields do not change meanwhile is never missed. Within a
+    transaction, the result includes its own writes, and it commits only if the result is still the
+    same.
+
+    The methods raise `NoIndex` unless an index for the query is ready.
+    """
+
+    def __iter__(self) -> Iterator[tuple[str, V]]:
+        return self.items()
+
+    def __bool__(self) -> bool:
+        return next(self.keys(limit=1), None) is not None
+
+    def first(self, *, timeout: float | None = None) -> tuple[str, V] | None:
+        """Return the first key with its record, or None if no record matches."""
+        return next(self.items(limit=1, timeout=timeout), None)
+
+    def items(
+        self, *, limit: int | None = None, timeout: float | None = None
+    ) -> Iterator[tuple[str, V]]:
+        """Iterate over the keys with their records.
+
+        Args:
+            limit: The maximum number of records, or None for all.
+            timeout: The timeout for each page, in seconds. A transaction has its own.
+        """
+        return self._iterate(Cursor.item, limit, timeout)
+
+    def keys(self, *, limit: int | None = None, timeout: float | None = None) -> Iterator[str]:
+        """Iterate over the keys."""
+        return self._iterate(Cursor.key, limit, timeout)
+
+    def values(self, *, limit: int | None = None, timeout: float | None = None) -> Iterator[V]:
+        """Iterate over the records."""
+        return self._iterate(Cursor.value, limit, timeout)
+
+    def list_page(
+        self, *, limit: int = PAGE_ROWS_MAX, token: str | None = None, timeout: float | None = None
+    ) -> ViewPage[V]:
+        """Return one page of the records, as `View.list_page` does.
+
+        Raises:
+            InvalidArgument: The token belongs to another query or to a dropped index, or the query
+                is part of a transaction.
+        """
+        return run_inline(self._list_page, limit, token, timeout)
+
+    def _iterate(
+        self, convert: Callable[[Cursor[V], ListEntry], T], limit: int | None, timeout: float | None
+    ) -> Iterator[T]:
+        cursor = run_inline(self._open, limit, timeout)
+
+        def entries(created: int) -> Iterator[ListEntry]:
+            if cursor.listings:
+                refuse_older_iterator(self._store._internals, created)
+            yield from cursor.received
+            for rows in cursor.listings:
+                yield from filter(cursor.is_new, cast(InlineRows, rows).blocking)
+
+        def checked(entry: ListEntry) -> T:
+            for objection in cursor.plan.objections_to(entry.key):
+                run_inline(cursor.look_for, objection)
+            return convert(cursor, entry)
+
+        # Unlike a generator, a map continues after a `DecodeError`.
+        return map(checked, entries(next_moment()))
 
 
 class View(MutableMapping[str, V]):

@@ -25,8 +25,14 @@ from shardkv.errors import InvalidArgument
 from shardkv.protocol.indexes import check_prefix, split_record
 from shardkv.protocol.lists import ListEntry
 from shardkv.records.indexes.agreement import check_record, is_verified, verify_plan
-from shardkv.records.indexes.entry_listing import EntryListing, record_query
-from shardkv.records.indexes.plans import Objection, Plan, plan, to_conditions
+from shardkv.records.indexes.plans import (
+    EntryListing,
+    Objection,
+    Plan,
+    plan,
+    record_query,
+    to_conditions,
+)
 from shardkv.records.inline import joined, on_loop
 from shardkv.records.results import ViewPage
 from shardkv.records.schema import Schema

@@ -53,7 +53,13 @@ from shardkv.common.limits import LEASE_SECONDS
 from shardkv.common.types import Keep
 from shardkv.common.version import __version__
 from shardkv.errors import Closed, Unavailable
-from shardkv.store.async_store import CACHE_MIB, CACHE_SECONDS, TIMEOUT_SECONDS, AsyncStore
+from shardkv.store.async_store import (
+    CACHE_MIB,
+    CACHE_SECONDS,
+    LOCK_SECONDS,
+    TIMEOUT_SECONDS,
+    AsyncStore,
+)
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
@@ -207,8 +213,15 @@ def _listing(
 def _blocking_form_of(
     twin: Callable[Concatenate[AsyncStore, P], object],
 ) -> Callable[[Callable[Concatenate["Store", P], T]], Callable[Concatenate["Store", P], T]]:
-    """Give a method with its own body and result the parameters and docstring of its twin."""
-    return lambda method: wraps(twin)(method)
+    """Give a method its asyncio twin's docstring. Type checkers compare their parameters."""
+
+    def decorate(
+        method: Callable[Concatenate["Store", P], T],
+    ) -> Callable[Concatenate["Store", P], T]:
+        method.__doc__ = twin.__doc__
+        return method
+
+    return decorate
 
 
 class Store:
@@ -490,20 +503,36 @@ class Store:
         return Lease(lambda: self._wrapped.lease(seconds), lambda: self._on_loop)
 
     @_blocking_form_of(AsyncStore.lock)
-    def lock(self, *arguments: Any, **options: Any) -> "Lock":
+    def lock(
+        self,
+        name: bytes | str,
+        *,
+        wait: float | None = None,
+        ttl: float | timedelta = LOCK_SECONDS,
+        value: bytes | str = b"",
+    ) -> "Lock":
         from shardkv.recipes.blocking_locks import Lock  # Imported on first use.
 
         return Lock(
-            lambda: self._wrapped.lock(*arguments, **options),
+            lambda: self._wrapped.lock(name, wait=wait, ttl=ttl, value=value),
             lambda: self._on_loop,
             lazy=self._is_lazy,
         )
 
     @_blocking_form_of(AsyncStore.watch)
-    def watch(self, *arguments: Any, **options: Any) -> "Watch":
+    def watch(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        key: bytes | str | None = None,
+        existing: bool = False,
+        timeout: float | None = None,
+    ) -> "Watch":
         from shardkv.client.blocking_watches import Watch  # Imported on first use.
 
-        watch = self._on_loop(self._wrapped.watch, *arguments, **options)
+        watch = self._on_loop(
+            self._wrapped.watch, prefix, key=key, existing=existing, timeout=timeout
+        )
         return Watch(self._on_loop, watch)
 
     @_blocking_form_of(AsyncStore.cache)

@@ -49,7 +49,7 @@ _SIMULATED = (
     ),
     (
         "IX7", "a query in a transaction does not check the catalog", ("X9",),
-        Edit(RECORDS + "entry_listing", "attempt.rows[catalog.key] = catalog.row", "pass"),
+        Edit(RECORDS + "plans", "attempt.rows[catalog.key] = catalog.row", "pass"),
     ),
     (
         "IX8", "a listing returns an entry with an earlier state of its record", ("X13", "X15"),

@@ -3,6 +3,7 @@
 import inspect
 import re
 from collections.abc import Iterator
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, assert_type
 
@@ -31,6 +32,19 @@ def test_blocking_and_async_calls_share_signature_and_docstring() -> None:
         assert name == "list" or here.return_annotation == there.return_annotation, name
         assert inspect.getdoc(both[0]) == inspect.getdoc(both[1]), name
         assert not inspect.iscoroutinefunction(both[0]), name
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["open", "connect", "wait_until_closed"]
+    + [f"Store.{name}" for name in ("cache", "lease", "lock", "session", "watch")],
+)
+def test_a_call_with_its_own_body_has_the_parameters_and_docstring_of_its_twin(path: str) -> None:
+    here, there = (attrgetter(path)(module) for module in (shardkv, shardkv.aio))
+
+    assert inspect.signature(here).parameters == inspect.signature(there).parameters
+    assert here.__doc__ == there.__doc__
+    assert "Args:" in here.__doc__
 
 
 def test_help_and_dir_show_the_blocking_api() -> None:

@@ -85,14 +85,13 @@ MAY_USE_LEASE = re.compile(
 )
 REVIEWED_READS = {
     # A user's get, in each interface.
-    "store/keys.py": 5, "store/calling_thread.py": 5, "sync.py": 4, "cli/keys.py": 1,
+    "store/keys.py": 4, "store/async_store.py": 1, "store/blocking_store.py": 3,
+    "store/calling_thread.py": 5, "cli/keys.py": 1,
     "http/keys.py": 3, "grpc_api/service.py": 1, "node/local_reads.py": 2,
     "frontend/authorized_store.py": 1, "cli/bench.py": 2, "cli/demo.py": 2,
-    "records/async_view.py": 5, "records/blocking_view.py": 2,
+    "records/async_view.py": 6, "records/blocking_view.py": 2,
     "recipes/cache.py": 2, "client/bulk.py": 1, "embedded/shared/calls.py": 1,
-    "client/engine/row_reads.py": 3,
-    # An embedded store has one voter, so no get depends on a lease.
-    "embedded/client.py": 2,
+    "client/engine/row_reads.py": 4,
     # A user's get, whose version is checked by any write that depends on it.
     "client/txn/optimistic.py": 1, "client/blocking.py": 3, "client/siblings.py": 1,
     "client/indexes/guards.py": 1,
@@ -100,7 +99,7 @@ REVIEWED_READS = {
     "client/internals.py": 1, "client/txn/snapshots.py": 1, "diagnosis/shard_availability.py": 1,
     "client/indexes/unique.py": 2,  # The version of an appended record is checked too.
     # Not reads.
-    "file_errors.py": 1, "redis/data/stream.py": 3, "protocol/kv.py": 1,
+    "errors.py": 1, "redis/data/stream.py": 3, "protocol/kv.py": 1,
     "client/engine/read_session.py": 1, "client/engine/operations.py": 1,
     "client/engine/arguments.py": 1, "client/scope.py": 1, "client/write_plan.py": 1,
 }  # fmt: skip

@@ -15,7 +15,7 @@ expiry and range deletes. `protocol/indexes.py` defines the rows. The rules are:
   change what I2 derives.
 - **I6.** A shard lists only the entries of an index that it has, and that is past `building`.
 - **I7.** A query in a transaction also checks a copy of the catalog, because a range lock protects
-  nothing once its index is dropped (`shardkv/records/indexes/entry_listing.py`).
+  nothing once its index is dropped (`shardkv/records/indexes/plans.py`).
 - **I8.** A listing returns each entry with its record, read from the same state.
 - **I9.** From feature level 9 on, a write is rejected if a program could read it as a record that
   its entry does not describe (`protocol/index_fields.py`). The client finds the reason.

@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from labrpc.grpc.handshake import UPGRADE_ADVICE
 from labrpc.transport import Transport
 from shardkv.group.server.cluster_level import query_formats
 from shardkv.group.server.service import StoreService
@@ -28,6 +27,8 @@ async def check_peer_releases(transport: Transport, addresses: Sequence[str]) ->
     The handshake of 0.7.0 and 0.8.0 is identical to that of 0.9.0, so the nodes must be asked. One
     that starts later is not noticed here, but it keeps the cluster's feature level from rising.
     """
+    from labrpc.grpc.handshake import UPGRADE_ADVICE  # An embedded store must not load protobuf.
+
     formats = await query_formats(transport, {address: address for address in addresses})
     if older := [address for address, found in formats.items() if found and found < FORMAT]:
         raise ConfigError(

@@ -188,8 +188,8 @@ def test_no_get_is_served_until_the_log_is_replayed(
         kv.put("k", "new")
     start, seen = GroupServices.start, []
 
-    async def start_and_read(assembly: GroupServices, gid: int) -> None:
-        await start(assembly, gid)
+    async def start_and_read(assembly: GroupServices, gid: int, **options: bool) -> None:
+        await start(assembly, gid, **options)
         if gid == GROUP:
             disk, sampler = assembly.host._data_disk, assembly.service.sampler
             reads = EmbeddedReads(assembly.groups[gid].server, disk.get_from_any_thread, sampler)
@@ -295,6 +295,7 @@ def test_an_asyncio_get_needs_no_frame_but_yields(monkeypatch: pytest.MonkeyPatc
             await put
             monkeypatch.setattr(kv._operations, "run", None)
             assert await kv.get_row("k") == (b"v", 1)
+            monkeypatch.undo()
         with pytest.raises(shardkv.Closed):
             await kv.get("k")
 
