@@ -1,16 +1,9 @@
-"""The listings that an export needs.
-
-One marks the keys without a TTL. The others find their siblings and their indexes.
-"""
+"""The listings that find the siblings and the indexes of the keys in an export."""
 
 from collections.abc import AsyncIterator
 from typing import Any
 
-from labrpc.calls import BULK
-from shardkv.client.listing import ListOptions
-from shardkv.client.scan import PageFetcher, scan_visible
 from shardkv.client.stores import ExportSource
-from shardkv.client.user_keys import UserLists
 from shardkv.common.limits import INDEX_PREFIX_BYTES_MAX, KEY_BYTES_MAX
 from shardkv.errors import PermissionDenied, Unauthenticated
 from shardkv.protocol.hinted_handoff import original_of
@@ -22,18 +15,7 @@ from shardkv.protocol.indexes import (
     prefix_of,
     rows_under,
 )
-from shardkv.protocol.list_pages import Extra
 from shardkv.protocol.lists import ListEntry
-
-
-async def list_for_export(lists: UserLists, options: ListOptions) -> AsyncIterator[ListEntry]:
-    """See `ClientInternals.list_for_export`."""
-    pages = PageFetcher(lists.network, options._replace(extra=Extra.TTLS))
-    pages.priority = BULK
-    shards = await lists.shards_of(options)
-    async for rows in scan_visible(pages, shards, options.prefix):
-        for row in rows:
-            yield row
 
 
 async def unlisted_siblings(

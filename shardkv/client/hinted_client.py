@@ -7,10 +7,8 @@ holds state.
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from random import Random
 from typing import TYPE_CHECKING, Final, cast
 
-from labrpc.transport import Address
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.txn.transaction import (
@@ -48,15 +46,8 @@ class HintedClient:
             then on every other read must go through `read_from_group`.
     """
 
-    def __init__(
-        self,
-        engine: Operations,
-        nodes: Callable[[], Sequence[Address]] | None,
-        rng: Random,
-    ) -> None:
+    def __init__(self, engine: Operations) -> None:
         self._engine = engine
-        self._nodes = nodes
-        self._rng = rng
         self._sender: HintSender | None = None
         self.acknowledged: Acknowledged = deque(maxlen=ACKNOWLEDGED_MAX)
         self.hint_nodes: HintNodes | None = None
@@ -84,12 +75,12 @@ class HintedClient:
         """
         self._engine.check_open()
         seconds = self._engine.resolve_timeout(timeout)
-        if self._sender is None and self._nodes is not None:
+        if self._sender is None and (nodes := self._engine.shared.view.nodes) is not None:
             from shardkv.client.hint_nodes import HintNodes  # Imported on first use.
             from shardkv.client.own_writes import OwnWrites
 
-            own = OwnWrites(self.acknowledged, self._rng)
-            self.hint_nodes = HintNodes(self._engine.network.transport, self._nodes, own)
+            own = OwnWrites(self.acknowledged, self._engine.network.rng)
+            self.hint_nodes = HintNodes(self._engine.network.transport, nodes, own)
             self._sender = self.hint_nodes.request
         if self._sender is None or not seconds > 0:
             return None

@@ -11,6 +11,7 @@ lock: they schedule a `Cleanup` or a close, and their other calls are refused.
 
 import asyncio
 import contextlib
+import logging
 import os
 import sys
 import threading
@@ -21,6 +22,7 @@ from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from functools import partial
 from math import inf
+from types import ModuleType
 from typing import Any, Final, Generic, ParamSpec, TypeVar, cast
 from weakref import WeakSet
 
@@ -35,7 +37,8 @@ from shardkv.client.engine.operation import consume_exception
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
-from shardkv.util.lazy_import import fork_safe
+
+log = logging.getLogger("shardkv.operations")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -59,6 +62,7 @@ OWN_THREAD_MESSAGE: Final = (
     "`__del__` methods and end generators: nothing was done. Make this call outside of a finalizer "
     "or callback, or pass it to another thread"
 )
+UWSGI_ADVICE: Final = "start uWSGI with --enable-threads, or set `enable-threads = true`"
 
 Tasks = WeakSet["asyncio.Task[Any]"]
 _store_tasks: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=None)
@@ -266,10 +270,7 @@ class LoopThread(threading.Thread):
     def start_loop(self) -> None:
         """Start the thread and wait for its loop. Raise the error if it cannot be created."""
         if "uwsgi" in sys.modules:  # The server puts it there before it loads an application.
-            with fork_safe():
-                from shardkv.client.hosts import check_uwsgi
-
-            check_uwsgi(sys.modules["uwsgi"])
+            _check_uwsgi(sys.modules["uwsgi"])
         if green_threads.is_monkey_patched():
             green_threads.start_thread(self.run)
         else:
@@ -310,6 +311,29 @@ class LoopThread(threading.Thread):
         self.loop.call_soon_threadsafe(self.loop.stop)
         if self.ident is not None:
             self.join(seconds)
+
+
+def _check_uwsgi(uwsgi: ModuleType) -> None:
+    """Raise `InvalidArgument` if starting a thread would make the host's workers hang.
+
+    Without `enable-threads`, which is off by default before version 2.0.27, uWSGI keeps the GIL
+    while it runs its own code. A worker that is forked while a thread waits for the GIL then tries
+    to hand it to that thread, which it does not have. A thread that starts after the fork is safe,
+    but runs only during requests.
+    """
+    if getattr(uwsgi, "has_threads", True):
+        return
+    will_fork = uwsgi.worker_id() == 0 and (uwsgi.masterpid() != 0 or uwsgi.numproc > 1)
+    if will_fork:
+        raise InvalidArgument(
+            "cannot open a store before uWSGI forks its workers, because threads are disabled and "
+            f"the workers would hang; {UWSGI_ADVICE}"
+        )
+    log.warning(
+        "uWSGI has threads disabled, so locks, leases and watches are not maintained between "
+        "requests; %s",
+        UWSGI_ADVICE,
+    )
 
 
 def _acquired_lock() -> "threading.Lock | green_threads.OneShotEvent":

@@ -64,17 +64,17 @@ def select(
     delimiter: bytes | str | None = None,
 ) -> Selection:
     """Validate the arguments of a listing or count. Raise `InvalidArgument` if one is invalid."""
-    begin = _check_length(prefix, "prefix", KEY_BYTES_MAX)
+    begin = bounded_bytes(prefix, "prefix", KEY_BYTES_MAX)
     if start is None and end is None and reverse is False and delimiter is None:
         return Selection(begin, WHOLE_PREFIX)
     if type(reverse) is not bool:
         raise InvalidArgument(f"reverse must be True or False, not {reverse!r:.40}")
-    separator = b"" if delimiter is None else _check_length(delimiter, "delimiter", KEY_BYTES_MAX)
+    separator = b"" if delimiter is None else bounded_bytes(delimiter, "delimiter", KEY_BYTES_MAX)
     if delimiter is not None and not separator:
         raise InvalidArgument("delimiter must not be empty; omit it to list every key")
     bounds = Bounds(
-        b"" if start is None else _check_length(start, "start", BOUND_BYTES_MAX),
-        None if end is None else _check_length(end, "end", BOUND_BYTES_MAX),
+        b"" if start is None else bounded_bytes(start, "start", BOUND_BYTES_MAX),
+        None if end is None else bounded_bytes(end, "end", BOUND_BYTES_MAX),
         reverse,
         separator,
         len(begin) if separator else 0,
@@ -82,7 +82,8 @@ def select(
     return Selection(begin, bounds)
 
 
-def _check_length(value: bytes | str, what: str, bytes_max: int) -> bytes:
+def bounded_bytes(value: object, what: str, bytes_max: int) -> bytes:
+    """Convert the argument named `what` to bytes, and check its length."""
     data = to_bytes(value, what)
     if len(data) > bytes_max:
         raise InvalidArgument(f"{what} must be at most {bytes_max} bytes, not {len(data)}")

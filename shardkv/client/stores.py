@@ -14,16 +14,14 @@ from collections.abc import (
     Sequence,
 )
 from datetime import timedelta
-from random import Random
 from typing import TYPE_CHECKING, Protocol, TypedDict, TypeVar, Unpack
 
-from shardctrler.types import ShardConfig, ShardId
+from shardctrler.types import ShardId
 from shardkv.client import blocking
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.indexes.catalogs import IndexClient
+from shardkv.client.internals import ClientInternals
 from shardkv.client.listing import ListPage
-from shardkv.client.open_caches import OpenCache
-from shardkv.client.txn.optimistic import Transaction, TransactionInternals, TransactionStore
+from shardkv.client.txn.optimistic import Transaction, TransactionStore
 from shardkv.common.types import Keep, KeyVersion, Row, RowWithTtl
 from shardkv.protocol.lists import ListEntry
 
@@ -31,14 +29,13 @@ if TYPE_CHECKING:
     from shardkv.client import blocking_watches
     from shardkv.client.watches import Watch
     from shardkv.protocol.kv import TtlResult
-    from shardkv.protocol.locks import QueueStatus
 
 T = TypeVar("T")
 Data = bytes | str
 Keys = Sequence[bytes]
 Timeout = float | None
+ViewInternals = ClientInternals
 Ttl = float | timedelta | Keep | None
-Versions = Mapping[bytes, KeyVersion]
 
 
 class ListArguments(TypedDict, total=False):
@@ -81,20 +78,11 @@ class ExportSource(RowClassifier, Protocol):
     def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[ListEntry]: ...
 
 
-class KeyInternals(TransactionInternals, ClassifierInternals, Protocol):
-    """The members of `ClientInternals` that views, imports and range deletes need."""
-
-    rng: Random
-    caches: frozenset[OpenCache]
-
-    async def read_in_scope(self, key: bytes, timeout: Timeout) -> Row: ...
-
-
 class KeyStore(TransactionStore, RowClassifier, Protocol):
     """Reads, writes, listings and watches."""
 
     @property
-    def _internals(self) -> KeyInternals: ...
+    def _internals(self) -> ClientInternals: ...
 
     async def put(
         self, key: Data, value: Data, *,
@@ -118,41 +106,16 @@ class KeyStore(TransactionStore, RowClassifier, Protocol):
     ) -> "Watch": ...  # fmt: skip
 
 
-class RecipeInternals(KeyInternals, Protocol):
-    """The members of `ClientInternals` that caches, leases, locks and files need."""
-
-    clock: Callable[[], float]
-
-    @property
-    def config(self) -> ShardConfig | None: ...
-    def shard_of(self, key: bytes) -> ShardId: ...
-    async def get_ttl(self, key: bytes, *, timeout: Timeout) -> "TtlResult": ...
-    async def read_stale_row(self, key: bytes, timeout: Timeout) -> Row: ...
-    async def renew_ttls(self, keys: Versions, timeout: Timeout) -> Keys: ...
-    async def set_ttls(self, keys: Versions, ms: int | None, *, timeout: Timeout) -> Keys: ...
-    async def queue_status(self, prefix: bytes, key: bytes, seconds: float) -> "QueueStatus": ...
-
-
 class RecipeStore(KeyStore, Protocol):
     """The additional members that caches, leases, locks and files need."""
-
-    @property
-    def _internals(self) -> RecipeInternals: ...
 
     async def shards_of(self, keys: Keys, *, timeout: Timeout) -> Sequence[ShardId]: ...
     async def append(self, key: Data, value: Data, *, ttl: Ttl, timeout: Timeout) -> KeyVersion: ...
     async def add(self, key: Data, number: int, *, ttl: Ttl, timeout: Timeout) -> int: ...
 
 
-class ViewInternals(KeyInternals, IndexClient, Protocol):
-    """The members of `ClientInternals` that a view needs."""
-
-
 class ViewStore(KeyStore, Protocol):
     """The members of `AsyncStore` that a view needs."""
-
-    @property
-    def _internals(self) -> ViewInternals: ...
 
     async def get(self, key: bytes, *, timeout: Timeout) -> bytes | None: ...
     async def get_many(self, keys: Keys, *, timeout: Timeout) -> dict[bytes, bytes | None]: ...

@@ -19,7 +19,8 @@ from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import ListEntry
 
 if TYPE_CHECKING:
-    from shardkv.client.stores import BlockingViewStore, ViewInternals, ViewStore
+    from shardkv.client.internals import ClientInternals
+    from shardkv.client.stores import BlockingViewStore, ViewStore
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -57,7 +58,7 @@ class InlineStore:
         return cast("ViewStore", cls(store))
 
     @property
-    def _internals(self) -> "ViewInternals":
+    def _internals(self) -> "ClientInternals":
         return self.blocking._wrapped._internals
 
     put, remaining, expire, persist = map(_awaitable, ("put", "remaining", "expire", "persist"))

@@ -28,6 +28,7 @@ from shardkv.client.engine.operations import TIMEOUT_SECONDS, Operations
 from shardkv.client.engine.priority import PRIORITY, prioritized
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
+from shardkv.client.engine.row_reads import get_rows
 from shardkv.client.engine.shared_state import Tracer
 from shardkv.client.internals import ClientInternals
 from shardkv.client.scope import current_scopes
@@ -103,7 +104,6 @@ class KeyMethods:
             rng=rng,
             routing=routing,
             timeout=timeout,
-            cluster=cluster,
             nodes=nodes,
             tracer=tracer,
             first_seq=first_seq,
@@ -111,15 +111,7 @@ class KeyMethods:
         self._operations.shared.new_transport = new_transport
         self._operations.shared.wall_clock = wall_clock or self._loop.time
         self._cluster = cluster
-        self._internals = ClientInternals(
-            self._operations,
-            rng=rng,
-            routing=routing,
-            timeout=timeout,
-            cluster=cluster,
-            nodes=nodes,
-            clock=clock,
-        )
+        self._internals = ClientInternals(self._operations, cluster, clock)
         self._hints = self._internals.hints
 
     def __copy__(self) -> Self:
@@ -403,7 +395,7 @@ class KeyMethods:
         is_plain = consistency == _LINEARIZABLE and max_age is None and session is None
         is_plain = is_plain and self._transaction() is None
         if is_plain and not self._hints.tracks_reads and self._operations.shared.tracer is None:
-            from shardkv.client.bulk import get_cached_values, get_values  # Imported on first use.
+            from shardkv.client.bulk import get_cached_values  # Imported on first use.
 
             values: dict[Key, bytes | None] = {}
             for begin in range(0, len(wanted), CONCURRENT_KEYS_MAX):
@@ -414,7 +406,11 @@ class KeyMethods:
                     values.update(found)
                     await self._finish_cached_read(timeout)
                 values.update(
-                    zip(missing, await get_values(self._operations, missing, timeout), strict=True)
+                    zip(
+                        missing,
+                        [row.value for row in await get_rows(self._operations, missing, timeout)],
+                        strict=True,
+                    )
                 )
             return values
 

@@ -26,8 +26,8 @@ PLAIN: list[Call] = [
     lambda kv, key: kv.delete(key, if_version=0),
     lambda kv, key: kv.put(key, bytes(700_000)) and len(kv.get(key, b"")),
     lambda kv, key: kv.delete(key) or key in kv,
-    lambda kv, key: kv.put(key, "s", session=(s := kv.session())) and s.mark(0) > (0, 0),
-    lambda kv, key: (kv.get(key, session=(s := kv.session())), s.mark(0) > (0, 0)),
+    lambda kv, key: kv.put(key, "s", session=(s := kv.session())) and s.position(0) > (0, 0),
+    lambda kv, key: (kv.get(key, session=(s := kv.session())), s.position(0) > (0, 0)),
 ]
 WITH_TTL: list[Call] = [
     lambda kv, key: kv.put(key, "1", ttl=60) > 0,
@@ -38,12 +38,16 @@ WITH_TTL: list[Call] = [
     ),
     lambda kv, key: kv.append(key, "0", ttl=KEEP) > 0,
     lambda kv, key: kv.add(key, 2, ttl=KEEP),
-    lambda kv, key: kv.put(key, "s", ttl=60, session=(s := kv.session())) and s.mark(0) > (0, 0),
+    lambda kv, key: (
+        kv.put(key, "s", ttl=60, session=(s := kv.session())) and s.position(0) > (0, 0)
+    ),
 ]
 TRANSACTIONS: list[Call] = [
     lambda kv, key: kv.txn([Version(key)], [Put(key, "1"), Add(key, 2)]).numbers,
-    lambda kv, key: kv.txn([Version(key)], session=(s := kv.session())) and s.mark(0) > (0, 0),
-    lambda kv, key: kv.batch([Put(key, "s")], session=(s := kv.session())) and s.mark(0) > (0, 0),
+    lambda kv, key: kv.txn([Version(key)], session=(s := kv.session())) and s.position(0) > (0, 0),
+    lambda kv, key: (
+        kv.batch([Put(key, "s")], session=(s := kv.session())) and s.position(0) > (0, 0)
+    ),
     lambda kv, key: kv.transact(lambda t: t.put(key, t[key], ttl=60)),
 ]
 OTHERS: list[Call] = [

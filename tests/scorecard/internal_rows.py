@@ -33,20 +33,20 @@ _ROWS = (
     (
         "I06", "the segments of a head that exists are deleted",
         KEYS + "a_home_that_another_program_overwrote_does_not_release_the_segments",
-        "client.row_delete", "and home in value", "and False",
+        "client.range_delete", "and home in value", "and False",
     ),
     (
         "I07", "a home is deleted although its head has just been committed", RACE,
-        "client.row_delete", "txn([unused[0]], ", "txn([], ",
+        "client.range_delete", "txn([unused[0]], ", "txn([], ",
     ),
     (
         "I08", "a home is deleted although its head has just been renamed", RACE,
-        "client.row_delete", "Delete(home, home_version)", "Delete(home)",
+        "client.range_delete", "Delete(home, home_version)", "Delete(home)",
     ),
     (
         "I09", "a range delete takes the segments of a key that it does not select",
         KEYS + "segments_of_a_head_that_is_gone_follow_the_next_delete_that_selects_its_key",
-        "client.row_delete", " or not self._keys.contains(owner)", "",
+        "client.range_delete", " or not self._keys.contains(owner)", "",
     ),
     (
         "I10", "a range delete is admitted at level 6, where it takes segments",

@@ -23,7 +23,7 @@ from shardkv.client.engine.attempt_timeout import AttemptTimeout
 from shardkv.client.engine.leaders import LeaderMoved, Leaders
 from shardkv.client.engine.redirects import Redirects, RetryAction
 from shardkv.common.limits import RETRY_SECONDS, SLOTS
-from shardkv.common.types import Answer, Code
+from shardkv.common.types import Answer
 from shardkv.errors import InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.kv import BadFrame
 
@@ -247,14 +247,8 @@ class Route:
 
     def follow_redirect(self, call: Call, shard: ShardId, answer: Answer) -> RetryAction:
         """Follow a response that says the group does not serve the shard (see `redirects.py`)."""
-        view, gid = call.view, call.gid
-        self.failure = f"group {gid} returned {answer.code.name} for shard {shard}"
-        if answer.code is Code.NOT_READY:
-            number, source = answer.details
-            return self.redirects.on_not_ready(view.config, shard, gid, number, GroupId(source))
-        if answer.code is Code.WRONG_GROUP:
-            return self.redirects.on_wrong_group(view.config, shard, gid, answer.details)
-        return RetryAction.BACK_OFF
+        self.failure = f"group {call.gid} returned {answer.code.name} for shard {shard}"
+        return self.redirects.follow(call.view.config, shard, call.gid, answer)
 
 
 class GroupCalls(Route, ABC):

@@ -240,15 +240,10 @@ class LeaderLink(Link[Pending]):
         """Return whether an operation of this size may not arrive within an ordinary timeout."""
         return not 0 < 2 * size * self._seconds_per_byte < CALL_SECONDS
 
-    def set_members(self, members: Sequence[Address], config_number: int) -> None:
-        """Update the client addresses of the group's members from the latest configuration."""
-        self.config_number = config_number
-        if tuple(members) != self._members:
-            self._members = tuple(members)
-            self._round_robin = 0
-            if self._leaders.known.get(self.gid) not in self._members:
-                self._leaders.known.pop(self.gid, None)
-        self._schedule_flush()
+    def _on_members_changed(self) -> None:
+        self._round_robin = 0
+        if self._leaders.known.get(self.gid) not in self._members:
+            self._leaders.known.pop(self.gid, None)
 
     # Batching
 

@@ -122,6 +122,18 @@ class Link(Generic[P]):
         self._failure = text
         self._failure_at = self._loop.time()
 
+    def set_members(self, members: Sequence[Address], config_number: int) -> None:
+        """Update the client addresses of the group's members from the latest configuration."""
+        self.config_number = config_number
+        if tuple(members) != self._members:
+            self._members = tuple(members)
+            self._on_members_changed()
+        self._schedule_flush()
+
+    def _on_members_changed(self) -> None:
+        """Forget what was known about the earlier members."""
+        raise NotImplementedError
+
     def enqueue(self, pending: P) -> None:
         """Queue an operation for sending."""
         if (pending.priority == CONTROL or pending.key is None) and self._try_overtake(pending):

@@ -24,7 +24,6 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.common.limits import SESSION_WINDOW
 from shardkv.common.routing import Routing
 from shardkv.common.types import Answer, KeyVersion, SessionId
-from shardkv.errors import ONE_SHARD_RULE, NotOneShard
 from shardkv.protocol.command_codec import encode, encode_mutation
 from shardkv.protocol.commands import (
     Batch,
@@ -125,8 +124,13 @@ class Pending:
         """Whether this is a write that may have been applied, or may still be."""
         return self.op is not None and (self.maybe_sent or self.in_flight)
 
+    @property
+    def name(self) -> str:
+        """What the operation is called in traces."""
+        return "get" if self.op is None else self.op.name.lower()
+
     def locate_shard(self, routing: Routing) -> ShardId:
-        """Return the shard of the operation's keys. Raise `NotOneShard` if they span several."""
+        """Return the shard of the operation's key."""
         assert self.key is not None, "an operation without a key must already have a shard"
         return routing(self.key)
 
@@ -168,7 +172,7 @@ class Pending:
 
 
 class BatchPending(Pending):
-    """An atomic batch of writes. `key` and `op` are those of the first write."""
+    """An atomic batch of writes in one shard. `key` and `op` are those of the first write."""
 
     __slots__ = ("writes",)
 
@@ -184,13 +188,6 @@ class BatchPending(Pending):
         self.size = sum(
             OPERATION_OVERHEAD_BYTES + len(write.key) + len(write.value) for write in writes
         )
-
-    def locate_shard(self, routing: Routing) -> ShardId:
-        shard = routing(self.writes[0].key)
-        for at, write in enumerate(self.writes):
-            if (other := routing(write.key)) != shard:
-                raise NotOneShard(at, other, shard, ONE_SHARD_RULE)
-        return shard
 
     def parse_result(self, answer: Answer) -> list[KeyVersion]:
         return [KeyVersion(detail) for detail in answer.details]

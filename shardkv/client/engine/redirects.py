@@ -27,6 +27,7 @@ from typing import Final
 
 from raft.types import GroupId
 from shardctrler.types import NO_GROUP, ShardConfig, ShardId
+from shardkv.common.types import Answer, Code
 
 HOPS_MAX: Final = 2
 """Number of redirects for a shard without a result after which the client backs off."""
@@ -78,6 +79,17 @@ class Redirects:
         redirect = self._redirects.get(shard)
         if redirect is not None:
             redirect.hops = 0
+
+    def follow(
+        self, config: ShardConfig, shard: ShardId, gid: GroupId, answer: Answer
+    ) -> RetryAction:
+        """Handle group `gid`'s rejection of a request for a shard."""
+        code, details = answer
+        if code is Code.NOT_READY:
+            return self.on_not_ready(config, shard, gid, details[0], GroupId(details[1]))
+        if code is Code.WRONG_GROUP:
+            return self.on_wrong_group(config, shard, gid, details)
+        return RetryAction.BACK_OFF
 
     def on_not_ready(
         self, config: ShardConfig, shard: ShardId, gid: GroupId, number: int, source: GroupId

@@ -109,13 +109,8 @@ class ReplicaLink(Link[ReadPending]):
             pending.age_ms = UNKNOWN_AGE_MS
         super().enqueue(pending)
 
-    def set_members(self, members: Sequence[Address], config_number: int) -> None:
-        """Update the client addresses of the group's members from the latest configuration."""
-        self.config_number = config_number
-        if tuple(members) != self._members:
-            self._members = tuple(members)
-            self._skipped_until.clear()
-        self._schedule_flush()
+    def _on_members_changed(self) -> None:
+        self._skipped_until.clear()
 
     # Batching and member selection
 

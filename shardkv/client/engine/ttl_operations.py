@@ -47,6 +47,10 @@ class RenewalPending(Pending):
         self.keys = tuple(keys.items())
         self.size += sum([len(key) + 16 for key in keys])
 
+    @property
+    def name(self) -> str:
+        return "renew" if self.op is None else "expire"
+
     def to_wire(self) -> bytes:
         return encode(RenewTtls(self.shard, self.keys))
 

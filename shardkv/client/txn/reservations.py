@@ -8,9 +8,11 @@ reservations until it has committed or given up.
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from shardctrler.types import NO_GROUP, ShardId
+from shardkv.client.engine.operations import Operations
+from shardkv.client.txn.transactions import Transactions
 from shardkv.common.limits import RESERVED_RANGES_MAX
 from shardkv.common.types import DEFERRED, Answer
 from shardkv.errors import Closed, OutcomeUnknown, ShardKVError, Unavailable
@@ -29,26 +31,13 @@ RELEASE_SECONDS: Final = 1.0
 """How long a release is retried. If it is lost, the reservation lapses."""
 
 
-class Rerun(ShardKVError):
-    """A function's commit met a lock or a reservation, and had no effect.
-
-    Retrying the commit would be wasted, because the ranges are probably about to change. The
-    function instead waits for a reservation, and then runs again.
-    """
-
-
 class ReservingClient(Protocol):
     """The members of `ClientInternals` that reservations need."""
 
-    def new_ticket(self) -> int: ...
+    engine: Operations
 
+    def transactions(self) -> Transactions: ...
     async def range_shards(self, prefix: bytes, timeout: float) -> Sequence[ShardId]: ...
-
-    def one_per_group(self, shards: Iterable[ShardId]) -> Sequence[ShardId]: ...
-
-    def send_reservations(
-        self, commands: Sequence[Reserve], seconds: float
-    ) -> "asyncio.Future[list[Any]]": ...
 
 
 class RangeReservations:
@@ -76,7 +65,7 @@ class RangeReservations:
         self._ranges: dict[ReservedRange, None] = {}
         self._shards: dict[ShardId, None] = {}
         """All shards of the ranges. Each request picks one per group again, because shards move."""
-        self.ticket = client.new_ticket()
+        self.ticket = client.engine.shared.new_ticket()
 
     def on_conflict(self, has_written: bool) -> None:
         """Prepare for another attempt.
@@ -97,7 +86,7 @@ class RangeReservations:
             Unavailable: The deadline has passed.
         """
         shards = await self._client.range_shards(bounds.prefix, self._seconds)
-        if not self._has_conflicted and len(self._client.one_per_group(shards)) == 1:
+        if not self._has_conflicted and len(self._one_per_group(shards)) == 1:
             return  # One command checks the range without locking it, so it will probably pass.
         is_first = not self._ranges
         if len(self._ranges) < RESERVED_RANGES_MAX:
@@ -117,8 +106,8 @@ class RangeReservations:
     async def _try_reserve(self) -> bool:
         """Ask every group, which also renews the reservations that were already granted."""
         details = self.ticket, self._lease_ms, self._is_exclusive, tuple(self._ranges)
-        commands = [Reserve(shard, *details) for shard in self._client.one_per_group(self._shards)]
-        sending = self._client.send_reservations(commands, self._seconds)
+        commands = [Reserve(shard, *details) for shard in self._one_per_group(self._shards)]
+        sending = self._client.transactions().send_reservations(commands, self._seconds)
         try:
             await asyncio.wait([sending])
         finally:
@@ -138,12 +127,17 @@ class RangeReservations:
 
     def release(self) -> None:
         """End the reservations, without waiting for the groups."""
-        shards = self._client.one_per_group(self._shards)
+        shards = self._one_per_group(self._shards)
         commands = [Reserve(shard, self.ticket) for shard in shards]
         self._shards.clear()
         if commands:
             with suppress(Closed):  # The reservations lapse instead.
-                self._client.send_reservations(commands, RELEASE_SECONDS)
+                self._client.transactions().send_reservations(commands, RELEASE_SECONDS)
+
+    def _one_per_group(self, shards: Iterable[ShardId]) -> Sequence[ShardId]:
+        """Return one of these shards for each group that is now believed to serve any of them."""
+        owners = self._client.engine.locate([*shards])
+        return [*{gid: shard for shard, gid in owners.items()}.values()]
 
     @property
     def _seconds(self) -> float:
