@@ -159,7 +159,7 @@ class CompoundMethods(ListingMethods):
             rows: Sequence[Row] = [*map(value_row, wanted, await transaction._rows(wanted))]
         else:
             with Outside():
-                rows = await snapshot(self, self._internals.transactions(), wanted, timeout)
+                rows = await snapshot(self, wanted, timeout)
         return dict(zip(names, rows, strict=True))
 
     # Deleting many keys

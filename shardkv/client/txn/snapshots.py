@@ -25,7 +25,6 @@ from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN
 from shardkv.client.txn.optimistic import RetryPolicy, TransactionStore, transact
-from shardkv.client.txn.transactions import Transactions
 from shardkv.common.limits import SNAPSHOT_BYTES_MAX
 from shardkv.common.transactions import Version
 from shardkv.common.types import LOCKED, Row
@@ -55,13 +54,13 @@ _RETRIABLE_ERRORS: Final = (CheckFailed, OutcomeUnknown, SessionError)
 
 
 async def snapshot(
-    clerk: TransactionStore, operations: Transactions, keys: Sequence[bytes], timeout: object
+    clerk: TransactionStore, keys: Sequence[bytes], timeout: object
 ) -> Sequence[Row]:
     """Implement `AsyncStore.snapshot`."""
     retry_policy, conflicts = clerk._internals.retry_policy(timeout), 0
     if len(keys) == 1:  # A frame with a single get could be served under a read lease.
         return await _read_all(clerk, keys, retry_policy)
-    network = operations.network
+    operations = clerk._internals.engine
     routing = await operations.routing(retry_policy.remaining)
     loop = asyncio.get_running_loop()
     while True:
@@ -69,13 +68,13 @@ async def snapshot(
         # During a migration, the configuration does not say which group serves a shard. The engine
         # finds that out when it reads the keys below, so the next attempt asks the right group.
         groups = set(operations.locate([*map(routing, keys)]).values())
-        result = await read_in_one_frame(network, groups, keys, deadline)
+        result = await read_in_one_frame(operations.network, groups, keys, deadline)
         if isinstance(result, list):
             return [*map(value_row, keys, result)]
         rows = await _read_all(clerk, keys, retry_policy)
         with suppress(*_RETRIABLE_ERRORS):
             if result is IncompleteReason.NEEDS_SPLIT and conflicts >= CONFLICTS_MAX:
-                return await _read_locked(clerk, operations, keys, rows, retry_policy)
+                return await _read_locked(clerk, keys, rows, retry_policy)
             if result is IncompleteReason.NEEDS_SPLIT:
                 conflicts += 1
                 checks = [Version(key, row.version) for key, row in zip(keys, rows, strict=True)]
@@ -86,7 +85,6 @@ async def snapshot(
 
 async def _read_locked(
     clerk: TransactionStore,
-    operations: Transactions,
     keys: Sequence[bytes],
     seen: Sequence[Row],
     retry_policy: RetryPolicy,
@@ -99,7 +97,7 @@ async def _read_locked(
 
     exists = {key: bool(row.version) for key, row in zip(keys, seen, strict=True)}
     size = sum([len(row.value or b"") for row in seen])
-    await operations.read_locked(exists, read, size, retry_policy.remaining)
+    await clerk._internals.transactions().read_locked(exists, read, size, retry_policy.remaining)
     return found
 
 
