@@ -20,6 +20,7 @@ from threading import Thread
 from typing import Final, NoReturn
 
 from labrpc.system.descriptors import close_now
+from labrpc.system.locks import unlock as unlock_file
 from labrpc.system.resources import lower_native_thread_priority, open_file_limit
 from raft.disk.records import REJOIN_ADVICE
 from raft.errors import OutOfFiles, StorageFailed
@@ -124,7 +125,7 @@ def release_lock(handle: int, *, unlock: bool = True) -> None:
     if handle in _lock_fds:
         _lock_fds.remove(handle)
         if unlock:  # Closing is not enough, because a new child may share the file.
-            unlock(handle)
+            unlock_file(handle)
         close_now(handle)
 
 
