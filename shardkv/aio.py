@@ -133,7 +133,7 @@ class Opening(AbstractAsyncContextManager[AsyncStore]):
     async def __aenter__(self) -> AsyncStore:
         kv = await self._manager.__aenter__()
         self._is_open = True
-        internals_of(kv).set_close_callback(partial(self.__aexit__, None, None, None))
+        internals_of(kv).close_callback = partial(self.__aexit__, None, None, None)
         return kv
 
     async def __aexit__(
@@ -440,7 +440,7 @@ def _use_shared_store(
     kv: AsyncStore, store: "SharedStore", connection: "Connection", *, is_traced: bool
 ) -> None:
     client = internals_of(kv)
-    client.set_compactor(partial(store.compact, connection.transport))
+    client.compactor = partial(store.compact, connection.transport)
     client.engine.shared.view.local_outage = store.outage
     client.engine.shared.storage_alarm = store.storage_alarm
     if not is_traced:  # A traced get must reach the engine, which records its span.

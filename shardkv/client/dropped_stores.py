@@ -2,20 +2,24 @@
 
 A store's event loop keeps its `RunningStore` alive. The program's objects therefore share a
 `StoreHandle`, which the loop refers to only during a call or while a lock or lease is held.
+
+A pool's worker unpickles a handle for every task. With a new client for each, a few thousand tasks
+that write one key would fill its shard's session table. Such handles therefore reuse a client.
+
+Invariant: a client belongs to at most one handle, so closing a handle never affects another. This
+module takes no lock, because `keep` runs in finalizers; removing an item from a list is atomic.
 """
 
 import gc
 import time
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
+from pathlib import Path
+from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
 
 from shardkv.client.loop_thread import RunningStore, unreleased_stores
 from shardkv.errors import StoreInUse
-
-if TYPE_CHECKING:
-    from shardkv.client.idle_clients import IdleClients
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -24,6 +28,62 @@ COLLECTIONS: Final = 2
 """The first collection ends abandoned `with` blocks, and the second frees their store."""
 COLLECT_ATTEMPTS: Final = 100
 COLLECT_PAUSE_SECONDS: Final = 0.01
+IDLE_SECONDS: Final = 1.0
+"""How long a client waits for the next handle. It keeps the store's node running meanwhile."""
+
+
+class _Idle:
+    """One period during which a client is idle. Its timer must not end a later one."""
+
+    def __init__(self, key: Hashable, running: RunningStore[Any]) -> None:
+        self.key = key
+        self.running = running
+
+    def claim(self) -> bool:
+        """Return True to exactly one caller, which then owns the client."""
+        try:
+            _idle.remove(self)
+        except ValueError:
+            return False
+        return True
+
+    def expire(self) -> None:
+        if self.claim():
+            self.running.close_dropped()
+
+
+_idle: Final[list[_Idle]] = []
+
+
+class IdleClients(NamedTuple):
+    """The idle clients of one shared store that have the same default timeout."""
+
+    directory: Path
+    timeout: float
+    identity: tuple[int, int] | None
+    """Tells the directory from another that has replaced it, which an old client cannot use."""
+
+    @classmethod
+    def of(cls, directory: Path, timeout: float) -> "IdleClients":
+        try:
+            status = directory.stat()
+        except OSError:  # The handle's first call reports it.
+            return cls(directory, timeout, None)
+        return cls(directory, timeout, (status.st_ino, status.st_ctime_ns))
+
+    def take(self) -> RunningStore[Any] | None:
+        """Return an idle client of this process for the caller's sole use, if there is one."""
+        for idle in reversed(_idle.copy()):
+            if idle.key == self and idle.running.is_usable() and idle.claim():
+                return idle.running
+        return None
+
+    def keep(self, running: RunningStore[Any]) -> None:
+        """Take over the client of a handle that was dropped, and close it unless it is reused."""
+        if running.is_usable():
+            idle = _Idle(self, running)
+            _idle.append(idle)
+            running.call_later(IDLE_SECONDS, idle.expire)
 
 
 class WhenFreed:
@@ -56,9 +116,7 @@ class StoreHandle:
         idle_clients: Takes over the client instead, so that the next handle can reuse it.
     """
 
-    def __init__(
-        self, running: RunningStore[Any], idle_clients: "IdleClients | None" = None
-    ) -> None:
+    def __init__(self, running: RunningStore[Any], idle_clients: IdleClients | None = None) -> None:
         self.running = running
         if idle_clients is None:
             self._closer = WhenFreed(running.close_dropped)

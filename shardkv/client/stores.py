@@ -34,7 +34,6 @@ T = TypeVar("T")
 Data = bytes | str
 Keys = Sequence[bytes]
 Timeout = float | None
-ViewInternals = ClientInternals
 Ttl = float | timedelta | Keep | None
 
 

@@ -183,7 +183,7 @@ async def _open_in_memory(shards: int | None, timeout: float) -> AsyncIterator[E
             compaction=MEMORY_COMPACTION,
         )
         node = await _start_node(storage, timeout, _StorageFailureHandler(None), closing)
-        internals_of(node.store).set_compactor(partial(compact_embedded, None))
+        internals_of(node.store).compactor = partial(compact_embedded, None)
         yield node
     finally:
         await run_shielded(closing.aclose())
@@ -335,7 +335,7 @@ async def _open_locked(
             closing.push_async_callback(compactor.close)
             compactor.serve(node.transport)
             compactor.start()
-            internals_of(node.store).set_compactor(partial(compact_embedded, compactor))
+            internals_of(node.store).compactor = partial(compact_embedded, compactor)
             closing.push_async_callback(_checkpoint, failures.host, databases)
             if not databases.are_rows_verified:
                 closing.push_async_callback(_start_check(directory, databases, nshards).close)

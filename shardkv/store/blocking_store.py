@@ -41,7 +41,7 @@ from shardkv.client.blocking import (
     current_transaction,
     transact,
 )
-from shardkv.client.dropped_stores import StoreHandle, open_reclaiming
+from shardkv.client.dropped_stores import IdleClients, StoreHandle, open_reclaiming
 from shardkv.client.engine.arguments import encode_key, positive_seconds
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.internals import internals_of
@@ -64,7 +64,6 @@ from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from shardkv.client.blocking_watches import Watch
-    from shardkv.client.idle_clients import IdleClients
     from shardkv.recipes.blocking_cache import Cache
     from shardkv.recipes.blocking_files import Files
     from shardkv.recipes.blocking_leases import Lease
@@ -255,7 +254,7 @@ class Store:
         lazy: bool = False,
         timeout: float = TIMEOUT_SECONDS,
         pickled_as: Reduced | None = None,
-        idle_clients: "IdleClients | None" = None,
+        idle_clients: IdleClients | None = None,
     ) -> None:
         """Open the store on an event loop thread, and propagate any error.
 

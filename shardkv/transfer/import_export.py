@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from labrpc.calls import BULK
 from shardkv.client.engine.priority import prioritized
 from shardkv.client.export_listing import indexes_for_export, siblings_for_export
-from shardkv.client.stores import ViewInternals
+from shardkv.client.internals import ClientInternals
 from shardkv.common.limits import MIB
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.hinted_handoff import original_of
@@ -51,7 +51,7 @@ class BulkStore(ImportStore, Protocol):
     """The members of `AsyncStore` that an import needs."""
 
     @property
-    def _internals(self) -> ViewInternals: ...
+    def _internals(self) -> ClientInternals: ...
     @property
     def files(self) -> Files: ...
 
