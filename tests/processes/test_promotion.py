@@ -148,6 +148,7 @@ def test_a_store_that_0_7_promoted_is_refused_and_still_runs_as_a_node(cluster: 
     kill(first)
     check_refused(store, cluster.endpoints)
     (store / node_directory.NODES_FILE).unlink()
+    (store / "endpoints").unlink()  # the list of addresses that 0.7.0 also wrote
     check_refused(store, ["n2", "n3"])
 
     for process in processes:

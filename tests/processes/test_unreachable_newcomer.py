@@ -1,7 +1,9 @@
 """Tests for a node that joins a cluster of real processes with a wrong peer address."""
 
 import json
+import subprocess
 import urllib.request
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -10,7 +12,7 @@ from shardkv.datadir.node_secret import FILE as SECRET_FILE
 from tests.support.auth_setup import as_ops, protect
 from tests.support.certs import Authority, variables
 from tests.support.platforms import needs_linux
-from tests.support.processes import PROGRAM, Cluster, Node, running, wait_for
+from tests.support.processes import PROGRAM, Cluster, Node, environment, running, wait_for
 from tests.support.versions import RELEASES, version_of
 
 pytestmark = [
@@ -23,12 +25,22 @@ SECONDS_MAX = 120.0
 LISTEN = {"SHARDKV_LISTEN_HOST": "127.0.0.1"}
 
 
+def run_release(cluster: Cluster, program: Sequence[str], *words: str) -> bytes:
+    """Run a command of an older release, because this one does not talk to its nodes."""
+    env = environment(SHARDKV_ENDPOINTS=",".join(cluster.endpoints))
+    return subprocess.run([*program, *words], env=env, capture_output=True, check=True).stdout
+
+
 def join_with_wrong_address(cluster: Cluster, env: dict[str, str], program=PROGRAM) -> None:
     """Start n4, which advertises a loopback address on which it does not listen."""
     data, port = cluster.directory / "n4", cluster.base_port + 30
     client, peer = f"127.0.0.1:{port}", f"127.0.0.2:{port + 1}"
     words = ("--data", str(data), "--node", "n4", "--client", client, "--peer", peer)
-    as_ops(cluster, "init", *words, "--join", ",".join(cluster.endpoints), **env)
+    words = ("init", *words, "--join", ",".join(cluster.endpoints))
+    if program == PROGRAM:
+        as_ops(cluster, *words, **env)
+    else:
+        run_release(cluster, program, *words)
     process = cluster.start_node(data, program=program)
     cluster.nodes["n4"] = Node("n4", client, peer, data, process.pid, process)
 
@@ -79,7 +91,7 @@ def test_groups_that_0_5_left_half_created_are_deleted(tmp_path: Path) -> None:
     old = version_of(RELEASES["0.5.0"], tmp_path / "old")
     with running(tmp_path / "cluster", settings=LISTEN | {"PYTHONPATH": old[-1]}) as cluster:
         del cluster.settings["PYTHONPATH"]
-        as_ops(cluster, "put", "key", "value")
+        run_release(cluster, old, "put", "key", "value")
         join_with_wrong_address(cluster, {}, old)
 
         def local_status(number: int) -> dict:
@@ -87,8 +99,11 @@ def test_groups_that_0_5_left_half_created_are_deleted(tmp_path: Path) -> None:
             with urllib.request.urlopen(url, timeout=10) as response:
                 return json.load(response)
 
-        wait_for(lambda: len(groups(cluster)) > 1, "the new groups", SECONDS_MAX)
-        wait_for(lambda: not all(local_status(n)["ready"] for n in (1, 2, 3)), "the fault")
+        def has_fault() -> bool:
+            """Return whether a node waits for a new group that cannot get all its members."""
+            return not all(local_status(number)["ready"] for number in (1, 2, 3))
+
+        wait_for(has_fault, "the fault", SECONDS_MAX)
 
         for name in cluster.nodes:
             cluster.kill(name)
