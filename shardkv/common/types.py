@@ -147,7 +147,9 @@ class Answer(NamedTuple):
 
     def encode(self) -> bytes:
         """Encode `stored_fields` as a msgpack array. See `command_codec.decode_answer`."""
-        data: bytes = msgpack.packb(self.stored_fields)
+        # Every replica encodes every answer, so the common case avoids two calls.
+        is_plain = self.code is not Code.UNIQUE_CHECK_NEEDED
+        data: bytes = msgpack.packb((self.code, *self.details) if is_plain else self.stored_fields)
         return data
 
 
