@@ -1156,7 +1156,8 @@ def test_open_tables_hold_no_file_descriptors(tmp_path: Path) -> None:
     """LevelDB maps each table and closes it, so 1,000 tables fit the usual limit of 1,024 files."""
 
     async def main() -> None:
-        disk = LevelDB.create(tmp_path / "db", replace(DATA_OPTIONS, write_buffer_bytes=1 << 20))
+        in_tables = replace(DATA_OPTIONS, batch_value_bytes=1 << 16, bulk_value_bytes=1 << 16)
+        disk = LevelDB.create(tmp_path / "db", replace(in_tables, write_buffer_bytes=1 << 20))
         before = open_descriptors()
         keys = [b"%d" % n for n in range(1_000)]
         for key in keys:
