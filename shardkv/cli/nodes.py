@@ -9,7 +9,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -401,6 +401,19 @@ def _is_discovered(data: Path) -> bool:
 NUMBERED: Final = re.compile(r"n([1-9][0-9]{0,3})", re.ASCII)
 
 
+class DiscoveredCluster(NamedTuple):
+    """The information that a new node needs about its cluster."""
+
+    cluster: bytes
+    shards: int
+    seeds: tuple[str, ...]
+    secret: bytes
+    """The shared node secret, or empty if none was provided."""
+    hinted_prefixes: tuple[str, ...] = ()
+    displaced: tuple[str, ...] = ()
+    """Registered nodes that had the new node's address and no longer respond there."""
+
+
 @click.command(
     epilog="""\b
 Examples:
@@ -443,7 +456,8 @@ def init(
     share of the data, unless it is cordoned or `shardkv ctl growth` is off. The node can reuse the
     address of a permanently lost node.
     """
-    given = {"node": node, **_addresses(node, client, peer, http)}
+    addresses = _addresses(node, client, peer, http)
+    given = {"node": node, **addresses}
     # This rejects invalid or inconsistent settings.
     settings = sources.load(flags=given, environment=sources.environment()).config
     file = node_secret_file or settings.node_secret_file
@@ -452,8 +466,32 @@ def init(
     if node_directory.exists(data):
         # Raises an error that describes the existing node.
         node_directory.create(data, cluster=b"", settings={})
-    request = Request(",".join(parse_endpoints(join, "--join")), timeout, as_json=False)
-    run(_join(request, settings, data, secret, (client, peer, http)))
+    endpoints = parse_endpoints(join, "--join")
+    request = Request(",".join(endpoints), timeout, as_json=False)
+
+    def addresses_for(known: Mapping[str, str]) -> dict[str, str]:
+        return _addresses(node, client or default_address(node, known), peer, http)
+
+    def secret_of(cluster: bytes) -> bytes:
+        return secret or node_directory.secret_from_sibling_node(data, cluster)
+
+    found, addresses = run(_query_cluster(request, settings, addresses_for, secret_of))
+    node_directory.create(
+        data.absolute(),
+        cluster=found.cluster,
+        settings={"node": node, **addresses, "seeds": found.seeds, "shards": found.shards}
+        | ({HINTED_HANDOFF_KEY: found.hinted_prefixes} if found.hinted_prefixes else {}),
+        secret=found.secret,
+    )
+    sys.stdout.write(f"{node} of cluster {found.cluster.hex()} in {data}\n")
+    click.echo(f"run it with: shardkv node --data {data}", err=True)
+    for old in found.displaced:
+        click.echo(
+            f"{addresses['client']} was the address of node {old}, which is not responding. "
+            f"Once {node} is running, restore full replication with `shardkv ctl replace {old} "
+            f"{node}`, then run `shardkv ctl forget {old}`",
+            err=True,
+        )
 
 
 def _addresses(node: str, client: str | None, peer: str | None, http: str | None) -> dict[str, str]:
@@ -509,25 +547,25 @@ def _address_from_number(node: str, known: Mapping[str, str]) -> str | None:
     return f"{host}:{place}" if 0 < place < 65534 else None
 
 
-async def _join(
-    request: Request, settings: NodeConfig, data: Path, secret: bytes, given: Sequence[str | None]
-) -> None:
-    """Query the cluster with the new node's credentials, and create the node's directory.
-
-    Args:
-        secret: The shared node secret, or empty if none was provided.
-        given: The client, peer and HTTP addresses on the command line.
-    """
+async def _query_cluster(
+    request: Request,
+    settings: NodeConfig,
+    addresses_for: Callable[[Mapping[str, str]], dict[str, str]],
+    secret_of: Callable[[bytes], bytes],
+) -> tuple[DiscoveredCluster, dict[str, str]]:
+    """Query the cluster with the new node's credentials instead of a user login."""
     from labrpc.grpc.transport import GrpcTransport
     from shardkv.cli.connection import discover_at, fetch_statuses
     from shardkv.cli.hinted_writes import prefixes_of
     from shardkv.cluster.admin.auth_setup import check_join_auth
     from shardkv.diagnosis.survey import call_all
 
-    node, endpoints, files = settings.node, request.addresses(), request.tls()
+    node = settings.node
+    endpoints = request.addresses()
+    files = request.tls()
     tls = files.dialling() if files is not None else None
     found = await discover_at(request, endpoints, tls)
-    secret = secret or node_directory.secret_from_sibling_node(data, found.cluster)
+    secret = secret_of(found.cluster)
     can_authenticate = bool(secret) or (settings.tls and settings.tls_client_auth)
     credential = node_secret.proof(secret, found.cluster, "init")
     transport = GrpcTransport(
@@ -539,15 +577,19 @@ async def _join(
         )
         seen = await fetch_statuses(transport, endpoints)
         queues = await call_all(transport, endpoints, HINT_STATUS, HintQueueStatus)
-        answered = [status for status in seen.values() if isinstance(status, NodeStatus)]
-        known = {name: at for one in answered for name, at in (*one.known, (one.node, one.client))}
+        known = {
+            name: client
+            for status in seen.values()
+            if isinstance(status, NodeStatus)
+            for name, client in (*status.known, (status.node, status.client))
+        }
         if node in known:
-            namesake = (await fetch_statuses(transport, [known[node]]))[known[node]]
-            if isinstance(namesake, NodeStatus) and namesake.node == node:
+            node_status = (await fetch_statuses(transport, [known[node]]))[known[node]]
+            if isinstance(node_status, NodeStatus) and node_status.node == node:
                 raise refused(
                     f"node {node} is already running at {known[node]}; choose another name"
                 )
-        addresses = _addresses(node, given[0] or default_address(node, known), *given[1:])
+        addresses = addresses_for(known)
         client = addresses["client"]
         displaced = tuple(name for name, at in known.items() if name != node and at == client)
         if displaced:
@@ -560,24 +602,12 @@ async def _join(
                 )
     finally:
         await transport.close()
+    answered = [status for status in seen.values() if isinstance(status, NodeStatus)]
     shards = agreed_count(answered)
     if shards is None:
         raise refused("no running node reported its status; try again")
     seeds = tuple(dict.fromkeys((*known.values(), *endpoints)))
     prefixes = prefixes_of(queue for queue in queues.values() if isinstance(queue, HintQueueStatus))
-    node_directory.create(
-        data.absolute(),  # noqa: ASYNC240 - nothing else runs on the loop
-        cluster=found.cluster,
-        settings={"node": node, **addresses, "seeds": seeds, "shards": shards}
-        | ({HINTED_HANDOFF_KEY: prefixes} if prefixes else {}),
-        secret=secret,
-    )
-    sys.stdout.write(f"{node} of cluster {found.cluster.hex()} in {data}\n")
-    click.echo(f"run it with: shardkv node --data {data}", err=True)
-    for old in displaced:
-        click.echo(
-            f"{client} was the address of node {old}, which is not responding. "
-            f"Once {node} is running, restore full replication with `shardkv ctl replace {old} "
-            f"{node}`, then run `shardkv ctl forget {old}`",
-            err=True,
-        )
+    return DiscoveredCluster(
+        answered[0].cluster, shards, seeds, secret, prefixes, displaced
+    ), addresses
