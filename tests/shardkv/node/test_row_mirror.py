@@ -8,6 +8,7 @@ import pytest
 
 from raft.ports import Rows
 from shardkv import Add, Delete, Put
+from shardkv.client.engine.row_reads import get_rows
 from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.common.types import LOCKED
 from shardkv.embedded.shared.row_mirror import RowMirror
@@ -19,6 +20,11 @@ from shardkv.store.async_store import AsyncStore
 from tests.support.steady_loop import run_steadily
 
 KEYS = [b"%c/%d" % (prefix, number) for prefix in b"ab" for number in range(4)]
+
+
+async def read_in_frames(kv: AsyncStore) -> None:
+    """Read the keys as a shared client's misses do. The node's own gets send no frame."""
+    await get_rows(kv._internals.engine, KEYS, None)
 
 
 class Checked:
@@ -86,7 +92,7 @@ def test_the_table_has_only_rows_that_a_get_would_return(seed: int) -> None:
             kv, table = node.store, Checked(node.assembly.groups[GROUP].server)
             for kind in ("put_many", *rng.sample(KINDS, len(KINDS)), *rng.choices(KINDS[:5], k=8)):
                 for _ in range(20):  # A large transaction finishes in the background.
-                    await kv.get_many(KEYS)  # These go through a frame, as a client's misses do.
+                    await read_in_frames(kv)
                     if None not in map(table.reader.get, KEYS):
                         break
                 else:
@@ -103,7 +109,7 @@ def test_a_put_updates_its_key_and_keeps_the_others() -> None:
     async def main() -> None:
         async with open_node(None, shards=1, timeout=60) as node:
             kv, table = node.store, Checked(node.assembly.groups[GROUP].server)
-            await kv.get_many(KEYS)
+            await read_in_frames(kv)
             version = await kv.put(KEYS[0], "new", ttl=100, idempotency_key="once")
             assert table.reader.get(KEYS[0]) == (b"new", version)
             assert None not in map(table.reader.get, KEYS)
@@ -117,7 +123,7 @@ def test_an_unfamiliar_row_empties_the_table(row_key: bytes) -> None:
     async def main() -> None:
         async with open_node(None, shards=1, timeout=60) as node:
             table = Checked(server := node.assembly.groups[GROUP].server)
-            await node.store.get_many(KEYS)
+            await read_in_frames(node.store)
             rows = server.replica.store.overlay()
             rows.put(row_key, b"")
             table.mirror.on_batch(rows)
