@@ -11,7 +11,7 @@ class RangeCounter(Protocol):
 
 
 class RangeStore(Protocol):
-    """The methods that `KeyRange` needs from a clerk or from its authorizing wrapper."""
+    """The methods that `KeyRange` needs from a store or from its authorizing wrapper."""
 
     @property
     def _internals(self) -> RangeCounter: ...

@@ -145,7 +145,7 @@ async def merge(
     return KeyVersion(0 if value is None else done.versions[0])
 
 
-async def keys_with_siblings(clerk: KeyStore, prefix: bytes, seconds: float) -> list[bytes]:
+async def keys_with_siblings(store: KeyStore, prefix: bytes, seconds: float) -> list[bytes]:
     """Return the sorted keys with this prefix that have siblings.
 
     Siblings of a key with a hash tag start with that key, and those of any other key start with
@@ -158,7 +158,7 @@ async def keys_with_siblings(clerk: KeyStore, prefix: bytes, seconds: float) -> 
     try:
         async with asyncio.timeout(seconds):
             for start in (prefix, b"{" + prefix) if prefix else (prefix,):
-                async for row in clerk.list(start, timeout=seconds):
+                async for row in store.list(start, timeout=seconds):
                     key = original_of(row.key)
                     if key is not None and key.startswith(prefix):
                         found[key] = None

@@ -11,17 +11,16 @@ a write, and `retry_unique` then verifies the value and sends the same request a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.operation import TICK_SECONDS
 from shardkv.client.hinted_client import HintedClient
-from shardkv.client.open_caches import OpenCache, invalidate_written
 from shardkv.client.scope import current_scopes, fences_of, process_scopes
 from shardkv.client.txn.optimistic import current_transaction
 from shardkv.client.txn.ranges import RangeRead
-from shardkv.client.txn.transaction import TransactionPending
+from shardkv.client.txn.transaction import TransactionPending, Write
 from shardkv.client.txn.transactions import Transactions
 from shardkv.client.write_plan import (
     MUTATION,
@@ -62,6 +61,13 @@ if TYPE_CHECKING:
 _BATCH: Final = Shape.BATCH  # An enum lookup takes 60 ns.
 _DELETE: Final = Op.DELETE
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
+
+
+class OpenCache(Protocol):
+    """A read cache (`recipes/cache.py`), which must learn of its client's own writes."""
+
+    def _invalidate(self, name: bytes) -> None: ...
+    def _invalidate_all(self, is_selected: Callable[[bytes], bool]) -> None: ...
 
 
 async def write(client: WriteClient, request: WriteRequest, timeout: float | None) -> Written:
@@ -125,6 +131,13 @@ async def send(client: WriteClient, plan: WritePlan, timeout: float | None) -> W
             invalidate_written(client.caches, request.writes)
     client.hints.record_writes(request.writes, written.versions)
     return written
+
+
+def invalidate_written(caches: frozenset[OpenCache], writes: Sequence[Write]) -> None:
+    """Invalidate the keys of writes that may have been applied. Thread-safe."""
+    for cache in caches:
+        for write in writes:
+            cache._invalidate(write.key)
 
 
 async def _transact(

@@ -54,7 +54,6 @@ from shardkv.client.engine.operation import TICK_SECONDS, Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.loop_thread import Inbox
-from shardkv.client.open_caches import invalidate_written
 from shardkv.client.scope import current_scopes, fences_of, process_scopes
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.client.txn.joined import refuse_in_transaction
@@ -74,7 +73,7 @@ from shardkv.client.write_plan import (
     single_request,
     to_pending,
 )
-from shardkv.client.writer import retry_unique, seconds_left
+from shardkv.client.writer import invalidate_written, retry_unique, seconds_left
 from shardkv.common.consistency import Consistency, reading
 from shardkv.common.types import KEEP, Answer, Code, Keep, KeyVersion, Row
 from shardkv.errors import CheckFailed, ShardKVError, UniqueCheckNeeded

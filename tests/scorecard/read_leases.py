@@ -133,8 +133,8 @@ _ROWS = (
         "A63", "a snapshot across groups relies on the lease", USERS + "[locked_snapshot]",
         Edit(
             "shardkv.client.txn.snapshots",
-            "clerk._internals.read_row(key, retry_policy.remaining)",
-            "clerk.get_row(key)",
+            "store._internals.read_row(key, retry_policy.remaining)",
+            "store.get_row(key)",
         ),
     ),
     (

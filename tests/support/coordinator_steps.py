@@ -3,15 +3,26 @@
 Each call of a `Driver` method becomes a step, and the value that is sent back is its result.
 """
 
+import asyncio
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.txn.coordinator import AllocatedId, Coordinator, Outcome
-from shardkv.protocol.commands import Commit, Participant, Prepare, ResolveOutcome, TransactionId
+from shardkv.client.txn.transaction import TransactionPending, Write
+from shardkv.protocol.commands import (
+    Check,
+    Commit,
+    Participant,
+    Prepare,
+    ResolveOutcome,
+    TransactionId,
+)
 
 Steps = Generator[Any, Any, None]
+_IDLE_LOOP = asyncio.BaseEventLoop()
+_IDLE_LOOP.close()
 
 
 class AllocateId(NamedTuple):
@@ -155,6 +166,11 @@ class _Background:
 
     def __del__(self) -> None:
         self._work.close()
+
+
+def request_of(checks: Sequence[Check], writes: Sequence[Write]) -> TransactionPending:
+    """Return a coordinator's request. Its future is unused, so the loop need not run."""
+    return TransactionPending(asyncio.Future(loop=_IDLE_LOOP), tuple(checks), tuple(writes), 0)
 
 
 def steps_of(coordinator: Coordinator, group_of: Callable[[ShardId], GroupId]) -> Steps:

@@ -49,6 +49,7 @@ from tests.support.coordinator_steps import (
     ReportResult,
     RunInBackground,
     ScheduleForget,
+    request_of,
     steps_of,
 )
 from tests.support.migration_model import ELSEWHERE, GIDS, SHARDS, Proposal, World
@@ -517,7 +518,7 @@ class Client:
         world = self.world
         coordinator = Coordinator(
             split_by_shard(checks, writes, shard_of),
-            writes,
+            request_of(checks, writes),
             clock=lambda: float(world.now),
             deadline=world.now + self.rng.choice((5.0, 100.0, 1000.0)),
             rng=self.rng,

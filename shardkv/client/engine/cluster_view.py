@@ -53,8 +53,8 @@ class Subscriber(NamedTuple):
 
     in_flight: Sized
     """The engine's operations in flight. Refreshing stops while no subscriber has any."""
-    on_view: Callable[[View, bool], None]
-    """Called with each accepted view, and with whether its configuration is new."""
+    on_view: Callable[[bool], None]
+    """Called after each accepted view, with whether its configuration is new."""
     on_denied: Callable[[ShardKVError], None]
     """Called with the reason when the cluster rejects this client permanently."""
 
@@ -132,7 +132,7 @@ class ClusterView:
         self.failure = ""
         is_new = before is None or view.config.number != before.config.number
         for subscriber in list(self._subscribers):  # Rerouting may create another engine.
-            subscriber.on_view(view, is_new)
+            subscriber.on_view(is_new)
 
     def members(self, gid: GroupId) -> tuple[Address, ...]:
         """Return the client addresses of a group's members in the current view."""
@@ -266,7 +266,7 @@ class ClusterView:
         return self._diagnosis.outage_reason(gid)
 
     def describe_any_outage(self) -> str:
-        """Return `outage` for all groups, and schedule a new diagnosis. Used by listings."""
+        """Return `describe_outage` for all groups, and schedule a new diagnosis."""
         if self._diagnosis is None:
             return self.local_outage()
         self._diagnosis.suspect_outage()

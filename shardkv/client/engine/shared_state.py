@@ -70,6 +70,8 @@ class SharedState:
         """Returns the first sequence number of a new session."""
         self.leaders = Leaders(view.members, view.refresh)
         self.budget = Budget()
+        self.lock_polls = 0
+        """The number of long polls in flight for positions in lock queues."""
         self.may_shed = True
         """Whether operations may fail early. A node's own client has only admitted ones."""
         self.tracer = tracer

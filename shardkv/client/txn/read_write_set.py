@@ -49,7 +49,7 @@ class Attempt:
         self.is_rerun = is_rerun
         self.rows: dict[bytes, Row] = {}
         self.refusal: InvalidArgument | None = None
-        self._ranges: ListedRanges | None = None
+        self._ranges = ListedRanges()
         self._listed: dict[bytes, Row] = {}  # Their rows, which need no check of their own.
         self._fences: dict[Fence, None] = {}
         self._session: ReadSession | None = None
@@ -62,7 +62,6 @@ class Attempt:
     def end_listing(self, listing: RangeListing, ticket: int) -> list[ListEntry]:
         """Record the check that covers a listing, and return its rows."""
         entries, read = listing.finish()
-        self._ranges = self._ranges or ListedRanges()
         self._ranges.add(read._replace(ticket=ticket), listing.stored)
         for key, version, value in entries:
             if version:
@@ -76,7 +75,7 @@ class Attempt:
     @property
     def ranges(self) -> Sequence[RangeRead]:
         """The ranges that were listed, each with the keys and versions that it held."""
-        return () if self._ranges is None else self._ranges.reads
+        return self._ranges.reads
 
     def add_session(self, session: ReadSession | None) -> None:
         """Have the commit update the session of a joined call."""

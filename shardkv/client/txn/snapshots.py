@@ -54,13 +54,13 @@ _RETRIABLE_ERRORS: Final = (CheckFailed, OutcomeUnknown, SessionError)
 
 
 async def snapshot(
-    clerk: TransactionStore, keys: Sequence[bytes], timeout: object
+    store: TransactionStore, keys: Sequence[bytes], timeout: object
 ) -> Sequence[Row]:
     """Implement `AsyncStore.snapshot`."""
-    retry_policy, conflicts = clerk._internals.retry_policy(timeout), 0
+    retry_policy, conflicts = store._internals.retry_policy(timeout), 0
     if len(keys) == 1:  # A frame with a single get could be served under a read lease.
-        return await _read_all(clerk, keys, retry_policy)
-    operations = clerk._internals.engine
+        return await _read_all(store, keys, retry_policy)
+    operations = store._internals.engine
     routing = await operations.routing(retry_policy.remaining)
     loop = asyncio.get_running_loop()
     while True:
@@ -71,20 +71,20 @@ async def snapshot(
         result = await read_in_one_frame(operations.network, groups, keys, deadline)
         if isinstance(result, list):
             return [*map(value_row, keys, result)]
-        rows = await _read_all(clerk, keys, retry_policy)
+        rows = await _read_all(store, keys, retry_policy)
         with suppress(*_RETRIABLE_ERRORS):
             if result is IncompleteReason.NEEDS_SPLIT and conflicts >= CONFLICTS_MAX:
-                return await _read_locked(clerk, keys, rows, retry_policy)
+                return await _read_locked(store, keys, rows, retry_policy)
             if result is IncompleteReason.NEEDS_SPLIT:
                 conflicts += 1
                 checks = [Version(key, row.version) for key, row in zip(keys, rows, strict=True)]
-                await clerk.txn(checks, timeout=retry_policy.remaining)
+                await store.txn(checks, timeout=retry_policy.remaining)
                 return rows
         await asyncio.sleep(retry_policy.next_backoff())
 
 
 async def _read_locked(
-    clerk: TransactionStore,
+    store: TransactionStore,
     keys: Sequence[bytes],
     seen: Sequence[Row],
     retry_policy: RetryPolicy,
@@ -93,16 +93,16 @@ async def _read_locked(
     found: list[Row] = []
 
     async def read() -> None:
-        found[:] = await _read_all(clerk, keys, retry_policy)
+        found[:] = await _read_all(store, keys, retry_policy)
 
     exists = {key: bool(row.version) for key, row in zip(keys, seen, strict=True)}
     size = sum([len(row.value or b"") for row in seen])
-    await clerk._internals.transactions().read_locked(exists, read, size, retry_policy.remaining)
+    await store._internals.transactions().read_locked(exists, read, size, retry_policy.remaining)
     return found
 
 
 async def snapshot_range(
-    clerk: TransactionStore, prefix: Any, start: Any, end: Any, timeout: Any
+    store: TransactionStore, prefix: Any, start: Any, end: Any, timeout: Any
 ) -> dict[bytes, Row]:
     """Implement `AsyncStore.snapshot` for a range, as a transaction that only lists it.
 
@@ -111,7 +111,7 @@ async def snapshot_range(
     """
     try:
         listed = await transact(
-            clerk, lambda t: t.list(prefix, start=start, end=end), timeout, reserves_at_once=True
+            store, lambda t: t.list(prefix, start=start, end=end), timeout, reserves_at_once=True
         )
     except OutcomeUnknown as unknown:  # It writes nothing.
         raise Unavailable(f"the snapshot was not confirmed: {unknown.cause or unknown}") from None
@@ -119,14 +119,14 @@ async def snapshot_range(
 
 
 async def _read_all(
-    clerk: TransactionStore, keys: Sequence[bytes], retry_policy: RetryPolicy
+    store: TransactionStore, keys: Sequence[bytes], retry_policy: RetryPolicy
 ) -> list[Row]:
     """Read the keys a few at a time, so that memory use stays within the snapshot size limit."""
     found: list[Row] = []
     for at in range(0, len(keys), CONCURRENT_READS):
         batch = keys[at : at + CONCURRENT_READS]
         rows = await asyncio.gather(
-            *[clerk._internals.read_row(key, retry_policy.remaining) for key in batch]
+            *[store._internals.read_row(key, retry_policy.remaining) for key in batch]
         )
         found += map(value_row, batch, rows)
         size = sum(len(row.value or b"") for row in found)

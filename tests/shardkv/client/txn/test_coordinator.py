@@ -46,6 +46,7 @@ from tests.support.coordinator_steps import (
     Pause,
     PrepareAll,
     ReportResult,
+    request_of,
     steps_of,
 )
 from tests.support.seeds import some
@@ -244,7 +245,8 @@ class World:
         """Take locking snapshots, each of which must show the same total balance."""
         keys = [b"a%d" % account for account in range(ACCOUNTS)]
 
-        exist = split_by_shard([Check(CheckKind.VERSION, key, None) for key in keys], (), shard_of)
+        checks = [Check(CheckKind.VERSION, key, None) for key in keys]
+        exist = split_by_shard(checks, (), shard_of)
         balances: dict[bytes, int] = {}
 
         async def read() -> None:
@@ -258,7 +260,12 @@ class World:
         while not self.calm:
             deadline = self.loop.time() + 5
             snapshot = LockedRead(
-                exist, read, clock=self.loop.time, deadline=deadline, rng=self.rng
+                exist,
+                request_of(checks, ()),
+                read,
+                clock=self.loop.time,
+                deadline=deadline,
+                rng=self.rng,
             )
             if isinstance(await client.coordinate(snapshot), TxnResult):
                 assert sum(balances.values()) == ACCOUNTS * OPENING
@@ -290,7 +297,7 @@ class Client:
         began = world.loop.time()
         steps = Coordinator(
             split_by_shard(checks, writes, shard_of),
-            writes,
+            request_of(checks, writes),
             clock=world.loop.time,
             deadline=began + rng.choice((0.1, 1.0, 5.0)),
             rng=rng,
@@ -433,7 +440,7 @@ def test_prepare_timeout_before_commit_fails_definitely() -> None:
     asking = steps_of(
         Coordinator(
             split_by_shard((), writes, shard_of),
-            writes,
+            request_of((), writes),
             clock=lambda: now,
             deadline=1.0,
             rng=Random(1),
@@ -459,7 +466,11 @@ def test_failed_check_is_reported_despite_unresponsive_shard(order: int) -> None
     checks = [Check(CheckKind.AT_LEAST, key, 1) for key in (b"a0", b"a1", b"a2")]
     asking = steps_of(
         Coordinator(
-            split_by_shard(checks, (), shard_of), (), clock=lambda: 0.0, deadline=1.0, rng=Random(1)
+            split_by_shard(checks, (), shard_of),
+            request_of(checks, ()),
+            clock=lambda: 0.0,
+            deadline=1.0,
+            rng=Random(1),
         ),
         lambda shard: GroupId(1 + shard),
     )

@@ -44,6 +44,7 @@ from tests.support.coordinator_steps import (
     ReportResult,
     RunInBackground,
     ScheduleForget,
+    request_of,
     steps_of,
 )
 from tests.support.stores import ok
@@ -77,7 +78,7 @@ class Transaction:
         self.now, self.steps, self.groups = START, [], groups
         shares = split_by_shard(checks, writes, lambda key: int(key[:1]))
         timing = {"clock": lambda: self.now, "deadline": START + TIMEOUT, "rng": Random(1)}
-        self.coordinator = kind(shares, writes, **timing, **more)
+        self.coordinator = kind(shares, request_of(checks, writes), **timing, **more)
 
     def run(self, replies=None, durations=None):
         """Run to the end, with the first replies to each type of step, and the time it takes."""
@@ -337,7 +338,7 @@ def test_a_failed_read_under_locks_aborts_without_a_commit():
     async def read():
         raise DENIED
 
-    txn = Transaction(writes=(), kind=lambda shares, _, **more: LockedRead(shares, read, **more))
+    txn = Transaction(writes=(), kind=lambda *what, **more: LockedRead(*what, read, **more))
     txn.run()
 
     assert txn.kinds_after(PrepareAll) == [KeepAlive, Release, FinishAll, ReportResult]

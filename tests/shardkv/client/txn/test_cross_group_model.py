@@ -32,6 +32,7 @@ from tests.support.coordinator_steps import (
     PrepareAll,
     QueryOutcome,
     Release,
+    request_of,
     steps_of,
 )
 from tests.support.cross_group_model import run, shard_of
@@ -83,7 +84,11 @@ def test_replanning_settles_previous_transaction_id_first() -> None:
     still be applied, so nothing else may be sent until that is ruled out."""
     writes = [BatchWrite(Op.PUT, key, b"x") for key in (b"0a", b"3a")]
     coordinator = Coordinator(
-        split_by_shard((), writes, shard_of), writes, clock=lambda: 0.0, deadline=9.0, rng=Random(1)
+        split_by_shard((), writes, shard_of),
+        request_of((), writes),
+        clock=lambda: 0.0,
+        deadline=9.0,
+        rng=Random(1),
     )
     number = AllocatedId(TransactionId(S3, SessionId(1), 1), 1)
     steps = steps_of(coordinator, lambda shard: GIDS[0])
