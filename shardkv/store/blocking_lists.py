@@ -1,7 +1,7 @@
 """Blocking listings whose first page is fetched on the calling thread.
 
 The thread sends requests that cover all groups (`leader_pages.py`). A small listing
-ends with their responses. The event loop fetches any further pages (`client/scan.py`).
+ends with their responses. The event loop fetches any further pages (`shardkv/client/scan.py`).
 
 Invariant: **the first page covers every shard exactly once, or is not used at all.** The requests
 divide the shards among the groups by one configuration, and a page without parts covers exactly the

@@ -24,11 +24,18 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.common.limits import SESSION_WINDOW
 from shardkv.common.routing import Routing
 from shardkv.common.types import Answer, KeyVersion, SessionId
-from shardkv.protocol.command_codec import encode, encode_mutation
+from shardkv.protocol.command_codec import (
+    StepResult,
+    decode_step,
+    encode,
+    encode_mutation,
+    is_deferred_step,
+)
 from shardkv.protocol.commands import (
     Batch,
     BatchWrite,
     Commit,
+    DeleteRange,
     Finish,
     ForgetOutcomes,
     IdempotencyKey,
@@ -194,6 +201,32 @@ class BatchPending(Pending):
 
     def to_wire(self) -> bytes:
         return encode(Batch(*self.numbers(), self.writes, self.idempotency_key))
+
+
+class StepPending(Pending):
+    """One `DeleteRange` command. Its future resolves to a `StepResult` and whether it defers."""
+
+    __slots__ = ("fields",)
+
+    def __init__(
+        self,
+        future: "asyncio.Future[Any]",
+        shard: ShardId,
+        prefix: bytes,
+        start: bytes,
+        end: bytes | None,
+        keys_max: int,
+    ) -> None:
+        super().__init__(future, prefix, Op.DELETE)
+        self.shard = shard
+        self.fields = prefix, start, end, keys_max
+        self.size += len(start) + len(end or b"")
+
+    def parse_result(self, answer: Answer) -> tuple[StepResult, bool]:
+        return decode_step(answer.details), is_deferred_step(answer.details)
+
+    def to_wire(self) -> bytes:
+        return encode(DeleteRange(*self.numbers(), *self.fields, True))
 
 
 Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep

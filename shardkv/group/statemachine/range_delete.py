@@ -15,8 +15,8 @@ A step has the following properties:
    the prefix is sufficient.
 6. *It deletes only users' keys* (`protocol/internal_keys.py`), from feature level 7 on. A command
    of format 7 stops at a row that needs other shards, and defers it to the client
-   (`client/range_delete.py`). A command of format 6, as old logs hold them, keeps such a row
-   if it may be internal, and leaves a deleted head's segments to the gateway's sweep.
+   (`shardkv/client/range_delete.py`). A command of format 6, as old logs hold them, keeps such a
+   row if it may be internal, and leaves a deleted head's segments to the gateway's sweep.
 
 Every replica must select the same keys, so the rules depend only on the command and on the group's
 feature level (`old_rules.py`). A leader admits no new step below level 7.
