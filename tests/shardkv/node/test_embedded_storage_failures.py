@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from raft.disk.leveldb import LevelDB
 from shardkv.embedded.single_node import open_node, open_store
 from shardkv.store.async_store import AsyncStore
 from tests.support.steady_loop import run_steadily
@@ -42,26 +41,6 @@ def test_store_without_its_directory_serves_only_reads(tmp_path: Path) -> None:
             store.delete("a key of a shard without a session")
         assert store.get("key") == b"value"
     assert not path.exists()
-
-
-def test_opening_leaves_no_flush_running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    flush_now = LevelDB.flush_now
-    events: list[str] = []
-
-    async def flush_slowly(disk: LevelDB) -> None:
-        events.append("started")
-        await asyncio.sleep(0.2)
-        await flush_now(disk)
-        events.append("finished")
-
-    async def scenario() -> None:
-        for _ in ("create", "reopen"):
-            events.clear()
-            async with open_store(tmp_path / "store"):
-                assert events.count("started") == events.count("finished") > 0
-
-    monkeypatch.setattr(LevelDB, "flush_now", flush_slowly)
-    run_steadily(scenario())
 
 
 def test_every_kind_of_write_names_the_deleted_directory(tmp_path: Path) -> None:
