@@ -23,13 +23,14 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
-from shardkv import aio, sync
+from shardkv import aio
 from shardkv.access.table import User, UserIndex, UserTable
 from shardkv.cli import listing
 from shardkv.errors import Closed
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.protocol.list_pages import LIST
 from shardkv.redis.gateway import Gateway, NoAuthStore
+from shardkv.store import blocking_store
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from tests.support.http import SimFront, silent
@@ -112,7 +113,7 @@ def running_world(directory: Path, patch: pytest.MonkeyPatch) -> Iterator[World]
     patch.setattr(asyncio, "to_thread", on_the_loop)  # The simulator has no threads.
     patch.setattr("shardkv.cli.request._run_in_new_loop", world.run)
     patch.setattr(aio, "connected", connected)
-    patch.setattr(sync, "RunningStore", lambda *_, **__: _RunningStore(world.trial))
+    patch.setattr(blocking_store, "RunningStore", lambda *_, **__: _RunningStore(world.trial))
     patch.setattr(listing, "_accepts_hinted_writes", accepts_hinted_writes)
     try:
         world.run(world.start())
