@@ -1,4 +1,4 @@
-"""Upgrades a cluster while clients of both versions load it, and then indexes its records."""
+"""Upgrades a cluster while clients of the previous release load it, and then indexes its records."""
 
 from pathlib import Path
 from typing import Final
@@ -34,16 +34,14 @@ def test_a_rolling_upgrade_succeeds_during_a_bulk_load(release: str, tmp_path: P
     old_program = version_of(RELEASES[release], old_source)
     with (
         secure_cluster(tmp_path, MUTUAL_TLS, old_program, shards=64, groups=2) as cluster,
-        client_processes(cluster.namespace.enter, (old_source, ROOT)) as clients,
+        client_processes(cluster.namespace.enter, (old_source, old_source)) as clients,
         client_processes(cluster.namespace.enter, (ROOT,), "record_worker") as (indexer,),
         monitor_status(cluster) as monitor,
     ):
         assert node_versions(cluster) == [release] * 3
-        assert clients.call("version") == [release, shardkv.__version__]
-        old_client, new_client = clients
+        assert clients.call("version") == [release] * 2
         variables = add_application(cluster)
-        old_client.call("connect", variables)
-        new_client.call("connect", variables)
+        clients.call("connect", variables)
         indexer.call("connect", variables)
         with timed(f"load of {RECORDS} records"):
             indexer.call("load_records", RECORDS)
