@@ -47,6 +47,13 @@ _EXCEEDED_LIMITS: Final = {
     ),
     Code.TOO_MANY_INDEXES: f"a shard is limited to {INDEXES_MAX} indexes; drop one first",
 }
+_OBSTACLES: Final = {
+    Code.KEY_LOCKED: "a transaction has locked the key in shard {shard}",
+    Code.DEFERRED: "an older transaction has reserved a range in shard {shard}",
+    Code.LOCK_CONFLICT: "another transaction has locked a key in shard {shard}",
+    Code.ABORTED: "the transaction was aborted before its commit reached the home shard",
+    Code.FEATURE_LEVEL_TOO_LOW: "group {group} does not accept transactions yet",
+}
 
 
 def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError | None:
@@ -77,22 +84,14 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
             return IdempotencyKeyReused()
         case Code.TOO_MANY_IDEMPOTENCY_KEYS:
             return TooManyIdempotencyKeys(answer.limit)
+        case _ if code in _OBSTACLES:
+            return Unavailable(_OBSTACLES[code].format(shard=shard, group=group))
         case Code.SESSION_EXPIRED:
             return SessionExpired()
         case Code.SEQUENCE_STALE:
             return SequenceStale()
         case Code.SEQUENCE_OVER_WINDOW:
             return WindowFull(answer.limit)
-        case Code.KEY_LOCKED:
-            return Unavailable(f"a transaction has locked the key in shard {shard}")
-        case Code.DEFERRED:
-            return Unavailable(f"an older transaction has reserved a range in shard {shard}")
-        case Code.LOCK_CONFLICT:
-            return Unavailable(f"another transaction has locked a key in shard {shard}")
-        case Code.ABORTED:
-            return Unavailable(
-                "the transaction was aborted before its commit reached the home shard"
-            )
         case Code.SUPERSEDED:
             return not_applied("a later write by the same client superseded this one")
         case Code.TRANSACTION_NOT_FOUND:
@@ -111,19 +110,12 @@ def error_of(answer: Answer, *, shard: ShardId, group: GroupId) -> ShardKVError 
             return ShardNotReady(shard, group, ConfigNumber(number), GroupId(source))
         case Code.SHARD_NOT_LOCAL:
             return WrongGroup(ShardId(answer.shard), group, ConfigNumber(0))
-        case Code.FEATURE_LEVEL_TOO_LOW:
-            return Unavailable(f"group {group} does not accept transactions yet")
         case Code.UNIQUE_CHECK_NEEDED:
             prefix_bytes, *operation = details
             return _with_operation(UniqueCheckNeeded(prefix_bytes), operation)
         case Code.BAD_COMMAND:
             return BadCommand(f"group {group} does not recognize the command")
-        case (
-            Code.STALE_CONFIG
-            | Code.CONFIG_OUT_OF_ORDER
-            | Code.MIGRATION_IN_PROGRESS
-            | Code.TRANSFER_MISMATCH
-        ):
+        case _:  # The other codes reject a configuration or a step of a migration.
             return StepRefused(code, details)
 
 

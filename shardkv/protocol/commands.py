@@ -935,11 +935,6 @@ def check_value(value: bytes) -> None:
         raise ValueTooLong(len(value))
 
 
-def needs_fine_grained_ttl(writes: Sequence[BatchWrite | Addition]) -> bool:
-    """Return whether a write keeps its key's TTL or sets one below 1 s, which needs format 4."""
-    return any(write.ttl_ms is not None and write.ttl_ms < WHOLE_SECOND_MS for write in writes)
-
-
 def check_ttl(ttl_ms: int | None) -> None:
     """Raise `TtlOutOfRange` if the TTL is out of range."""
     if ttl_ms is not None and not TTL_SECONDS_MIN * 1000 <= ttl_ms <= TTL_SECONDS_MAX * 1000:

@@ -277,7 +277,7 @@ def _with_optional_fields(request: ListRequest, fields: list[Any]) -> ListReques
     if extra is Extra.COUNT and (request.bounds.reverse or request.bounds.delimiter):
         raise BadFrame("a count cannot be reversed or have a delimiter")
     _check_column("cursors", cursors, _OPTIONAL_BYTES, shards if cursors else 0)
-    for cursor in set(cursors):
+    for cursor in dict.fromkeys(cursors):
         _decode_cursor(cursor)
     for column in (epochs, indexes):
         _check_column("positions", column, _INTEGERS, shards if epochs else 0)

@@ -2,7 +2,7 @@
 
 A lock is a queue of keys under `{name}/lock/`, one *claim* for each client that wants it. The claim
 with the lowest version holds the lock (`shardkv/recipes/lock_queue.py`). An operator lists
-locks with `admin.locks`, which takes an empty request and returns `Locks`. A client waits for its
+locks with `monitoring.DETAILS`, whose reply then includes `Locks`. A client waits for its
 turn with `queue`:
 
 =========  ============================================================================
@@ -12,8 +12,7 @@ response   [format, status, the key's `QueueStatus`]
 
 The keys that start with `prefix` form a queue, ordered by version. They are all in the same shard
 as `key`, which is already in the queue or is being written to it. The leader responds when `key` is
-first, or after `wait_ms`. Older nodes do not implement these methods. In that case, and whenever
-the response is UNKNOWN, the caller must list the keys instead.
+first, or after `wait_ms`. If the response is UNKNOWN, the caller must list the keys instead.
 """
 
 from collections.abc import Callable, Iterable

@@ -66,7 +66,6 @@ from shardkv.protocol.commands import (
     check_transaction,
     check_ttl,
     check_value,
-    needs_fine_grained_ttl,
     operand_bytes,
 )
 from shardkv.protocol.fields import (
@@ -228,17 +227,18 @@ def decode_commit(fields: list[Any]) -> Commit:
         if rows != [] or key is not None or shard_id(home) not in shards:
             raise BadCommand("a large Commit must have only participants, including its home shard")
         return Commit(home, session, seq, floor, (), shards)
-    parts, oldest = _decode_parts(rows, home, False, TRANSACTION_BYTES_MAX)
+    parts = _decode_parts(rows, home, False, TRANSACTION_BYTES_MAX)
     participants = () if others == [] else _decode_participants(others, parts)
     if key is not None:
         if len(parts) > 1 or participants:
             raise BadCommand("a transaction with an idempotency key must stay within one shard")
         key = decode_idempotency_key(key)
-    if oldest == TRANSACTION_FORMAT and (participants or key is not None):
-        oldest = TWO_PHASE_FORMAT
-    if version != oldest:
-        raise BadCommand(f"this transaction must be encoded in format {oldest}")
-    return _new(Commit, (parts[0][0], session, seq, floor, parts, participants, key, 0, (), False))
+    command = _new(
+        Commit, (parts[0][0], session, seq, floor, parts, participants, key, 0, (), False)
+    )
+    if version != commit_format(command):
+        raise BadCommand(f"this transaction must be encoded in format {commit_format(command)}")
+    return command
 
 
 def _decode_commit_with_ticket(fields: list[Any]) -> Commit:
@@ -250,7 +250,7 @@ def _decode_commit_with_ticket(fields: list[Any]) -> Commit:
     if key is not None and not is_idempotent:
         raise BadCommand("a transaction of format 8 must not have an idempotency key")
     length_max = IDEMPOTENT_BYTES_MAX if is_idempotent else TRANSACTION_BYTES_MAX
-    parts, _ = _decode_parts(rows, shard_id(home), True, length_max)
+    parts = _decode_parts(rows, shard_id(home), True, length_max)
     command = Commit(
         home,
         session,
@@ -301,7 +301,10 @@ def prepare_format(command: Prepare) -> int:
     if command.is_piece:
         length = check_transaction((command.part,), length_max=TRANSACTION_KEY_BYTES_MAX)
         return OVERSIZE_FORMAT if length > TRANSACTION_BYTES_MAX else LARGE_FORMAT
-    return FINE_TTL_FORMAT if needs_fine_grained_ttl(command.writes) else TWO_PHASE_FORMAT
+    for write in command.writes:
+        if write.ttl_ms is not None and write.ttl_ms < WHOLE_SECOND_MS:
+            return FINE_TTL_FORMAT
+    return TWO_PHASE_FORMAT
 
 
 def prepare_fields(command: Prepare) -> tuple[Any, ...]:
@@ -332,17 +335,13 @@ def decode_prepare(fields: list[Any]) -> Prepare:
         raise BadCommand("the home must be a shard, and its part belongs in the Commit")
     may_be_oversize = is_piece and version != LARGE_FORMAT
     length_max = TRANSACTION_KEY_BYTES_MAX if may_be_oversize else TRANSACTION_BYTES_MAX
-    ((_, checks, writes),), oldest = _decode_parts(
-        [[shard, checks, writes]], shard, has_ticket, length_max
-    )
+    ((_, checks, writes),) = _decode_parts([[shard, checks, writes]], shard, has_ticket, length_max)
     id_ = _new(TransactionId, (home, home_session, home_seq))
     command = _new(
         Prepare,
         (shard, session, seq, floor, id_, home_floor, checks, writes, is_piece, ticket, verified),
     )
-    # Only fine TTLs and the size of a piece can still call for another format.
-    is_ambiguous = version == OVERSIZE_FORMAT or FINE_TTL_FORMAT in (version, oldest)
-    if is_ambiguous and version != prepare_format(command):
+    if version != LARGE_FORMAT and version != prepare_format(command):  # That size is checked.
         raise BadCommand(f"this Prepare must be encoded in format {prepare_format(command)}")
     return command
 
@@ -353,17 +352,13 @@ def _write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]
 
 def _decode_parts(
     rows: Any, home: Any, has_ticket: bool, length_max: int
-) -> tuple[tuple[Participant, ...], int]:
-    """Decode the parts of a transaction, and enforce the limits of `check_transaction`.
-
-    Returns:
-        The parts, and the oldest format that can represent their order and their TTLs.
-    """
+) -> tuple[Participant, ...]:
+    """Decode the parts of a transaction, and enforce the limits of `check_transaction`."""
     if type(rows) is not list:
         raise BadCommand(f"parts must be an array, got {type(rows).__name__}")
     parts: list[Participant] = []
     count = length = 0
-    oldest, before = TRANSACTION_FORMAT, SLOTS
+    before = SLOTS
     # Most shards have no key in a checked range, and therefore share their checks.
     shared_rows: object = None
     shared: tuple[Check, ...] = ()
@@ -376,8 +371,6 @@ def _decode_parts(
             raise BadCommand("the parts must be the home shard, then other shards that descend")
         if parts:
             before = shard
-            if shard > home and oldest == TRANSACTION_FORMAT:
-                oldest = TWO_PHASE_FORMAT
         if type(check_rows) is not list or type(write_rows) is not list:
             raise BadCommand("the checks and writes of a part must be arrays")
         if not check_rows and not write_rows:
@@ -416,33 +409,39 @@ def _decode_parts(
             if is_shared:
                 shared_rows, shared, shared_length = check_rows, checks, length - start
 
-        writes: list[BatchWrite | Addition] = []
-        for each in write_rows:
-            if type(each) is not list or len(each) != 5:
-                raise BadCommand("a write must be an array of op, key, value, version and TTL")
-            op, key, value, version, ttl = each
-            if (
-                type(op) is int
-                and op == _PUT
-                and type(key) is type(value) is bytes
-                and KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX
-                and len(value) <= VALUE_BYTES_MAX
-                and (version is None or (type(version) is int and 0 <= version <= INTEGER_MAX))
-                and (ttl is None or (type(ttl) is int and 0 <= ttl <= _TTL_MS_MAX))
-            ):
-                writes.append(_new(BatchWrite, (_OP_PUT, key, value, version, ttl)))
-                length += len(key) + len(value)
-            else:
-                writes.append(_decode_write(op, key, value, version, ttl))
-                length += len(key) + (0 if op == _ADD else len(value))
-            if ttl is not None and oldest != FINE_TTL_FORMAT:
-                oldest = FINE_TTL_FORMAT if ttl < WHOLE_SECOND_MS else TWO_PHASE_FORMAT
-        parts.append(_new(Participant, (shard, checks, tuple(writes))))
+        writes, size = _decode_writes(write_rows) if write_rows else ((), 0)
+        length += size
+        parts.append(_new(Participant, (shard, checks, writes)))
     if not parts:
         raise TransactionCount(0)
     if length > length_max:
         raise TransactionTooLong(length, limit=length_max)
-    return tuple(parts), oldest
+    return tuple(parts)
+
+
+def _decode_writes(rows: list[Any]) -> tuple[tuple[BatchWrite | Addition, ...], int]:
+    """Return the writes of one part, and the size of their keys and values."""
+    writes: list[BatchWrite | Addition] = []
+    length = 0
+    for each in rows:
+        if type(each) is not list or len(each) != 5:
+            raise BadCommand("a write must be an array of op, key, value, version and TTL")
+        op, key, value, version, ttl = each
+        if (
+            type(op) is int
+            and op == _PUT
+            and type(key) is type(value) is bytes
+            and KEY_BYTES_MIN <= len(key) <= KEY_BYTES_MAX
+            and len(value) <= VALUE_BYTES_MAX
+            and (version is None or (type(version) is int and 0 <= version <= INTEGER_MAX))
+            and (ttl is None or (type(ttl) is int and 0 <= ttl <= _TTL_MS_MAX))
+        ):
+            writes.append(_new(BatchWrite, (_OP_PUT, key, value, version, ttl)))
+            length += len(key) + len(value)
+        else:
+            writes.append(_decode_write(op, key, value, version, ttl))
+            length += len(key) + (0 if op == _ADD else len(value))
+    return tuple(writes), length
 
 
 def _decode_check(number: Any, key: Any, operand: Any, has_ticket: bool) -> Check:

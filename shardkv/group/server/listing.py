@@ -132,7 +132,7 @@ def _spans(server: GroupServer, request: ListRequest) -> list[Range | Answer]:
     if request.bounds == WHOLE_PREFIX:
         return server.machine.spans(shards, cursors, request.prefix)
     whole = server.machine.spans(shards, [None] * len(shards), request.prefix)
-    left = {after: request.bounds.after_cursor(after) for after in set(cursors)}
+    left = {after: request.bounds.after_cursor(after) for after in dict.fromkeys(cursors)}
     return [
         span if isinstance(span, Answer) else narrow_span(span, left[after], DATA_KEY_BYTES)
         for after, span in zip(cursors, whole, strict=True)

@@ -33,7 +33,7 @@ from shardkv.common.types import SessionId
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import decode_or_refuse
 from shardkv.protocol.access import OWNER, decode_owner_reply, decode_owner_request
-from shardkv.protocol.kv import FORMAT, BadFrame, pack
+from shardkv.protocol.kv import FORMAT, BadFrame, encode_message, pack
 from shardkv.util.singleflight import SingleFlight
 
 LOOKUP_SECONDS: Final = 0.5
@@ -107,22 +107,26 @@ class SessionOwners:
             return ""
         gids = view.config.shards[shard], view.config.previous[shard]
         members = {to: None for gid in gids if gid != NO_GROUP for to in members_of(view, gid)}
-        requests = [asyncio.create_task(self._query_member(to, session)) for to in members]
+        replies: asyncio.Queue[str | None] = asyncio.Queue()
+        requests = [asyncio.create_task(self._query_member(to, session, replies)) for to in members]
         try:
-            for reply in asyncio.as_completed(requests):
-                if (owner := await reply) is not None:
+            for _ in requests:
+                if (owner := await replies.get()) is not None:
                     return owner
             return None
         finally:
             await cancel_and_wait(*requests)
 
-    async def _query_member(self, to: Address, session: Session) -> str | None:
+    async def _query_member(
+        self, to: Address, session: Session, replies: "asyncio.Queue[str | None]"
+    ) -> None:
         try:
-            body = pack((FORMAT, *session))
+            body = encode_message(session)
             reply = await self._transport.call(to, OWNER, body, timeout=LOOKUP_SECONDS)
-            return decode_owner_reply(reply)
+            owner = decode_owner_reply(reply)
         except (RpcError, BadFrame):
-            return None
+            owner = None
+        replies.put_nowait(owner)
 
     async def _handle_query(self, body: bytes) -> bytes:
         shard, session = decode_or_refuse(decode_owner_request, body)

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
 from labrpc.transport import Transport
-from raft.host.background import cancel_and_wait
+from raft.host.background import cancel_and_wait, start_background_task
 from raft.host.replica import Replica
 from shardkv.diagnosis.ask_nodes import CALL_SECONDS, try_call
 from shardkv.group.server.cluster_level import node_addresses
@@ -154,10 +154,15 @@ class WallClocks:
         """Return by how much the clocks of this node and of these are ahead of the loop's clock."""
         own = self.wall() - self._loop.time()
         readings = [Bounds(own, own)]
-        calls = [asyncio.create_task(self._read_node(each)) for each in addresses]
+        replies: asyncio.Queue[Bounds | None] = asyncio.Queue()
+
+        async def read(address: str) -> None:
+            replies.put_nowait(await self._read_node(address))
+
+        calls = [start_background_task(read(each), "failed to read a clock") for each in addresses]
         try:
-            for reply in asyncio.as_completed(calls):
-                if (reading := await reply) is not None:
+            for _ in calls:
+                if (reading := await replies.get()) is not None:
                     readings.append(reading)
                 if _agree(readings, quorum):
                     break

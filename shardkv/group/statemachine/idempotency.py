@@ -1,7 +1,7 @@
 """Idempotency keys: deduplication of writes that are retried through a different client.
 
-Session sequence numbers deduplicate only the retries of a single clerk. An HTTP client that lost a
-response may retry through another node, and therefore through another clerk. Such a client sends an
+Session sequence numbers deduplicate only the retries of a single client. An HTTP client that lost
+a response may retry through another node, and therefore in another session. Such a client sends an
 `Idempotency-Key`, and the shard records the request's digest and result under that key for 24
 hours. The records are stored under the shard's prefix, so they migrate with the shard, as its
 sessions do:

@@ -27,7 +27,7 @@ from typing import Final
 class Phase(IntEnum):
     """The state of a shard in this group. The numeric values are part of the storage format."""
 
-    # Wire format: status replies carry these names in lower case; the CLI and web UI compare them.
+    # Status replies use these names in lower case as codes, so they never change.
     ABSENT = 0  # not stored here; owned by another group or by none
     ARRIVING = 1  # assigned to this group, and being transferred to it
     SERVING = 2  # serves clients

@@ -7,8 +7,8 @@ command (`weights.py`). No other write parses a large old record (`statemachine/
 A command is applied in one step, so the leader refuses one whose appends exceed
 `APPENDED_BYTES_MAX`. **Invariant: a refusal never contradicts a result.** It is not recorded, and
 concerns only this attempt. A command whose result is recorded is therefore admitted, and the whole
-frame is refused as invalid, after which clients of all versions isolate the command, and report an
-unknown outcome or ask the home shard if an earlier attempt may still be applied.
+frame is refused as invalid, after which the client isolates the command, and reports an unknown
+outcome or asks the home shard if an earlier attempt may still be applied.
 """
 
 from collections.abc import Sequence
