@@ -18,7 +18,11 @@ _ROWS = (
         "LC2",
         "the healer tests each link in one direction",
         DIRECTIONS,
-        Edit("shardkv.cluster.healing.peer_links", "if source == node", "if source == node < to"),
+        Edit(
+            "shardkv.cluster.healing.peer_links",
+            "failed_links(self._transport, links, clients)",
+            "failed_links(self._transport, [(a, b) for a, b in links if a < b], clients)",
+        ),
     ),
     (
         "LC3",

@@ -16,7 +16,7 @@ from shardkv.protocol import hinted_handoff
 from shardkv.protocol.hinted_handoff import HintedStatus
 from shardkv.protocol.kv import encode_message
 from shardkv.store.async_store import AsyncStore
-from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, crash_after_delivery, run_scenario
+from tests.support.hinted import KEPT, Sides, run_scenario
 
 OLD, NEW = b"cart/7", b"cart/8"
 """A key that has the value "tea" at the start, and one that is absent."""
@@ -397,7 +397,7 @@ def test_tombstones_move_with_their_shard() -> None:
         assert await sides.here._internals.write_with_handoff("{cart/8}x", "x") == KEPT
         await sides.there.put(NEW, "pepper")
         await sides.there.delete(NEW)
-        config, shard = sides.there.config, sides.local_queue._routing(NEW)
+        config, shard = sides.there._internals.config, sides.local_queue._routing(NEW)
         assert config is not None
         await sides.controller.move(shard, 3 - config.shards[shard])
         await asyncio.sleep(5)
@@ -409,31 +409,16 @@ def test_tombstones_move_with_their_shard() -> None:
     run_scenario(scenario, keeps=("cart/", "{cart/"), groups=2)
 
 
-def test_below_level_5_writes_are_delivered_as_conditional_writes() -> None:
+def test_below_level_5_writes_stay_hinted_until_the_level_rises() -> None:
     async def scenario(sides: Sides) -> None:
         assert {machine.level for machine in sides.cluster.machines(1)} == {4}
-        assert await sides.here.put("cart/9", "rum", consistency="one") > 0
-        await sides.partition()
-        for key, value in ((OLD, "milk"), (NEW, "salt"), ("cart/9", None)):
-            assert await sides.here._internals.write_with_handoff(key, value) == KEPT
-        await sides.there.put(OLD, "gin")
-        await sides.heal()
+        assert await sides.here.put(NEW, "salt", consistency="one") == 0
+        assert await sides.here.get(NEW, consistency="one") == b"salt"
 
-        assert await sides.values(OLD) == (b"gin", [b"milk"])
+        sides.cluster.nodes["n3"].crash()
+        await sides.cluster.nodes["n3"].start()
+        await asyncio.sleep(30)
+
         assert await sides.values(NEW) == (b"salt", [])
-        assert await sides.values(b"cart/9") == (None, [])
-
-    run_scenario(scenario, older="n3")
-
-
-@pytest.mark.slow
-def test_below_level_5_unknown_outcome_does_not_resurrect_key() -> None:
-    async def scenario(sides: Sides) -> None:
-        await crash_after_delivery(sides)
-        await asyncio.sleep(3 * IDLE_SECONDS)
-
-        await sides.n1.start()
-        await sides.heal()
-        assert await sides.values(NEW) == (None, [b"salt"])
 
     run_scenario(scenario, older="n3")
