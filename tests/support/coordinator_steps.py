@@ -175,4 +175,4 @@ def request_of(checks: Sequence[Check], writes: Sequence[Write]) -> TransactionP
 
 def steps_of(coordinator: Coordinator, group_of: Callable[[ShardId], GroupId]) -> Steps:
     driver = StepDriver(group_of)
-    return driver.steps(coordinator.run(driver))
+    yield from driver.steps(coordinator.run(driver))  # Steps that never start leave no coroutine.
