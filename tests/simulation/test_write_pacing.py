@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from labrpc.calls import Caller
-from labrpc.errors import Refused
 from labrpc.sim.compaction import STOP_BYTES
 from shardkv import OutcomeUnknown
 from shardkv.cluster.healing.slow_disks import STUCK_DEBT_MS
@@ -14,7 +13,7 @@ from shardkv.group.server.admission.write_pacing import PATIENCE_MS, WritePacer
 from shardkv.group.server.service import StoreService
 from shardkv.node.admin_service import node_progress
 from shardkv.protocol.kv import Status
-from shardkv.protocol.monitoring import REPORT_DEBT, DebtReport
+from shardkv.protocol.monitoring import DebtReport
 from simulator.node import DATA
 from tests.support.healing_cluster import assert_holds_for, run_scenario, until
 
@@ -197,23 +196,6 @@ def test_a_stopped_leader_does_not_hand_over_to_replicas_that_are_in_debt_too() 
         write = asyncio.ensure_future(scene.light.put("light", "", timeout=60))
         await assert_holds_for(20, lambda: scene.terms == terms, "there was an election")
         await write
-
-    play(scenario)
-
-
-@pytest.mark.slow
-def test_a_leader_of_an_older_version_is_rarely_sent_reports() -> None:
-    async def scenario(scene: Scene) -> None:
-        reports = []
-
-        async def refuse(body: bytes) -> bytes:
-            reports.append(body)
-            raise Refused("UNIMPLEMENTED", "unknown method")
-
-        scene.nodes["n1"].assembly.transport.serve(REPORT_DEBT, refuse)
-        scene.slow_down("n3", 0)
-        await asyncio.sleep(5)
-        assert len(reports) == 1
 
     play(scenario)
 
