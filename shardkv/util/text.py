@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from os import PathLike, fspath
 from typing import Final
 
-from shardctrler.types import CONTROLLER
 from shardkv.util.pem import redact_credentials, redact_secrets
 
 SHOWN_CHARACTERS_MAX: Final = 64
@@ -157,8 +156,8 @@ def _escape_if_needed(character: str) -> str:
 
 
 def group_name(gid: int) -> str:
-    """Return the display name of a group."""
-    return "the controller's group" if gid == CONTROLLER else f"group {gid}"
+    """Return the display name of a group. Group 0 is the controller's."""
+    return f"group {gid}" if gid else "the controller's group"
 
 
 def text_fields(name: str, data: bytes) -> dict[str, str]:
