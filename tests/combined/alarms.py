@@ -29,6 +29,8 @@ RESTART_FINDINGS: Final = (
 )
 INTERRUPTED_CHECKS: Final = (("alarm", "warning"),)
 """The kind and severity of a query that failed because its target was stopped."""
+NOT_UPGRADED: Final = "not upgraded yet"
+"""Part of the warning that `status` gives while a node runs the previous release."""
 CLEAR_SECONDS: Final = 5
 """The time within which docs/monitoring.md says that a finding clears."""
 COMMON_WARNINGS: Final = (NO_USER_TABLE,)
@@ -69,7 +71,7 @@ class StatusMonitor:
                 self.false_alarms.append(f"{time.strftime('%X', time.gmtime())} {finding}")
 
     def _is_explained(self, finding: dict[str, Any], began: float) -> bool:
-        if finding["kind"] in LOAD_FINDINGS:
+        if finding["kind"] in LOAD_FINDINGS or NOT_UPGRADED in finding["text"]:
             return True
         nodes = [one.node for one in self._restarts if began < one.ended + CLEAR_SECONDS]
         concerns_restart = any(node == finding["node"] or node in finding["text"] for node in nodes)

@@ -1,4 +1,4 @@
-"""Upgrades a cluster while clients of the previous release load it, and then indexes its records."""
+"""Upgrades a cluster under the load of old clients, and then indexes its records."""
 
 from pathlib import Path
 from typing import Final
