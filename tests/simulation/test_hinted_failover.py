@@ -212,7 +212,7 @@ def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
         by_shard = {
             sides.local_queue._routing(key): key for key in (b"cart/a%d" % n for n in range(20))
         }
-        keys, config = [*by_shard.values()], sides.there.config
+        keys, config = [*by_shard.values()], sides.there._internals.config
         assert config is not None and len({config.shards[shard] for shard in by_shard}) == 2
         await sides.partition()
         for key in keys:
