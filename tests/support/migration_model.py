@@ -246,7 +246,7 @@ class World:
             case Pull():
                 return self.pull(step)
             case ConfirmTakeover(shard, number, _):
-                owners = [each.shards[shard] for each in self.history.configs[number - 1 :]]
+                owners = [each.shards[shard] for each in self.history.configs[number:]]
                 asked = self.rng.choice([*dict.fromkeys(filter(None, owners))])
                 taken = self.replica(asked).machine.has_taken_over(shard, number)
                 return [Drop(shard, number)] if taken else []
