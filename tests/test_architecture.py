@@ -399,6 +399,11 @@ def boundary_violations(source: str, path: str) -> list[str]:
     own = path.removeprefix("shardkv/")
     if own.startswith(SERVERS):
         forbidden, allowed = ("client/", "store/", *FEATURES), ("client/engine/",)
+    elif own.startswith("client/engine/"):
+        forbidden = ("client/", "store/", *FEATURES)
+        allowed = ("client/engine/", "client/simulation_hooks")
+    elif own.startswith("util/"):
+        forbidden, allowed = ("",), ("util/",)
     elif own.startswith(("client/", *FEATURES)):
         shared = ("errors", "common/", "util/", "protocol/")
         forbidden, allowed = ("",), (*shared, "settings/", "access/", "diagnosis/", "client/")
@@ -427,6 +432,8 @@ def test_features_import_only_the_client_and_servers_only_its_engine() -> None:
         ("client/bulk.py", "if TYPE_CHECKING:\n from shardkv.records.schema import Schema"),
         ("records/schema.py", "from shardkv.store.async_store import AsyncStore"),
         ("records/schema.py", "from shardkv.recipes import locks"),
+        ("client/engine/link.py", "from shardkv.client.txn import coordinator"),
+        ("util/text.py", "from shardkv.errors import Closed"),
         ("recipes/locks.py", "def f():\n from shardkv import aio"),
         ("group/server/group.py", "from shardkv.client.internals import internals_of"),
     ],

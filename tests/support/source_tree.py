@@ -21,8 +21,9 @@ MAY_IMPORT: Final[Mapping[str, frozenset[str]]] = {
 
 LAYERS: Final = (
     ("errors", "common", "util"),
+    ("upgrade",),
     ("protocol", "settings"),
-    ("access", "diagnosis", "upgrade"),
+    ("access", "diagnosis"),
     ("client", "group/statemachine"),
     ("records", "recipes", "transfer/formats", "datadir", "group/server"),
     ("transfer", "cluster/admin", "group/migration"),
