@@ -69,6 +69,10 @@ def test_clients_and_leaders_of_0_9_and_of_this_release_work_together(tmp_path: 
                 words = sources, f"{client} at {leader}", *cluster.endpoints
                 done = run_program(cluster, sys.executable, "-c", OPERATIONS, *words)
                 assert done.stdout == "done\n", (client, leader, done.stderr)
+        for name in ("n2", "n3"):  # This release's `ctl verify` needs upgraded nodes.
+            cluster.kill(name)
+            cluster.restart(name)
+            cluster.wait_until_healthy()
         assert cluster.cli("ctl", "verify").status == 0
 
 
@@ -99,10 +103,11 @@ def test_the_healers_of_0_9_and_of_this_release_see_each_others_nodes_alive(tmp_
 
 def test_a_client_up_to_0_6_is_told_to_upgrade(tmp_path: Path) -> None:
     with running(tmp_path / "cluster", nodes=1, replicas=1) as cluster:
-        for release in ("0.2.0", "0.6.0"):
+        # 0.2.0 shows the reason only after its first call to the controller has timed out.
+        for release, seconds in (("0.2.0", "12"), ("0.6.0", "2")):
             old = version_of(RELEASES[release], tmp_path / release)
 
-            refused = run_program(cluster, *old, "put", "key", "value", "--timeout", "2")
+            refused = run_program(cluster, *old, "put", "key", "value", "--timeout", seconds)
 
             assert refused.returncode and "upgrade the client" in refused.stderr, refused
         assert cluster.cli("get", "key").status == 1
