@@ -253,12 +253,8 @@ class App:
         is_measured = False
         try:
             self._check_request(request, rule)
-            if not methods:
-                raise no_such_path()
             if route is None:
-                if request.method == "OPTIONS":
-                    return Reply(200, b"", (_allow_header(methods),))
-                return method_not_allowed(methods)
+                return _reply_without_route(methods, request)
             principal.is_long_running = route.kind in _LONG_RUNNING
             await principal.ensure_authorized()
             options = route.options
@@ -457,6 +453,15 @@ def method_not_allowed(handlers: Iterable[str]) -> Reply:
     name, allowed = _allow_header(handlers)
     detail = f"method not allowed; this path accepts {allowed.decode()}"
     return problem_reply(Problem(405, "method-not-allowed", detail, ((name, allowed),)))
+
+
+def _reply_without_route(methods: Methods, request: Request) -> Reply:
+    """Answer a request for an unknown path, or with a method that its path does not have."""
+    if not methods:
+        raise no_such_path()
+    if request.method == "OPTIONS":
+        return Reply(200, b"", (_allow_header(methods),))
+    return method_not_allowed(methods)
 
 
 def _allow_header(handlers: Iterable[str]) -> tuple[bytes, bytes]:
