@@ -8,7 +8,6 @@ import pytest
 import shardkv
 from labrpc.grpc import kv_pb2 as pb
 from tests.support.processes import Cluster
-from tests.support.terminal import Terminal
 
 pytestmark = pytest.mark.release
 
@@ -42,16 +41,6 @@ def test_an_ambiguous_command_deletes_nothing(cluster: Cluster, line: str) -> No
 
     assert cluster.cli("delete", *line.split()).status == 2
     assert cluster.cli("get", "kept/000").status == 0
-
-
-def test_a_terminal_gets_a_progress_bar(cluster: Cluster) -> None:
-    fill(cluster, "bar/", 300)
-    words = ["delete", "--prefix", "bar/", "--endpoints", cluster.endpoints[0]]
-    with Terminal(words, columns=100, lines=20) as terminal:
-        assert terminal.ends() == 0
-
-    assert b"100%" in terminal.output
-    assert b"deleted 300 keys" in terminal.output
 
 
 def test_typed_grpc_deletes_a_prefix_a_range_and_keys(cluster: Cluster) -> None:

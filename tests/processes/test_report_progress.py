@@ -1,4 +1,4 @@
-"""Tests that the reports show their progress on a terminal, and nowhere else."""
+"""Tests that long commands show their progress on a terminal, and nowhere else."""
 
 import sys
 
@@ -7,6 +7,7 @@ import pytest
 
 import shardkv
 from shardkv.cli import terminal
+from shardkv.cli.keys import delete
 from shardkv.cli.listing import count
 from shardkv.cli.usage import du
 from shardkv.cli.verify import verify
@@ -22,8 +23,9 @@ pytestmark = pytest.mark.release
         (count, "shown/", "counted 3 keys"),
         (du, "shown/", "scanned 3 keys"),
         (verify, "1", ": read "),
+        (delete, "--prefix=shown/", "100% of 3 keys"),
     ],
-    ids=["count", "du", "verify"],
+    ids=["count", "du", "verify", "delete"],
 )
 def test_only_a_terminal_gets_progress(
     cluster: Cluster,
