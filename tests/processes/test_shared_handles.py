@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import pytest
 
 import shardkv
-from shardkv.client import idle_clients
+from shardkv.client import dropped_stores
 from shardkv.client.loop_thread import unreleased_stores
 from shardkv.datadir.shared_files import DIRECTORY, NodeInfo
 from shardkv.embedded.shared import launcher
@@ -69,7 +69,7 @@ def test_a_handle_and_its_views_can_be_passed_to_a_pool(method: str, kv: shardkv
 @pytest.mark.patches
 def test_consecutive_handles_reuse_one_client(kv, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each new client would take one of the shard's sessions."""
-    monkeypatch.setattr(idle_clients, "IDLE_SECONDS", TIMEOUT)
+    monkeypatch.setattr(dropped_stores, "IDLE_SECONDS", TIMEOUT)
     clients, threads = set(), threading.active_count()
 
     for count in range(1, 51):
@@ -140,13 +140,13 @@ def test_an_unpickled_handle_creates_no_store_and_follows_a_new_one(store: Path)
 
 def test_a_replaced_directory_does_not_match_its_idle_clients(store: Path) -> None:
     store.mkdir()
-    before = idle_clients.IdleClients.of(store, TIMEOUT)
-    assert idle_clients.IdleClients.of(store, TIMEOUT) == before
+    before = dropped_stores.IdleClients.of(store, TIMEOUT)
+    assert dropped_stores.IdleClients.of(store, TIMEOUT) == before
 
     store.rename(store.with_name("old"))
     store.mkdir()
 
-    assert idle_clients.IdleClients.of(store, TIMEOUT) != before
+    assert dropped_stores.IdleClients.of(store, TIMEOUT) != before
 
 
 def test_a_store_can_be_copied_once_it_is_closed(store: Path) -> None:

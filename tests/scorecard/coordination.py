@@ -246,8 +246,8 @@ def skip_check_after_listing(patch: pytest.MonkeyPatch) -> None:
 
 
 def trust_lock_for_full_ttl(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lock_queue, "_SURE", 1.0)
-    patch.setattr(lock_queue, "_LOST", 1.0)
+    patch.setattr(lock_queue, "SURE_FRACTION", 1.0)
+    patch.setattr(lock_queue, "LOST_FRACTION", 1.0)
 
 
 def count_ttl_from_response(patch: pytest.MonkeyPatch) -> None:
@@ -276,7 +276,7 @@ def renew_missing_claim(patch: pytest.MonkeyPatch) -> None:
 
 def report_loss_after_ttl(patch: pytest.MonkeyPatch) -> None:
     """A holder learns that it lost the lock only when another client may already hold it."""
-    patch.setattr(lock_queue, "_LOST", 1.5)
+    patch.setattr(lock_queue, "LOST_FRACTION", 1.5)
 
 
 def ignore_late_replies(patch: pytest.MonkeyPatch) -> None:

@@ -94,7 +94,7 @@ _ROWS = (
     (
         "a node that was paused renews its lease for a directory that it has lost",
         SHARING,
-        Edit(NODE, "rows.renew(before_check)", "rows.renew(monotonic())"),
+        Edit(NODE, "rows.renew(before_check)", "rows.renew(monotonic_with_suspend())"),
     ),
 )
 
