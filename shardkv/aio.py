@@ -35,13 +35,13 @@ from shardkv.client import simulation_hooks
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.internals import internals_of
 from shardkv.client.txn.optimistic import Transaction as Transaction
-from shardkv.common.endpoints import (
+from shardkv.errors import InvalidArgument
+from shardkv.settings.endpoints import (
     RecordedEndpoints,
     check_no_credentials,
     directory_hint,
     named_directory,
 )
-from shardkv.errors import InvalidArgument
 from shardkv.store.async_store import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX, AsyncStore
 from shardkv.util.closing import run_shielded
 from shardkv.util.lazy_import import fork_safe, importing_many, load
@@ -149,7 +149,7 @@ class Opening(AbstractAsyncContextManager[AsyncStore]):
             return await self._manager.__aexit__(kind, error, trace)
 
 
-def clerk_maker(
+def store_factory(
     tracer_provider: "TracerProvider | None", make: Callable[..., AsyncStore] = AsyncStore
 ) -> Callable[..., AsyncStore]:
     """Return a factory for clients, which trace their operations if a provider is given."""
@@ -405,7 +405,7 @@ async def connected(
     rng = SystemRandom()  # File IDs must be unpredictable: knowing one is enough to read the file.
     controller = ControllerClient(transport, [Address(address) for address in addresses], rng)
     closing.push_async_callback(controller.close)
-    kv = clerk_maker(tracer_provider, make)(
+    kv = store_factory(tracer_provider, make)(
         transport,
         controller,
         rng=rng,

@@ -4,9 +4,7 @@
                 [[kind, SHA-256], ...]], ...]]
 
 Format 2 adds the backup permission to the flags, and an expiry time to each secret:
-`[kind, SHA-256, expires]`. A table is encoded in format 2 only while it uses one of these. Version
-0.3.0 rejects that format as a whole, so it can neither ignore the new fields nor drop them in a
-rewrite: its nodes admit no clients, and its CLI changes no users.
+`[kind, SHA-256, expires]`. A table is encoded in format 2 only while it uses one of these.
 
 Format 3 appends `[read key, ...], [write key, ...]` to each user, for permissions on exact keys. It
 is likewise used only while a user has one, so no older version can take such a key for a prefix.

@@ -24,10 +24,10 @@ from labrpc.system.locks import try_lock
 from raft import file_checks
 from shardkv.cli import output
 from shardkv.cli.failures import Interrupted
-from shardkv.common.consistency import ALL
-from shardkv.common.endpoints import check_no_credentials, named_directory
 from shardkv.errors import InvalidArgument, Unavailable, unavailable
+from shardkv.protocol.consistency import ALL
 from shardkv.settings import env, secret_files, values
+from shardkv.settings.endpoints import check_no_credentials, named_directory
 from shardkv.settings.values import ConfigError
 from shardkv.store.environment import (
     ENDPOINTS_VARIABLE,

@@ -34,11 +34,11 @@ from shardkv.access.tokens import (
     explain_invalid_token,
     parse_token,
 )
-from shardkv.common.endpoints import named_directory
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.errors import InvalidArgument, Unauthenticated
 from shardkv.protocol.access import WHO_AM_I, Identity
 from shardkv.settings import secret_files
+from shardkv.settings.endpoints import named_directory
 from shardkv.settings.env import carriage_return_hint
 from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
 from shardkv.util.lazy_import import fork_safe

@@ -10,8 +10,8 @@ from labrpc.grpc.tls import Tls
 from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait
 from shardkv.client.simulation_hooks import CHILD_VARIABLE
-from shardkv.common.endpoints import RecordedEndpoints
 from shardkv.errors import InvalidArgument, ShardKVError, no_node_reachable_error
+from shardkv.settings.endpoints import RecordedEndpoints
 from shardkv.settings.env import environment
 
 GRACE_SECONDS: Final = 0.5

@@ -31,7 +31,6 @@ from shardkv.client.engine.group_calls import Call, Declined, GroupCalls, Networ
 from shardkv.client.engine.priority import PRIORITY
 from shardkv.client.engine.redirects import RetryAction
 from shardkv.client.listing import ListOptions
-from shardkv.common.consistency import Consistency
 from shardkv.common.limits import (
     FRAME_OPERATIONS_MAX,
     KIB,
@@ -42,6 +41,7 @@ from shardkv.common.limits import (
 )
 from shardkv.common.types import Code
 from shardkv.errors import MISSING_INDEX, NoIndex, RequestShed, ShardKVError, TooStale
+from shardkv.protocol.consistency import Consistency
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.kv import Status
 from shardkv.protocol.list_pages import (

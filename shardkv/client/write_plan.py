@@ -35,7 +35,6 @@ from shardkv.client.txn.transaction import (
     to_wire_check,
     to_wire_write,
 )
-from shardkv.common.consistency import ALL, allows_hinted_write, check_write_consistency
 from shardkv.common.limits import (
     IDEMPOTENT_BYTES_MAX,
     TRANSACTION_BYTES_MAX,
@@ -57,6 +56,7 @@ from shardkv.protocol.commands import (
     check_if_version,
     check_value,
 )
+from shardkv.protocol.consistency import ALL, allows_hinted_write, check_write_consistency
 from shardkv.protocol.files import HIDDEN, INDEX_ROWS
 
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.

@@ -9,10 +9,10 @@ from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from raft.errors import DataUnusable
-from shardkv.common.endpoints import RecordedEndpoints
 from shardkv.datadir import cluster_file, node_directory
 from shardkv.datadir.node_directory import NODES_FILE
 from shardkv.protocol.admin import NodeLocation
+from shardkv.settings.endpoints import RecordedEndpoints
 from shardkv.settings.table import ConfigError
 
 

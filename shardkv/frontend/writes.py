@@ -5,10 +5,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from shardkv.client.key_range import KeyRange
-from shardkv.common.consistency import ALL, allows_hinted_write
 from shardkv.common.types import Keep, KeyVersion
 from shardkv.errors import InvalidArgument
 from shardkv.frontend.authorized_store import Store, store_internals
+from shardkv.protocol.consistency import ALL, allows_hinted_write
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 
 REPORT_SECONDS: Final = 0.5

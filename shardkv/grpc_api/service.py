@@ -25,7 +25,6 @@ from shardkv.client.range_delete import selected_range
 from shardkv.client.siblings import merge_seen, read_siblings
 from shardkv.client.txn.ranges import check_key_count as check_range_key_count
 from shardkv.client.watches import split_changes
-from shardkv.common.consistency import ALL, ONE, Consistency
 from shardkv.common.coordination import Change
 from shardkv.common.limits import BYTES_PER_COST, MIB, PAGE_ROWS_MAX
 from shardkv.common.transactions import Add, AtLeast, Range, TxnCheck, TxnWrite, Value, Version
@@ -50,6 +49,7 @@ from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.change_feed import CHANGE_FEED
 from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, check_key
+from shardkv.protocol.consistency import ALL, ONE, Consistency
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.locks import QUEUE
 from shardkv.protocol.replica_waits import WAIT_FOR_REPLICAS

@@ -16,7 +16,6 @@ from functools import lru_cache
 from typing import Any, Final, NoReturn
 
 from shardkv.client.engine.arguments import new_ttl_ms
-from shardkv.common.consistency import ONE, reading
 from shardkv.common.limits import INTEGER_MAX
 from shardkv.common.types import KEEP, Keep
 from shardkv.errors import InvalidArgument
@@ -32,6 +31,7 @@ from shardkv.http.limits import (
 from shardkv.http.message import CLOSE, Headers, Request
 from shardkv.http.problems import USE_FILES_HINT, BadRequest, Problem, UnknownOption, retry_after
 from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey
+from shardkv.protocol.consistency import ONE, reading
 from shardkv.util.text import quoted
 
 JSON: Final = "application/json"

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from labrpc.calls import CONTROL
 from shardkv.access.rules import AccessRule
-from shardkv.common.consistency import REPLICAS, STALE_SECONDS_MAX, Consistency
 from shardkv.common.limits import (
     INTEGER_MAX,
     KEY_BYTES_MAX,
@@ -51,6 +50,7 @@ from shardkv.http.schemas import (
     schema,
     text_fields,
 )
+from shardkv.protocol.consistency import REPLICAS, STALE_SECONDS_MAX, Consistency
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
 
 _OPEN, _USER, _KEYS = AccessRule.OPEN, AccessRule.USER, AccessRule.KEYS

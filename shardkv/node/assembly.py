@@ -337,7 +337,7 @@ class GroupServices:
             self._store = AsyncStore(
                 self.transport, self.client, rng=self._rng, routing=self._routing
             )
-            previous_listings.adapt_client(self._store)
+            previous_listings.adapt_client(internals_of(self._store))
         return self._store
 
     async def _start_controller(self) -> None:

@@ -25,11 +25,11 @@ from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.leader_link import FRAME_OPERATIONS
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.common.consistency import Consistency
 from shardkv.common.routing import Routing
 from shardkv.common.types import Row
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import StoreService
+from shardkv.protocol.consistency import Consistency
 from shardkv.protocol.kv import Frame, Get, Result
 from shardkv.store.async_store import AsyncStore
 

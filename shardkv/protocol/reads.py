@@ -17,11 +17,11 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raft.types import GroupId
-from shardkv.common.consistency import STALE_SECONDS_MAX
 from shardkv.common.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, VALUE_BYTES_MAX
 from shardkv.common.types import Answer, KeyVersion, Row
 from shardkv.protocol.causal_tokens import ShardPosition
 from shardkv.protocol.command_codec import decode_code
+from shardkv.protocol.consistency import STALE_SECONDS_MAX
 from shardkv.protocol.fields import (
     array,
     blob,

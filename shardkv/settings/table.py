@@ -38,7 +38,6 @@ from shardkv.settings.values import (
     path_or_off,
 )
 from shardkv.settings.values import ConfigError as ConfigError
-from shardkv.upgrade.settings import RENAMED as RENAMED
 from shardkv.util.pem import REDACTED, Pem, is_text, parse_source
 from shardkv.util.text import quoted
 
@@ -420,6 +419,8 @@ TABLE: Final[Mapping[str, Key]] = {
 }
 
 HINTED_HANDOFF_KEY: Final = "hinted_handoff_prefixes"
+RENAMED: Final = {"keep_writes": HINTED_HANDOFF_KEY}
+"""The current name of each renamed setting. Settings files and backups contain both."""
 KEY_BY_NAME: Final[Mapping[str, str]] = {key: key for key in TABLE} | RENAMED
 
 

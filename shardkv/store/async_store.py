@@ -16,7 +16,7 @@ The methods only validate their arguments and delegate:
   own components use. `HintedClient` (`hinted_client.py`) runs requests with `consistency="one"`.
 - `bulk.py` runs `get_many`, `put_many` and the writes of imports.
 
-`shardkv/common/consistency.py` describes the consistency levels of reads.
+`shardkv/protocol/consistency.py` describes the consistency levels of reads.
 """
 
 from datetime import timedelta

@@ -28,9 +28,9 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.listing import ListPage, PageBuilder, ReadArguments, check_position
 from shardkv.client.scan import bytes_wanted, rows_wanted
 from shardkv.client.selection import Selection, select
-from shardkv.common.consistency import LINEARIZABLE, Consistency, reading
 from shardkv.common.limits import PAGE_ROWS_MAX
 from shardkv.common.routing import pinned_shard
+from shardkv.protocol.consistency import LINEARIZABLE, Consistency, reading
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.internal_keys import are_ordinary, form_of

@@ -74,11 +74,11 @@ from shardkv.client.write_plan import (
     to_pending,
 )
 from shardkv.client.writer import invalidate_written, retry_unique, seconds_left
-from shardkv.common.consistency import Consistency, reading
 from shardkv.common.types import KEEP, Answer, Code, Keep, KeyVersion, Row
 from shardkv.errors import CheckFailed, ShardKVError, UniqueCheckNeeded
 from shardkv.protocol.answer_errors import OF_A_TRANSACTION, error_of
 from shardkv.protocol.commands import IdempotencyKey, Op
+from shardkv.protocol.consistency import Consistency, reading
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.store.async_store import AsyncStore
 from shardkv.store.follower_reads import REPLY_SECONDS, FollowerReads

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from raft import file_checks
-from shardkv.common.endpoints import (
+from shardkv.datadir import CLUSTER_FILE
+from shardkv.settings import env, values
+from shardkv.settings.endpoints import (
     RecordedEndpoints,
     check_no_credentials,
     directory_hint,
     named_directory,
 )
-from shardkv.datadir import CLUSTER_FILE
-from shardkv.settings import env, values
 from shardkv.settings.values import ConfigError
 from shardkv.util.text import quoted, split_addresses
 

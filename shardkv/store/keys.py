@@ -35,12 +35,12 @@ from shardkv.client.scope import current_scopes
 from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.client.txn.optimistic import Transaction, current_transaction
 from shardkv.client.write_plan import add_request, batch_request, single_request, txn_request
-from shardkv.common.consistency import ONE, Consistency, reading
 from shardkv.common.routing import Routing
 from shardkv.common.transactions import Range, TxnCheck, TxnResult, TxnWrite
 from shardkv.common.types import KEEP, BatchOperation, Keep, KeyVersion, Row
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.commands import IdempotencyKey, Op
+from shardkv.protocol.consistency import ONE, Consistency, reading
 from shardkv.protocol.hinted_handoff import HintedOp
 
 if TYPE_CHECKING:

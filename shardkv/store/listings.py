@@ -11,8 +11,8 @@ from shardkv.client.scope import current_scopes
 from shardkv.client.selection import select
 from shardkv.client.txn.joined import JoinedListing, refuse_older_iterator
 from shardkv.client.txn.read_write_set import next_moment
-from shardkv.common.consistency import Consistency
 from shardkv.common.limits import PAGE_ROWS_MAX
+from shardkv.protocol.consistency import Consistency
 from shardkv.protocol.lists import ListEntry
 from shardkv.store.keys import KeyMethods
 

@@ -2,9 +2,6 @@
 
 from typing import Final
 
-RENAMED: Final = {"keep_writes": "hinted_handoff_prefixes"}
-"""The current name of each renamed setting. Every source of settings accepts both."""
-
 FIXED_PORTS: Final = {"peer": "127.0.0.1:7401", "http": "127.0.0.1:7402"}
 """The addresses of an existing node whose settings omit them.
 

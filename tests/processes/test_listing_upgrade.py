@@ -23,7 +23,7 @@ async def main():
     async with shardkv.aio.connect(endpoints) as kv:
         if sys.argv[3:]:
             from shardkv.upgrade.previous_release.listings import adapt_client
-            adapt_client(kv)
+            adapt_client(kv._internals)
         for options in (
             {}, {"values": True, "limit": 7}, {"delimiter": "/"}, {"reverse": True, "end": "a/3"},
             {"session": kv.session(), "values": True}, {"consistency": "stale", "max_age": 9},

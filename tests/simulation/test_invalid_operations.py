@@ -10,11 +10,11 @@ from raft.types import GroupId
 from shardkv.access.table import User
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.replica_link import ReadPending
-from shardkv.common.consistency import reading
 from shardkv.common.types import KeyVersion
 from shardkv.errors import InvalidArgument
 from shardkv.protocol import kv, reads
 from shardkv.protocol.causal_tokens import NO_POSITION
+from shardkv.protocol.consistency import reading
 from tests.support.limited_users import AuthorizedCluster, key_in, with_users
 from tests.support.redis_cluster import Error, World, run_with_gateways
 from tests.support.users import OPS, WRITER

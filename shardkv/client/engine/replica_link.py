@@ -22,11 +22,11 @@ from shardkv.client.engine.attempt_timeout import AttemptTimeout, next_timeout
 from shardkv.client.engine.link import EAGER_OPERATIONS, FRAME_HEAD_BYTES, Link, LinkCallbacks
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.common.consistency import ReadConsistency
 from shardkv.common.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, RETRY_SECONDS
 from shardkv.common.types import Answer, Code
 from shardkv.errors import TooStale
 from shardkv.protocol.causal_tokens import NO_POSITION
+from shardkv.protocol.consistency import ReadConsistency
 from shardkv.protocol.kv import BadFrame, Denied, Status
 from shardkv.protocol.reads import (
     READ,

@@ -10,9 +10,9 @@ from shardkv.client.engine.operation import Pending, consume_exception
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending
-from shardkv.common.consistency import STALE_SECONDS_MAX, Consistency, reading
 from shardkv.common.types import Row
 from shardkv.errors import ShardKVError
+from shardkv.protocol.consistency import STALE_SECONDS_MAX, Consistency, reading
 
 _ANY_AGE: Final = reading(Consistency.STALE, STALE_SECONDS_MAX)
 

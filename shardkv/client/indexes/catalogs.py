@@ -15,11 +15,11 @@ from shardkv.client.selection import select
 from shardkv.client.txn.optimistic import RetryPolicy
 from shardkv.client.txn.transaction import Condition, Write
 from shardkv.client.write_plan import Shape, WriteRequest, Written
-from shardkv.common.consistency import Consistency
 from shardkv.common.routing import SlotRouting
 from shardkv.common.types import Answer, Row
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.commands import IndexStep
+from shardkv.protocol.consistency import Consistency
 from shardkv.protocol.indexes import CATALOG, Index, decode_catalog, row_head, shard_tags
 from shardkv.protocol.lists import ListEntry
 

@@ -16,10 +16,10 @@ from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.scope import Fence
 from shardkv.client.txn.ranges import ListedRanges, RangeListing, RangeRead
 from shardkv.client.write_plan import Shape, WriteRequest
-from shardkv.common.consistency import ALL
 from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.commands import KEEP_TTL_MS, BatchWrite, Check, CheckKind, Op
+from shardkv.protocol.consistency import ALL
 from shardkv.protocol.lists import ListEntry
 
 FINISHED: Final = (

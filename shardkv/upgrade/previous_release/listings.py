@@ -19,7 +19,7 @@ from typing import Any, Final, cast
 from labrpc.calls import AnnotatedMethod, annotate
 from labrpc.errors import Refused
 from labrpc.transport import Address, Transport
-from shardkv.client.internals import internals_of
+from shardkv.client.internals import ClientInternals
 from shardkv.common.limits import FRAME_OPERATIONS_MAX
 from shardkv.group.server.authorization import LIST_DECODERS
 from shardkv.group.server.read_service import ReadService
@@ -39,7 +39,6 @@ from shardkv.protocol.list_pages import (
     encode_parts,
     entries_of,
 )
-from shardkv.store.async_store import AsyncStore
 
 _METHODS: Final = {
     Extra.NOTHING: "list.level",
@@ -112,9 +111,9 @@ def _encode_reply(extra: Extra, reply: ListReply) -> bytes:
     return pack((*head, entries_of(reply), *([reply.with_ttl] if extra else [])))
 
 
-def adapt_client(client: AsyncStore) -> None:
+def adapt_client(client: ClientInternals) -> None:
     """Let a node's own client list from nodes of 0.9.0. Call this before it is first used."""
-    engine = internals_of(client).engine
+    engine = client.engine
     translating = cast(Transport, _TranslatingTransport(engine.network.transport))
     engine.network = engine.network._replace(transport=translating)
 

@@ -26,11 +26,11 @@ from shardkv.client.listing import ListOptions, ReadArguments
 from shardkv.client.scan import PageFetcher, Scan
 from shardkv.client.selection import select
 from shardkv.client.user_keys import UserLists
-from shardkv.common.consistency import reading
 from shardkv.common.limits import PAGE_BYTES_MAX
 from shardkv.common.routing import SlotRouting
 from shardkv.common.types import Answer, Code, KeyVersion
 from shardkv.errors import TooStale, Unavailable
+from shardkv.protocol.consistency import reading
 from shardkv.protocol.list_pages import (
     ListReply,
     ListRequest,

@@ -3,6 +3,7 @@
 import pytest
 
 from labrpc.errors import Refused
+from shardkv.client.internals import internals_of
 from shardkv.protocol.kv import FORMAT, pack, unpack
 from shardkv.protocol.list_pages import LIST
 from shardkv.upgrade.previous_release.listings import ALIASES, adapt_client
@@ -53,7 +54,7 @@ def test_a_translated_listing_follows_moving_shards():
         for node in world.cluster.nodes.values():
             del node.transport._handlers[LIST]
         client, _ = world.cluster.client()
-        adapt_client(client)
+        adapt_client(internals_of(client))
 
         listed = []
         async for row in client.list("k", session=client.session(), reverse=True):

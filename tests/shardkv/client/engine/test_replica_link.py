@@ -15,10 +15,10 @@ from shardctrler.types import ShardId
 from shardkv.client.engine.link import LINGER_SECONDS, LinkCallbacks
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import SKIP_SECONDS, ReadPending, ReplicaLink
-from shardkv.common.consistency import reading
 from shardkv.common.types import Answer, Code, KeyVersion, Row
 from shardkv.errors import ShardKVError, TooStale
 from shardkv.protocol.causal_tokens import ShardPosition
+from shardkv.protocol.consistency import reading
 from shardkv.protocol.kv import Result, Status
 from shardkv.protocol.reads import (
     ReadFailureReason,

@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from labrpc.sim.loop import run
 from shardctrler.types import View
 from shardkv import KEEP, Overloaded, Put
-from shardkv.aio import clerk_maker
+from shardkv.aio import store_factory
 from shardkv.client.engine.shared_state import OPERATIONS_BYTES_MAX
 from shardkv.common.limits import MIB
 from tests.support.fake_store import FakeStore
@@ -28,7 +28,7 @@ class SilentController:
 def test_the_byte_limit_and_the_controller_query_cover_all_kinds_of_writes() -> None:
     async def main() -> None:
         controller = SilentController()
-        kv = clerk_maker(None)(FakeStore(), controller, rng=Random(1))
+        kv = store_factory(None)(FakeStore(), controller, rng=Random(1))
         value = bytes(MIB // 2)
         writes = [kv.put("k", value, ttl=ttl) for ttl in (None, 60, KEEP) for _ in range(100)]
         ends = await asyncio.gather(*writes, return_exceptions=True)
@@ -46,7 +46,7 @@ def test_every_kind_of_operation_has_exactly_one_span() -> None:
     provider.add_span_processor(SimpleSpanProcessor(spans))
 
     async def main() -> None:
-        kv = clerk_maker(provider)(FakeStore(), SilentController(), rng=Random(1))
+        kv = store_factory(provider)(FakeStore(), SilentController(), rng=Random(1))
         for call in (
             kv.put("k", "v"),
             kv.put("k", "v", ttl=60),
