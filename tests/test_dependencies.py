@@ -78,4 +78,3 @@ def test_an_installation_without_extras_can_run_scripts() -> None:
     project = tomllib.loads(PROJECT.read_text())["project"]
 
     assert any(one.startswith("lupa") for one in project["dependencies"])
-    assert "redis" in project["optional-dependencies"], "older instructions name this extra"

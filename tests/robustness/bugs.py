@@ -25,6 +25,7 @@ SWEEPS = (*LARGE, "sweep", "exports")
 RESTRICTED = ("users", "prefix_deletes")
 AUTHORIZED_STORE = "shardkv.frontend.authorized_store"
 STORE_MACHINE = "shardkv.group.statemachine.store_machine"
+TRACKED = "self.track_changes(held, rows)\n        match"
 
 
 def forget_versions(patch: pytest.MonkeyPatch) -> None:
@@ -200,11 +201,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         MOVES,
     ),
     "a move misses the commit of a transaction across groups": (
-        Edit(
-            "shardkv.group.statemachine.two_phase_commit",
-            "rows = machine.track_changes(held, rows)\n    part = held.txns.pop_part(",
-            "part = held.txns.pop_part(",
-        ),
+        Edit(STORE_MACHINE, TRACKED, f"rows if type(command) is Finish else {TRACKED}"),
         MOVES,
     ),
     "a move misses a range delete": (
@@ -269,7 +266,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ("users", "http"),
     ),
     "a move misses a new session": (
-        Edit(STORE_MACHINE, "sessions.open(self.track_changes(held, rows))", "sessions.open(rows)"),
+        Edit(STORE_MACHINE, TRACKED, f"rows if type(command) is OpenSession else {TRACKED}"),
         MOVES,
     ),
     "an export gives the listed value the TTL of a later one": (

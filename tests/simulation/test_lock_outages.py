@@ -14,7 +14,7 @@ import pytest
 from labrpc.sim.network import HEALTHY
 from shardkv.client.engine import shared_state
 from shardkv.errors import LockLost, LockTimeout
-from shardkv.recipes.lock_queue import _LOST, _SURE
+from shardkv.recipes.lock_queue import LOST_FRACTION, SURE_FRACTION
 from shardkv.recipes.locks import ATTEMPTS_PER_RENEWAL, RENEWALS, HeldLock, Lock
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
@@ -101,8 +101,8 @@ async def is_sure_throughout(held: HeldLock, rival: Rival, seconds: float) -> bo
     ("outage", "outlives"),
     some(
         [
-            (nobody_is_reached, _SURE * TTL - NOTICE - A_MOMENT),
-            (all_stand_still, _SURE * TTL - NOTICE - A_MOMENT),
+            (nobody_is_reached, SURE_FRACTION * TTL - NOTICE - A_MOMENT),
+            (all_stand_still, SURE_FRACTION * TTL - NOTICE - A_MOMENT),
             (leaders_are_cut_off, TTL),
             (answers_are_slow, TTL),
         ],
@@ -130,7 +130,7 @@ def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int)
             heal(cluster)
             was_sure = await is_sure_throughout(held, rival, TTL) and was_sure
             assert was_sure or length > outlives
-            assert not held.lost.is_set() or length > _LOST * TTL - NOTICE - A_MOMENT
+            assert not held.lost.is_set() or length > LOST_FRACTION * TTL - NOTICE - A_MOMENT
             assert held.lost.is_set() or held.sure
             await lock.end(is_failing=True)
             await rival.leave()

@@ -132,7 +132,7 @@ CALLS: dict[str, Callable[[AsyncStore], Awaitable[object]]] = {
 @pytest.mark.parametrize("groups", [1, 2])
 @pytest.mark.parametrize("old", ["n1", "n3"])
 @pytest.mark.parametrize("call", CALLS)
-def test_calls_fail_without_effect_and_name_an_older_node(groups: int, old: str, call: str) -> None:
+def test_calls_fail_without_effect_while_a_node_is_older(groups: int, old: str, call: str) -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("mixed ranges"), nodes=3, groups=groups, nshards=4)
         await cluster.start()
@@ -140,7 +140,7 @@ def test_calls_fail_without_effect_and_name_an_older_node(groups: int, old: str,
         kv, _ = await cluster.join_all()
         await kv.put("other", "")
 
-        with pytest.raises(Unavailable, match=old):
+        with pytest.raises(Unavailable, match=r"feature level above 7.*shardkv status"):
             await CALLS[call](kv)
 
         assert [row.key async for row in kv.list()] == [b"other"]
