@@ -43,6 +43,7 @@ from bench.measuring import cpu_seconds, save
 from labrpc.errors import RpcError
 from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
+from raft.disk.delete_runs import RUN_IDLE_SECONDS
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
@@ -50,7 +51,6 @@ from shardkv import aio
 from shardkv.client.discovery import find_cluster
 from shardkv.common.limits import MOVE_BUDGET_PERCENT
 from shardkv.common.routing import SlotRouting
-from shardkv.node.compaction_policy import CHECK_SECONDS
 from shardkv.process.event_loop import loop_factory
 from shardkv.protocol import admin
 from shardkv.store.async_store import AsyncStore
@@ -292,11 +292,11 @@ async def run(
 async def until_idle(running: Running) -> None:
     """Wait until the nodes have deleted the previous copy and compacted its key range.
 
-    A node looks for dead space only every `CHECK_SECONDS`, so a brief lull is not enough.
+    The compaction starts `RUN_IDLE_SECONDS` after the last delete, so a brief lull is not enough.
     """
     quiet_seconds = 0
     async with asyncio.timeout(SETTLE_SECONDS):
-        while quiet_seconds <= CHECK_SECONDS:
+        while quiet_seconds <= RUN_IDLE_SECONDS:
             before = sum(map(cpu_seconds, running.pids))
             await asyncio.sleep(1.0)
             used = sum(map(cpu_seconds, running.pids)) - before

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from raft.disk.delete_runs import Size
 from raft.disk.leveldb_options import MIB
 
 SEGMENT_BYTES: Final = 2 * MIB
@@ -35,8 +36,6 @@ _TABLE: Final = re.compile(rb" \d+:(\d+)\['(.*?)' @ \d+ : \d+ \.\. '(.*)' @ \d+ 
 _ESCAPE: Final = re.compile(rb"\\x([0-9a-f]{2})")
 
 Row = tuple[bytes, bytes]
-Size = Callable[[bytes, bytes], int]
-"""Returns the approximate size of a key range in bytes, including deleted rows."""
 
 
 class Table(NamedTuple):

@@ -72,6 +72,7 @@ from raft.disk.leveldb_options import (
 from raft.disk.leveldb_point_reads import PointReader
 from raft.disk.leveldb_reclaim import Reclaimer
 from raft.disk.leveldb_rows import (
+    KEYSPACE_END,
     read_head,
     rows_between,
     rows_from,
@@ -110,6 +111,8 @@ class LevelDB:
     Reads run on the event loop, and writes on one writer thread. A database must use only `sync` or
     only `write`, because the order between the two is undefined.
     """
+
+    supports_lazy_rows = True  # `WriteBuffer` encodes them on demand
 
     def __init__(
         self,
@@ -483,7 +486,7 @@ class LevelDB:
         if not self.can_create_files() or self.space.is_exhausted():
             return False
         self._reader.release_iterator()
-        self._reclaimer.start_flush()
+        self._reclaimer.start_compaction(KEYSPACE_END, KEYSPACE_END)
         return True
 
     # Writing

@@ -1,10 +1,10 @@
 """Reclaims the disk space of deleted rows through manual compaction.
 
 LevelDB keeps deleted rows until it happens to compact them. Until then they use disk space, and
-every seek has to skip their tombstones. A thread therefore compacts the ranges in which
-`leveldb_space.py` finds dead space. If the disk is nearly full, all ranges are compacted
-(`reclaim`), because clients cannot write then, and without writes LevelDB would never compact
-again.
+every seek has to skip their tombstones. After a long run of deletes, such as for a migrated shard,
+a thread therefore compacts the range piece by piece. If the disk is nearly full, all ranges are
+compacted (`reclaim`), because clients cannot write then, and without writes LevelDB would never
+compact again.
 
 **A flush during a manual compaction can lose rows.** LevelDB puts a flushed table directly into
 level 1 or 2 if it overlaps no table there, but ignores the output of the running compaction. The
@@ -21,26 +21,28 @@ import asyncio
 import logging
 import re
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from threading import Lock
 from time import perf_counter, sleep
 from typing import TYPE_CHECKING, Final
 
-from raft.disk.dead_space import SizedRange, Table, join_pieces, parse_tables, segments
+from raft.disk.delete_runs import RUN_IDLE_SECONDS, DeleteRuns
 from raft.disk.leveldb_options import MIB
-from raft.disk.leveldb_rows import KEYSPACE_END
 from raft.disk.preallocation import wal_bytes, wal_files
+from raft.disk.range_splitting import split_range
 from raft.disk.second_links import SecondLinks
 from raft.disk.worker import Job, Worker
+from raft.ports import LazyWrite
 
 if TYPE_CHECKING:
     from raft.disk.leveldb_binding import DB, WriteBatch
 
 log = logging.getLogger("raft.disk.leveldb")
 
-COMPACTION_BYTES_MAX: Final = 64 * MIB
-"""A bound on what one compaction below level 1 writes."""
+PIECE_BYTES: Final = 64 * MIB
+"""The amount that `reclaim` compacts at a time. `close` waits for the current piece."""
 RECLAIM_TIME_FRACTION: Final = 0.1
 """Maximum fraction of the time that `reclaim` may run."""
 FLUSH_POLL_SECONDS: Final = 0.02
@@ -85,6 +87,8 @@ class Reclaimer:
         self._links = links
         self._submit_buffer = submit_buffer
         self._run_guarded = guarded
+        self._runs = DeleteRuns(self.size)
+        self._runs_timer: asyncio.TimerHandle | None = None
         self._worker: Worker | None = None
         self.is_closing = False
         """Whether `close` was called, after which long jobs should end early."""
@@ -101,9 +105,6 @@ class Reclaimer:
         size: int = self._db.approximate_size(lo, hi)
         return size
 
-    def tables(self) -> list[Table]:
-        return parse_tables(self._db.get_property(b"leveldb.sstables") or b"")
-
     def write_batch(self, batch: "WriteBatch") -> None:
         """Write a batch on the writer thread, so that it is safe to flush during a compaction."""
         with self._write_lock:
@@ -111,27 +112,50 @@ class Reclaimer:
                 batch.delete(ANCHOR_KEY)
             batch.write()
 
+    def track_deletes(self, batch: Sequence[LazyWrite]) -> None:
+        """Check a written batch for runs of deletes."""
+        loop = asyncio.get_running_loop()
+        for lo, hi in self._runs.record(batch, loop.time()):
+            self._schedule_compaction(lo, hi)
+        if self._runs and self._runs_timer is None:
+            self._runs_timer = loop.call_later(RUN_IDLE_SECONDS, self._end_runs)
+
     async def close(self) -> None:
         """Stop starting compactions and wait for the current one."""
         self.is_closing = True
+        if self._runs_timer is not None:
+            self._runs_timer.cancel()
         if self._worker is not None:
             await asyncio.to_thread(self._worker.stop)
 
-    def start_flush(self) -> None:
-        """Queue a flush of the memtable on the thread for compactions."""
+    def _end_runs(self) -> None:
+        loop = asyncio.get_running_loop()
+        for lo, hi in self._runs.end_idle(loop.time()):
+            self._schedule_compaction(lo, hi)
+        self._runs_timer = None
+        if self._runs:
+            self._runs_timer = loop.call_later(RUN_IDLE_SECONDS, self._end_runs)
 
-        def flush() -> None:
-            if not self.is_closing and self.can_create_files():
-                self.compact_range(KEYSPACE_END, KEYSPACE_END)
+    def _schedule_compaction(self, lo: bytes, hi: bytes) -> None:
+        """Compact a range to free its deleted rows, once the deletes have reached LevelDB."""
+        self._submit_buffer()
+        self._writer.submit(lambda: None, lambda _: self.start_compaction(lo, hi))
 
+    def start_compaction(self, lo: bytes, hi: bytes) -> None:
+        """Queue a flush of the memtable and a compaction of a range."""
         if not self.is_closing:
-            self.compaction_worker().submit(lambda: self._run_guarded(flush), lambda _: None)
+            compact = partial(self._compact_piece, lo, hi)
+            self.compaction_worker().submit(lambda: self._run_guarded(compact), _ignore_result)
 
     def compaction_worker(self) -> Worker:
         """Return the thread for compactions, which is started on first use."""
         if self._worker is None:
             self._worker = Worker(f"leveldb-{self._path.name}-tidy")
         return self._worker
+
+    def _compact_piece(self, lo: bytes, hi: bytes) -> None:
+        if not self.is_closing and self.can_create_files():
+            self.compact_range(lo, hi)
 
     def compact_range(self, lo: bytes, hi: bytes) -> None:
         """Flush the memtable and compact a range. Call this on the thread for compactions.
@@ -198,7 +222,7 @@ class Reclaimer:
         """Return the most that a flush and a compaction write before they delete anything.
 
         Tables of level 0 overlap each other, so one compaction may rewrite all of them, the next
-        flushed table, and level 1.
+        flushed table, and level 1. Any other compaction takes at most a piece.
         """
         if self.is_closing:
             return 0
@@ -208,11 +232,14 @@ class Reclaimer:
                 upper += int(mib) * MIB
             else:
                 lower += int(mib) * MIB
-        return 2 * wal_bytes(self._path) + upper + min(lower, COMPACTION_BYTES_MAX)
+        return 2 * wal_bytes(self._path) + upper + min(lower, PIECE_BYTES)
 
     def _compact_all(self) -> None:
-        parts = segments(self.tables(), self.size)
-        for piece in join_pieces(SizedRange((lo,), hi, size, 0) for lo, hi, size in parts):
+        for lo, hi in split_range(b"", KEY_MAX, self.size, PIECE_BYTES):
             if self.is_closing or not self._can_rewrite():
                 break
-            self.compact_range(piece.starts[0], piece.end)
+            self.compact_range(lo, hi)
+
+
+def _ignore_result(error: BaseException | None) -> None:
+    """Ignore a compaction's result. A failure terminates the process or fails the next write."""

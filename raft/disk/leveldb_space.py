@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from labrpc.system.files import inode_usage
 from raft import file_checks
 from raft.disk import dead_space
-from raft.disk.dead_space import PIECE_BYTES, Row, SizedRange
+from raft.disk.dead_space import PIECE_BYTES, Row, SizedRange, Table
 from raft.disk.large_values.batch_index import BatchFile
 from raft.disk.large_values.rewriter import FileRewriter
 from raft.disk.large_values.store import LargeValues
@@ -239,7 +239,7 @@ class DatabaseSpace:
         self._check_snapshots()
 
         def missing_bytes() -> int:
-            needed = dead_space.bytes_to_compact(piece, parts.reclaimer.tables()) + SPARE_BYTES
+            needed = dead_space.bytes_to_compact(piece, self._tables()) + SPARE_BYTES
             return needed - self._free_bytes()
 
         _defer_if_missing(await self._in_background(missing_bytes))
@@ -317,13 +317,16 @@ class DatabaseSpace:
         yield
         self.rewrites += 1
 
+    def _tables(self) -> list[Table]:
+        return dead_space.parse_tables(self._parts.db.get_property(b"leveldb.sstables") or b"")
+
     def _estimate(self) -> SpaceEstimate:
         parts, started = self._parts, thread_time()
         found = []
         raw = parts.db.raw_iterator(verify_checksums=True, fill_cache=False)
         try:
             raw.seek_to_first()
-            for lo, hi, disk_bytes in dead_space.segments(parts.reclaimer.tables(), self._size):
+            for lo, hi, disk_bytes in dead_space.segments(self._tables(), self._size):
                 if parts.reclaimer.is_closing:
                     break
                 rows = _scan_next_range(raw, lo, hi)

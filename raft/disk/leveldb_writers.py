@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raft.disk import bulk_loads
 from raft.disk.compaction_debt import DebtMeter
+from raft.disk.delete_runs import is_cleanup_batch
 from raft.disk.large_values.store import (
     DEAD_BYTES_MAX,
     DEAD_SECONDS,
@@ -41,6 +42,8 @@ from raft.ports import LazyWrite, Write
 if TYPE_CHECKING:
     from raft.disk.leveldb_binding import DB
 
+RUN_BATCH_MIN: Final = 100
+"""A batch is scanned for runs of deletes if it is a cleanup or has at least this many rows."""
 BUFFER_BYTES_MAX: Final = 8 * MIB
 """Buffered writes are submitted to LevelDB when they reach this size."""
 QUEUED_BYTES_MAX: Final = 4 * BUFFER_BYTES_MAX
@@ -229,6 +232,8 @@ class BufferedWriter:
         parts.failure.raise_if_failed()
         self.buffer.put(batch)
         parts.reader.count_written_rows(len(batch))
+        if len(batch) >= RUN_BATCH_MIN or is_cleanup_batch(batch):
+            parts.reclaimer.track_deletes(batch)
         if self.buffer.bytes >= BUFFER_BYTES_MAX:
             self.submit()
         if parts.large.used and self._dead_timer is None:  # a file may have become obsolete

@@ -1,7 +1,6 @@
 """A flush during a manual compaction must not leave overlapping tables in one level."""
 
 import asyncio
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -31,8 +30,7 @@ def test_no_row_is_lost_if_a_flush_falls_between_the_tables_of_a_compaction(tmp_
             await add_table(disk, LAST, range(10))
             await add_table(disk, FIRST, range(10))
             await add_table(disk, LAST, range(10))
-            compact = partial(disk._reclaimer.compact_range, FIRST, LAST + b"\xff")
-            disk._reclaimer.compaction_worker().submit(compact, lambda _: None)
+            disk._reclaimer.start_compaction(FIRST, LAST + b"\xff")
             while b"Manual compaction at level-1" not in (tmp_path / "LOG").read_bytes():  # noqa: ASYNC110
                 await asyncio.sleep(0)
             await add_table(disk, MIDDLE, range(10))

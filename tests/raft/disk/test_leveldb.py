@@ -18,10 +18,13 @@ from types import SimpleNamespace
 import pytest
 
 from raft.disk import (
+    delete_runs,
     leveldb_files,
     leveldb_point_reads,
+    leveldb_reclaim,
     leveldb_writers,
 )
+from raft.disk.delete_runs import RUN_ROWS_MIN
 from raft.disk.leveldb import (
     DATA_OPTIONS,
     LOG_OPTIONS,
@@ -60,6 +63,13 @@ async def idle(worker: Worker) -> None:
 # Reclaiming deleted rows
 
 
+def end_runs(disk: LevelDB) -> None:
+    """End the delete runs, as if nothing had been deleted for a while."""
+    for run in disk._reclaimer._runs._runs.values():
+        run.last_delete_at = -1e9
+    disk._reclaimer._end_runs()
+
+
 def size_of(path: Path) -> int:
     size = 0
     for file in path.glob("*.ldb"):
@@ -72,12 +82,49 @@ def key_of(shard: int, number: int) -> bytes:
     return b"prefix of 16 byte %02d %06d" % (shard, number)
 
 
+@pytest.mark.slow
+def test_space_is_reclaimed_after_long_delete_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Compaction frees the rows of a migrated shard without waiting for other writes. Concurrent
+    writes and a flush continue, and live rows are kept."""
+    monkeypatch.setattr(delete_runs, "RUN_ROWS_MIN", 500)  # a slow flush ends a run at one slice
+    monkeypatch.setattr(delete_runs, "RUN_ROWS_MAX", 4000)
+    for module in (leveldb_reclaim, delete_runs):
+        monkeypatch.setattr(module, "RUN_IDLE_SECONDS", 0.05)
+    count, slice_ = 10_000, 500
+
+    async def main() -> None:
+        disk = LevelDB.create(tmp_path)
+        for shard in (1, 2, 3):
+            for at in range(0, count, slice_):
+                disk.write([(key_of(shard, n), os.urandom(500)) for n in range(at, at + slice_)])
+        await disk.flush()
+        full = size_of(tmp_path)
+        assert full > 3 * count * 500
+
+        for at in range(0, count, slice_):
+            disk.write([(key_of(2, n), None) for n in range(at, at + slice_)] + [(b"a", b"row")])
+            await disk.flush()
+            disk.write([(key_of(3, at), b"new")])
+        async with asyncio.timeout(30):
+            while size_of(tmp_path) > full * 0.75:  # noqa: ASYNC110 - nothing announces it
+                await asyncio.sleep(0.05)
+
+        left = keys(disk)
+        assert left == [b"a", *(key_of(s, n) for s in (1, 3) for n in range(count))]
+        assert disk.get(key_of(3, 500)) == b"new"
+        await disk.close()
+
+    asyncio.run(main())
+
+
 def test_database_closes_during_space_reclamation(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path)
         disk.write([(key_of(1, n), os.urandom(100)) for n in range(20_000)])
         disk.write([(key_of(1, n), None) for n in range(20_000)])
-        disk.reclaim()
+        end_runs(disk)
         await idle(disk._worker)
         await asyncio.sleep(0)  # run the worker's completion callbacks
         assert disk._reclaimer._worker is not None
@@ -92,13 +139,44 @@ def test_database_closes_during_space_reclamation(tmp_path: Path) -> None:
 def test_no_reclamation_starts_after_close(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path)
-        disk.write([(key_of(1, n), None) for n in range(100)])
-        disk.reclaim()
+        disk.write([(key_of(1, n), None) for n in range(RUN_ROWS_MIN)])
+        end_runs(disk)
         await disk.close()
         await asyncio.sleep(0)
         assert disk._reclaimer._worker is None
 
     asyncio.run(main())
+
+
+def test_reclamation_starts_after_deletes_reach_leveldb(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Deletes are buffered in memory. A compaction that ran before them would free nothing."""
+    monkeypatch.setattr(delete_runs, "RUN_ROWS_MIN", 500)
+    order: list[str] = []
+
+    async def main() -> None:
+        disk = LevelDB.create(tmp_path)
+        reclaimer = disk._reclaimer
+        write_unsynced, tidy = disk.buffered.write_batch, reclaimer.start_compaction
+
+        def recording_write(rows: Iterable[Write]) -> None:
+            write_unsynced(rows)
+            order.append("writes")
+
+        def tidying(lo: bytes, hi: bytes) -> None:
+            order.append("compacts")
+            tidy(lo, hi)
+
+        disk.buffered.write_batch, reclaimer.start_compaction = recording_write, tidying  # type: ignore[method-assign]
+        disk.write([(key_of(1, n), None) for n in range(500)])
+        end_runs(disk)
+        await idle(disk._worker)
+        await asyncio.sleep(0)
+        await disk.close()
+
+    asyncio.run(main())
+    assert order == ["writes", "compacts"]
 
 
 def test_scattered_deletes_are_reclaimed_when_disk_is_full(
@@ -109,8 +187,7 @@ def test_scattered_deletes_are_reclaimed_when_disk_is_full(
     count = 3000
 
     async def main() -> None:
-        in_tables = replace(DATA_OPTIONS, batch_value_bytes=8000, bulk_value_bytes=8000)
-        disk = LevelDB.create(tmp_path, in_tables)
+        disk = LevelDB.create(tmp_path)
         for n in range(count):
             disk.write([(b"%d" % (n % 10) + key_of(1, n), os.urandom(4000))])
         await disk.flush()
@@ -118,6 +195,7 @@ def test_scattered_deletes_are_reclaimed_when_disk_is_full(
         for n in range(count):
             if n % 10 > 1:
                 disk.write([(b"a", b"row"), (b"%d" % (n % 10) + key_of(1, n), None)])
+        end_runs(disk)
         await disk.flush()
         assert size_of(tmp_path) >= full
 
