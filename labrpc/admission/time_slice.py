@@ -15,6 +15,8 @@ Invariants:
 
 import asyncio
 from collections.abc import Callable
+from contextvars import copy_context
+from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
@@ -80,6 +82,7 @@ class TimeSlice:
         """
         if self._is_spent and caller.priority != CONTROL:
             future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+            step = partial(copy_context().run, step)  # The slice runs in another caller's context.
             self._waiting.add(_Waiter(future, step, self._clock(), caller.deadline), caller)
             return await future
         started = self._clock()

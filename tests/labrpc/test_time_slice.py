@@ -1,6 +1,7 @@
 """Tests for the time slices of steps whose cost is known only afterward."""
 
 import asyncio
+from contextvars import ContextVar
 from functools import partial
 
 import pytest
@@ -112,3 +113,12 @@ async def test_the_error_of_a_waiting_step_reaches_only_its_caller(worker):
     assert await asyncio.gather(*first, *worker.submit("b", 1)) == ["a", "b"]
     with pytest.raises(ZeroDivisionError):
         await failing
+
+
+@with_worker
+async def test_a_step_that_waited_runs_in_its_callers_context(worker):
+    name = ContextVar("name", default="another caller")
+    await worker.control.scanning.run(partial(worker._step, "a", 2), Caller("a"))
+    name.set("b")
+
+    assert await worker.control.scanning.run(name.get, Caller("b")) == "b"

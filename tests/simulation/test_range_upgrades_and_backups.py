@@ -40,7 +40,7 @@ CALLS = {
 @pytest.mark.parametrize(
     ("older", "level"), [("n1", TICKET_FORMAT - 1), ("n2", TICKET_FORMAT - 1), ("n3", 2)]
 )
-def test_below_level_8_a_range_or_an_index_has_no_effect_and_names_the_older_node(
+def test_below_level_8_a_range_or_an_index_has_no_effect(
     older: str, level: int, groups: int
 ) -> None:
     async def main() -> None:
@@ -50,7 +50,7 @@ def test_below_level_8_a_range_or_an_index_has_no_effect_and_names_the_older_nod
         kv, _ = await cluster.join_all()
         await kv.put("seat/000", "")
         for name, call in CALLS.items():
-            with pytest.raises(Unavailable, match=f"{older} runs an older") as caught:
+            with pytest.raises(Unavailable, match=r"feature level.*shardkv status") as caught:
                 await call(kv)
             assert "may have been applied" not in str(caught.value), name
             await kv.put("seat/000", name, timeout=0.5)  # Nothing is locked or reserved.

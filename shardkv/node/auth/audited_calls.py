@@ -200,12 +200,14 @@ def _describe_change(request: commands.Request, before: UserTable) -> str:
             return f"join {' '.join(each)}"
         case commands.UpdateSettings(_, changes):
             return "; ".join(_describe_settings(changes))
-        case commands.RestoreConfig(view) if request.expect is not None:
-            return f"publish configuration {view.config.number}"
-        case commands.RestoreConfig(view):  # a recovery, or settings in the old encoding
+        case commands.RestoreConfig(view):
             directory = from_records(view.directory)
-            adopted = [f"adopt configuration {view.config.number}"] if directory.groups else []
-            return "; ".join((*adopted, *_describe_settings(directory.settings)))
+            parts = list(_describe_settings(directory.settings))
+            # Without groups, it is a change of settings in the old encoding.
+            if directory.groups or not parts:
+                verb = "adopt" if request.expect is None else "publish"
+                parts.insert(0, f"{verb} configuration {view.config.number}")
+            return "; ".join(parts)
         case commands.Recover(gid, _, _, member):
             return f"recover group {gid} on {member.node}"
         case commands.Abandon(gid):

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -18,6 +19,7 @@ from shardctrler.commands import (
     Move,
     Request,
     RestoreConfig,
+    UpdateSettings,
     encode_command,
     encode_result,
 )
@@ -113,11 +115,17 @@ def test_a_first_setting_is_logged() -> None:
 
 
 def test_a_new_assignment_is_logged_as_published() -> None:
-    view = with_settings()
+    view = applied(VIEW, factors(VIEW, 1, {}))
 
     assert audited(move_shards_command(view, {0: GID}), NUMBER) == [
-        f"publish configuration {NUMBER + 1}"
+        f"publish configuration {NUMBER + 1}; set the default replication factor to 1"
     ]
+
+
+def test_a_command_that_can_change_only_addresses_is_logged() -> None:
+    nodes_only = View(VIEW.config, replace(VIEW.directory, groups={}))
+
+    assert audited(RestoreConfig(nodes_only)) == [f"adopt configuration {NUMBER}"]
 
 
 def test_an_adopted_configuration_is_logged_with_its_settings() -> None:
@@ -129,4 +137,4 @@ def test_an_adopted_configuration_is_logged_with_its_settings() -> None:
 
 
 def test_the_points_of_a_continuous_backup_are_not_logged() -> None:
-    assert audited(record_backup_command(VIEW, 1000, is_point=True)) == []
+    assert audited(UpdateSettings(1, ClusterSettings(last_backup=1000, last_point=1000))) == []
