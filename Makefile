@@ -1,4 +1,4 @@
-# Requires only git, make, and Python 3.11 or newer with its venv module. Everything is installed into
+# Requires only git, make, and Python 3.14 or newer with its venv module. Everything is installed into
 # .venv, and nothing outside this directory. `make help` lists the common targets, and `make help-all` lists all.
 # The targets for CI and maintainers are in tools/maintainers.mk.
 # Both files must work with the GNU make 3.81 and the BSD tools of macOS.
@@ -10,9 +10,8 @@ endif
 # tools/create_venv.py picks the fastest suitable Python when it creates an environment; any Python 3 can
 # run it. To choose yourself: make clean && make PYTHON=/path/to/python
 PYTHON ?=
-ANY_PYTHON = $(firstword $(shell command -v python3 || command -v python3.11 || command -v python3.12 \
-	|| command -v python3.13 || command -v python3.14) $(PYTHON))
-INSTALL_PYTHON = $(if $(filter Darwin,$(shell uname)),with Homebrew: brew install python@3.14,on Debian: apt-get install python3-venv)
+ANY_PYTHON = $(firstword $(shell command -v python3 || command -v python3.14 || command -v python3.15) $(PYTHON))
+INSTALL_PYTHON = $(if $(filter Darwin,$(shell uname)),with Homebrew: brew install python@3.14,install Python 3.14 or newer)
 CREATE_VENV = $(or $(ANY_PYTHON),$(error Python 3 was not found; $(INSTALL_PYTHON))) tools/create_venv.py
 VENV := .venv
 BIN := $(VENV)/bin
@@ -58,12 +57,9 @@ $(VENV)/pyvenv.cfg:
 
 # The stamp is written last, so an interrupted installation is repeated. pip writes no bytecode for an
 # editable installation; without it, every start with PYTHONDONTWRITEBYTECODE set would compile the sources.
-# Where lupa has no wheel, it compiles seven Lua runtimes; setuptools.cfg spreads them over the cores.
 $(STAMP): pyproject.toml constraints.txt | $(VENV)/pyvenv.cfg
 	@echo "installing shardkv and its dependencies into $(VENV); this takes about 30 seconds"
-	@printf '[build_ext]\nparallel = %s\n' "$$(getconf _NPROCESSORS_ONLN)" > $(VENV)/setuptools.cfg
-	DIST_EXTRA_CONFIG='$(abspath $(VENV))/setuptools.cfg' \
-		$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fast,labs]'
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fast,labs]'
 	@$(BIN)/python -m compileall -q raft labrpc shardctrler shardkv
 	@touch $@
 

@@ -2,7 +2,7 @@
 # To build it, run `docker build --file deploy/Dockerfile --tag shardkv .` in the repository root. A
 # node writes only to /var/lib/shardkv, so run it with a read-only root filesystem.
 
-FROM python:3.12-slim-bookworm AS build
+FROM python:3.14-slim-bookworm AS build
 # mypyc needs a C compiler. The LevelDB binding is a wheel on x86-64 and Arm64; elsewhere it needs a C++
 # compiler and LevelDB's headers. Package versions are not pinned because Debian removes old ones.
 # hadolint ignore=DL3008
@@ -29,7 +29,7 @@ RUN python -m venv /opt/shardkv \
     && /opt/shardkv/bin/pip check \
     && /opt/shardkv/bin/python -I -c 'import raft.core.raft as module; assert module.__file__.endswith(".so")'
 
-FROM python:3.12-slim-bookworm
+FROM python:3.14-slim-bookworm
 LABEL org.opencontainers.image.title="shardkv" \
       org.opencontainers.image.description="A sharded, replicated key/value store"
 # hadolint ignore=DL3008

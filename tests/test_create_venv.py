@@ -15,7 +15,7 @@ from tools.create_venv import Python, Unusable, choose, discover, fastest, inspe
 ROOT = Path(__file__).parents[1]
 
 
-def python(path: str, minor: int = 11, **changes: Any) -> Python:
+def python(path: str, minor: int = 14, **changes: Any) -> Python:
     """Describe an interpreter. By default its compiler is `true`, which finds every header."""
     usual = Python(path, (3, minor, 0), "CPython", "x86_64-linux-gnu", [], True, False, "true")
     return usual._replace(**changes)
@@ -34,11 +34,11 @@ ARM = "aarch64-linux-gnu"
 @pytest.mark.parametrize(
     ("other", "expected"),
     [
-        pytest.param(python("a", 10), python("b", 13), id="too old"),
+        pytest.param(python("a", 13), python("b"), id="too old"),
         pytest.param(python("a", implementation="PyPy"), python("b"), id="not CPython"),
-        pytest.param(python("a", missing_modules=["ensurepip"]), python("b", 13), id="no pip"),
+        pytest.param(python("a", missing_modules=["ensurepip"]), python("b"), id="no pip"),
         pytest.param(
-            python("a", 11, platform="darwin", compiler="absent-compiler"),
+            python("a", 15, platform="darwin", compiler="absent-compiler"),
             python("b", 14, platform="darwin", has_headers=False, compiler="absent-compiler"),
             id="no wheels and no compiler",
         ),
@@ -46,11 +46,11 @@ ARM = "aarch64-linux-gnu"
             python("a", platform="x86_64-linux-musl", has_headers=False), python("b"), id="musl"
         ),
         pytest.param(python("a", 16), python("b", 15), id="untested version"),
-        pytest.param(python("a", 15), python("b", 14), id="slow to install"),
+        pytest.param(python("a", 15), python("b", 14), id="needs a compiler"),
         pytest.param(python("a", 14, free_threaded=True), python("b", 14), id="free-threaded"),
         pytest.param(
-            python("a", platform=ARM, has_headers=False),
-            python("b", 13, platform=ARM),
+            python("a", 15, platform=ARM, has_headers=False),
+            python("b", platform=ARM),
             id="cannot compile plyvel",
         ),
     ],
@@ -60,7 +60,7 @@ def test_suitability_comes_before_speed(other: Python, expected: Python) -> None
 
 
 def test_the_compiled_build_needs_headers() -> None:
-    pythons = [python("a", has_headers=False), python("b", 13)]
+    pythons = [python("a", has_headers=False), python("b")]
 
     assert choose(pythons, needs_headers=True)[0].path == "b"
 
@@ -72,8 +72,8 @@ def test_the_error_says_what_is_wrong_with_each_interpreter() -> None:
         choose(pythons, needs_headers=False)
 
     assert str(raised.value).splitlines()[1:] == [
-        "  /old (Python 3.9.0) is older than Python 3.11",
-        "  /bare (Python 3.11.0) cannot import ensurepip; on Debian: apt-get install python3-venv",
+        "  /old (Python 3.9.0) is older than Python 3.14",
+        "  /bare (Python 3.14.0) cannot import ensurepip; on Debian: apt-get install python3-venv",
     ]
 
 
@@ -98,20 +98,6 @@ def test_the_faster_interpreter_wins_although_it_is_found_later(tmp_path: Path) 
 
     assert winner.path == sys.executable
     assert "fastest of 2" in reason
-
-
-@pytest.mark.parametrize(("seconds", "expected"), [("1.0", "source"), ("1.9", "wheels")])
-def test_an_interpreter_without_wheels_wins_only_if_it_is_clearly_faster(
-    tmp_path: Path, seconds: str, expected: str
-) -> None:
-    source = script(tmp_path / "source", f"while read line; do echo {seconds}; done")
-    wheels = script(tmp_path / "wheels", "while read line; do echo 2.0; done")
-
-    pythons = [python(str(source), 11, platform=ARM), python(str(wheels), 14, platform=ARM)]
-
-    winner, _ = choose(pythons, needs_headers=False)
-
-    assert Path(winner.path).name == expected
 
 
 @pytest.mark.slow
@@ -141,7 +127,7 @@ def test_missing_build_tools_are_reported_before_anything_is_created(
     assert not (tmp_path / "venv").exists()
 
 
-@pytest.mark.parametrize("minor", [9, 11, 15])
+@pytest.mark.parametrize("minor", [9, 13, 15])
 def test_the_advice_on_macos_is_a_python_that_has_wheels(minor: int) -> None:
     unsuitable = python("python3", minor, platform="darwin", compiler="false")
 

@@ -22,15 +22,15 @@ PINNED = [
     if not line.startswith("#")
 ]
 
-WHEEL, FORK, SOURCE = "plyvel's wheel", "plyvel-next's wheel", "plyvel from source"
-MINORS = (11, 12, 13, 14, 15)
+FORK, SOURCE = "plyvel-next's wheel", "plyvel from source"
+MINORS = (14, 15)
 BINDINGS = {
-    ("linux", "x86_64"): (WHEEL, WHEEL, FORK, FORK, SOURCE),
-    ("linux", "aarch64"): (SOURCE, FORK, FORK, FORK, SOURCE),
-    ("darwin", "x86_64"): (SOURCE, FORK, FORK, FORK, SOURCE),
-    ("darwin", "arm64"): (SOURCE, FORK, FORK, FORK, SOURCE),
-    ("linux", "riscv64"): (SOURCE,) * 5,
-    ("freebsd14", "amd64"): (SOURCE,) * 5,
+    ("linux", "x86_64"): (FORK, SOURCE),
+    ("linux", "aarch64"): (FORK, SOURCE),
+    ("darwin", "x86_64"): (FORK, SOURCE),
+    ("darwin", "arm64"): (FORK, SOURCE),
+    ("linux", "riscv64"): (SOURCE, SOURCE),
+    ("freebsd14", "amd64"): (SOURCE, SOURCE),
 }
 
 

@@ -12,14 +12,15 @@ from typing import Final
 
 from tools.build_dist import ROOT, DistError, run
 
-PYTHONS: Final = {
-    "x86_64-manylinux_2_28": ("3.11", "3.12", "3.13", "3.14"),
-    "aarch64-manylinux_2_28": ("3.12", "3.13", "3.14"),
-    "x86_64-apple-darwin": ("3.12", "3.13", "3.14"),
-    "aarch64-apple-darwin": ("3.12", "3.13", "3.14"),
-    "x86_64-pc-windows-msvc": ("3.11", "3.12", "3.13", "3.14"),
-}
-"""The Python versions that need no compiler, by uv's name for the platform."""
+PYTHON: Final = (ROOT / ".python-version").read_text().strip()
+PLATFORMS: Final = (
+    "x86_64-manylinux_2_28",
+    "aarch64-manylinux_2_28",
+    "x86_64-apple-darwin",
+    "aarch64-apple-darwin",
+    "x86_64-pc-windows-msvc",
+)
+"""The platforms on which that Python version needs no compiler, by uv's names."""
 INSTALLATIONS: Final = {
     "pip install": ("pyproject.toml", "--extra=fast", "--extra=labs"),
     "pip install of the client": ("client/pyproject.toml",),
@@ -35,31 +36,29 @@ def main() -> None:
         problems += [f"{name}, {problem}" for problem in find_problems(arguments)]
     if problems:
         sys.exit("\n".join(problems))
-    targets = sum(len(pythons) for pythons in PYTHONS.values())
-    print(f"All dependencies have wheels for {targets} combinations of platform and Python.")
+    print(f"All dependencies have wheels for Python {PYTHON} on {len(PLATFORMS)} platforms.")
 
 
 def find_problems(arguments: Sequence[str]) -> Iterator[str]:
-    """Yield a message for each platform and Python on which an installation needs a compiler.
+    """Yield a message for each platform on which an installation needs a compiler.
 
     The versions are chosen first, and checked for wheels afterward. Resolving with `--only-binary`
     would fall back to an older version that has a wheel, which a plain `pip install` does not do.
     """
-    versions = run(*RESOLVE, "--universal", "--python-version=3.11", *arguments, cwd=ROOT)
+    versions = run(*RESOLVE, "--universal", f"--python-version={PYTHON}", *arguments, cwd=ROOT)
     with TemporaryDirectory(prefix="shardkv-wheels-") as directory:
         requirements = Path(directory, "requirements.txt")
         requirements.write_text(versions)
-        for platform, pythons in PYTHONS.items():
-            for python in pythons:
-                try:
-                    require_wheels(requirements, platform, python)
-                except DistError as error:
-                    yield f"{platform}, Python {python}: {error}"
+        for platform in PLATFORMS:
+            try:
+                require_wheels(requirements, platform)
+            except DistError as error:
+                yield f"{platform}: {error}"
 
 
-def require_wheels(requirements: Path, platform: str, python: str) -> None:
+def require_wheels(requirements: Path, platform: str) -> None:
     """Raise DistError unless every pinned requirement has a wheel for this target."""
-    target = ("--python-platform", platform, "--python-version", python)
+    target = ("--python-platform", platform, "--python-version", PYTHON)
     command = (*RESOLVE, *target, "--only-binary=:all:", "--no-deps", requirements)
     try:
         run(*command, "--offline", cwd=ROOT)  # Choosing the versions has just filled uv's cache.

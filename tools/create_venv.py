@@ -22,16 +22,15 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-OLDEST_SUPPORTED = (3, 11)
-OLDEST_WITH_WHEELS = {
-    "x86_64-linux-gnu": (3, 11),
-    "linux-x86_64": (3, 11),
-    "aarch64-linux-gnu": (3, 12),
-    "linux-aarch64": (3, 12),
-    "darwin": (3, 12),
-}
-"""By platform, the first version for which pyproject.toml selects a binding that has a wheel."""
-# Later versions compile plyvel, lupa, and NumPy for the release tests, which takes minutes.
+OLDEST_SUPPORTED = (3, 14)
+PLATFORMS_WITH_WHEELS = (
+    "x86_64-linux-gnu",
+    "linux-x86_64",
+    "aarch64-linux-gnu",
+    "linux-aarch64",
+    "darwin",
+)
+"""The platforms for which pyproject.toml selects a LevelDB binding that has a wheel."""
 NEWEST_WITH_WHEELS = (3, 14)
 NEWEST_TESTED = (3, 15)
 SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin")
@@ -110,9 +109,9 @@ class Python(NamedTuple):
     @property
     def has_wheels(self) -> bool:
         """Whether the dependencies install without a compiler."""
-        if self.free_threaded or self.platform not in OLDEST_WITH_WHEELS:
+        if self.free_threaded or self.platform not in PLATFORMS_WITH_WHEELS:
             return False
-        return OLDEST_WITH_WHEELS[self.platform] <= self.version[:2] <= NEWEST_WITH_WHEELS
+        return self.version[:2] <= NEWEST_WITH_WHEELS
 
     @property
     def is_tested(self) -> bool:
@@ -148,7 +147,7 @@ class Python(NamedTuple):
     def problem(self, needs_headers: bool) -> "str | None":
         """Return why shardkv cannot be installed with this interpreter, or None if it can."""
         if self.version < OLDEST_SUPPORTED:
-            return "is older than Python 3.11" + self._advice([])
+            return "is older than Python 3.14" + self._advice([])
         if self.implementation != "CPython":
             return "is not CPython"
         if self.missing_modules:
@@ -192,9 +191,7 @@ def main(arguments: "Sequence[str] | None" = None) -> None:
         sys.exit(str(error))
     print(f"Creating {options.directory} with {python}, {reason}.", flush=True)
     if not python.has_wheels:
-        slow = python.version[:2] > NEWEST_WITH_WHEELS
-        compiled = "plyvel and lupa, which takes a few minutes" if slow else "the LevelDB binding"
-        print(f"The first installation with this Python compiles {compiled}.", flush=True)
+        print("The first installation with this Python compiles the LevelDB binding.", flush=True)
     sys.exit(subprocess.call([python.path, "-m", "venv", options.directory]))
 
 
@@ -213,15 +210,13 @@ def choose(pythons: "Sequence[Python]", needs_headers: bool) -> "tuple[Python, s
     usable = [python for python, problem in problems if not problem]
     if not usable:
         lines = [
-            "No suitable Python was found. Fix one of the problems below, install Python 3.11 or "
+            "No suitable Python was found. Fix one of the problems below, install Python 3.14 or "
             "newer, or name one with `make PYTHON=/path/to/python`.",
             *(f"  {python} {problem}" for python, problem in problems),
         ]
         raise Unusable("\n".join(lines))
     tested = [python for python in usable if python.is_tested]
-    preferred = [python for python in tested if python.version[:2] <= NEWEST_WITH_WHEELS]
-    # The first candidate wins a tie, so dependencies are compiled only for a gain in speed.
-    candidates = sorted(preferred or tested or usable, key=lambda python: not python.has_wheels)
+    candidates = [python for python in tested if python.has_wheels] or tested or usable
     if len(candidates) == 1:
         return candidates[0], "the only suitable Python here"
     winner = candidates[fastest(measure(candidates))]

@@ -72,7 +72,7 @@ release-tests-again: $(VENV)/.frames $(VENV)/.queues  ## like `test-again`, afte
 CHANNELS := 'channels>=4.2' 'channels-redis>=4.2'
 BULLMQ := $(addprefix tests/programs/bullmq/,package.json package-lock.json)
 $(VENV)/.programs: $(VENV)/.queues $(BULLMQ)
-	@command -v npm > /dev/null || { echo 'npm is missing: install Node.js 20.19 or newer' >&2; exit 1; }
+	@command -v npm > /dev/null || { echo 'npm is missing: install Node.js 26 or newer' >&2; exit 1; }
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(CHANNELS)
 	mkdir -p $(VENV)/bullmq && cp $(BULLMQ) $(VENV)/bullmq
 	npm ci --prefix $(VENV)/bullmq --ignore-scripts --no-fund --no-audit --loglevel=error
@@ -213,7 +213,7 @@ http-docs: $(STAMP)  ## regenerate the tables in docs/http.md
 	$(BIN)/python -m docs.http_tables
 
 # What is installed in addition to the dependencies in pyproject.toml. The last line lists what pip
-# needs to build shardkv in editable or compiled form, and plyvel and lupa from source.
+# needs to build shardkv in editable or compiled form, and plyvel from source.
 RESOLVER := 'uv>=0.9'
 EXTRA_REQUIREMENTS = $(FRAMES) $(QUEUES) $(CHANNELS) $(DEPLOY_TOOLS) $(COVERAGE_LIBRARY) $(RESOLVER) $(DIST_TOOLS) \
 	cython editables setuptools wheel
@@ -223,7 +223,7 @@ UPGRADE ?= --upgrade
 # cannot be built while pyproject.toml conflicts with the pins.
 constraints: | $(VENV)/pyvenv.cfg  ## upgrade the pins in constraints.txt; with UPGRADE= change only those that must change
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(RESOLVER)
-	printf '%s\n' $(EXTRA_REQUIREMENTS) | $(BIN)/uv pip compile --quiet --universal --python-version 3.11 \
+	printf '%s\n' $(EXTRA_REQUIREMENTS) | $(BIN)/uv pip compile --quiet --universal --python-version 3.14 \
 		--fork-strategy fewest --no-annotate --custom-compile-command 'make constraints' $(UPGRADE) \
 		--all-extras --output-file constraints.txt pyproject.toml -
 
@@ -238,7 +238,7 @@ lint-workflows:  ## check .github/workflows with actionlint, which comes from co
 	actionlint
 
 # The built files are committed, so that users do not need Node.js.
-web:  ## build the web UI and the simulator's viewer from web/ (needs Node.js 20.19 or newer)
+web:  ## build the web UI and the simulator's viewer from web/ (needs Node.js 26 or newer)
 	cd web && npm ci --no-fund --no-audit --loglevel=error && npx tsc --noEmit && npx vite build && npx vite build --config picture.config.ts
 
 ci-web: $(DEV_STAMP)  ## check the web UI: reproducible build, types, unit tests and browser tests
@@ -248,7 +248,7 @@ ci-web: $(DEV_STAMP)  ## check the web UI: reproducible build, types, unit tests
 $(VENV)/.proto: $(STAMP)
 	test -x $(VENV)/proto/bin/python || $(BIN)/python -m venv $(VENV)/proto
 	{ grep -v '^protobuf==' constraints.txt; echo 'protobuf==6.31.1'; } > $(VENV)/proto/constraints.txt
-	PIP_CONSTRAINT=$(VENV)/proto/constraints.txt $(VENV)/proto/bin/python -m pip install --quiet --disable-pip-version-check grpcio-tools==1.75.0 setuptools
+	PIP_CONSTRAINT=$(VENV)/proto/constraints.txt $(VENV)/proto/bin/python -m pip install --quiet --disable-pip-version-check grpcio-tools==1.75.1 setuptools
 	@touch $@
 
 proto: $(VENV)/.proto  ## regenerate the Python code for labrpc/grpc/*.proto

@@ -44,16 +44,13 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # .ci/pythons tests the versions other than that of .venv.
+          # .ci/pythons tests the version that .venv does not use.
           python-version: |
             3.15
             3.14
-            3.13
-            3.12
-            3.11
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       - name: Install MinIO and actionlint
         run: |
           "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" --override-channels --channel conda-forge minio-server actionlint
@@ -62,7 +59,7 @@ jobs:
       # the system packages that it needs.
       - name: Run the suites
         run: >-
-          sudo env PATH="$PATH" PYTHON=python3.11 CHROMIUM="$(command -v google-chrome)"
+          sudo env PATH="$PATH" PYTHON=python3.14 CHROMIUM="$(command -v google-chrome)"
           .ci/run ${{ matrix.mode }}
       - name: Run new simulator seeds
         if: ${{ !cancelled() && matrix.mode == 'nightly' }}

@@ -24,8 +24,8 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - run: sudo env PATH="$PATH" PYTHON=python3.11 .ci/run
+          python-version: "3.14"
+      - run: sudo env PATH="$PATH" PYTHON=python3.14 .ci/run
 
   newest-python:
     runs-on: ubuntu-24.04
@@ -86,8 +86,8 @@ jobs:
           .venv/Scripts/python tests/platforms/client_check.py
       - name: Install the server in WSL
         run: |
-          wsl --install Ubuntu-24.04 --no-launch --web-download
-          wsl --set-default Ubuntu-24.04
+          wsl --install Ubuntu-26.04 --no-launch --web-download
+          wsl --set-default Ubuntu-26.04
           wsl --user root --exec apt-get update
           wsl --user root --exec apt-get install --yes --no-install-recommends python3-venv
           wsl --user root --exec python3 -m venv /opt/shardkv
@@ -97,7 +97,7 @@ jobs:
         run: |
           wsl --user root --exec /opt/shardkv/bin/shardkv up --data /var/lib/shardkv > up.log 2> up-errors.log &
           up=$!
-          trap 'cat up.log up-errors.log; wsl --terminate Ubuntu-24.04' EXIT
+          trap 'cat up.log up-errors.log; wsl --terminate Ubuntu-26.04' EXIT
           until grep -q '^ready' up.log; do
             kill -0 "$up"
             sleep 1

@@ -103,7 +103,7 @@ NIGHTLY: Final = (
     Suite("install", "make ci-install", 5),
     Suite("bindings", ".ci/bindings", 15),
     Suite("macos", "make ci-macos", 7),
-    Suite("pythons", "env PYTHONS=all .ci/pythons", 20),
+    Suite("pythons", ".ci/pythons", 6),
     Suite("mutants", "make mutants", 8),
     Suite("allocation", "make allocation ALLOCATION_SEEDS=1..200", 2),
     Suite("drills", "make drills", 4),
