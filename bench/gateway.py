@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from random import randrange
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from bench import report
 from bench.builds import BenchmarkError, Build
@@ -48,7 +48,7 @@ WARM_UP_SECONDS: Final = 6
 KEY: Final = f"{PREFIX}__rand_int__"
 """redis-benchmark replaces the placeholder with a random number of 12 digits."""
 
-Cost: TypeAlias = dict[str, float]
+type Cost = dict[str, float]
 """CPU time per call in microseconds, by process. `own` is the gateway, client or redis-server."""
 
 

@@ -28,7 +28,7 @@ import time
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from bench.cluster import Running, cluster
 from bench.measuring import cpu_seconds, median, memory_megabytes, save
@@ -47,10 +47,8 @@ SETTLED_CORES: Final = 0.1
 LOOK_SECONDS: Final = 2.0
 SETTLE_SECONDS_MAX: Final = 900.0
 
-T = TypeVar("T")
 
-
-def on_the_loop(work: Coroutine[Any, Any, T]) -> T:
+def on_the_loop[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on the event loop implementation that the nodes use."""
     with asyncio.Runner(loop_factory=loop_factory()) as runner:
         return runner.run(work)

@@ -88,7 +88,7 @@ class CpuWatch:
         for name, pid in self._pids().items():
             try:
                 self._samples.setdefault(name, []).append((time.time(), cpu_seconds(pid)))
-            except (FileNotFoundError, ProcessLookupError):
+            except FileNotFoundError, ProcessLookupError:
                 continue  # The process has exited.
 
     def between(self, begin: float, end: float) -> dict[str, float]:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import product
 from pathlib import Path
 from random import Random
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import redis
 
@@ -35,7 +35,7 @@ BATCH: Final = 40
 SCRIPT: Final = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
 WAYS: Final = ("direct", "script", "two gateways")
 
-Command: TypeAlias = tuple[Any, ...]
+type Command = tuple[Any, ...]
 """A command's name and its arguments after the key."""
 
 

@@ -7,7 +7,7 @@ import json
 import re
 import textwrap
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from bench.builds import ROOT
 from bench.measuring import RESULTS
@@ -93,8 +93,8 @@ installed. The gateway benchmark needs `redis-server`, and the embedded and shar
 load if it repeats all of that run's steps. To start over, delete `bench/results/large-data.json`.
 """
 
-Results: TypeAlias = Mapping[str, Found]
-Sections: TypeAlias = Mapping[str, tuple[str, Callable[[Found], Section]]]
+type Results = Mapping[str, Found]
+type Sections = Mapping[str, tuple[str, Callable[[Found], Section]]]
 """For each result file, in page order: the module that writes it, and its section."""
 
 SECTIONS: Final[Sections] = {

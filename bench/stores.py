@@ -22,15 +22,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, ClassVar, Final, NamedTuple, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple
 
 from bench.builds import ETCD_PROGRAM, BenchmarkError, Build
 from bench.cluster import Running, cluster, delayed_cluster, reserved_ports
 from bench.delay_proxy import PROXY_HOST, delay_proxy
 from shardkv import aio
 from shardkv.settings.tls import TlsFiles
-
-T = TypeVar("T")
 
 OURS: Final = "shardkv"
 ETCD: Final = "etcd"
@@ -472,7 +470,7 @@ def _base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-def _wait_for(what: str, probe: Callable[[], T]) -> T:
+def _wait_for[T](what: str, probe: Callable[[], T]) -> T:
     """Poll until `probe` returns a true value. A network error counts as "not yet"."""
     deadline, reason = time.monotonic() + WAIT_SECONDS_MAX, ""
     while time.monotonic() < deadline:

@@ -6,7 +6,7 @@ type and range of every field.
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgpack
 
@@ -31,8 +31,7 @@ UUID_BYTES: Final = 16
 TEXT_BYTES_MAX: Final = 256  # limit for a node name or an address
 _GID_MAX: Final = 2**32 - 1
 _REVISION_MAX: Final = 2**60 - 1
-_T = TypeVar("_T")
-Parser = Callable[[Any], _T]
+type Parser[T] = Callable[[Any], T]
 """Converts an unpacked msgpack value, or raises `BadConfig`."""
 
 
@@ -100,19 +99,19 @@ def _parse_bool(value: object) -> bool:
     return value
 
 
-def items(parse: Parser[_T]) -> Parser[tuple[_T, ...]]:
+def items[T](parse: Parser[T]) -> Parser[tuple[T, ...]]:
     """Return the parser of an array of any length."""
     return lambda value: tuple([parse(item) for item in parse_list(value)])
 
 
-def record(make: Callable[..., _T], *fields: Parser[Any], optional: int = 0) -> Parser[_T]:
+def record[T](make: Callable[..., T], *fields: Parser[Any], optional: int = 0) -> Parser[T]:
     """Return the parser of an array of `make`'s arguments.
 
     Args:
         optional: The number of last fields that may be omitted together.
     """
 
-    def parse(value: object) -> _T:
+    def parse(value: object) -> T:
         if len(parse_list(value)) != len(fields) - optional:
             parse_list(value, len(fields))
         return make(*[field(one) for field, one in zip(fields, parse_list(value), strict=False)])
@@ -124,13 +123,13 @@ def pair(first: Parser[Any], second: Parser[Any]) -> Parser[tuple[Any, ...]]:
     return record(lambda *both: both, first, second)
 
 
-def _mapping(
-    key: Parser[Any], make: Callable[..., _T], *fields: Parser[Any]
-) -> Parser[dict[Any, _T]]:
+def _mapping[T](
+    key: Parser[Any], make: Callable[..., T], *fields: Parser[Any]
+) -> Parser[dict[Any, T]]:
     """Return the parser of the result of `_rows`. It rejects duplicate keys."""
     parse_rows = items(record(lambda name, *values: (name, make(*values)), key, *fields))
 
-    def parse(value: object) -> dict[Any, _T]:
+    def parse(value: object) -> dict[Any, T]:
         rows = parse_rows(value)
         if len(result := dict(rows)) != len(rows):
             raise BadConfig("duplicate key")

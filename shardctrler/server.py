@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
@@ -52,7 +52,6 @@ from shardctrler.protocol import (
 from shardctrler.types import View
 
 log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 
 HANDLER_SECONDS: Final = 10.0
 """Timeout for a query or a change. The client will have retried elsewhere long before."""
@@ -238,7 +237,7 @@ class ControllerServer:
                 log.info("could not expire sessions: %s", error)
 
 
-def _decoded(decode: Callable[[bytes], _T], body: bytes) -> _T:
+def _decoded[T](decode: Callable[[bytes], T], body: bytes) -> T:
     try:
         return decode(body)
     except (BadConfig, StopReplica) as bad:

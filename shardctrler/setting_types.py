@@ -83,7 +83,7 @@ class ClusterSettings(NamedTuple):
 
     def updated(self, changes: "ClusterSettings") -> "ClusterSettings":
         """Return these settings with everything that `changes` sets."""
-        return ClusterSettings._make(map(_updated, self, changes))
+        return ClusterSettings._make(map(_updated, self, changes, strict=True))
 
 
 NO_SETTINGS: Final = ClusterSettings()

@@ -8,13 +8,10 @@ configuration.
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, NewType, TypeVar
+from typing import Any, Final, NamedTuple, NewType
 
 from raft.types import GroupId, GroupUuid, NodeId
 from shardctrler.setting_types import NO_SETTINGS, ClusterSettings
-
-_K = TypeVar("_K", bound=Any)
-_V = TypeVar("_V")
 
 ShardId = NewType("ShardId", int)
 """A shard's number, in [0, nshards)."""
@@ -212,6 +209,6 @@ def next_config(
     )
 
 
-def _frozen(mapping: Mapping[_K, _V]) -> Mapping[_K, _V]:
+def _frozen[K: Any, V](mapping: Mapping[K, V]) -> Mapping[K, V]:
     """Return a read-only copy, sorted by key."""
     return MappingProxyType(dict(sorted(mapping.items(), key=lambda item: item[0])))

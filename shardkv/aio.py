@@ -223,7 +223,7 @@ async def wait_until_closed(path: str | PathLike[str], *, timeout: float = CLOSE
         pauses.close()
 
 
-def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[float, None, None]:
+def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[float]:
     """Import the implementation of `wait_until_closed`, and return its generator."""
     if IS_CLIENT_ONLY:
         raise InvalidArgument(needs_wsl("an embedded store"))

@@ -20,7 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from random import SystemRandom
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from labrpc.clock import new_event_loop
 from labrpc.grpc.transport import GrpcTransport
@@ -48,7 +48,6 @@ BASE_PORTS: Final = range(10_000, 32_000, PORT_BLOCK)
 NODES_MAX: Final = 9
 """The number of nodes whose ports fit in one block."""
 
-T = TypeVar("T")
 
 open_endpoints: Final[set[str]] = set()
 """The client addresses of this process's open clusters, which the pytest fixtures allow."""
@@ -220,7 +219,7 @@ class LocalCluster:
             with self._processes.popitem()[1] as process:
                 process.kill()
 
-    def _run(self, action: Callable[[Operator, ControllerClient, float], Awaitable[T]]) -> T:
+    def _run[T](self, action: Callable[[Operator, ControllerClient, float], Awaitable[T]]) -> T:
         """Run an admin action on another thread, because this one may be running an event loop."""
 
         async def run() -> T:

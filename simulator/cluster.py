@@ -248,7 +248,7 @@ class SimCluster:
             try:
                 context.run(change)
             # it is not the leader yet, or was only just elected
-            except (NotLeader, MembershipRefused):
+            except NotLeader, MembershipRefused:
                 await asyncio.sleep(0.05)
             else:
                 context.run(replica._wake, replica)

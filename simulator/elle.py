@@ -10,9 +10,7 @@ a new process, because its last transaction may still take effect.
 
 from collections.abc import Iterator, Mapping, Sequence
 from math import inf
-from typing import Final, NamedTuple, TypeVar
-
-Name = TypeVar("Name", bytes, str)
+from typing import Final, NamedTuple
 
 OUTCOMES: Final[Mapping[bool | None, str]] = {True: "ok", False: "fail", None: "info"}
 LINE: Final = "{{:index {}, :time {}, :type :{}, :process {}, :f :txn, :value [{}]}}"
@@ -75,5 +73,5 @@ def _assign_processes(
         yield current[one.client], one
 
 
-def _intern(known: dict[Name, int], name: Name) -> int:
+def _intern[Name: (bytes, str)](known: dict[Name, int], name: Name) -> int:
     return known.setdefault(name, len(known))

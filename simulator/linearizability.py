@@ -24,7 +24,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from simulator.history import Kind, Operation
 
@@ -73,11 +73,7 @@ class TimedOperation(Protocol):
         ...
 
 
-Op = TypeVar("Op", bound=TimedOperation)
-Op_contra = TypeVar("Op_contra", bound=TimedOperation, contravariant=True)
-
-
-class Model(Protocol[Op_contra]):
+class Model[Op: TimedOperation](Protocol):
     """The sequential specification of one key."""
 
     @property
@@ -94,11 +90,11 @@ class Model(Protocol[Op_contra]):
         """
         ...
 
-    def step(self, state: Any, operation: Op_contra) -> Any:
+    def step(self, state: Any, operation: Op) -> Any:
         """Return the state after `operation`, or `ILLEGAL` if its response is impossible."""
         ...
 
-    def is_read(self, operation: Op_contra) -> bool:
+    def is_read(self, operation: Op) -> bool:
         """Return whether the operation never changes the state.
 
         Removing such an operation from a legal history leaves the history legal.
@@ -106,7 +102,7 @@ class Model(Protocol[Op_contra]):
         ...
 
 
-def check_linearizable(
+def check_linearizable[Op: TimedOperation](
     operations: Iterable[Op], model: Model[Op], *, steps_max: int = STEPS_MAX
 ) -> None:
     """Check that the operations on one key are linearizable.
@@ -160,7 +156,7 @@ _State = tuple[Any, frozenset[int]]
 """The model's state, and the writes with unknown outcome that have not taken effect."""
 
 
-class _Search(Generic[Op]):
+class _Search[Op: TimedOperation]:
     """A search for every state in which a window can end.
 
     A configuration is (done, state, open): a bitmask of the window's completed operations that are
@@ -302,7 +298,7 @@ def _describe_start(model: Model[Any], states: Sequence[_State]) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class _Truncated(Generic[Op]):
+class _Truncated[Op: TimedOperation]:
     """An operation in a truncated history, where it may still be pending."""
 
     inner: Op
@@ -313,7 +309,7 @@ class _Truncated(Generic[Op]):
         return f"{self.inner}{' (still pending)' if self.ended == inf else ''}"
 
 
-class _TruncatedModel(Generic[Op]):
+class _TruncatedModel[Op: TimedOperation]:
     """A model for truncated histories.
 
     Pending reads are dropped. A pending write may take effect wherever the model allows, and its
@@ -331,7 +327,7 @@ class _TruncatedModel(Generic[Op]):
         return self._model.is_read(cut.inner)
 
 
-def _shrink_window(
+def _shrink_window[Op: TimedOperation](
     operations: Sequence[Op], model: Model[Op], window: Sequence[int], states: Sequence[_State]
 ) -> list[object]:
     """Truncate a window at the first illegal response, and remove irrelevant reads.

@@ -76,7 +76,7 @@ class LockWorkload:
             lock = clerk.lock(LOCK, wait=rng.uniform(1, WAIT_SECONDS), ttl=TTL)
             try:
                 held = await lock.acquire()
-            except (LockTimeout, Unavailable, OutcomeUnknown):
+            except LockTimeout, Unavailable, OutcomeUnknown:
                 await asyncio.sleep(rng.uniform(0, 0.5))
                 continue
             if held.token <= self._last_token:

@@ -105,7 +105,7 @@ class Operator:
         to = self._rng.choice(replica.core.membership.voters)
         try:
             leader.context.run(replica.transfer_leadership, to.id)
-        except (TransferRefused, NotLeader):
+        except TransferRefused, NotLeader:
             return
         cluster.observer.trace(
             f"admin transfers leadership of g{gid} from {leader.name} to {to.node}"
@@ -157,7 +157,7 @@ class Operator:
         change = partial(leader.host.replicas[gid].change_members, add=add, remove=remove)
         try:
             leader.context.run(change)
-        except (MembershipRefused, NotLeader):
+        except MembershipRefused, NotLeader:
             return False
         return True
 
@@ -186,7 +186,7 @@ class Operator:
                     await self._reconcile_replica(
                         node, gid, wanted.get(node.name), by_id, membership
                     )
-                except (DataUnusable, OSError):
+                except DataUnusable, OSError:
                     if node.alive:
                         raise
 

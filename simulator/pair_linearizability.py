@@ -9,12 +9,12 @@ This is a black-box check. `simulator/store_invariants.py` checks the same prope
 
 from collections.abc import Iterable, Sequence
 from math import inf
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from simulator.history import Kind, Operation
 from simulator.linearizability import ILLEGAL, STEPS_MAX, check_linearizable
 
-PairValues: TypeAlias = tuple[bytes | None, bytes | None]
+type PairValues = tuple[bytes | None, bytes | None]
 
 
 class PairOperation(NamedTuple):

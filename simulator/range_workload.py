@@ -137,7 +137,7 @@ class RangeWorkload:
             await self._send(clerk, call)
         except OutcomeUnknown:
             return
-        except (CheckFailed, Unavailable):
+        except CheckFailed, Unavailable:
             call.happened = False
         else:
             call.happened, call.ended = True, self._now()

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from shlex import quote
-from typing import Final, TypeAlias
+from typing import Final
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
@@ -418,7 +418,7 @@ def broken_invariant(error: BaseException) -> str:
     return "H1"
 
 
-Run: TypeAlias = Scenario | QuorumLossRun | HintedRun | RollbackRun | DowntimeRun
+type Run = Scenario | QuorumLossRun | HintedRun | RollbackRun | DowntimeRun
 
 
 class RunFailed(AssertionError):

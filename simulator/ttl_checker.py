@@ -443,7 +443,7 @@ class TtlWorkload:
             try:
                 with self._check_deadline(deadline, f"{what:.2f} of {key!r}"):
                     await self._run_operation(clerk, key, what, rng)
-            except (NotOneShard, OutcomeUnknown, Unavailable, VersionMismatch):
+            except NotOneShard, OutcomeUnknown, Unavailable, VersionMismatch:
                 continue
             self.done += 1
             await asyncio.sleep(rng.uniform(0, 0.2))

@@ -17,13 +17,11 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from types import FrameType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from labrpc.sim.chance import Seed
 from labrpc.sim.loop import SimulationError, VirtualLoop, run
 from shardkv.util.text import plural
-
-T = TypeVar("T")
 
 CALLBACK_SECONDS_MAX: Final = 120.0
 """Real seconds for one callback. The slowest ones check a whole history."""
@@ -39,7 +37,7 @@ class _Interrupt(KeyboardInterrupt):
     """Unlike other exceptions, this one propagates through tasks and the event loop."""
 
 
-def run_with_watchdog(
+def run_with_watchdog[T](
     main: Coroutine[Any, Any, T], *, virtual_seconds: float, seed: Seed | None = None
 ) -> T:
     """Run `main` like `labrpc.sim.loop.run`, but raise `RunHung` instead of running forever."""
@@ -71,7 +69,7 @@ def run_with_watchdog(
     try:
         with _watching(progress, interrupt):
             result = run(limited(), seed=seed)
-    except (_Interrupt, Exception):
+    except _Interrupt, Exception:
         if not reports:
             raise
     if reports:

@@ -200,7 +200,7 @@ class WeakerReads(Workload):
                 session=seen.session,
                 timeout=self._config.timeout,
             )
-        except (TooStale, Unavailable):
+        except TooStale, Unavailable:
             return
         states, floor = self._oracle.states(key), seen.states.get(key, 0)
         at = _oldest_match(states, row, floor)
@@ -235,7 +235,7 @@ class WeakerReads(Workload):
                 rows.append(row)
                 if rng.random() < 0.1:
                     await asyncio.sleep(rng.uniform(0, self._config.pause_max))
-        except (Unavailable, OutcomeUnknown):
+        except Unavailable, OutcomeUnknown:
             return
         self._observer.probe("list")
         listed = [row.key for row in rows]

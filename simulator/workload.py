@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.common.types import Append, BatchOperation, Delete, KeyVersion, Put
@@ -36,8 +36,6 @@ from simulator.store_invariants import StoreInvariants
 
 SEPARATOR: Final = b" "
 DEFINITE_FAILURES: Final = (NotOneShard, Unavailable, VersionMismatch, ValueTooLong)
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -196,7 +194,7 @@ class Workload:
             else None
         )
 
-    async def _send_with_retry(
+    async def _send_with_retry[Result](
         self,
         client: int,
         idempotency_key: IdempotencyKey | None,
@@ -223,7 +221,7 @@ class Workload:
             return results[0]
         try:
             results.append(await send(self._clerks[(client + 1) % len(self._clerks)]))
-        except (OutcomeUnknown, Unavailable):
+        except OutcomeUnknown, Unavailable:
             if lost:  # the second attempt failed, but the first may have been applied
                 raise OutcomeUnknown("neither attempt received a response") from None
             if not results:

@@ -52,10 +52,7 @@ def check_under_faults(function, seeds):
 
     def process(kv):
         with suppress(shardkv.ShardKVError, AssertionError):  # An example assumes no fault.
-            try:
-                function(kv)
-            except* (shardkv.Unavailable, shardkv.OutcomeUnknown):
-                pass
+            function(kv)
 
     def test(sim):
         sim.run(process)

@@ -51,12 +51,11 @@ def numbers(text: str) -> list[str]:
 
 def test_the_readme_has_the_limits_versions_and_license_of_the_code() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    tried = re.search(r'(?m)^supported="([\d. ]+)"$', (ROOT / ".ci" / "pythons").read_text())
-    assert tried
-    versions = tried[1].split()
+    versions = re.findall(r"version=(3\.\d+)", (ROOT / ".ci" / "other-binding").read_text())
     sizes = [f"{limits.KEY_BYTES_MAX:,}", f"{limits.VALUE_BYTES_MAX // limits.MIB} MiB"]
 
     assert project["requires-python"] == f">={versions[0]}"
+    assert (ROOT / ".python-version").read_text() == f"{versions[0]}\n"
     for path in ("pyproject.toml", "client/pyproject.toml"):
         assert re.findall(r"Python :: (3\.\d+)", (ROOT / path).read_text()) == versions
     assert f"python: {json.dumps(versions)}" in (ROOT / ".github/workflows/dist.yml").read_text()

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from bench.measuring import CpuWatch
 from shardkv.cli.bench import BenchSummary, Measurements
@@ -26,7 +26,7 @@ class Taken:
         )
 
 
-Generator: TypeAlias = Callable[[str, int], Taken]
+type Generator = Callable[[str, int], Taken]
 """Runs "put" or "get" for a number of seconds."""
 
 

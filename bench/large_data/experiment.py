@@ -6,7 +6,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from bench.builds import BenchmarkError
 from bench.large_data.dataset import PREFIX
@@ -17,7 +17,7 @@ from bench.large_data.usage import Usage, disk_bytes, sample_process
 from bench.measuring import cpu_seconds
 from bench.overload.monitors import MEMORY_INTERVAL_SECONDS, repeating
 
-Result: TypeAlias = dict[str, Any]
+type Result = dict[str, Any]
 
 STEPS_WITH_WRITES: Final = ("restart", "replace", "add", "backup", "export", "delete")
 STEPS: Final = {

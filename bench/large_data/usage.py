@@ -22,7 +22,7 @@ def sample_process(pid: int) -> Sample | None:
     """Return a process's counters, or None if it has exited."""
     try:
         return Sample(cpu_seconds(pid), written_bytes(pid), memory_megabytes(pid))
-    except (FileNotFoundError, ProcessLookupError, PermissionError, KeyError):
+    except FileNotFoundError, ProcessLookupError, PermissionError, KeyError:
         return None  # A zombie has no memory, and only root can read its I/O counters.
 
 

@@ -6,9 +6,9 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
-Attempt: TypeAlias = Callable[[int, float], Awaitable[str | None]]
+type Attempt = Callable[[int, float], Awaitable[str | None]]
 """Sends the request with this number and timeout. Returns the kind of error, or None."""
 
 LATE: Final = "late"

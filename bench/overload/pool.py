@@ -8,9 +8,9 @@ import errno
 import ssl
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import ClassVar, Final, TypeAlias, cast
+from typing import ClassVar, Final, cast
 
-Outcome: TypeAlias = asyncio.Future[str | None]
+type Outcome = asyncio.Future[str | None]
 """The kind of error of a request, or None if it succeeded."""
 
 HOST: Final = "127.0.0.1"

@@ -2,12 +2,12 @@
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from bench.pages.overload import TITLES, rows
 from bench.pages.tables import Found
 
-Point: TypeAlias = tuple[float, float]
+type Point = tuple[float, float]
 
 WIDTH, HEIGHT = 760, 380
 LEFT, RIGHT, TOP, BOTTOM = 72, 550, 20, 324

@@ -1,13 +1,13 @@
 """Formatting shared by the sections of the performance page."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from bench.measuring import median
 
-Found: TypeAlias = Mapping[str, Any]
+type Found = Mapping[str, Any]
 """The contents of a result file."""
-Section: TypeAlias = Iterator[str]
+type Section = Iterator[str]
 """Paragraphs and tables; each ends with a newline."""
 
 

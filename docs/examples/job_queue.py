@@ -52,7 +52,7 @@ def take(kv: shardkv.Store, job: str, do: Callable[[bytes], bytes]) -> None:
             if asked is not None:
                 done = DONE + job.removeprefix(TODO)
                 kv.batch([Delete(job, if_version=version), Put(done, do(asked))])
-    except (shardkv.LockTimeout, shardkv.LockLost, shardkv.VersionMismatch):
+    except shardkv.LockTimeout, shardkv.LockLost, shardkv.VersionMismatch:
         pass
 
 

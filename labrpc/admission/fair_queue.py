@@ -9,17 +9,15 @@ from collections import OrderedDict
 from collections.abc import Callable
 from heapq import heappop, heappush
 from itertools import count
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from labrpc.calls import BULK, Caller
-
-Item = TypeVar("Item")
 
 BULK_CHARGE: Final = 4
 """Bulk work is charged this multiple of its cost."""
 
 
-class _Flow(Generic[Item]):
+class _Flow[Item]:
     """The waiting items of one source and priority, oldest first."""
 
     __slots__ = ("charged_until", "items", "key")
@@ -30,7 +28,7 @@ class _Flow(Generic[Item]):
         self.items: OrderedDict[Item, None] = OrderedDict()
 
 
-class FairQueue(Generic[Item]):
+class FairQueue[Item]:
     """The waiting items of all sources.
 
     Args:

@@ -208,7 +208,7 @@ class Listener:
                     break
                 try:
                     accepted, address = accept(listening, family)
-                except (BlockingIOError, ConnectionAbortedError):
+                except BlockingIOError, ConnectionAbortedError:
                     emptied += 1
                     break
                 except OSError as error:  # Probably out of file descriptors.

@@ -18,12 +18,10 @@ from collections.abc import Callable
 from contextvars import copy_context
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from labrpc.admission.fair_queue import FairQueue
 from labrpc.calls import CONTROL, Caller
-
-T = TypeVar("T")
 
 SLICE_SECONDS: Final = 0.02
 WAIT_SECONDS_MAX: Final = 0.5
@@ -72,7 +70,7 @@ class TimeSlice:
     def has_shed_within(self, seconds: float) -> bool:
         return self._clock() - self._shed_at < seconds
 
-    async def run(self, step: Callable[[], T], caller: Caller) -> T:
+    async def run[T](self, step: Callable[[], T], caller: Caller) -> T:
         """Run a step at once if time is left, and otherwise in a later iteration.
 
         Other callbacks may run before and after a step that had to wait.

@@ -17,13 +17,11 @@ import os
 import socket
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from labrpc.errors import AddressInUse, CannotListen
 from labrpc.system.sockets import UNIX_PATH_BYTES_MAX, unix_family
 from labrpc.transport import Address
-
-T = TypeVar("T")
 
 UNIX: Final = "unix:"
 BORROWED_SECONDS_MAX: Final = 9.0
@@ -117,7 +115,7 @@ def check_bindable_blocking(address: Address) -> None:
         time.sleep(seconds)
 
 
-async def listen_when_free(address: Address, listen: Callable[[], Awaitable[T]]) -> T:
+async def listen_when_free[T](address: Address, listen: Callable[[], Awaitable[T]]) -> T:
     """Call `listen`, which opens a TCP port at `address`, and retry it if the port is borrowed.
 
     Raises:
@@ -203,7 +201,7 @@ def _probe_unix(address: Address) -> None:
         probe.setblocking(False)
         try:
             probe.connect(path)
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return
         except BlockingIOError as error:  # a listener exists, and its backlog is full
             raise AddressInUse(address) from error

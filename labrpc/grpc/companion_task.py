@@ -7,12 +7,9 @@ to it.
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def run_then_cancel(task: "asyncio.Task[object]", work: Awaitable[T]) -> T:
+async def run_then_cancel[T](task: "asyncio.Task[object]", work: Awaitable[T]) -> T:
     """Await `work`, then cancel `task` and wait for it to finish."""
     try:
         return await work

@@ -6,11 +6,10 @@ import threading
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Executor, Future
 from ipaddress import ip_address
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from labrpc.grpc import green_threads
 
-T = TypeVar("T")
 OpenSocket = Callable[[int], Coroutine[Any, Any, socket.socket]]
 """Returns a connected, non-blocking socket in place of dialing an address, or raises `OSError`.
 
@@ -54,12 +53,12 @@ class DaemonExecutor(Executor):
 
         try:
             threading.Thread(target=run, name="shardkv-call", daemon=True).start()
-        except RuntimeError:  # Python 3.12 starts no threads during interpreter shutdown.
+        except RuntimeError:  # Python starts no threads late in interpreter shutdown.
             run()
         return result
 
 
-async def first_to_connect(
+async def first_to_connect[T](
     addresses: Sequence[str],
     connect: Callable[[str], Coroutine[Any, Any, T]],
     discard: Callable[[T], None],

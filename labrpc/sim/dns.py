@@ -7,7 +7,7 @@ disconnects.
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from labrpc.address_book import AddressBook, Peer
 from labrpc.transport import Address
@@ -21,10 +21,7 @@ class _Process(Protocol):
     alive: bool
 
 
-P = TypeVar("P", bound=_Process)
-
-
-class Resolver(Generic[P]):
+class Resolver[P: _Process]:
     """The resolver that decides which process one transport reaches under each name.
 
     Args:

@@ -21,13 +21,11 @@ from contextvars import Context, ContextVar, copy_context
 from heapq import heappush
 from sysconfig import get_path
 from traceback import extract_tb
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from labrpc.sim.chance import Seed
 from labrpc.sim.cpu import Cpu
 from labrpc.sim.disk import DiskFailed
-
-T = TypeVar("T")
 
 TURNS_WITHOUT_TIME_MAX: Final = 1_000_000
 NAMED_TASKS_MAX: Final = 50
@@ -146,7 +144,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._cpus: dict[str, Cpu] = {}
         self._is_on_cpu = False  # whether the running callback's process has a finite CPU
         self._spent = 0.0  # the seconds that the running callback has spent so far
-        self.set_task_factory(self._make_task)  # type: ignore[arg-type]
+        self.set_task_factory(self._make_task)
         self.set_exception_handler(self._record_failure)
 
     def __deepcopy__(self, memo: object) -> "VirtualLoop":
@@ -243,7 +241,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self._is_on_cpu = True
         try:
             handle._context.run(*handle.call)
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             raise
         except BaseException as error:
             self._report_callback_error(handle, error)
@@ -299,7 +297,7 @@ class VirtualLoop(base_events.BaseEventLoop):
                 self.events += 1
                 try:  # as `Handle._run` does
                     handle._context.run(*handle.call)
-                except (SystemExit, KeyboardInterrupt):
+                except SystemExit, KeyboardInterrupt:
                     raise
                 except BaseException as error:
                     self._report_callback_error(handle, error)
@@ -391,7 +389,7 @@ class VirtualLoop(base_events.BaseEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback like `call_soon`. asyncio finalizes async generators through this.
 
-        Since Python 3.14 the base class queues its own kind of handle, which this loop cannot run.
+        The base class queues its own kind of handle, which this loop cannot run.
         """
         if self.is_closed():
             raise RuntimeError("Event loop is closed")
@@ -405,7 +403,7 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     # Tasks and failures
 
-    def create_task(  # type: ignore[override]
+    def create_task[T](  # type: ignore[override]
         self, work: Coroutine[Any, Any, T], *, name: object = None, context: Context | None = None
     ) -> "asyncio.Task[T]":
         """Create and name a task. In the base class, naming depends on the Python version."""
@@ -415,7 +413,7 @@ class VirtualLoop(base_events.BaseEventLoop):
             task.set_name(name)
         return task
 
-    def _make_task(
+    def _make_task[T](
         self,
         loop: asyncio.AbstractEventLoop,
         work: Coroutine[Any, Any, T],
@@ -447,7 +445,7 @@ class VirtualLoop(base_events.BaseEventLoop):
 
     # Running a simulation
 
-    def run_main(self, main: Coroutine[Any, Any, T]) -> T:
+    def run_main[T](self, main: Coroutine[Any, Any, T]) -> T:
         """Run until `main` finishes or a failure is unhandled, then cancel the remaining tasks."""
         task = self.create_task(main)
         try:
@@ -476,8 +474,8 @@ class VirtualLoop(base_events.BaseEventLoop):
     def finalize_generators(self) -> None:
         """Finish closing the async generators that were abandoned at the very end of a run.
 
-        asyncio closes each in a new task, and closing one can abandon the next. Since Python 3.13,
-        discarding such a task before it starts emits a "never awaited" warning.
+        asyncio closes each in a new task, and closing one can abandon the next. Discarding such a
+        task before it starts emits a "never awaited" warning.
         """
         while not self.is_running() and (
             any(handle.call[:1] == (self.create_task,) for handle in self._ready)
@@ -503,7 +501,7 @@ class VirtualLoop(base_events.BaseEventLoop):
         self.run_forever()  # run the callbacks that the last tasks scheduled
 
 
-def run(main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
+def run[T](main: Coroutine[Any, Any, T], *, seed: Seed | None = None) -> T:
     """Run `main` on a new virtual loop and return its result.
 
     Args:

@@ -19,9 +19,8 @@ def adopt_orphans() -> None:
 
 
 def wait_without_reaping(pid: int) -> None:
-    """Wait until a child has become a zombie. Before Python 3.13, macOS returns at once."""
-    if hasattr(os, "waitid"):
-        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    """Wait until a child has become a zombie."""
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
 
 
 def running_processes() -> Iterator[tuple[int, int, int]]:

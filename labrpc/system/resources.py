@@ -75,7 +75,7 @@ def scheduler_seconds() -> tuple[float, float] | None:
     """Return how long this thread has run and has waited for a core, or None if that is unknown."""
     try:
         running, waiting, _ = _SCHEDSTAT_FILE.read_text().split()
-    except (OSError, ValueError):  # not Linux, or a kernel without scheduler statistics
+    except OSError, ValueError:  # not Linux, or a kernel without scheduler statistics
         return None
     return int(running) / 1e9, int(waiting) / 1e9
 
@@ -100,8 +100,7 @@ def lower_native_thread_priority(nice: int) -> None:
     """Set the niceness of unnamed native threads, such as LevelDB's. Only Linux can do this.
 
     Such a thread is one that Python did not start but that has the name of a Python
-    thread, which it inherits from its creator. gRPC names its own threads. Before Python 3.14, all
-    Python threads have the process's name.
+    thread, which it inherits from its creator. gRPC names its own threads.
     """
     if not _TASKS.is_dir():
         return

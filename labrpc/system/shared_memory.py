@@ -96,5 +96,5 @@ def clock_identity() -> bytes:
     """
     try:
         return Path("/proc/self/timens_offsets").read_bytes()
-    except (FileNotFoundError, PermissionError):  # The system has no time namespaces, or no /proc.
+    except FileNotFoundError, PermissionError:  # The system has no time namespaces, or no /proc.
         return b""

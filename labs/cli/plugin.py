@@ -104,7 +104,7 @@ def _edition_of(item: pytest.Item) -> str | None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     collected_stats: list[RunStats] = []
 
     def note(of_run: RunStats) -> None:

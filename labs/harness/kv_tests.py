@@ -12,14 +12,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from labs.harness.clerks import RecordedStringsClerk, RecordedVersionedClerk
 from labs.harness.edition import LabFailure
 from labs.harness.kv_cluster import ELECTION_SECONDS, KvCluster
 from labs.kv import Err
-
-T = TypeVar("T")
 
 ITERATIONS: Final = 3
 STRINGS_SECONDS: Final = 5.0
@@ -57,7 +55,7 @@ class Clients:
         self.stopped = False
         self._work_seconds_max = work_seconds_max * max(1.0, count / CLIENTS_ALIKE)
 
-    async def run(self, bodies: Sequence[Awaitable[T]], seconds: float) -> list[T]:
+    async def run[T](self, bodies: Sequence[Awaitable[T]], seconds: float) -> list[T]:
         """Run the clients for `seconds`, then wait for each to finish its last call."""
         running = asyncio.gather(*bodies)
         await asyncio.sleep(seconds)
@@ -94,7 +92,7 @@ class Partitioner:
         await asyncio.sleep(ELECTION_SECONDS)
 
 
-async def _under(cluster: KvCluster, partitions: bool, clients: Awaitable[T]) -> T:
+async def _under[T](cluster: KvCluster, partitions: bool, clients: Awaitable[T]) -> T:
     """Run the clients to completion, optionally under partitions."""
     partitioner = Partitioner(cluster) if partitions else None
     results = await clients

@@ -9,7 +9,7 @@ starts disconnected.
 
 from collections.abc import Awaitable, Sequence
 from random import Random
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
@@ -38,11 +38,7 @@ class ReplicatedServer(Protocol):
     def kill(self) -> None: ...
 
 
-S = TypeVar("S", bound=ReplicatedServer)
-S_co = TypeVar("S_co", bound=ReplicatedServer, covariant=True)
-
-
-class Make(Protocol[S_co]):
+class Make[S: ReplicatedServer](Protocol):
     """Starts server `me`, an index into `peers`, from the contents of its drive."""
 
     def __call__(
@@ -54,10 +50,10 @@ class Make(Protocol[S_co]):
         *,
         maxraftstate: int,
         watcher: Watcher | None,
-    ) -> Awaitable[S_co]: ...
+    ) -> Awaitable[S]: ...
 
 
-class ServerGroup(Generic[S]):
+class ServerGroup[S: ReplicatedServer]:
     """The servers named `s0` to `s<count - 1>` on the network. `start_all` creates them.
 
     Args:

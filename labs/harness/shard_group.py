@@ -7,7 +7,7 @@ failure. This is stricter than the labs' persister, because unsynced writes are 
 
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from random import Random
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
@@ -31,10 +31,6 @@ class Serving(Protocol):
     def leads(self) -> bool: ...
 
     def kill(self) -> None: ...
-
-
-S_co = TypeVar("S_co", bound=Serving, covariant=True)
-S = TypeVar("S", bound=Serving)
 
 
 class Ends(Mapping[Address, LabEnd]):
@@ -90,15 +86,15 @@ class Ends(Mapping[Address, LabEnd]):
         return end
 
 
-class StartServer(Protocol[S_co]):
+class StartServer[S: Serving](Protocol):
     """Starts server `me` of a group from the contents of its drive."""
 
     def __call__(
         self, ends: Ends, me: int, drive: SimDrive, rng: Random, watcher: Watcher
-    ) -> Awaitable[S_co]: ...
+    ) -> Awaitable[S]: ...
 
 
-class Group(Generic[S]):
+class Group[S: Serving]:
     """The servers of one group, and their drives, which survive restarts.
 
     Args:

@@ -7,7 +7,7 @@ import asyncio
 import string
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.disk import SimDrive
@@ -27,8 +27,6 @@ from labs.shardcfg import GID1, NSHARDS, ShardConfig
 from labs.shardgrp import ShardGrp
 from labs.shardkv1 import Clerk, ShardCtrler
 from raft.types import GroupId
-
-T = TypeVar("T")
 
 STORE: Final = Address("server-0-0")
 SERVERS: Final = 3
@@ -306,7 +304,7 @@ class ShardGroupsCluster(Tester):
             )
         await self.groups[down].start()
 
-    async def put_meanwhile(
+    async def put_meanwhile[T](
         self, clients: int, meanwhile: Callable[[], Awaitable[T]], *, leisure: int = 1
     ) -> T:
         """Run OneClientPut on k0 from `clients` clients during `meanwhile`, then check the history.

@@ -333,7 +333,7 @@ class LevelDB:
         stored = self._db.get(key, None, verify_checksums=True)
         return decode_reference(stored) if stored and stored.startswith(REFERENCE_PREFIX) else None
 
-    def written_rows(self, lo: bytes, hi: bytes) -> Generator[tuple[bytes, bytes], None, None]:
+    def written_rows(self, lo: bytes, hi: bytes) -> Generator[tuple[bytes, bytes]]:
         """Yield the stored rows that have left the write buffer.
 
         Unlike other reads, this raises the binding's errors, and does not fail the database.

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from time import thread_time
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from labrpc.system.files import inode_usage
 from raft import file_checks
@@ -48,8 +48,6 @@ SEEK_SECONDS: Final = 1e-5
 ROW_SECONDS: Final = 2e-6
 BYTE_SECONDS: Final = 1e-9
 """A scan is *slow* if it takes more CPU time than this for itself and each seek, row and byte."""
-
-T = TypeVar("T")
 
 
 class CompactionDeferred(RaftError):
@@ -358,10 +356,10 @@ class DatabaseSpace:
                 pieces.append(SizedRange(starts, end, joined.size + size, joined.dead + dead))
         return pieces
 
-    async def _in_background(self, work: Callable[[], T]) -> T:
+    async def _in_background[T](self, work: Callable[[], T]) -> T:
         return await self._run(self._parts.reclaimer.compaction_worker(), work)
 
-    async def _run(self, thread: Worker, work: Callable[[], T]) -> T:
+    async def _run[T](self, thread: Worker, work: Callable[[], T]) -> T:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         results: list[T] = []
         job = partial(self._parts.guarded, lambda: results.append(work()))

@@ -93,7 +93,7 @@ def decode_promise(raw: bytes) -> Promise | None:
         )
     try:
         sequence, cluster, node, write_number, promises = msgpack.unpackb(body[1:])
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
     types = (type(sequence), type(cluster), type(node), type(write_number), type(promises))
     if types != (int, bytes, str, int, bytes) or len(cluster) != CLUSTER_BYTES:

@@ -4,9 +4,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
 Work = Coroutine[Any, Any, None]
 
 BACKOFF_SECONDS: Final = 1.0
@@ -48,11 +47,11 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any] | None") -> None:
     await asyncio.gather(*started, return_exceptions=True)
 
 
-async def wait_shielded(work: "asyncio.Future[T]") -> T:
+async def wait_shielded[T](work: "asyncio.Future[T]") -> T:
     """Return the result of `work`, which continues if the caller is canceled.
 
-    Its owner must then handle a failure. Since Python 3.14, `asyncio.shield` logs that failure as
-    an error, even if the owner expects it.
+    Its owner must then handle a failure. `asyncio.shield` would log that failure as an error, even
+    if the owner expects it.
     """
     if not work.done():
         await asyncio.wait([work])
@@ -71,7 +70,7 @@ async def _supervise(factory: Callable[[], Work], on_failure: str) -> None:
     pause = BACKOFF_SECONDS
     while (error := await _run_catching(factory())) is not None:
         message = f"{on_failure}; retrying in {pause:g} s"
-        # Omit the task. Python 3.12 would try to enter its context, which is already active.
+        # Omit the task. asyncio would try to enter its context, which is already active.
         asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
         await asyncio.sleep(pause)
         pause = min(2 * pause, BACKOFF_SECONDS_MAX)

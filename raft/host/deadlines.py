@@ -8,13 +8,12 @@ the deadline changes. A follower with a live leader costs about one check per se
 from collections.abc import Iterator
 from heapq import heappop, heappush
 from itertools import count
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 NEVER: Final = float("inf")
-Item = TypeVar("Item")
 
 
-class DeadlineQueue(Generic[Item]):
+class DeadlineQueue[Item]:
     """One recorded deadline per item, at or before its actual deadline."""
 
     def __init__(self) -> None:

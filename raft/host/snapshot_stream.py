@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from raft.disk.data_store import ReplicaData
 from raft.disk.state_snapshots import Capture, StagedSnapshot
+from raft.host.background import wait_for_event
 from raft.types import Index, ReplicaId, SnapshotMeta, Term
 
 CHUNK_BYTES_MAX: Final = 256 * 1024
@@ -198,13 +199,7 @@ class SnapshotSender:
 
     async def _wait_for_reply(self) -> bool:
         self._replied.clear()
-        try:
-            # Before Python 3.12, `wait_for` could swallow the stream's cancellation.
-            async with asyncio.timeout(self._reply_seconds):
-                await self._replied.wait()
-        except TimeoutError:
-            return False
-        return True
+        return await wait_for_event(self._replied, self._reply_seconds)
 
     def handle_reply(self, reply: ChunkReply) -> None:
         """Handle the receiver's reply. Replies to earlier chunks or streams are ignored."""

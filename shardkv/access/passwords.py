@@ -22,8 +22,8 @@ import asyncio
 import hmac
 from collections.abc import Awaitable, Callable
 from functools import partial
-from ipaddress import ip_address, ip_network
-from typing import Final, TypeVar
+from ipaddress import IPv4Address, ip_address, ip_network
+from typing import Final
 
 from raft.host.background import wait_shielded
 from shardkv.access import tokens
@@ -54,9 +54,6 @@ RunInThread = Callable[[Callable[[], Credential]], Awaitable[Credential]]
 GuessSource = tuple[bytes, str]
 """The HMAC of a user name, and the network that guesses for this user come from."""
 
-T = TypeVar("T")
-K = TypeVar("K")
-
 
 class PasswordChecker:
     """Check passwords at a bounded cost, and throttle guessing.
@@ -79,7 +76,7 @@ class PasswordChecker:
         self._hashing: dict[bytes, asyncio.Task[Credential]] = {}
         self._hash_lock = asyncio.Lock()
 
-    async def check(
+    async def check[T](
         self,
         name: str,
         password: str,
@@ -222,13 +219,13 @@ def network_of(address: str) -> str:
         ip = ip_address(address.partition("%")[0])
     except ValueError:
         return address
-    if ip.version == 4:
+    if isinstance(ip, IPv4Address):
         return str(ip)
     mapped = ip.ipv4_mapped
     return str(mapped or ip_network((ip, 64), strict=False))
 
 
-def _lru_put(cache: dict[K, T], key: K, value: T, size_max: int) -> None:
+def _lru_put[K, T](cache: dict[K, T], key: K, value: T, size_max: int) -> None:
     """Insert or refresh an entry, and evict the least recently used one if the cache is full."""
     cache.pop(key, None)
     if len(cache) >= size_max:

@@ -83,7 +83,7 @@ def parse_token(text: str) -> Credential | None:
         return None
     try:
         secret = base64.b64decode(encoded + "=", altchars=b"-_", validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         return None
     return Credential(name, secret) if len(secret) == SECRET_BYTES else None
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial, wraps
 from pathlib import Path
 from random import SystemRandom
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from labrpc.errors import Refused, RpcError, Unreachable
 from labrpc.grpc.client.diagnosis import diagnose
@@ -46,8 +46,6 @@ from shardkv.protocol.admin import NodeStatus
 from shardkv.settings import sources
 from shardkv.settings.tls import TlsFiles
 from shardkv.settings.values import OFF, ConfigError, is_off
-
-R = TypeVar("R")
 
 TLS_DIAGNOSIS_SECONDS: Final = 1.0
 LOCAL_COMMANDS: Final = frozenset({"backup", "lock", "cli"})
@@ -270,7 +268,7 @@ async def _connect_local(directory: Path, name: str) -> AsyncIterator[_Link]:
         store.detach()
 
 
-def on_cluster(
+def on_cluster[R](
     seconds: float = TIMEOUT_SECONDS, *, step_seconds: float = math.inf, sets: str = ""
 ) -> Callable[[Callable[..., Awaitable[R]]], Callable[..., R]]:
     """Make a `ctl` command of a coroutine function whose first parameter is the connection.

@@ -32,7 +32,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -70,14 +70,12 @@ REFUSED_SECONDS_MAX: Final = 600.0
 """Retriable errors for this long count as a failure, even on a heavily loaded machine."""
 REFUSED_PAUSE_SECONDS: Final = 0.1
 
-T = TypeVar("T")
-
 
 class DemoFailed(Exception):
     """The store lost, duplicated or reordered data, or did not recover."""
 
 
-async def retry_until_answered(call: Callable[[], Awaitable[T]], *, reads: bool = False) -> T:
+async def retry_until_answered[T](call: Callable[[], Awaitable[T]], *, reads: bool = False) -> T:
     """Return the result of `call`, retrying errors that guarantee it had no effect.
 
     Args:
@@ -131,7 +129,7 @@ class Accounts:
             try:
                 await retry_until_answered(partial(store.txn, checks, writes))
                 self.transfers += 1
-            except (CheckFailed, OutcomeUnknown):
+            except CheckFailed, OutcomeUnknown:
                 pass  # insufficient funds, or applied atomically or not at all
             await asyncio.sleep(TRANSFER_PAUSE_SECONDS)
 
@@ -621,7 +619,7 @@ class Demo:
         before = self._load.files.passes
         await self._wait("another pass", lambda _: self._load.files.passes > before)
 
-    async def _wait(self, what: str, check: Callable[[Statuses], T | None]) -> T:
+    async def _wait[T](self, what: str, check: Callable[[Statuses], T | None]) -> T:
         """Poll the nodes until `check` returns a truthy result for their statuses."""
         began = reported_at = time.monotonic()
         while not (found := check(await self._operator.observe())):

@@ -108,7 +108,7 @@ async def pending_on_disk(conn: ClusterConnection, node: str) -> str:
             continue
         try:
             left = await asyncio.to_thread(offline.read, Path(location.directory))
-        except (DataUnusable, DataInUse, offline.InsufficientSpace, OSError):
+        except DataUnusable, DataInUse, offline.InsufficientSpace, OSError:
             break  # The directory is remote or missing; warn below.
         if left.cluster == conn.cluster:
             if not left.hinted_keys:

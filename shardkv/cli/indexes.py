@@ -1,7 +1,7 @@
 """`shardkv indexes`: list the indexes of records, drop one, or finish an interrupted drop."""
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -22,8 +22,6 @@ from shardkv.util.text import byte_size, plural, quoted, shown, table_text, text
 
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
-
-T = TypeVar("T")
 
 
 @click.command(
@@ -137,7 +135,7 @@ def _clean_up(request: Request, prefix: bytes) -> None:
     print_result(request, {"dropped": False, "cleaned_up": count}, text)
 
 
-def _change(request: Request, prefix: bytes, act: Callable[[PrefixIndexes], Awaitable[T]]) -> T:
+def _change[T](request: Request, prefix: bytes, act: Callable[[PrefixIndexes], Awaitable[T]]) -> T:
     """Run a drop or a cleanup, and show its progress."""
     with progress_line() as show:
 

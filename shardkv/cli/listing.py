@@ -6,7 +6,7 @@ A sibling of `cart/7` is stored as `{cart/7}/copy/ID`, outside the prefix `cart/
 import json
 import sys
 from collections.abc import AsyncIterator, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -45,10 +45,8 @@ from shardkv.util.text import counted, quoted, text_fields
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def range_options(command: F) -> F:
+def range_options[F: Callable[..., Any]](command: F) -> F:
     """Add `--start` and `--end` to a command."""
     for name, text in (
         ("--end", "Stop before KEY (exclusive upper bound)."),

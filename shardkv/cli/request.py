@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import click
 
@@ -113,9 +113,6 @@ TIMEOUT_SECONDS: Final = 10.0
 TIMEOUT_SECONDS_MAX: Final = 3600.0
 REGISTRATION_SECONDS: Final = 5.0
 """How long a command waits by default for a node that it names and that has not registered."""
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,7 +261,7 @@ _SECONDS: Final = re.compile(r"([0-9]+\.?[0-9]*|\.[0-9]+)(ms|s|m|h|d|)", re.ASCI
 _UNITS: Final = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 
 
-class ParsedType(click.ParamType[R]):
+class ParsedType[R](click.ParamType[R]):
     """A parameter type that parses text. A default that is not text is used as it is."""
 
     @abstractmethod
@@ -333,12 +330,14 @@ def dry_run_option(effect: str = "Show the steps") -> Callable[[Any], Any]:
 json_option = click.option("--json", "as_json", is_flag=True, help="Print the output as JSON.")
 
 
-def cluster_options(command: Callable[..., R]) -> Callable[..., R]:
+def cluster_options[R](command: Callable[..., R]) -> Callable[..., R]:
     """Add the connection options to a command, and pass them first as a `Request`."""
     return cluster_options_with_timeout(TIMEOUT_SECONDS)(command)
 
 
-def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]], Callable[..., R]]:
+def cluster_options_with_timeout[R](
+    seconds: float,
+) -> Callable[[Callable[..., R]], Callable[..., R]]:
     """Like `cluster_options`, with a different default for `--timeout`."""
 
     def decorate(command: Callable[..., R]) -> Callable[..., R]:
@@ -389,7 +388,7 @@ def cluster_options_with_timeout(seconds: float) -> Callable[[Callable[..., R]],
     return decorate
 
 
-def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
+def run[R](work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
     """Run a command's coroutine. Ctrl-C aborts it, leaving the outcome of a write unknown."""
     if write:
         output.defer_output_errors()
@@ -404,7 +403,7 @@ def run(work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
         ) from None
 
 
-def _run_in_new_loop(work: Coroutine[Any, Any, R]) -> R:
+def _run_in_new_loop[R](work: Coroutine[Any, Any, R]) -> R:
     with asyncio.Runner() as runner:
         runner.get_loop().set_exception_handler(_log_unless_late_grpc_event)
         return runner.run(work)
@@ -426,7 +425,7 @@ def _log_unless_late_grpc_event(loop: asyncio.AbstractEventLoop, context: dict[s
         loop.default_exception_handler(context)
 
 
-def run_on_store(
+def run_on_store[R](
     request: Request, act: Callable[["AsyncStore"], Awaitable[R]], *, write: bool = False
 ) -> R:
     """Connect to the store, `run` one action, and disconnect."""
@@ -438,7 +437,7 @@ def run_on_store(
     return run(work(), write=write)
 
 
-def run_write(
+def run_write[R](
     request: Request,
     consistency: str | None,
     keys: Sequence["bytes | str | Range"],

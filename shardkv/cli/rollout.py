@@ -137,7 +137,7 @@ def pre_rollout(request: Request, pods: int, no_wait: bool, cordon: bool, dry_ru
             return
         try:
             await _wait_until_clear(check, deadline - clock())
-        except (Failure, Unfinished):
+        except Failure, Unfinished:
             note(f"to undo the cordon: shardkv ctl uncordon {' '.join(cordoned)}")
             raise
 

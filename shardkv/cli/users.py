@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial, wraps
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 import click
@@ -64,8 +64,6 @@ from shardkv.settings.secret_files import describe_invisible
 from shardkv.settings.values import ConfigError
 from shardkv.util.pem import has_token
 from shardkv.util.text import quoted, shown, table_text
-
-T = TypeVar("T")
 
 SENDER: Final = "shardkv-user"
 """The sender name of these commands, used to exclude them from the list of connected clients."""
@@ -686,7 +684,7 @@ def _user_admin(conn: ClusterConnection) -> UserAdmin:
     return UserAdmin(conn.transport, conn.controller, secrets.token_bytes, time.time)
 
 
-def _query(request: Request, act: Callable[[UserAdmin], Awaitable[T]]) -> T:
+def _query[T](request: Request, act: Callable[[UserAdmin], Awaitable[T]]) -> T:
     """Connect to the controller, run an action that changes nothing, and disconnect."""
 
     async def work() -> T:

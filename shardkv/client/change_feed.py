@@ -15,7 +15,7 @@ the meantime arrive together, so batches grow with the load.
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
@@ -37,7 +37,7 @@ from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.kv import Status
 from shardkv.protocol.lists import ListEntry
 
-_KeyVersion: TypeAlias = tuple[ShardId, bytes, KeyVersion]
+type _KeyVersion = tuple[ShardId, bytes, KeyVersion]
 
 
 class FeedResponse:

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from functools import lru_cache, partial
 from os import PathLike
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 from urllib.parse import unquote
 
 from labrpc.errors import Refused, RpcError
@@ -181,7 +181,7 @@ async def fetch_identity(
             if error := from_rpc_refusal(refusal):
                 raise error from None
             return None  # The node is starting or runs an older version.
-        except (RpcError, BadAdmin):
+        except RpcError, BadAdmin:
             continue
     return None
 
@@ -204,10 +204,7 @@ def read_token_file(file: Path) -> Credential:
     raise ConfigError(f"{secret_files.display_name(file)} does not contain a valid token: {why}")
 
 
-E = TypeVar("E")
-
-
-def login_from_arguments(
+def login_from_arguments[E](
     endpoints: E,
     token: str | PathLike[str] | None,
     user: str | None,
@@ -278,7 +275,7 @@ def _is_text(password: object) -> bool:
     return isinstance(password, str) and not any("\ud800" <= one <= "\udfff" for one in password)
 
 
-def split_login(endpoints: E, *, clear_login: bool = False) -> tuple[Login | None, E]:
+def split_login[E](endpoints: E, *, clear_login: bool = False) -> tuple[Login | None, E]:
     """Split `web:SECRET@host:7400,host:7410` into its login, or None, and its endpoints.
 
     Raises:

@@ -16,13 +16,10 @@ import weakref
 from collections.abc import Awaitable, Callable, Hashable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, ParamSpec, TypeVar
+from typing import Any, Final, NamedTuple
 
 from shardkv.client.loop_thread import RunningStore, unreleased_stores
 from shardkv.errors import StoreInUse
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 COLLECTIONS: Final = 2
 """The first collection ends abandoned `with` blocks, and the second frees their store."""
@@ -123,13 +120,13 @@ class StoreHandle:
         else:
             self._closer = WhenFreed(partial(idle_clients.keep, running))
 
-    def __call__(
+    def __call__[**P, T](
         self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs
     ) -> T:
         return self.running.run(work, *arguments, **kwargs)
 
 
-def open_reclaiming(open_store: Callable[[], T]) -> T:
+def open_reclaiming[T](open_store: Callable[[], T]) -> T:
     """Open a store. If its directory is in use, close the dropped stores and try again."""
     others = unreleased_stores()
     try:

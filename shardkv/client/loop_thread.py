@@ -23,7 +23,7 @@ from contextvars import ContextVar
 from functools import partial
 from math import inf
 from types import ModuleType
-from typing import Any, Final, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 from weakref import WeakSet
 
 from labrpc import clock
@@ -40,9 +40,6 @@ from shardkv.util import forks
 
 log = logging.getLogger("shardkv.operations")
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Client = TypeVar("Client")
 
 CLOSE_SECONDS: Final = 10.0
 """How long `close` waits for the loop's thread to exit."""
@@ -69,7 +66,7 @@ _store_tasks: ContextVar[Tasks | None] = ContextVar("shardkv_tasks", default=Non
 """The set that tracks the tasks created by a store's calls, and their descendants."""
 
 
-class LoopResult(Generic[T]):
+class LoopResult[T]:
     """A future-like result of work submitted to the loop, for the thread that waits for it.
 
     A signal handler may run during the wait and submit more work, so the waiting thread must never
@@ -176,7 +173,7 @@ class Inbox:
         self._wake_up = _WakeUp()
         self._wake_up.is_consumed = True
 
-    def run(self, begin: "Callable[[], asyncio.Future[T]]", abandon: Callable[[], None]) -> T:
+    def run[T](self, begin: "Callable[[], asyncio.Future[T]]", abandon: Callable[[], None]) -> T:
         """Call `begin` on the loop, and return or raise the result of its future.
 
         Args:
@@ -405,7 +402,7 @@ def _tracking_task_factory(
     return task
 
 
-class RunningStore(Generic[Client]):
+class RunningStore[Client]:
     """A store that is open in one process and runs on a loop thread."""
 
     client: Client
@@ -459,7 +456,9 @@ class RunningStore(Generic[Client]):
             self._shut_down()
             raise
 
-    def run(self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+    def run[**P, T](
+        self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Run `work` on the loop and wait for it (see `blocking.LoopCaller`).
 
         Raises:
@@ -481,14 +480,14 @@ class RunningStore(Generic[Client]):
         caller_scopes()  # The loop runs the work in a copy of this context.
         return self._wait_for(self._submit_if_open(partial(work, *arguments, **kwargs)))
 
-    def run_within(self, seconds: float, work: Callable[[], Awaitable[T]]) -> T:
+    def run_within[T](self, seconds: float, work: Callable[[], Awaitable[T]]) -> T:
         """Like `run`, but cancel the work and raise `TimeoutError` after `seconds`.
 
         This costs less than a timer on the loop. The caller must have checked `can_block`.
         """
         return self._wait_for(self._submit_if_open(work), clock.monotonic() + seconds)
 
-    def _submit_if_open(self, work: Callable[[], Awaitable[T]]) -> LoopResult[T]:
+    def _submit_if_open[T](self, work: Callable[[], Awaitable[T]]) -> LoopResult[T]:
         # Work submitted to a closed loop never runs, and its caller would wait forever. The check
         # for a closed store and the submission therefore happen under one lock.
         with self._lock:
@@ -645,7 +644,7 @@ class RunningStore(Generic[Client]):
             self._lock.release()
         return is_free
 
-    def _submit(
+    def _submit[**P, T](
         self, work: Callable[P, Awaitable[T]], *arguments: P.args, **kwargs: P.kwargs
     ) -> LoopResult[T]:
         """Submit work to the loop. Raise `RuntimeError` if the loop is closed."""
@@ -673,7 +672,7 @@ class RunningStore(Generic[Client]):
         assert task is not None
         self._lifecycle_tasks.append(task)
 
-    def _wait_for(self, result: LoopResult[T], deadline: float = inf) -> T:
+    def _wait_for[T](self, result: LoopResult[T], deadline: float = inf) -> T:
         try:
             self._waiting_threads.add(threading.get_ident())
             while self._polls_for_signals or deadline < inf:
@@ -708,5 +707,5 @@ class RunningStore(Generic[Client]):
                 self._thread.stop_loop(CLOSE_SECONDS)
 
 
-async def _call(opening: Callable[[], T]) -> T:
+async def _call[T](opening: Callable[[], T]) -> T:
     return opening()

@@ -18,7 +18,7 @@ locked.
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from labrpc.errors import RpcError
 from raft.host.background import cancel_and_wait
@@ -48,8 +48,6 @@ from shardkv.protocol.kv import (
     decode_reply,
     encode_frame,
 )
-
-T = TypeVar("T")
 
 SNAPSHOT_KEYS_MAX: Final = 16 * FRAME_OPERATIONS
 """Limits the replies, and thus the memory, of one snapshot."""
@@ -198,7 +196,7 @@ class PointReads:
             elif not part.reply.done():  # Otherwise its caller was canceled.
                 part.reply.set_result((results, reply.applied))
 
-    async def _call(
+    async def _call[T](
         self, gid: GroupId, method: str, body: bytes, decode: Callable[[bytes], T]
     ) -> T | None:
         """Return the reply of the group's presumed leader, or None if there is none."""
@@ -210,5 +208,5 @@ class PointReads:
             return decode(
                 await network.leaders.call(network.transport, gid, to, method, body, CALL_SECONDS)
             )
-        except (RpcError, LeaderMoved, BadFrame):
+        except RpcError, LeaderMoved, BadFrame:
             return None

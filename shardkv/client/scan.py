@@ -162,7 +162,7 @@ class PageFetcher(GroupCalls):
         request = self._request(call)
         try:
             reply = decode_list_reply(await self._send(call, encode_list(request)))
-        except (Unknown, Unreachable):
+        except Unknown, Unreachable:
             self._page_bytes = max(FRAME_BYTES_MIN, request.options.bytes_max // 2)
             raise
         self._page_bytes = min(2 * self._page_bytes, PAGE_BYTES_MAX)

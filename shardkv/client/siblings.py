@@ -107,7 +107,7 @@ async def merge_seen(
         version = await store.merge(
             key, value, found.copies, if_version=row.version, timeout=timeout
         )
-    except (CheckFailed, VersionMismatch):
+    except CheckFailed, VersionMismatch:
         raise SiblingsChanged(row.version) from None
     return row.version if value is None else version, len(found.copies)
 

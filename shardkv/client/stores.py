@@ -14,7 +14,7 @@ from collections.abc import (
     Sequence,
 )
 from datetime import timedelta
-from typing import TYPE_CHECKING, Protocol, TypedDict, TypeVar, Unpack
+from typing import TYPE_CHECKING, Protocol, TypedDict, Unpack
 
 from shardctrler.types import ShardId
 from shardkv.client import blocking
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from shardkv.client.watches import Watch
     from shardkv.protocol.kv import TtlResult
 
-T = TypeVar("T")
 Data = bytes | str
 Keys = Sequence[bytes]
 Timeout = float | None
@@ -127,7 +126,7 @@ class ViewStore(KeyStore, Protocol):
     async def remaining(self, key: bytes, *, timeout: Timeout) -> float | None: ...
     async def expire(self, key: bytes, ttl: float | timedelta, *, timeout: Timeout) -> bool: ...
     async def persist(self, key: bytes, *, timeout: Timeout) -> bool: ...
-    async def transact(
+    async def transact[T](
         self, function: Callable[[Transaction], Awaitable[T]], *, timeout: Timeout
     ) -> T: ...
 
@@ -139,7 +138,9 @@ class BlockingViewStore(blocking.BlockingWrapper[ViewStore], Protocol):
     def get(self, key: bytes, *, timeout: Timeout) -> bytes | None: ...
     def put(self, key: bytes, value: bytes, *, ttl: Ttl, timeout: Timeout) -> int: ...
     def count(self, prefix: bytes) -> int: ...
-    def transact(self, function: Callable[[blocking.Transaction], T], *, timeout: Timeout) -> T: ...
+    def transact[T](
+        self, function: Callable[[blocking.Transaction], T], *, timeout: Timeout
+    ) -> T: ...
     def list(
         self, prefix: bytes, *,
         limit: int | None = ..., timeout: Timeout = ..., **more: Unpack[ListArguments],

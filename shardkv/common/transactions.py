@@ -6,7 +6,7 @@ The other writes are `Put`, `Append` and `Delete` from `shardkv/common/types.py`
 
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from shardkv.common.types import KEEP, BatchOperation, Keep
 
@@ -84,8 +84,8 @@ class Add(NamedTuple):
     ttl: float | timedelta | Keep | None = KEEP
 
 
-TxnCheck: TypeAlias = Version | Value | AtLeast | Range
-TxnWrite: TypeAlias = BatchOperation | Add
+TxnCheck = Version | Value | AtLeast | Range
+TxnWrite = BatchOperation | Add
 
 
 class TxnResult(NamedTuple):

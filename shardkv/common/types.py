@@ -5,7 +5,7 @@ The configuration types (`ShardId`, `ConfigNumber`, `ShardConfig`) are defined b
 
 from datetime import timedelta
 from enum import Enum, IntEnum
-from typing import Final, NamedTuple, NewType, TypeAlias
+from typing import Final, NamedTuple, NewType
 
 import msgpack
 
@@ -234,4 +234,4 @@ class Delete(NamedTuple):
     if_version: int | None = None
 
 
-BatchOperation: TypeAlias = Put | Append | Delete
+BatchOperation = Put | Append | Delete

@@ -42,7 +42,7 @@ def holds_node(directory: Path, name: str, cluster: str) -> bool:
         if not node_directory.exists(directory):
             return False
         owner = node_directory.identity(directory)
-    except (OSError, DataUnusable):
+    except OSError, DataUnusable:
         return False  # The node reports the error when it is started manually.
     return (owner.node, owner.cluster.hex()) == (name, cluster)
 
@@ -56,6 +56,6 @@ def _registered(directory: Path, cluster: str) -> dict[str, str]:
             or node_directory.identity(directory).cluster.hex() != cluster
         ):
             return {}
-    except (OSError, DataUnusable):
+    except OSError, DataUnusable:
         return {}  # The list is only a cache, and a damaged node reports its own errors.
     return {node: "".join(at[:1]) for node, at in node_directory.read_nodes_file(file).items()}

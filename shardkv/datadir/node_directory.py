@@ -145,7 +145,7 @@ def secret_from_sibling_node(directory: Path, cluster: bytes) -> bytes:
             secret = node_secret.read(other) if exists(other) else b""
             if secret and identity(other).cluster == cluster:
                 return secret
-        except (DataUnusable, ConfigError):
+        except DataUnusable, ConfigError:
             continue  # inaccessible or damaged; that node reports it itself
     return b""
 
@@ -272,7 +272,7 @@ def count_restart(directory: Path) -> int:
     try:
         is_stable = not 0 <= time.time() - file.stat().st_mtime < RESTARTS_SECONDS
         before = 0 if is_stable else int(file.read_text())
-    except (OSError, ValueError):  # the first start, or a damaged file
+    except OSError, ValueError:  # the first start, or a damaged file
         before = -1
     try:
         file.write_text(f"{before + 1}\n")

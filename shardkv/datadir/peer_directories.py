@@ -23,7 +23,7 @@ def endpoints_of_nodes(addresses: Iterable[str], nodes: Collection[Path]) -> Rec
         try:
             clusters.append(node_directory.identity(directory).cluster)
             names.append(str(directory))
-        except (DataUnusable, OSError):  # One damaged node must not hide the others.
+        except DataUnusable, OSError:  # One damaged node must not hide the others.
             names.append(f"{directory} (whose cluster ID cannot be read)")
     return RecordedEndpoints.of(addresses, clusters, ", ".join(names))
 

@@ -196,5 +196,5 @@ def _count_from_command(command: bytes) -> int | None:
         decoded = decode(command)
         assert isinstance(decoded, Configure | AbandonTransfer), decoded
         return len(decode_config(decoded.config).shards)
-    except (BadConfig, StopReplica):  # a newer format; the replica will stop and report it
+    except BadConfig, StopReplica:  # a newer format; the replica will stop and report it
         return None

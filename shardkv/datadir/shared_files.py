@@ -99,7 +99,7 @@ class DirectoryLock:
         """Return whether the directory is still accessible under its path."""
         try:
             return os.path.samestat(os.fstat(self.descriptor), self._path.stat())
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
+        except FileNotFoundError, NotADirectoryError, PermissionError:
             return False
 
     def close(self, *, unlock: bool = True) -> None:
@@ -144,7 +144,7 @@ class PublishedFiles:
 def _inode_of(path: Path) -> int | None:
     try:
         return path.lstat().st_ino
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return None
 
 
@@ -175,7 +175,7 @@ def wait_for_lease(store: Path) -> None:
     try:
         with closing(DirectoryLock.of_clients(store)) as clients:
             has_clients = not clients.try_exclusive()
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # Not this user's clients.
+    except FileNotFoundError, NotADirectoryError, PermissionError:  # Not this user's clients.
         return
     if has_clients:
         time.sleep(LEASE_SECONDS)
@@ -189,7 +189,7 @@ def stop_idle_node(store: Path) -> bool:
             closing(DirectoryLock.of_clients(store)) as clients,
         ):
             return _wait_for_exit(node, clients)
-    except (FileNotFoundError, NotADirectoryError, PermissionError):  # Not this user's node.
+    except FileNotFoundError, NotADirectoryError, PermissionError:  # Not this user's node.
         return True
 
 

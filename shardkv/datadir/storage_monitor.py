@@ -23,7 +23,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from raft.disk.integrity.damage import (
     MISSING,
@@ -66,8 +66,6 @@ WARNINGS_MAX: Final = 5
 FLUSH_ADVICE: Final = (
     "Leave it running: the data is saved as soon as the directory is intact and has free space"
 )
-
-T = TypeVar("T")
 
 
 class StorageMonitor:
@@ -272,7 +270,7 @@ class StorageMonitor:
     async def _rotate_wal(self, is_urgent: bool) -> None:
         """Make the WAL unnecessary, which is cheaper than verifying a long one."""
         if is_urgent or self._is_closing:
-            # The compaction thread may be busy, and Python 3.12 cannot start it from `atexit`.
+            # The compaction thread may be busy, and Python may refuse to start it at exit.
             await self._flush(self._inspector.log)
         elif self._loop.time() >= self._rotate_from:
             self._rotate_from = self._loop.time() + ROTATE_SECONDS
@@ -311,7 +309,7 @@ class StorageMonitor:
         await database.disk.flush_now()
         return True
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         done: asyncio.Future[None] = self._loop.create_future()
         results: list[T] = []
         self._worker.submit(lambda: results.append(work()), partial(resolve_future, done))

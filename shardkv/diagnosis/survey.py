@@ -8,7 +8,7 @@ newest configuration that any of them has, and from the file that `shardkv up` w
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
@@ -22,8 +22,6 @@ from shardkv.protocol.monitoring import DETAILS, NodeDetails
 
 STATUS_SECONDS: Final = 1.0
 """The timeout after which a node that has not returned its status counts as unresponsive."""
-
-T = TypeVar("T", bound=tuple[Any, ...])
 
 
 class Survey(NamedTuple):
@@ -172,7 +170,7 @@ def _infer_names_by_host(silent: Sequence[str], up: Mapping[str, NodeStatus]) ->
     return found
 
 
-async def call_all(
+async def call_all[T: tuple[Any, ...]](
     transport: Transport,
     addresses: Sequence[str],
     method: str,
@@ -194,7 +192,7 @@ async def call_all(
     return dict(zip(addresses, found, strict=True))
 
 
-async def call_nodes(
+async def call_nodes[T: tuple[Any, ...]](
     transport: Transport,
     nodes: Mapping[str, str],
     method: str,

@@ -61,7 +61,7 @@ class EmbeddedReads:
         applied = core.applied
         try:
             row = server.machine.get(self._rows, server.routing(key), key)
-        except (Unavailable, RowDamaged):
+        except Unavailable, RowDamaged:
             return None
         is_current = replica.is_leader and replica.store.applied.term == core.term
         if type(row) is not Row or not is_current or core.commit != applied:
@@ -78,7 +78,7 @@ class EmbeddedReads:
         applied = core.applied
         try:
             page = read_indexed(self.server, request, self.get)
-        except (Unavailable, RowDamaged):
+        except Unavailable, RowDamaged:
             return None
         if not replica.is_leader or replica.store.applied.term != core.term:
             return None

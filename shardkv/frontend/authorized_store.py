@@ -8,7 +8,7 @@ unavailable until it is declared here.
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import wraps
-from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Literal, overload
 
 from shardkv.access.permissions import (
     ALL,
@@ -43,12 +43,8 @@ from shardkv.protocol.usage import LIMIT_DEFAULT
 from shardkv.recipes.files import FileInfo, FileOpening, FileReader, Files, FileWriter
 from shardkv.store.async_store import AsyncStore
 
-Key = TypeVar("Key", bound=bytes | str)
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _requires_permission(
+def _requires_permission[T, Key: bytes | str, **P](
     need: RequiredPermission,
 ) -> Callable[
     [Callable[Concatenate[AsyncStore, Key, P], T]],
@@ -132,7 +128,9 @@ class AuthorizedStore:
         self._authorize_all(WRITE, keys)
         return await self._unrestricted.renew(keys, timeout=timeout)
 
-    async def delete_many(self, keys: Iterable[Key], **options: Any) -> dict[Key, bool]:
+    async def delete_many[Key: bytes | str](
+        self, keys: Iterable[Key], **options: Any
+    ) -> dict[Key, bool]:
         key_list = list(keys)
         self._authorize_all(WRITE, key_list)
         return await self._unrestricted.delete_many(key_list, **options)

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial, wraps
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from labrpc.errors import Refused, RpcError, Unknown, Unreachable
 from labrpc.grpc import kv_pb2 as kv
@@ -60,12 +60,10 @@ SNAPSHOT_BYTES_MAX: Final = 3 * MIB
 CHANGES_PER_REPLY: Final = 100
 
 
-Request = TypeVar("Request")
-T = TypeVar("T")
-Unary = Callable[["TypedService", Request, float], Coroutine[Any, Any, T]]
+type Unary[Request, T] = Callable[["TypedService", Request, float], Coroutine[Any, Any, T]]
 
 
-def _read(call: Unary[Request, T]) -> Unary[Request, T]:
+def _read[Request, T](call: Unary[Request, T]) -> Unary[Request, T]:
     """Wrap a read. It may have waited, so its caller is authorized again before the reply."""
 
     @wraps(call)
@@ -80,7 +78,7 @@ def _read(call: Unary[Request, T]) -> Unary[Request, T]:
     return read
 
 
-def _write(call: Unary[Request, T]) -> Unary[Request, T]:
+def _write[Request, T](call: Unary[Request, T]) -> Unary[Request, T]:
     """Wrap a write. It must not ignore a field that this release does not know."""
 
     @wraps(call)

@@ -9,7 +9,7 @@ streaming response continues for as long as the client stays connected.
 import logging
 import math
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from labrpc.admission.control import Workload
 from labrpc.calls import BULK, CONTROL
@@ -72,7 +72,7 @@ async def send_streamed(streamed: StreamingReply, request: Request) -> None:
     Raises:
         ClientGone: The client disconnected.
     """
-    pieces = cast(AsyncGenerator[bytes, None], streamed.pieces)
+    pieces = cast(AsyncGenerator[bytes], streamed.pieces)
     connection = request.connection
     try:
         connection.start_stream(request, streamed.status, _stream_headers(streamed))
@@ -106,7 +106,7 @@ async def _authorized_chunks(
     If authorization or the store fails, the stream ends with an in-band problem document if its
     media type supports one. Any other stream is aborted.
     """
-    pieces = cast(AsyncGenerator[bytes, None], streamed.pieces)
+    pieces = cast(AsyncGenerator[bytes], streamed.pieces)
     try:
         while True:
             async with principal.while_authorized():
@@ -137,7 +137,7 @@ def _stream_headers(streamed: StreamingReply) -> tuple[Header, ...]:
 
 log = logging.getLogger("shardkv.http.door")
 
-Methods: TypeAlias = dict[str, Route]
+type Methods = dict[str, Route]
 """The routes of one path, by HTTP method."""
 
 TRACEPARENT_HEADER: Final = b"traceparent"

@@ -223,7 +223,7 @@ def parse_http_date(value: bytes) -> int | None:
         if moment.tzinfo is None:  # The asctime format has no time zone but means UTC.
             moment = moment.replace(tzinfo=UTC)
         return int(moment.timestamp())
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

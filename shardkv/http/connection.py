@@ -154,7 +154,7 @@ class HttpConnection(asyncio.Protocol):
                 request = requests[0]
                 try:
                     await self._app(request)
-                except (Exception, asyncio.CancelledError):
+                except Exception, asyncio.CancelledError:
                     if self._task is not None and self._task.cancelling():
                         raise  # The server is stopping.
                     app_log.exception("unexpected error while handling an HTTP request")

@@ -5,7 +5,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from labrpc.admission.time_slice import TimeSlice
 from labrpc.transport import Address
@@ -42,8 +42,6 @@ from shardkv.http.server import HttpServer
 from shardkv.protocol.commands import check_key
 from shardkv.settings.table import NodeConfig
 from shardkv.settings.values import host_of, is_loopback
-
-T = TypeVar("T")
 
 SESSION: Final = b"shardkv-session"
 """Header with `new` or an earlier response's token. A session's reads never go back in time."""
@@ -119,7 +117,7 @@ class HttpState(StreamLimits):
         return HttpStats(self.metrics, connections, refused, self.event_streams.count)
 
 
-def require_started(part: T | None) -> T:
+def require_started[T](part: T | None) -> T:
     """Return a component of the node, or raise `Problem` if the node is still starting."""
     if part is None:
         raise not_ready("the node is starting")

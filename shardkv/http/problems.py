@@ -23,12 +23,7 @@ Keys older than 24 hours are dropped once a minute.
 """
 DETAIL_CHARACTERS_MAX: Final = 400
 
-TITLES: Final = {status.value: status.phrase for status in HTTPStatus} | {
-    413: "Content Too Large",
-    414: "URI Too Long",
-    416: "Range Not Satisfiable",
-}
-"""The names of RFC 9110. Before Python 3.13, `HTTPStatus` has older names for three of them."""
+TITLES: Final = {status.value: status.phrase for status in HTTPStatus}
 
 
 _CHALLENGE: Final = b'Bearer realm="shardkv"'

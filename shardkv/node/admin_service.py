@@ -139,7 +139,7 @@ class AdminService:
             try:
                 async with asyncio.timeout(STALL_SECONDS):
                     await replica.probe()
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 return None
             return replica.gid
 

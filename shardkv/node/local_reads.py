@@ -129,7 +129,7 @@ class LocalReads:
         try:
             async with asyncio.timeout(FRAME_SECONDS):
                 return (await self._service.handle_frame(frame)).results
-        except (TimeoutError, UnreadableValue):
+        except TimeoutError, UnreadableValue:
             return ()
 
 

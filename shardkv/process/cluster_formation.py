@@ -29,7 +29,7 @@ there refuses to create it again (`LogStore.create_replica`).
 """
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from shardctrler.types import CONTROLLER
 from shardkv.cluster.admin.bootstrap import GroupSpec, Wait, count_disjoint_groups, place_groups
@@ -43,7 +43,7 @@ class SeedReply(NamedTuple):
     boot: int = 0  # the boot ID of an uninitialized node's process
 
 
-Answers: TypeAlias = Mapping[str, SeedReply | None]
+type Answers = Mapping[str, SeedReply | None]
 """The response from each address, or None if there was none."""
 
 
@@ -64,7 +64,7 @@ class Conflict(NamedTuple):
     reason: str
 
 
-FormationStep: TypeAlias = JoinCluster | CreateCluster | Wait | Conflict
+type FormationStep = JoinCluster | CreateCluster | Wait | Conflict
 
 
 def next_for_new_node(own: str, boot: int, seeds: Sequence[str], answers: Answers) -> FormationStep:

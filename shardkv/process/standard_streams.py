@@ -92,7 +92,7 @@ def _blocking_stream(descriptor: int, like: io.TextIOWrapper) -> io.TextIOWrappe
 def _fileno_of(stream: io.TextIOWrapper) -> int | None:
     try:
         return stream.fileno()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

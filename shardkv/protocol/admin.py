@@ -17,8 +17,6 @@ from typing import (
     Any,
     Final,
     NamedTuple,
-    TypeAlias,
-    TypeVar,
     get_args,
     get_origin,
     get_type_hints,
@@ -43,8 +41,6 @@ TEXT_CHARACTERS_MAX: Final = 4096
 FIELD_BYTES_MAX: Final = 4096
 """Maximum length of a bytes field, which is enough for any key or lock name."""
 ITEMS_MAX: Final = 16_384
-
-T = TypeVar("T", bound=tuple[Any, ...])
 
 
 class BadAdmin(Exception):
@@ -234,7 +230,7 @@ def encode(message: tuple[Any, ...]) -> bytes:
     return packed
 
 
-def decode(kind: type[T], data: bytes) -> T:
+def decode[T: tuple[Any, ...]](kind: type[T], data: bytes) -> T:
     """Decode a request, which must not have more fields than `kind`.
 
     A node must not execute a request after ignoring a field that restricts it.
@@ -246,7 +242,7 @@ def decode(kind: type[T], data: bytes) -> T:
     return _decode(kind, data, is_reply=False)
 
 
-def decode_reply(kind: type[T], data: bytes) -> T:
+def decode_reply[T: tuple[Any, ...]](kind: type[T], data: bytes) -> T:
     """Decode a reply, and ignore the trailing fields that this release does not know.
 
     This also applies to nested messages, but not to plain tuples.
@@ -258,7 +254,7 @@ def decode_reply(kind: type[T], data: bytes) -> T:
     return _decode(kind, data, is_reply=True)
 
 
-def _decode(kind: type[T], data: bytes, *, is_reply: bool) -> T:
+def _decode[T: tuple[Any, ...]](kind: type[T], data: bytes, *, is_reply: bool) -> T:
     try:
         outer = msgpack.unpackb(data, use_list=True)
     except (ValueError, msgpack.UnpackException) as error:
@@ -272,7 +268,7 @@ def _decode(kind: type[T], data: bytes, *, is_reply: bool) -> T:
     return value
 
 
-Reader: TypeAlias = Callable[[Any], Any]
+type Reader = Callable[[Any], Any]
 """A function that converts a decoded msgpack value to the right type, like those of `fields.py`."""
 
 
@@ -318,7 +314,7 @@ def _read_fields(
     return make(*[read(item) for read, item in zip(readers, value, strict=False)])
 
 
-Statuses: TypeAlias = Mapping[str, NodeStatus | None]
+Statuses = Mapping[str, NodeStatus | None]
 """The status of each node by name, or None for a node that did not respond."""
 
 
@@ -340,10 +336,7 @@ def leaders_of(statuses: Statuses) -> list[tuple[str, ReplicaStatus]]:
     return [found for gid in sorted(gids) if (found := leader_of(gid, statuses))]
 
 
-RequestT = TypeVar("RequestT", bound=tuple[object, ...])
-
-
-def rpc_handler(
+def rpc_handler[RequestT: tuple[object, ...]](
     kind: type[RequestT], handle: Callable[[RequestT], Awaitable[tuple[object, ...] | bytes]]
 ) -> Callable[[bytes], Awaitable[bytes]]:
     """Return a transport handler that decodes requests of type `kind` and rejects all others.

@@ -26,7 +26,7 @@ sent as a set; listing them individually would dominate the size and cost of the
 """
 
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
@@ -67,7 +67,7 @@ _CAUGHT_UP: Final = 200
 _HISTORY_LOST: Final = 109
 
 
-Shards: TypeAlias = tuple[ShardId, ...]
+Shards = tuple[ShardId, ...]
 """Shard IDs in ascending order."""
 
 

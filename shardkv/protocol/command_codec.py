@@ -225,7 +225,9 @@ def _decode_chunk_rows(
         raise BadCommand("only a chunk of change rows may contain a deleted row")
     size = _column_bytes("row key", keys, _ROW_KEY_BYTES_MAX)
     size += _column_bytes("row value", values, row_bytes_max)
-    if not (keys[0] and lo <= keys[0] and keys[-1] < hi and all(map(lt, keys, keys[1:]))):
+    if not (
+        keys[0] and lo <= keys[0] and keys[-1] < hi and all(map(lt, keys, keys[1:], strict=False))
+    ):
         raise BadCommand("the keys of a chunk must ascend from its cursor to the next cursor")
     if size > CHUNK_BYTES_MAX and len(pairs) > 1:
         raise BadCommand(
@@ -354,10 +356,8 @@ _idle_packers: Final[list[msgpack.Packer]] = []
 def pack(value: object) -> bytes:
     """Encode a value like `msgpack.packb`, but without allocating a packer for each message.
 
-    A packer must not be shared, even with the GIL. On Python 3.11, iterating over a named tuple can
-    start the garbage collector, whose finalizers let another thread run in the middle of a message.
-    The pure-Python packer can be interrupted anywhere. Each call therefore takes a packer for
-    itself.
+    A packer must not be shared, even with the GIL. The pure-Python packer can be interrupted
+    anywhere, so each call takes a packer for itself.
     """
     try:
         packer = _idle_packers.pop()

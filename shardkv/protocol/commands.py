@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from enum import IntEnum
 from hashlib import blake2b
 from struct import Struct
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.common.limits import (
@@ -842,20 +842,18 @@ class RecoverMigration(NamedTuple):
     """True for an incoming shard that the source has already dropped; false for an outgoing one."""
 
 
-TtlCommand: TypeAlias = WithShardTimes | ExpireKeys | RenewTtls
+TtlCommand = WithShardTimes | ExpireKeys | RenewTtls
 """The commands that implement TTLs."""
-MigrationStep: TypeAlias = Chunk | Install | Freeze | RestartTransfer | RecoverMigration | Drop
+MigrationStep = Chunk | Install | Freeze | RestartTransfer | RecoverMigration | Drop
 """The commands that implement shard migration."""
-Transaction: TypeAlias = (
-    Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep
-)
+Transaction = Commit | Prepare | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep
 """The commands that implement transactions and indexes."""
-ClientRequest: TypeAlias = (
+ClientRequest = (
     Mutation | HintedWrite | Batch | DeleteRange | OpenSession | OpenSessionFor | Transaction
     | RenewTtls
 )  # fmt: skip
 """The commands that a group logs on behalf of clients."""
-Command: TypeAlias = (
+Command = (
     ClientRequest | TtlCommand | ExpireSessions | AdvanceShardAge | TrackKeys | RaiseVersions
     | NoteIdleSessions | Configure | AbandonTransfer | RaiseFeatureLevel | MigrationStep
 )  # fmt: skip

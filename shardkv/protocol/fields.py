@@ -9,7 +9,7 @@ the hand-written decoders of `write_codec.py` instead.
 from collections.abc import Callable
 from enum import IntEnum
 from operator import call
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
@@ -18,8 +18,6 @@ from shardkv.common.types import SessionId, TransferId
 from shardkv.errors import BadCommand
 from shardkv.protocol.commands import TOKEN_BYTES, IdempotencyKey, check_key
 
-T = TypeVar("T")
-E = TypeVar("E", bound=IntEnum)
 GID_MAX: Final = 2**31 - 1
 """The highest valid group ID."""
 _NAME_CHARACTERS_MAX: Final = 300
@@ -114,7 +112,7 @@ def flag(what: str) -> Callable[[Any], bool]:
     return read
 
 
-def member_of(kind: type[E], what: str) -> Callable[[Any], E]:
+def member_of[E: IntEnum](kind: type[E], what: str) -> Callable[[Any], E]:
     """Return a decoder for the members of an enum."""
     members = {int(member): member for member in kind}
 
@@ -126,11 +124,11 @@ def member_of(kind: type[E], what: str) -> Callable[[Any], E]:
     return read
 
 
-def optional(read: Callable[[Any], T]) -> Callable[[Any], T | None]:
+def optional[T](read: Callable[[Any], T]) -> Callable[[Any], T | None]:
     return lambda value: None if value is None else read(value)
 
 
-def list_of(
+def list_of[T](
     what: str, read: Callable[[Any], T], lo: int, hi: int
 ) -> Callable[[Any], tuple[T, ...]]:
     """Return a decoder for a list of `lo` to `hi` items."""
@@ -147,7 +145,7 @@ def as_tuple(*fields: Any) -> tuple[Any, ...]:
     return fields
 
 
-def array(
+def array[T](
     make: Callable[..., T], *readers: Callable[[Any], Any], rule: Callable[[T], None] | None = None
 ) -> Callable[[Any], T]:
     """Return a decoder for an array that has one field per reader, in order.
@@ -161,7 +159,7 @@ def array(
     def read(row: Any) -> T:
         if type(row) is not list or len(row) != len(readers):
             raise BadCommand(f"{name} must be an array of {len(readers)} fields")
-        value = make(*map(call, readers, row))
+        value = make(*map(call, readers, row, strict=False))
         if rule is not None:
             rule(value)
         return value

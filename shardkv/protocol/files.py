@@ -123,7 +123,7 @@ def decode_record(value: bytes) -> Record:
 def _unpack_fields(body: bytes, count: int) -> list[Any]:
     try:
         fields = msgpack.unpackb(body)
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         fields = None
     if type(fields) is not list or len(fields) != count:
         raise FileDamaged("the file's metadata is corrupt or was written by a newer version")

@@ -11,7 +11,7 @@ no group state and clients send them too. Raft heartbeats reach only nodes that 
 `admin.status` lists every shard, which takes 1 ms to decode.
 """
 
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from shardkv.protocol.admin import MemberStatus
 from shardkv.protocol.placement import Volume
@@ -99,9 +99,7 @@ class Heartbeat(NamedTuple):
         return PackedHeartbeat((self[:7], *self[7:10], 0), *self[10:])
 
 
-_Liveness: TypeAlias = tuple[
-    str, int, int, int, int, tuple[tuple[int, int], ...], tuple[LedGroup, ...]
-]
+_Liveness = tuple[str, int, int, int, int, tuple[tuple[int, int], ...], tuple[LedGroup, ...]]
 
 
 class PackedHeartbeat(NamedTuple):

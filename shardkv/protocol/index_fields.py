@@ -145,7 +145,7 @@ def _datetime(text: str) -> bytes:
     try:
         when = datetime.fromisoformat(text)
         start, when = (TEXT, when.astimezone(UTC)) if when.tzinfo else (NUMBER, when)
-    except (ValueError, OverflowError):  # There is no such day.
+    except ValueError, OverflowError:  # There is no such day.
         return MISFIT
     return start + when.isoformat(timespec="microseconds").encode() + END
 

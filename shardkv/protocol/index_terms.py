@@ -29,9 +29,9 @@ from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import accumulate
 from struct import Struct
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
-Document: TypeAlias = dict[str, Any]
+type Document = dict[str, Any]
 """A parsed JSON object. Its integers are still their digits, as bytes."""
 
 DEPTH_MAX: Final = 64
@@ -126,7 +126,7 @@ def _in_utc(text: str) -> str:
     try:
         when = datetime.fromisoformat(text)
         return (when.astimezone(UTC) if when.tzinfo else when).isoformat(timespec="microseconds")
-    except (ValueError, OverflowError):  # There is no such day.
+    except ValueError, OverflowError:  # There is no such day.
         return text
 
 

@@ -41,7 +41,7 @@ from enum import IntEnum
 from functools import lru_cache
 from itertools import repeat
 from types import NoneType
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import ShardId
@@ -157,7 +157,7 @@ class ShardPage(NamedTuple):
     more: bool
 
 
-Part: TypeAlias = ShardPage | Answer | ReadRejection
+type Part = ShardPage | Answer | ReadRejection
 
 
 class ListReply(NamedTuple):

@@ -5,7 +5,7 @@ Replicas apply these rules, so they must never change (`statemachine/range_check
 
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Final, TypeAlias
+from typing import Final
 
 from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol.commands import Check, RangeState
@@ -13,7 +13,7 @@ from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.internal_keys import SIBLING_ROW, form_of
 from shardkv.protocol.ranges import prefix_end
 
-Span: TypeAlias = tuple[bytes, bytes]
+type Span = tuple[bytes, bytes]
 """The bounds of the keys with `lo <= key < hi`."""
 
 KEYS_END: Final = b"\xff" * (KEY_BYTES_MAX + 1)

@@ -14,7 +14,7 @@ why the result is correct.
 """
 
 from enum import IntEnum
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from raft.types import GroupId
 from shardkv.common.limits import FRAME_BYTES_MAX, FRAME_OPERATIONS_MAX, VALUE_BYTES_MAX
@@ -86,7 +86,7 @@ class KeyRead(NamedTuple):
     position: ShardPosition
 
 
-Result: TypeAlias = ServedRow | Answer | ReadRejection | Denied
+type Result = ServedRow | Answer | ReadRejection | Denied
 
 
 class ReadFrame(NamedTuple):

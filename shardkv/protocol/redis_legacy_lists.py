@@ -5,7 +5,7 @@ which is either a run of inline items or a range of a segment.
 """
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 
 class SegmentRange(NamedTuple):
@@ -13,7 +13,7 @@ class SegmentRange(NamedTuple):
     indexes: range
 
 
-_Part: TypeAlias = list[bytes] | SegmentRange
+type _Part = list[bytes] | SegmentRange
 
 
 class Parts:

@@ -14,7 +14,7 @@ An empty request returns [format, encoded view or nil]. The request [format, num
 """
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from shardctrler.codec import BadConfig, decode_config, encode_config
 from shardctrler.old_settings import decode_reply_view, encode_reply_view
@@ -22,7 +22,6 @@ from shardctrler.types import ConfigNumber, ShardConfig, View
 from shardkv.protocol.fields import octets, uint
 from shardkv.protocol.kv import FORMAT, BadFrame, message, pack
 
-T = TypeVar("T")
 VIEW: Final = "view"
 
 
@@ -30,7 +29,7 @@ def encode_view_reply(view: View | None) -> bytes:
     return pack((FORMAT, None if view is None else encode_reply_view(view)))
 
 
-def _optional_config(read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
+def _optional_config[T](read: Callable[[bytes], T]) -> Callable[[Any], T | None]:
     """Wrap a decoder from `shardctrler/codec.py` so that it also accepts nil."""
 
     def decoded(data: Any) -> T | None:

@@ -9,7 +9,6 @@ from shardkv.client.dropped_stores import StoreHandle, WhenFreed
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.errors import Closed
 from shardkv.recipes import cache as caches
-from shardkv.recipes.cache import Default
 
 if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
@@ -39,7 +38,7 @@ class Cache:
         if not lazy:  # Otherwise the first read starts the watch, as it does after a fork.
             self._on_loop(self._wrapped.__aenter__)
 
-    def get(
+    def get[Default](
         self,
         key: bytes | str,
         default: Default = None,  # type: ignore[assignment]  # defaults to None

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from shardkv.client.blocking import (
     Cleanup,
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from shardkv.recipes.blocking_files import Files
 
 
-T = TypeVar("T")
 _USER: Final = "user"
 
 
@@ -88,7 +87,9 @@ class HeldLock:
     add = blocking(locks.HeldLock.add)
     batch = blocking_with_iterables(locks.HeldLock.batch)
 
-    def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def transact[T](
+        self, function: Callable[[Transaction], T], *, timeout: float | None = None
+    ) -> T:
         """Run a function as `Store.transact` does, committing only if the lock is still held.
 
         Raises:

@@ -25,7 +25,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from shardkv.client.engine.arguments import check_seconds, encode_key, to_bytes
 from shardkv.client.scope import Outside, current_scopes, fences_of, process_scopes
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("shardkv.cache")
 
-Default = TypeVar("Default")
 
 ENTRY_BYTES: Final = 300
 """Python's memory overhead per cached entry, in addition to the bytes of its key and value."""
@@ -89,7 +88,7 @@ class Cache:
         self._is_closed = False
         self.hits = self.misses = 0
 
-    async def get(
+    async def get[Default](
         self,
         key: bytes | str,
         default: Default = None,  # type: ignore[assignment]  # defaults to None

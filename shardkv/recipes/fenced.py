@@ -6,7 +6,7 @@ serve code that runs elsewhere, such as a thread that existed before the block.
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from shardkv.client.scope import Fence, LockScope
 from shardkv.client.txn.optimistic import Transaction, transact
@@ -16,8 +16,6 @@ from shardkv.recipes.files import Files
 
 if TYPE_CHECKING:
     from shardkv.client.stores import RecipeStore
-
-T = TypeVar("T")
 
 
 class Fenced(Fence):
@@ -102,7 +100,7 @@ class Fenced(Fence):
         done = await self.txn((), operations, timeout=timeout)
         return [KeyVersion(version) for version in done.versions]
 
-    async def transact(
+    async def transact[T](
         self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None
     ) -> T:
         """Run a function as `Store.transact` does, committing only if the lock is still held.

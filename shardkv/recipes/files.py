@@ -11,9 +11,7 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Final,
-    Generic,
     Literal,
-    TypeVar,
     overload,
 )
 
@@ -230,10 +228,7 @@ def _file_info(key: bytes, head: Head, version: int) -> FileInfo:
     return FileInfo(key, head.size, head.modified_ms / 1000, head.digest.hex(), version)
 
 
-File = TypeVar("File", bound="FileReader | FileWriter")
-
-
-class FileOpening(Generic[File]):
+class FileOpening[File: "FileReader | FileWriter"]:
     """The return value of `Files.open`: a file that is not open yet.
 
     Use it in `async with`, or await it and close the file yourself.

@@ -6,7 +6,7 @@ The blocking view runs the methods of `View` too, so they must follow the rules 
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
 from copy import deepcopy
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
 
 from shardkv.client.txn.joined import refuse_older_iterator
 from shardkv.client.txn.optimistic import BufferedWrites, Transaction, check_own_transaction
@@ -27,12 +27,8 @@ if TYPE_CHECKING:
     from shardkv.client.watches import Watch
     from shardkv.records.indexes.builds import PrefixIndexes
 
-T = TypeVar("T")
-V = TypeVar("V")
-Default = TypeVar("Default")
 
-
-class Query(BaseQuery[V]):
+class Query[V](BaseQuery[V]):
     """The records of an asyncio view that match some conditions, returned by `View.where`.
 
     It behaves like the blocking `shardkv.Query`. Iterate over it with `async for`.
@@ -72,7 +68,7 @@ class Query(BaseQuery[V]):
         """Return one page of the records, as the blocking query does."""
         return await self._list_page(limit, token, timeout)
 
-    async def _iterate(
+    async def _iterate[T](
         self,
         convert: Callable[[Cursor[V], ListEntry], T],
         limit: int | None,
@@ -95,7 +91,7 @@ class Query(BaseQuery[V]):
                     yield await checked(entry)
 
 
-class View(Generic[V]):
+class View[V]:
     """The keys under a prefix with typed values, returned by `Store.view`.
 
     The methods behave like those of the blocking `shardkv.View`. Operators cannot be awaited, so
@@ -119,7 +115,7 @@ class View(Generic[V]):
     @overload
     async def get(self, key: str, default: V, *, timeout: float | None = None) -> V: ...
     @overload
-    async def get(
+    async def get[Default](
         self, key: str, default: Default, *, timeout: float | None = None
     ) -> V | Default: ...
     async def get(
@@ -197,7 +193,7 @@ class View(Generic[V]):
     @overload
     async def pop(self, key: str, default: V, *, timeout: float | None = None) -> V: ...
     @overload
-    async def pop(
+    async def pop[Default](
         self, key: str, default: Default, *, timeout: float | None = None
     ) -> V | Default: ...
     async def pop(
@@ -469,7 +465,7 @@ class View(Generic[V]):
         return ViewWatch(watch, self._schema)
 
 
-class ViewWatch(Generic[V]):
+class ViewWatch[V]:
     """An asynchronous iterator of `ViewChange` events, returned by `View.watch`.
 
     It behaves like `Watch`: awaiting it, or entering it with `async with`, waits until it is
@@ -514,7 +510,7 @@ class ViewWatch(Generic[V]):
         await self.aclose()
 
 
-class TransactionWrites(Generic[V]):
+class TransactionWrites[V]:
     """The write methods of a `TransactionView`, which are the same for both kinds of client."""
 
     _transaction: BufferedWrites
@@ -531,7 +527,7 @@ class TransactionWrites(Generic[V]):
         del self._transaction[self._schema.key(key)]
 
 
-class TransactionView(TransactionWrites[V]):
+class TransactionView[V](TransactionWrites[V]):
     """The keys of a view inside a transaction, returned by `View.within`.
 
     Reads must be awaited. They reflect the transaction's own writes, which are buffered until the
@@ -551,7 +547,7 @@ class TransactionView(TransactionWrites[V]):
     @overload
     async def get(self, key: str) -> V | None: ...
     @overload
-    async def get(self, key: str, default: Default) -> V | Default: ...
+    async def get[Default](self, key: str, default: Default) -> V | Default: ...
     async def get(self, key: str, default: object = None) -> object:
         """Return the value of a key, or `default` if the key does not exist."""
         stored = self._schema.key(key)

@@ -15,7 +15,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, cast, overload
 
 from shardkv.client.blocking import LoopCaller, Transaction, blocking, current_transaction
 from shardkv.client.txn.joined import refuse_older_iterator
@@ -37,15 +37,12 @@ if TYPE_CHECKING:
     from shardkv.client.stores import BlockingViewStore
     from shardkv.common.coordination import Change
 
-T = TypeVar("T")
-V = TypeVar("V")
-Default = TypeVar("Default")
 
 UPDATE_KEYS: Final = 1_000
 """Number of items that `update` holds in memory and writes concurrently."""
 
 
-class Query(BaseQuery[V]):
+class Query[V](BaseQuery[V]):
     """The records of a view that match some conditions, returned by `View.where`.
 
     Iterating over it yields keys with their records, in the order of the index and then by key.
@@ -99,7 +96,7 @@ class Query(BaseQuery[V]):
         """
         return run_inline(self._list_page, limit, token, timeout)
 
-    def _iterate(
+    def _iterate[T](
         self, convert: Callable[[Cursor[V], ListEntry], T], limit: int | None, timeout: float | None
     ) -> Iterator[T]:
         cursor = run_inline(self._open, limit, timeout)
@@ -120,7 +117,7 @@ class Query(BaseQuery[V]):
         return map(checked, entries(next_moment()))
 
 
-class View(MutableMapping[str, V]):
+class View[V](MutableMapping[str, V]):
     """The keys under a prefix as a mutable mapping with typed values, returned by `Store.view`.
 
     Keys are strings without the prefix. The view caches nothing: every read returns a new object,
@@ -175,7 +172,9 @@ class View(MutableMapping[str, V]):
     @overload
     def get(self, key: str, default: V, *, timeout: float | None = None) -> V: ...
     @overload
-    def get(self, key: str, default: Default, *, timeout: float | None = None) -> V | Default: ...
+    def get[Default](
+        self, key: str, default: Default, *, timeout: float | None = None
+    ) -> V | Default: ...
     def get(self, key: str, default: object = None, *, timeout: float | None = None) -> object:
         """Return the value of a key, or `default` if the key does not exist."""
         stored = self._schema.key(key)
@@ -200,7 +199,7 @@ class View(MutableMapping[str, V]):
     modify = blocking(async_view.View.modify)
 
     @overload
-    def setdefault(
+    def setdefault[Default](
         self: "View[Default | None]",
         key: str,
         default: None = None,
@@ -223,7 +222,9 @@ class View(MutableMapping[str, V]):
     @overload
     def pop(self, key: str, default: V, *, timeout: float | None = None) -> V: ...
     @overload
-    def pop(self, key: str, default: Default, *, timeout: float | None = None) -> V | Default: ...
+    def pop[Default](
+        self, key: str, default: Default, *, timeout: float | None = None
+    ) -> V | Default: ...
     def pop(self, key: str, default: object = MISSING, *, timeout: float | None = None) -> object:
         return run_inline(self._wrapped.pop, key, default, timeout=timeout)
 
@@ -352,14 +353,14 @@ def _pairs(source: Any) -> Iterable[tuple[str, Any]]:
     return pairs
 
 
-class _Items(ItemsView[str, V]):
+class _Items[V](ItemsView[str, V]):
     _mapping: View[V]
 
     def __iter__(self) -> Iterator[tuple[str, V]]:
         return self._mapping.scan()
 
 
-class _Values(ValuesView[V]):
+class _Values[V](ValuesView[V]):
     _mapping: View[V]
 
     def __iter__(self) -> Iterator[V]:
@@ -369,7 +370,7 @@ class _Values(ValuesView[V]):
         return any(found == value for found in self)
 
 
-class ViewWatch(Iterator[ViewChange[V]]):
+class ViewWatch[V](Iterator[ViewChange[V]]):
     """An iterator of `ViewChange` events, returned by `View.watch`.
 
     It behaves like `Watch`. A value that cannot be decoded raises `DecodeError`, and the next call
@@ -416,7 +417,7 @@ class ViewWatch(Iterator[ViewChange[V]]):
             raise
 
 
-class TransactionView(async_view.TransactionWrites[V]):
+class TransactionView[V](async_view.TransactionWrites[V]):
     """The keys of a view inside a transaction, returned by `View.within`.
 
     Reads reflect the transaction's own writes, which are buffered until the commit. As in the view,
@@ -463,7 +464,7 @@ class TransactionView(async_view.TransactionWrites[V]):
     @overload
     def get(self, key: str) -> V | None: ...
     @overload
-    def get(self, key: str, default: Default) -> V | Default: ...
+    def get[Default](self, key: str, default: Default) -> V | Default: ...
     def get(self, key: str, default: object = None) -> object:
         """Return the value of a key, or `default` if the key does not exist."""
         stored = self._schema.key(key)

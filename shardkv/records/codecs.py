@@ -8,7 +8,7 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, get_origin
+from typing import TYPE_CHECKING, Any, Final, Protocol, get_origin
 
 import msgpack
 
@@ -21,10 +21,8 @@ from shardkv.util.text import quoted
 if TYPE_CHECKING:
     from shardkv.records.models.base import ModelCodec
 
-V = TypeVar("V")
 
-
-class Codec(Protocol[V]):
+class Codec[V](Protocol):
     """Converts the values of a `View` to and from bytes.
 
     Any object with these two functions is a codec, including modules such as `orjson`. A view
@@ -172,5 +170,5 @@ def may_write_json(codec: Codec[Any]) -> bool:
         return True
     try:
         return isinstance(json.loads(data if isinstance(data, str) else str(data, "utf-8")), dict)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False

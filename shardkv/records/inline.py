@@ -10,7 +10,7 @@ generator, which an event loop of the calling thread would close when it shuts d
 """
 
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from shardkv.client import blocking
 from shardkv.client.txn.optimistic import BufferedWrites, Transaction, current_transaction
@@ -22,11 +22,10 @@ if TYPE_CHECKING:
     from shardkv.client.internals import ClientInternals
     from shardkv.client.stores import BlockingViewStore, ViewStore
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def run_inline(work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+def run_inline[**P, T](
+    work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs
+) -> T:
     """Run a coroutine function that does not suspend, and return its result."""
     coroutine: Any = work(*arguments, **kwargs)
     try:
@@ -68,7 +67,7 @@ class InlineStore:
     def list(self, prefix: bytes, **options: Any) -> "InlineRows":
         return InlineRows(self.blocking.list(prefix, **options))
 
-    async def transact(
+    async def transact[T](
         self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None
     ) -> T:
         return self.blocking.transact(
@@ -121,7 +120,9 @@ def joined(store: "ViewStore", *, is_read: bool) -> Transaction | None:
     return None if found is None else InlineTransaction.of(found)
 
 
-async def on_loop(store: "ViewStore", work: Callable[..., Awaitable[T]], *arguments: object) -> T:
+async def on_loop[T](
+    store: "ViewStore", work: Callable[..., Awaitable[T]], *arguments: object
+) -> T:
     """Run work that uses the client's internals, and thus needs its event loop."""
     if (blocking_store := _blocking_store(store)) is not None:
         return blocking_store._on_loop(work, *arguments)

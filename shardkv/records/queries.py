@@ -16,7 +16,7 @@ from collections.abc import (
 from contextlib import suppress
 from copy import copy
 from itertools import chain
-from typing import TYPE_CHECKING, Generic, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, NoReturn, Self
 
 from shardkv.client.indexes.catalogs import Catalog, read_catalog
 from shardkv.client.scope import UncheckedReads
@@ -40,11 +40,8 @@ from shardkv.records.schema import Schema
 if TYPE_CHECKING:
     from shardkv.client.stores import ViewStore
 
-T = TypeVar("T")
-V = TypeVar("V")
 
-
-class BaseQuery(Generic[V]):
+class BaseQuery[V]:
     """A query, without the public methods that differ between the two kinds of client.
 
     Args:
@@ -102,7 +99,7 @@ class BaseQuery(Generic[V]):
             lambda cursor: cursor.start(limit, transaction), transaction, timeout
         )
 
-    async def _with_cursor(
+    async def _with_cursor[T](
         self,
         read: "Callable[[Cursor[V]], Awaitable[T]]",
         transaction: Transaction | None,
@@ -130,7 +127,7 @@ class BaseQuery(Generic[V]):
         return await read_with(await on_loop(store, read_catalog, client, schema.prefix, timeout))
 
 
-class Cursor(Generic[V]):
+class Cursor[V]:
     """One execution of a plan.
 
     After `start`, an iteration takes the entries in `received`, and then those in `listings` for

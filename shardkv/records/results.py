@@ -1,13 +1,11 @@
 """The pages, watch events and descriptions that the blocking and the asyncio view return."""
 
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from shardkv.common.types import KeyVersion
 
-V = TypeVar("V")
 
-
-class ViewPage(NamedTuple, Generic[V]):
+class ViewPage[V](NamedTuple):
     """One page of a view, returned by `View.list_page`.
 
     Attributes:
@@ -22,7 +20,7 @@ class ViewPage(NamedTuple, Generic[V]):
         return bool(self.items or self.token)
 
 
-class ViewChange(NamedTuple, Generic[V]):
+class ViewChange[V](NamedTuple):
     """An event of `View.watch`: the latest state of a key that changed.
 
     Attributes:

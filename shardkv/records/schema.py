@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import EllipsisType, ModuleType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from shardkv.client.engine.arguments import (
     collection_items,
@@ -34,10 +34,9 @@ if TYPE_CHECKING:
     from shardkv.records.fields import ViewField
     from shardkv.records.models.base import ModelCodec
 
-V = TypeVar("V")
 
-Ttl: TypeAlias = float | timedelta | Keep | None
-WriteTtl: TypeAlias = Ttl | EllipsisType
+type Ttl = float | timedelta | Keep | None
+type WriteTtl = Ttl | EllipsisType
 """The TTL of a write through a view. `...` selects the view's default, since None means no TTL."""
 
 
@@ -50,7 +49,7 @@ MISSING: Final[Any] = _Missing()
 """Stands for a missing key or an omitted default, because None is a valid value."""
 
 
-class Schema(Generic[V]):
+class Schema[V]:
     """The prefix, codec and default TTL of a view.
 
     A view's keys are strings without the prefix. Bytes that are not valid UTF-8 appear as lone

@@ -111,7 +111,7 @@ class Committer:
             name = _key_bytes(checks[conflict.check].key)
         except VersionMismatch as conflict:
             name = _key_bytes(stamped[conflict.operation or 0].key)
-        except (PermissionDenied, InvalidArgument, DiskFull, UniqueViolation):
+        except PermissionDenied, InvalidArgument, DiskFull, UniqueViolation:
             self._discard(unused_homes)
             self._sweep(staged_homes(writes))
             raise

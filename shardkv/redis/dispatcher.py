@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from labrpc.calls import Caller
 from shardkv.common.limits import BYTES_PER_COST, KIB
@@ -50,8 +50,6 @@ from shardkv.redis.server_commands import (
     wait_for_replicas,
 )
 from shardkv.redis.transaction import Positions, QueuedCommand, TransactionState
-
-T = TypeVar("T")
 
 BATCH_BYTES_MAX: Final = 256 * KIB
 LARGE_REPLY_BYTES: Final = 64 * KIB
@@ -208,7 +206,7 @@ class Dispatcher:
                 pending = fast_path.start_get(user.kv, name, cache)
             else:
                 pending = fast_path.start_command(user.kv, call, clock, cache, user.counters)
-        except (ErrorReply, ShardKVError):  # Nothing was sent. Normal dispatch reports the error.
+        except ErrorReply, ShardKVError:  # Nothing was sent. Normal dispatch reports the error.
             return False
         if pending is not None:
             self._track(call, pending)
@@ -485,7 +483,7 @@ class Dispatcher:
         else:
             await self._gateway.large_replies.run(fill_and_send, Caller(self))
 
-    async def _wait_out_outage(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _wait_out_outage[T](self, work: Callable[[], Awaitable[T]]) -> T:
         return await Deadline(self._conn.account.batcher.executor.timeout).run(work)
 
     async def _execute_calls(self, calls: Sequence[Call]) -> Sequence[Reply]:

@@ -19,13 +19,11 @@ does have one, because an RQ worker exits if it is disconnected during its heart
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from shardkv.errors import OutcomeUnknown, Overloaded, ShardKVError, Unavailable
 from shardkv.redis.commands.table import SCRIPTS, Call
 from shardkv.redis.store_client import RetryPolicy
-
-T = TypeVar("T")
 
 OUTAGE_SECONDS: Final = 60.0
 """How long a command waits for the store beyond the gateway's timeout."""
@@ -135,7 +133,7 @@ class Deadline:
         self.served_by: RunRetryPolicy | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    async def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Return the result of `work`. If the request waits, retry it during an outage.
 
         Raises:

@@ -171,7 +171,7 @@ class Subscriber:
             else:
                 read_at = words.read_at if isinstance(words, TimedRequest) else self._clock()
                 await self._subscribe(channels, word, topics, max(read_at, self._floor))
-        except (ErrorReply, ShardKVError):
+        except ErrorReply, ShardKVError:
             await self._confirm(channels)
             raise
         self._unconfirmed += 1
@@ -239,7 +239,7 @@ class Subscriber:
         at = len(held)
         try:
             replies += await channels.fetch(missed)
-        except (ErrorReply, ShardKVError):
+        except ErrorReply, ShardKVError:
             # Messages for the new topics are already held, so the command cannot simply fail.
             held.clear()
             self.unsubscribe_all()
@@ -494,7 +494,7 @@ class Channels:
             passed = set(source.passed)  # These may expire while the listing is in flight.
             try:
                 listed = set(await self._list_messages(source))
-            except (Unavailable, Overloaded):
+            except Unavailable, Overloaded:
                 source.check_listed_recently()
                 pause = RETRY_SECONDS
                 continue

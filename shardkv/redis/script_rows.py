@@ -8,7 +8,7 @@ run used, and a run that ended without a result is checked against `version_chec
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 from shardkv.common.limits import MIB
 from shardkv.common.transactions import Version
@@ -25,7 +25,7 @@ GUESSED_AT_ONCE: Final = 128
 ROW_BYTES: Final = 200
 """Estimated memory overhead of a row, which bounds the number of empty rows in a run."""
 
-Read: TypeAlias = Callable[[Sequence[bytes], dict[bytes, ReadRow]], Awaitable[None]]
+type Read = Callable[[Sequence[bytes], dict[bytes, ReadRow]], Awaitable[None]]
 """Reads store keys into a dictionary."""
 
 

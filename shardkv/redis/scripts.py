@@ -20,7 +20,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
-from typing import Final, TypeAlias
+from typing import Final
 
 from shardkv.common.limits import KIB, MIB
 from shardkv.redis.commands.table import Call
@@ -68,7 +68,7 @@ DISABLED: Final = (
 )
 _INHERITED: Final = ("LD_LIBRARY_PATH", "PYTHONHOME")
 
-Load: TypeAlias = Callable[[RowRequest], Awaitable[Mapping[bytes, ReadRow]]]
+type Load = Callable[[RowRequest], Awaitable[Mapping[bytes, ReadRow]]]
 """Reads the rows that a script requests."""
 
 
@@ -215,7 +215,7 @@ class ScriptWorkerPool:
                     f"ERR script exceeded the time limit of {SECONDS_MAX:.0f} seconds; no "
                     "changes were made"
                 ) from None
-            except (asyncio.IncompleteReadError, ConnectionError):
+            except asyncio.IncompleteReadError, ConnectionError:
                 raise ErrorReply(
                     "ERR script exceeded the memory limit; no changes were made"
                 ) from None

@@ -75,7 +75,7 @@ async def sweep_forever(kv: StoreClient) -> None:
                 await asyncio.sleep(RECHECK_SECONDS)
                 for home, segments in suspects.items():
                     await _collect(kv, home, segments)
-        except (VersionMismatch, PermissionDenied):  # Another gateway or user is responsible.
+        except VersionMismatch, PermissionDenied:  # Another gateway or user is responsible.
             continue
         except ShardKVError as error:
             log.warning("garbage collection of segments failed and will be retried: %s", error)

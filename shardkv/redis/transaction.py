@@ -5,7 +5,7 @@ no I/O: `Dispatcher` decides when each command runs and sends the replies.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from shardkv.common.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.protocol.causal_tokens import ShardPosition
@@ -30,9 +30,9 @@ def extra_seconds(keys: int) -> int:
     return keys // KEYS_PER_EXTRA_SECOND
 
 
-QueuedCommand: TypeAlias = Call | Callable[[], Reply]
+type QueuedCommand = Call | Callable[[], Reply]
 """A command that needs the store, or one that the gateway handles alone."""
-Positions: TypeAlias = Mapping[bytes, ShardPosition | None]
+type Positions = Mapping[bytes, ShardPosition | None]
 """For each key, the position in the change feed until which it is known to be unchanged, if any."""
 
 

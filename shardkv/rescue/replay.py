@@ -255,5 +255,5 @@ def _recognizable_commands(entry: Entry | LostEntry) -> Iterator[Command]:
         return
     try:
         yield from (command for _, command in _commands_in(entry))
-    except (StopReplica, ValueError, TypeError, LookupError, msgpack.UnpackException):
+    except StopReplica, ValueError, TypeError, LookupError, msgpack.UnpackException:
         return  # The caller reports the entry as a whole.

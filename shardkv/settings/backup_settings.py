@@ -8,7 +8,7 @@ cluster, so they are not carried over.
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from shardkv.settings.table import KEY_BY_NAME, TABLE, NodeConfig
 from shardkv.settings.values import EVERY_KEY
@@ -31,7 +31,7 @@ SAVED_KEYS: Final = (
     "free_percent_min",
 )
 
-BackupSettings: TypeAlias = Mapping[str, tuple[str, ...]]
+type BackupSettings = Mapping[str, tuple[str, ...]]
 """Settings that differ from their defaults, as text. Only a list has more than one item."""
 
 

@@ -57,7 +57,7 @@ def display_name(file: Path) -> str:
 def _is_cwd(directory: Path) -> bool:
     try:
         return directory.samefile(".")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -101,7 +101,7 @@ def read_reloadable(file: Path, label: str, *, is_public: bool = False) -> bytes
     """
     try:
         is_pipe = stat.S_ISFIFO(file.stat().st_mode)
-    except (OSError, ValueError):  # For any other file, `read_bytes` reports the cause.
+    except OSError, ValueError:  # For any other file, `read_bytes` reports the cause.
         is_pipe = file in _pipe_contents
     if is_pipe and (cached := _pipe_contents.get(file)) is not None:
         return cached

@@ -73,7 +73,7 @@ def grpc_problem(material: TlsMaterial) -> str:
         return ""
     try:
         algorithm, may_sign = _key_of(base64.b64decode(material.certificate.split(b"-----")[2]))
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return "the local certificate is not in valid DER encoding"
     if not algorithm & {_RSA, _P256, _P384}:
         return (

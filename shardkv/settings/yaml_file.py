@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from ruamel.yaml import YAML
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
@@ -19,8 +19,6 @@ from raft import file_checks
 from shardkv.settings.values import ConfigError as ConfigError
 from shardkv.util import text_files
 from shardkv.util.text import quoted, shown
-
-T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 1024 * 1024
 _COMMON_MISTAKES: Final = (
@@ -61,15 +59,15 @@ class YamlValue:
             raise self.error(rule)
         return str(self.node.value)
 
-    def read(self, parse: Callable[[str], T]) -> T:
+    def read[T](self, parse: Callable[[str], T]) -> T:
         """Parse a scalar, converting a `ValueError` from `parse` to `ConfigError`."""
         return self._parse(self.text(), parse)
 
-    def read_key(self, parse: Callable[[str], T]) -> T:
+    def read_key[T](self, parse: Callable[[str], T]) -> T:
         """Parse the value's key, like `read`."""
         return self._parse(self.keys[-1], parse)
 
-    def _parse(self, text: str, parse: Callable[[str], T]) -> T:
+    def _parse[T](self, text: str, parse: Callable[[str], T]) -> T:
         try:
             return parse(text)
         except ValueError as error:

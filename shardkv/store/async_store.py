@@ -21,7 +21,7 @@ The methods only validate their arguments and delegate:
 
 from datetime import timedelta
 from os import PathLike
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, overload
 
 from shardkv.client.engine.arguments import to_bytes
 from shardkv.client.engine.operations import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX
@@ -42,8 +42,6 @@ if TYPE_CHECKING:
 
 __all__ = ["TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "AsyncStore", "Store"]
 
-
-T = TypeVar("T")
 
 LOCK_SECONDS: Final = 15.0
 CACHE_MIB: Final = 16.0
@@ -92,11 +90,11 @@ class Store(CompoundMethods):
         ttl: float | timedelta | Keep | None = None,
     ) -> "View[bytes]": ...
     @overload
-    def view(
+    def view[T](
         self, prefix: bytes | str, codec: "Codec[T]", *, ttl: float | timedelta | Keep | None = None
     ) -> "View[T]": ...
     @overload
-    def view(
+    def view[T](
         self, prefix: bytes | str, codec: type[T], *, ttl: float | timedelta | Keep | None = None
     ) -> "View[T]": ...
     def view(

@@ -22,11 +22,8 @@ from typing import (
     Final,
     Literal,
     NoReturn,
-    ParamSpec,
     Protocol,
     Self,
-    TypeAlias,
-    TypeVar,
     overload,
 )
 
@@ -72,9 +69,7 @@ if TYPE_CHECKING:
     from shardkv.records.codecs import Codec
     from shardkv.store.calling_thread import CallingThread
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Reduced: TypeAlias = tuple[Callable[..., "Store"], tuple[object, ...]]
+type Reduced = tuple[Callable[..., "Store"], tuple[object, ...]]
 
 METHOD_HINTS: Final = {
     **dict.fromkeys(("set", "write", "store", "insert", "update", "save", "setex"), "put"),
@@ -118,7 +113,9 @@ class Runner(Protocol):
     @property
     def is_closed(self) -> bool: ...
 
-    def run(self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+    def run[**P, T](
+        self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Run `work` on the client's event loop, and wait for its result."""
         ...
 
@@ -134,14 +131,16 @@ class _NotConnected:
     def client(self) -> AsyncStore:
         raise Closed()
 
-    def run(self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+    def run[**P, T](
+        self, work: Callable[P, Awaitable[T]], /, *arguments: P.args, **kwargs: P.kwargs
+    ) -> T:
         raise Closed()
 
     def close(self) -> None:
         self.is_closed = True
 
 
-def _on_calling_thread(
+def _on_calling_thread[**P, T](
     call: Callable[Concatenate[AsyncStore, P], Awaitable[T]],
 ) -> Callable[Concatenate["Store", P], T]:
     """Wrap a method as `blocking` does, but run it on the calling thread when possible."""
@@ -164,7 +163,7 @@ def _on_calling_thread(
     return run
 
 
-def _on_shared_memory(
+def _on_shared_memory[**P, T](
     call: Callable[Concatenate[AsyncStore, P], Awaitable[T]],
 ) -> Callable[Concatenate["Store", P], T]:
     """Wrap a read as `blocking_with_iterables` does, but prefer that of `SharedCalls`."""
@@ -182,7 +181,7 @@ def _on_shared_memory(
     return run
 
 
-def _listing(
+def _listing[**P, T](
     call: Callable[Concatenate[AsyncStore, P], AsyncIterator[T]],
 ) -> Callable[Concatenate["Store", P], Iterator[T]]:
     """Wrap `list` as `blocking_iterator` does, but start it on the calling thread when possible."""
@@ -209,7 +208,7 @@ def _listing(
     return iterate
 
 
-def _blocking_form_of(
+def _blocking_form_of[T, **P](
     twin: Callable[Concatenate[AsyncStore, P], object],
 ) -> Callable[[Callable[Concatenate["Store", P], T]], Callable[Concatenate["Store", P], T]]:
     """Give a method its asyncio twin's docstring. Type checkers compare their parameters."""
@@ -386,7 +385,9 @@ class Store:
     def session(self, token: str | None = None) -> ReadSession:
         return self._wrapped.session(token)
 
-    def transact(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def transact[T](
+        self, function: Callable[[Transaction], T], *, timeout: float | None = None
+    ) -> T:
         """Run a function as a serializable transaction, retrying it on conflict.
 
         The function runs in the calling thread. Every call that it makes through this store, its
@@ -452,11 +453,11 @@ class Store:
         ttl: float | timedelta | Keep | None = None,
     ) -> "View[bytes]": ...
     @overload
-    def view(
+    def view[T](
         self, prefix: bytes | str, codec: "Codec[T]", *, ttl: float | timedelta | Keep | None = None
     ) -> "View[T]": ...
     @overload
-    def view(
+    def view[T](
         self, prefix: bytes | str, codec: type[T], *, ttl: float | timedelta | Keep | None = None
     ) -> "View[T]": ...
     def view(

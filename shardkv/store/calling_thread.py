@@ -37,7 +37,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.calls import CONTROL, ControlMethod
 from labrpc.clock import monotonic
@@ -106,7 +106,7 @@ _OK: Final = Code.OK
 _FINAL: Final = (Code.OK, Code.VERSION_MISMATCH, *OF_A_TRANSACTION)
 _NOT_SENT: Final = object()
 """The result of an attempt that could not borrow what it needs."""
-Begin: TypeAlias = Callable[[], asyncio.Future[Any]]
+type Begin = Callable[[], asyncio.Future[Any]]
 """Passes an operation to the engine. It must be called on the event loop."""
 
 
@@ -324,7 +324,7 @@ class CallingThread:
                 return self._on_loop(self._client.send_write, plan.request, timeout)
             try:
                 written = Written(*self._run(engine, pending, timeout))
-            except (Replan, CheckFailed):  # Nothing was applied. The check is that of a lost lock.
+            except Replan, CheckFailed:  # Nothing was applied. The check is that of a lost lock.
                 seconds = seconds_left(self._client, timeout, monotonic() - started)
                 return self._on_loop(self._client.send_write, plan.request, seconds)
         is_delete = pending.op is _DELETE

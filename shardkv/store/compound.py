@@ -36,7 +36,7 @@ from shardkv.errors import (
 from shardkv.protocol.commands import Check, CheckKind, Participant, check_transaction
 from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
 from shardkv.protocol.lists import ListEntry
-from shardkv.store.keys import Key, T, for_each_key
+from shardkv.store.keys import for_each_key
 from shardkv.store.listings import ListingMethods
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class CompoundMethods(ListingMethods):
 
     # Transactions
 
-    async def transact(
+    async def transact[T](
         self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None
     ) -> T:
         """Run a coroutine function as a serializable transaction, retrying it on conflict.
@@ -85,7 +85,7 @@ class CompoundMethods(ListingMethods):
         return await transact(self, function, timeout)
 
     @overload
-    async def snapshot(
+    async def snapshot[Key: bytes | str](
         self, keys: Iterable[Key], *, timeout: float | None = None
     ) -> dict[Key, Row]: ...
     @overload
@@ -156,7 +156,9 @@ class CompoundMethods(ListingMethods):
             raise
         wanted = [*names.values()]
         if transaction is not None:
-            rows: Sequence[Row] = [*map(value_row, wanted, await transaction._rows(wanted))]
+            rows: Sequence[Row] = [
+                *map(value_row, wanted, await transaction._rows(wanted), strict=True)
+            ]
         else:
             with Outside():
                 rows = await snapshot(self, wanted, timeout)
@@ -164,7 +166,7 @@ class CompoundMethods(ListingMethods):
 
     # Deleting many keys
 
-    async def delete_many(
+    async def delete_many[Key: bytes | str](
         self,
         keys: Iterable[Key],
         *,
@@ -413,7 +415,7 @@ class CompoundMethods(ListingMethods):
         """
         return await self._set_ttl(encode_key(key), 0, timeout)
 
-    async def renew(
+    async def renew[Key: bytes | str](
         self, keys: Mapping[Key, KeyVersion], *, timeout: float | None = None
     ) -> Sequence[Key]:
         """Restart the TTL of each key at its full duration, if the key still has the given version.

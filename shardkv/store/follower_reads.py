@@ -86,7 +86,7 @@ class FollowerReads:
         try:
             body = connection.call(READ, encode_read(frame), REPLY_SECONDS)
             results = decode_read_reply(body).results
-        except (RpcError, BadFrame):
+        except RpcError, BadFrame:
             results = ()
         if len(results) != 1 or isinstance(results[0], ReadRejection):
             self.choices[link.gid] = _Choice(None, now + PAUSE_SECONDS)

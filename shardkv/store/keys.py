@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from itertools import islice, repeat
 from random import Random
-from typing import TYPE_CHECKING, Final, NoReturn, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Final, NoReturn, Self, cast, overload
 
 from labrpc.calls import BULK
 from labrpc.transport import Address, Transport
@@ -46,10 +46,6 @@ from shardkv.protocol.hinted_handoff import HintedOp
 if TYPE_CHECKING:
     from shardkv.client.bulk import PutRow
 
-
-Key = TypeVar("Key", bound=bytes | str)
-Default = TypeVar("Default")
-T = TypeVar("T")
 
 CONCURRENT_KEYS_MAX: Final = 1_024
 """Maximum number of operations that `get_many` and `put_many` have in flight."""
@@ -177,7 +173,7 @@ class KeyMethods:
         timeout: float | None = ...,
     ) -> bytes | None: ...
     @overload
-    async def get(
+    async def get[Default](
         self,
         key: bytes | str,
         default: Default,
@@ -367,7 +363,7 @@ class KeyMethods:
         request = single_request(Op.DELETE, key, b"", None, if_version, *options)
         await self._internals.write(request, timeout)
 
-    async def get_many(
+    async def get_many[Key: bytes | str](
         self,
         keys: Iterable[Key],
         *,
@@ -424,7 +420,7 @@ class KeyMethods:
             raise failure
         return found
 
-    async def put_many(
+    async def put_many[Key: bytes | str](
         self,
         values: Mapping[Key, bytes | str],
         *,
@@ -645,7 +641,7 @@ class KeyMethods:
             rejection = wave.rejection
 
 
-async def for_each_key(
+async def for_each_key[Key: bytes | str, T](
     call: Callable[[Key], Awaitable[T]], keys: Sequence[Key], concurrency: int = CONCURRENT_KEYS_MAX
 ) -> tuple[dict[Key, T], BaseException | None]:
     """Call `call` concurrently for each key, and return the results and the first error."""

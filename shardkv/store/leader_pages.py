@@ -110,7 +110,7 @@ class LeaderPages:
                         self._call_soon(self._leaders.forget, gid, leader)
                 elif _is_caused_by_keys(reply):
                     declined_for_keys += 1
-        except (RpcError, BadFrame):
+        except RpcError, BadFrame:
             if seconds >= LATE_SECONDS_MIN:  # A very short timeout says nothing about the node.
                 self._call_soon(self._leaders.forget, gid, leader)
                 self._call_soon(self._pool.drop_idle, leader)

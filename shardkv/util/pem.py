@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from os import PathLike
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from shardkv.util import text_files
 
@@ -46,7 +46,7 @@ class Pem:
         return REDACTED
 
 
-Source: TypeAlias = str | bytes | PathLike[str] | Pem
+type Source = str | bytes | PathLike[str] | Pem
 """A path, or PEM text."""
 
 

@@ -2,13 +2,9 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Generic, TypeVar
-
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
 
-class SingleFlight(Generic[K, V]):
+class SingleFlight[K: Hashable, V]:
     """A group of in-flight calls, deduplicated by key.
 
     Use it only if a call's result is also valid for callers that join while the call is in flight.

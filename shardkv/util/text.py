@@ -108,7 +108,9 @@ def table_text(heading: Sequence[str], rows: Iterable[Sequence[str]], align: str
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     sides = align.ljust(len(widths), "<")
     layouts = [f"{side}{width}" for side, width in zip(sides, widths, strict=True)]
-    return "".join("  ".join(map(format, line, layouts)).rstrip() + "\n" for line in lines)
+    return "".join(
+        "  ".join(map(format, line, layouts, strict=True)).rstrip() + "\n" for line in lines
+    )
 
 
 def unescaped(text: str) -> bytes:

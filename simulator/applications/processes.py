@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from itertools import count
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from labrpc.sim.loop import VirtualLoop, process_context
 from labrpc.transport import Address
@@ -23,8 +23,7 @@ from simulator.applications.process_globals import ProcessGlobals
 from simulator.applications.trace import Trace
 from simulator.cluster import SimCluster
 
-T = TypeVar("T")
-Work = Callable[[], Awaitable[T]]
+type Work[T] = Callable[[], Awaitable[T]]
 
 STOPS_MAX: Final = 100
 """How often a thread may catch `Stopped` before it is abandoned."""
@@ -41,7 +40,7 @@ class Stopped(BaseException):
     """Unwinds the test and its processes when the run has failed or ended."""
 
 
-class Task(asyncio.Task[T]):
+class Task[T](asyncio.Task[T]):
     """A task whose hash is its number, so that sets have a fixed order."""
 
     def __init__(self, work: Any, *, loop: Any, **options: Any) -> None:
@@ -105,17 +104,17 @@ class Process:
         self.leader = self  # The test's threads share the signals and pools of the test's process.
         world.processes.append(self)
 
-    def own(self, shared: object, make: Callable[[], T]) -> T:
+    def own[T](self, shared: object, make: Callable[[], T]) -> T:
         """Return this process's version of an object, such as a client in a global variable."""
         if shared not in self._own:
             self._own[shared] = make()
         found: T = self._own[shared]
         return found
 
-    def owned(self, kind: type[T]) -> list[T]:
+    def owned[T](self, kind: type[T]) -> list[T]:
         return [one for one in self._own.values() if isinstance(one, kind)]
 
-    def wait(self, work: Work[T]) -> T:
+    def wait[T](self, work: Work[T]) -> T:
         """Block the calling thread until `work` has finished on the simulator's loop."""
         if _local.thread is None or self.is_on_loop:
             self.escape("a blocking call in a client's callback", "make it after the call returns")
@@ -137,7 +136,7 @@ class Process:
         """Whether the caller is a callback of the simulator's loop, and not application code."""
         return asyncio._get_running_loop() is self.world.loop
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         return self.world.loop.create_task(work, context=self.context.copy())
 
     def end(self, *, is_crash: bool = False) -> None:
@@ -158,7 +157,7 @@ class MainThread:
         self.process, self.thread = process, threading.current_thread()
         self._handlers: list[Callable[[], None]] = []
 
-    def block(self, work: Work[T]) -> T:
+    def block[T](self, work: Work[T]) -> T:
         world = self.process.world
         if world.is_over:
             raise Stopped
@@ -260,7 +259,7 @@ class SimulatedThread:
 
         self.process.spawn(take_over())
 
-    def block(self, work: Work[T]) -> T:
+    def block[T](self, work: Work[T]) -> T:
         wait = latest = self._suspend(work)
         while latest.handler is not None:
             try:
@@ -364,5 +363,5 @@ async def _nothing() -> None:
     return None
 
 
-async def _awaited(work: Work[T]) -> T:
+async def _awaited[T](work: Work[T]) -> T:
     return await work()

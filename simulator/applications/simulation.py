@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from contextvars import copy_context
 from functools import cache, partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
@@ -36,7 +36,6 @@ from simulator.applications.trace import Trace
 from simulator.applications.watchdog import watchdog
 from simulator.cluster import SimCluster
 
-T = TypeVar("T")
 Function = Callable[[Any], Any]
 
 SHARDS: Final = 16
@@ -113,7 +112,7 @@ class Simulation:
 
         self._start(function, restart).add_done_callback(report, context=world.context.copy())
 
-    def eventually(self, check: Callable[[], T], *, timeout: float = 60.0) -> T:
+    def eventually[T](self, check: Callable[[], T], *, timeout: float = 60.0) -> T:
         """Call `check` until it passes, and return its result.
 
         It fails if it raises `AssertionError` or returns a false value. A function that only

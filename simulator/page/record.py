@@ -239,7 +239,7 @@ class Group:
                 for one in self._messages
             )
             # compare from the later of the two bases
-            same = sum(map(eq, _slots_after(held, log.base), log.slots))
+            same = sum(map(eq, _slots_after(held, log.base), log.slots, strict=False))
             lag = held.base + len(held.slots) - log.base - same
             if who != leader and self._recorder.is_running(who) and answered >= ANSWERED_MIN:
                 found.append((lag, answered, who))

@@ -134,6 +134,6 @@ def _entry_label(entry: Entry) -> str:
         return "·"
     try:
         command = msgpack.unpackb(entry.data)
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return ""
     return abbreviate(command) if isinstance(command, (int, str)) else ""

@@ -34,7 +34,7 @@ async def failed_control_calls(cluster: SimCluster, seconds: float) -> Counter[s
         while loop.time() < until:
             try:
                 await call()
-            except (RpcError, ShardCtrlerError):
+            except RpcError, ShardCtrlerError:
                 failures[name] += 1
             await asyncio.sleep(PAUSE_SECONDS)
 

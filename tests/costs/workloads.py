@@ -129,7 +129,7 @@ async def independent(on: Setting, call: Callable[[AsyncStore, str], Awaitable[o
     async def work(kv: AsyncStore, key: str) -> None:
         await _each(lambda key: call(kv, key), [key] * 20)
 
-    await asyncio.gather(*map(work, on.clients, KEYS))
+    await asyncio.gather(*map(work, on.clients, KEYS, strict=False))
 
 
 async def _each(call: Callable[[str], Awaitable[object]], keys: Iterable[str]) -> None:

@@ -7,7 +7,6 @@ dependencies yet. `python -m tests.formats.index_samples` prints the file's line
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from random import Random
-from typing import TypeVar
 
 from raft.disk.overlay import Overlay
 from shardkv.client.indexes.guards import guard_of, with_fingerprint
@@ -16,8 +15,6 @@ from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES, encode_row
 from shardkv.protocol import indexes
 from shardkv.protocol.index_terms import parse, term_at
 from shardkv.protocol.indexes import Index, IndexState, row_head, shard_tags, with_kind
-
-T = TypeVar("T")
 
 NUMBERS = """
     0 -0 0.0 -0.0 1 1.0 1e0 10E-1 -1 0.1 0.5 5e-324 2e-324 -1e-400 2.2250738585072011e-308
@@ -95,7 +92,7 @@ class Fuzzer:
     def below(self, limit: int) -> int:
         return self._bits(limit.bit_length() + 8) % limit
 
-    def pick(self, options: Sequence[T]) -> T:
+    def pick[T](self, options: Sequence[T]) -> T:
         return options[self.below(len(options))]
 
     def number(self) -> bytes:

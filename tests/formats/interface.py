@@ -70,7 +70,7 @@ def _of_call(name: str, value: Any) -> Iterator[str]:
         return
     try:
         parameters = list(inspect.signature(value).parameters.values())
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     needed = [one.name for one in parameters if one.default is one.empty and one.kind < 2]
     needed += [one.name for one in parameters if one.default is one.empty and one.kind == 3]

@@ -3,14 +3,13 @@
 import asyncio
 from collections.abc import Coroutine
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
 from labrpc.sim.disk import DiskFailed, SimDisk, SimDrive, Write
 from labrpc.sim.loop import run
 
-T = TypeVar("T")
 A, B, C = b"a", b"b", b"c"
 
 

@@ -48,7 +48,7 @@ PORTABLE = {
         perf_counter_ns process_time sleep strftime thread_time time time_ns
     """,
 }
-"""What CPython 3.11 has on both Linux and macOS, with the same meaning, however it was built.
+"""What CPython 3.14 has on both Linux and macOS, with the same meaning, however it was built.
 Before you add a name, check its availability in Python's documentation."""
 PLATFORM_TESTS = {("sys", "platform"), ("platform", "system")}
 LINUX_PATHS = ("/proc/", "/sys/", "/dev/shm/", "/dev/fd/")

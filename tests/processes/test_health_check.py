@@ -68,7 +68,7 @@ def test_a_blank_node_is_not_serving(tmp_path: Path) -> None:
             for _ in range(100):
                 try:
                     return await says(port), await asyncio.to_thread(is_ready, port + 2)
-                except (grpc.aio.AioRpcError, OSError):
+                except grpc.aio.AioRpcError, OSError:
                     await asyncio.sleep(0.1)
             pytest.fail("it does not answer")
         finally:

@@ -76,7 +76,7 @@ class HttpClient:
                 status, content = response.status, response.read()
             except ConnectionRefusedError:
                 status, content = 503, b""
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 status, content = 504, b""
         if status in (503, 504):
             self._nodes.append(self._nodes.pop(0))
@@ -108,7 +108,7 @@ class Workload:
                 continue
             try:
                 value = await client.read(key)
-            except (Unavailable, OutcomeUnknown):
+            except Unavailable, OutcomeUnknown:
                 self.ledger.figures["failed reads"] += 1
                 continue
             if owner != "all":

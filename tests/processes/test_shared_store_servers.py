@@ -185,7 +185,7 @@ def test_flask_debug_server_counts_across_a_reload(service: Service) -> None:
     def has_reloaded() -> bool:
         try:
             return service.get("/edition") == ["second edition"]
-        except (ConnectionError, HTTPException):  # The old process has exited during the request.
+        except ConnectionError, HTTPException:  # The old process has exited during the request.
             return False
 
     with service.serving(FLASK, "flask", "run", "--debug", f"--port={service.port}"):

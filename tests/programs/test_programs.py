@@ -18,7 +18,6 @@ import uuid
 from collections.abc import Iterator, Sequence
 from itertools import product
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -27,7 +26,6 @@ from tests.programs.deployment import Deployment, numbers_in
 from tests.support.processes import ROOT
 
 pytestmark = [pytest.mark.real, pytest.mark.retryable, pytest.mark.timeout(0)]
-T = TypeVar("T")
 
 
 def live_jobs(default: int) -> int:
@@ -46,7 +44,7 @@ def python(module: str) -> tuple[str, ...]:
     return sys.executable, "-m", module
 
 
-def batches(items: Sequence[T], size: int = 500) -> Iterator[Sequence[T]]:
+def batches[T](items: Sequence[T], size: int = 500) -> Iterator[Sequence[T]]:
     return (items[at : at + size] for at in range(0, len(items), size))
 
 

@@ -198,7 +198,7 @@ def test_bit_flip_decodes_to_plausible_message_or_is_rejected(data: st.DataObjec
     packed[data.draw(st.integers(0, len(packed) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     try:
         fields = msgpack.unpackb(bytes(packed))
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return
     try:
         decoded = decode_message(fields)

@@ -108,7 +108,7 @@ def test_redpanda_17675_back_to_back_replacements_under_partition() -> None:
         cluster.run(0.05)
         try:
             change(cluster, one, add=(5,), remove=(3,))
-        except (MembershipRefused, NotLeader):
+        except MembershipRefused, NotLeader:
             continue
         raise AssertionError("R11: two changes at once")
     other = cluster.commits(b"by the other side")

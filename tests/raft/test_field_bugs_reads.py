@@ -228,7 +228,7 @@ async def must_not_be_stale(world: ChaosWorld, node: ChaosNode) -> None:
     try:
         async with asyncio.timeout(0.05):
             await rsm.read()
-    except (RaftError, TimeoutError):
+    except RaftError, TimeoutError:
         return
     assert isinstance(rsm.machine, Ledger)
     world.oracle.is_fresh(node.name, rsm.machine.count, acknowledged)

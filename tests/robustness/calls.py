@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from itertools import count
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tests.robustness import checker
 from tests.robustness.model import KEEP, Permissions, Range, Store
@@ -35,7 +35,6 @@ BOUNDS: Final = sorted(
     | {end for prefix in PREFIXES if (end := Range.of_prefix(prefix).end)}
 )
 Words = tuple[str, ...]
-AnyStep = TypeVar("AnyStep", bound=Step | Stall)
 
 
 def _shows_segments(prefix: str) -> bool:
@@ -79,7 +78,7 @@ class CallGenerator:
         self._idempotent: list[Call] = []
         self._guess, self._now = Store(users=users), 0.0
 
-    def note(self, step: AnyStep) -> AnyStep:
+    def note[AnyStep: Step | Stall](self, step: AnyStep) -> AnyStep:
         """Apply a step to the guessed state, and return it. For a stall, apply only its call."""
         for action in [step.call] if isinstance(step, Stall) else [a for _, a in step.actions]:
             if isinstance(action, Event):

@@ -3,7 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Mapping
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import pytest
 
@@ -21,8 +21,6 @@ from tests.robustness.gates import Gate
 from tests.robustness.model import MISMATCH, Error
 from tests.robustness.redis_model import RESERVED, read_all
 from tests.robustness.steps import BYSTANDERS, UNKNOWN, Call, Event, Outcome, Plan, Stall, Step
-
-T = TypeVar("T")
 
 STEP_SECONDS_MAX: Final = 200.0
 STALL_SECONDS_MAX: Final = 7.0
@@ -335,7 +333,7 @@ def _names(action: Call | Event) -> list[str]:
     return [action.args[0] if action.name in ("stall", "resume") else action.name]
 
 
-async def _in_time(work: Awaitable[T]) -> T:
+async def _in_time[T](work: Awaitable[T]) -> T:
     """Raise `RunHung` if the work is too slow. `asyncio.timeout` would unwind the stacks first."""
     task = asyncio.ensure_future(work)
     await asyncio.wait([task], timeout=STEP_SECONDS_MAX)

@@ -43,7 +43,7 @@ def run_tests(
     setup: Callable[[], object] = lambda: None,
     collect: Callable[[], list[str]] = list,
     usual_seconds: Callable[[pytest.Item], float] = lambda item: 60.0,
-) -> Generator[TrialResult, None, None]:
+) -> Generator[TrialResult]:
     """Run tests in a child process and yield each result, until the caller stops iterating.
 
     Args:

@@ -51,7 +51,7 @@ async def moved(seed: int, seconds: float = 8.0) -> tuple[int, int]:
             try:
                 await clerk.transact(move, timeout=3.0)
                 done += 1
-            except (OutcomeUnknown, Unavailable):
+            except OutcomeUnknown, Unavailable:
                 pass
 
     async def look(clerk: AsyncStore) -> None:

@@ -62,7 +62,7 @@ def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> Non
                     else:
                         await admin.join([cluster.joining(GroupId(3))])
                     third = not third
-                except (ChangeRefused, ShardCtrlerError):
+                except ChangeRefused, ShardCtrlerError:
                     third = GroupId(3) in (await admin.newest()).config.groups
                 node = rng.choice(list(cluster.nodes.values()))
                 node.crash()
@@ -83,7 +83,7 @@ def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> Non
             taker = BackupCreator(transport, controller, RateLimit(50_000), lines.append)
             try:
                 cut = await taker.read_cut(memory, settle_seconds=6.0)
-            except (BackupFailed, ShardCtrlerError, RaftError):
+            except BackupFailed, ShardCtrlerError, RaftError:
                 continue  # a definite failure: no backup was created
             taken += 1
             found = keys_in(cut, memory)

@@ -434,7 +434,7 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
                         replica = leader.host.replicas[gid]
                         try:
                             replica.change_members(add=[(node.name, str(node.address))])
-                        except (MembershipRefused, NotLeader):
+                        except MembershipRefused, NotLeader:
                             continue
             await asyncio.sleep(rng.uniform(0.0, 4.0))
         gone = rng.choice(names)

@@ -8,7 +8,7 @@ promptly see either all of the transfer or none of it, with no key left locked. 
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import pytest
 
@@ -31,7 +31,6 @@ from shardkv.store.async_store import AsyncStore
 from simulator import transaction_map
 from simulator.cluster import SimCluster, SimNode
 
-T = TypeVar("T")
 ONE, TWO = GroupId(1), GroupId(2)
 NSHARDS: Final = 6
 PLACEMENT: Final = {
@@ -103,7 +102,7 @@ class Scene(NamedTuple):
         return balances == [70, 130]
 
 
-def run_scenario(scenario: Callable[[Scene], Awaitable[T]], seed: str) -> T:
+def run_scenario[T](scenario: Callable[[Scene], Awaitable[T]], seed: str) -> T:
     async def main() -> T:
         cluster = SimCluster(
             RngStreams(seed), nodes=9, groups=2, placement=PLACEMENT, nshards=NSHARDS

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -26,8 +26,6 @@ from tests.support.simulated_transactions import (
     ONE,
     transferred,
 )
-
-T = TypeVar("T")
 
 
 @pytest.mark.slow
@@ -137,7 +135,7 @@ def test_checker_detects_non_serializable_history(
 # Older nodes, and keys in several groups
 
 
-def run_scenario(
+def run_scenario[T](
     scenario: Callable[[SimCluster, AsyncStore], Awaitable[T]],
     *,
     groups: int = 1,

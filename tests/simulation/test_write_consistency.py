@@ -412,7 +412,7 @@ def test_strict_write_is_on_every_disk_under_random_faults_and_shard_moves(seed)
                 value = rng.randbytes(16)
                 try:
                     await world.kv.put(key, value, consistency="all", timeout=rng.choice([1, 8]))
-                except (OutcomeUnknown, Unavailable):
+                except OutcomeUnknown, Unavailable:
                     continue
                 holders = world.holders(value)
                 assert any(holders >= set(cluster.placement[gid]) for gid in (ONE, TWO)), holders

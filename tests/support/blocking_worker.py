@@ -180,7 +180,7 @@ class Caller:
             outcome = "failed"
         except shardkv.OutcomeUnknown:
             outcome = "unknown"
-        except (Interrupt, Alarm):
+        except Interrupt, Alarm:
             outcome = "interrupted"
             self.interrupted_at = ""
         call = Call(

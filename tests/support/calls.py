@@ -6,8 +6,6 @@ from types import CodeType, FrameType
 ROOT = Path(__file__).parents[2]
 PRODUCT = tuple(f"{ROOT}/{package}/" for package in ("raft", "labrpc", "shardctrler", "shardkv"))
 SIMULATED = f"{ROOT}/labrpc/sim/"
-INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
-"""Comprehensions, which are calls only up to Python 3.11."""
 
 
 class Calls:
@@ -23,6 +21,4 @@ class Calls:
 
 def _is_counted(code: CodeType) -> bool:
     file = code.co_filename
-    return (
-        file.startswith(PRODUCT) and not file.startswith(SIMULATED) and code.co_name not in INLINED
-    )
+    return file.startswith(PRODUCT) and not file.startswith(SIMULATED)

@@ -84,7 +84,7 @@ def main(campaign: Campaign) -> int:
     return int(bool(failed or (missed and is_probed)))
 
 
-def _results(campaign: Campaign, seeds: range, jobs: int) -> Generator[Any, None, None]:
+def _results(campaign: Campaign, seeds: range, jobs: int) -> Generator[Any]:
     """Yield the results in the order of the seeds."""
     if jobs == 1:
         yield from map(campaign.simulate, map(campaign.generate, seeds))

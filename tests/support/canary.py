@@ -159,7 +159,7 @@ def _over_redis(who: Principal, port: int) -> set[str]:
         def answer(*words: str | bytes) -> str:
             try:
                 client.execute_command(*words)
-            except (redis.AuthenticationError, redis.exceptions.NoPermissionError):
+            except redis.AuthenticationError, redis.exceptions.NoPermissionError:
                 return "refused"
             except redis.BusyLoadingError:
                 return ""

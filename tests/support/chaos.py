@@ -295,7 +295,7 @@ class ChaosWorld(World):
                     await self.submit(node, command)
                 except NotLeader as error:
                     node = self.nodes.get(error.leader.node) if error.leader else None
-                except (RaftError, TimeoutError):
+                except RaftError, TimeoutError:
                     node = None
 
     async def submit(self, node: ChaosNode, command: bytes, seconds: float = 1.5) -> None:
@@ -306,7 +306,7 @@ class ChaosWorld(World):
         except (NotLeader, Overloaded, ReplicaStopped) as error:
             oracle.refused[command] = str(error)
             raise
-        except (OutcomeUnknown, TimeoutError):
+        except OutcomeUnknown, TimeoutError:
             oracle.unknown[command] = None
             raise
         assert isinstance(position, int)
@@ -318,7 +318,7 @@ class ChaosWorld(World):
         try:
             async with asyncio.timeout(1.5):
                 await machine.read()
-        except (RaftError, TimeoutError):
+        except RaftError, TimeoutError:
             return
         assert isinstance(machine.machine, Ledger)
         self.oracle.is_fresh(name, machine.machine.count, acknowledged)
@@ -347,7 +347,7 @@ class ChaosWorld(World):
                             continue
                         elif wanted:
                             await self._create(node, node.host, wanted[-1].id)
-                except (TimeoutError, ReplicaRefused):
+                except TimeoutError, ReplicaRefused:
                     continue
 
     def _is_gone(self, record: ReplicaRecord) -> bool:
@@ -463,7 +463,7 @@ class ChaosWorld(World):
             voters = leader.replica.core.membership.voters
             try:
                 leader.replica.transfer_leadership(self.rng.choice(voters).id)
-            except (TransferRefused, NotLeader):
+            except TransferRefused, NotLeader:
                 return
             self.oracle.probes["transfers"] += 1
 
@@ -485,7 +485,7 @@ class ChaosWorld(World):
         remove = rng.sample(known, min(many, len(known))) if rng.random() < 0.6 else []
         try:
             leader.replica.change_members(add=add, remove=remove)
-        except (MembershipRefused, NotLeader):
+        except MembershipRefused, NotLeader:
             return
         self.oracle.probes["changes of members"] += 1
 
@@ -540,7 +540,7 @@ class ChaosWorld(World):
                 if leader is not None:
                     await self.submit(leader, b"last/%d" % attempt)
                     break
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 pass
             await asyncio.sleep(0.05)
         self.oracle.note("seconds to a command", self._loop.time() - healed)

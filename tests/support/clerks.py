@@ -2,16 +2,14 @@
 
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from labrpc.sim.loop import run
 from shardkv.store.async_store import AsyncStore
 from tests.support.fake_store import FakeStore
 
-T = TypeVar("T")
 
-
-def with_clerk(
+def with_clerk[T](
     scenario: Callable[[FakeStore, AsyncStore], Awaitable[T]],
     store: FakeStore | None = None,
     **options: Any,
@@ -37,6 +35,6 @@ def with_clerk(
     return run(main())
 
 
-async def on_the_loop(function: Callable[..., T], *arguments: Any) -> T:
+async def on_the_loop[T](function: Callable[..., T], *arguments: Any) -> T:
     """Replace `asyncio.to_thread` in a simulation, which has no threads."""
     return function(*arguments)

@@ -20,7 +20,7 @@ from shardkv.protocol.commands import (
     TransactionId,
 )
 
-Steps = Generator[Any, Any, None]
+Steps = Generator[Any, Any]
 _IDLE_LOOP = asyncio.BaseEventLoop()
 _IDLE_LOOP.close()
 

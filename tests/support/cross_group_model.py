@@ -64,7 +64,7 @@ RETRIABLE: Final = (
     Code.SEQUENCE_OVER_WINDOW,
     Code.KEY_LOCKED,
 )
-Exchange = Generator[list[Command], list[Answer], None]
+Exchange = Generator[list[Command], list[Answer]]
 AnsweredExchange = Generator[list[Command], list[Answer], list[Answer]]
 
 KEYS: Final = tuple(b"%d%c" % (shard, letter) for shard in SHARDS for letter in b"ab")
@@ -537,7 +537,7 @@ class Client:
         return OutcomeUnknown("the clerk has died")
 
     def carry_out(
-        self, steps: Generator[Any, Any, None], reported: list[TxnResult | ShardKVError]
+        self, steps: Generator[Any, Any], reported: list[TxnResult | ShardKVError]
     ) -> Exchange:
         """Execute the steps, as a minimal version of `client/txn/transaction_runner.py`."""
         world = self.world

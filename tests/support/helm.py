@@ -270,7 +270,7 @@ class Release:
             connection.request("GET", probe["path"])
             with connection.getresponse() as response:
                 return response.status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         finally:
             connection.close()

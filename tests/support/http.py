@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
@@ -35,8 +35,6 @@ from shardkv.protocol.monitoring import REPORT, NodeReport, ReportRequest
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import CLUSTER, SimCluster, SimNode
 from tests.support.events import start_recorder
-
-T = TypeVar("T")
 
 NODES = 3
 SERIES = re.compile(r"^([a-z_]+)(?:\{(.*)\})? (\S+)$")
@@ -67,7 +65,7 @@ class Answer:
         return str(document["type"]).removeprefix("/problems/")
 
 
-async def run_inline(work: Callable[[], T]) -> T:
+async def run_inline[T](work: Callable[[], T]) -> T:
     """Run work on the loop instead of in a thread, so that it uses virtual time."""
     return work()
 
@@ -349,7 +347,7 @@ class World:
         self.http = fronts[0].http
 
 
-def with_world(
+def with_world[T](
     directory: Path,
     scenario: Callable[[World], Awaitable[T]],
     *,

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from functools import partial
 from random import Random
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from labrpc.errors import Refused
 from labrpc.grpc.handshake import PROTOCOL_VERSION
@@ -31,7 +31,6 @@ from simulator.cluster import CLUSTER, SimCluster
 from tests.support.http import silent
 from tests.support.users import TABLE, secret
 
-T = TypeVar("T")
 SHARDS = 4
 shard_of = SlotRouting(SHARDS)
 
@@ -127,7 +126,7 @@ class AuthorizedCluster:
         return result
 
 
-def with_users(
+def with_users[T](
     scenario: Callable[[AuthorizedCluster], Awaitable[T]], table: UserTable = TABLE, seed: int = 0
 ) -> T:
     """Run a scenario on a stable cluster of three nodes and two groups, in virtual time."""

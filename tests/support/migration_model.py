@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from random import Random
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -485,10 +485,9 @@ class World:
                 assert got == {key: self.models[shard].data.get(key, ABSENT) for key in KEYS}
 
 
-W = TypeVar("W", bound=World)
-
-
-def run_random_events(world: W, event_weights: Mapping[Callable[[], None], int], events: int) -> W:
+def run_random_events[W: World](
+    world: W, event_weights: Mapping[Callable[[], None], int], events: int
+) -> W:
     """Run the given number of random events, chosen by weight, and then let the groups settle."""
     bag = [event for event, times in event_weights.items() for _ in range(times)]
     for _ in range(events):

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import wraps
 from itertools import count, islice
-from typing import Any, ParamSpec
+from typing import Any
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
@@ -20,10 +20,8 @@ from shardkv.group.server.group import GroupServer
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
-P = ParamSpec("P")
 
-
-def in_virtual_time(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def in_virtual_time[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Run an async test on the simulator's event loop."""
 
     @wraps(test)

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mappin
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from ruamel.yaml import YAML
 
@@ -43,7 +43,6 @@ EXIT_REPORT = re.compile(r"(n\d+) (.+); (?:restart it|start it again) with: (.+)
 
 LISTENING = "0A"
 
-T = TypeVar("T")
 Seen = Mapping[str, NodeStatus | None]
 
 
@@ -59,7 +58,7 @@ def longest_log(database: Path) -> int:
     return max(len(log.read_bytes().rstrip(b"\0")) for log in database.glob("*.log"))
 
 
-def wait_for(
+def wait_for[T](
     condition: Callable[[], T], what: str, seconds: float = SOON, *, pause: float = 0.01
 ) -> T:
     """Poll until the result is true, and return it. `what` is used in the failure message."""
@@ -81,7 +80,7 @@ def is_running(pid: int) -> bool:
         return any(each == pid for each, _, _ in running_processes())
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     fields = stat.rpartition(")")[2].split()
     return fields[0] not in "ZX" or int(fields[17]) > 1
@@ -578,7 +577,7 @@ class StatusPoller:
     def __init__(self, operator: Operator) -> None:
         self._operator = operator
 
-    async def until(self, condition: Callable[[Seen], T], what: str, seconds: float = SOON) -> T:
+    async def until[T](self, condition: Callable[[Seen], T], what: str, seconds: float = SOON) -> T:
         """Poll the nodes' status until the result is true, and return it."""
         patience = PollingTimeout(seconds)
         while True:
@@ -659,7 +658,7 @@ def format_status(seen: Seen) -> str:
     return "\n".join(lines)
 
 
-def run(scenario: Coroutine[Any, Any, T], seconds: float = 90) -> T:
+def run[T](scenario: Coroutine[Any, Any, T], seconds: float = 90) -> T:
     """Run a scenario on a new event loop."""
 
     async def bounded() -> T:

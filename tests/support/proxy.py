@@ -90,7 +90,7 @@ class Link:
         self._connections.add(task)
         try:
             await self._carry(reader, writer)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # the link broke, and the reset below notifies both ends
         finally:
             self._connections.discard(task)

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
@@ -17,7 +17,6 @@ from shardkv.redis.gateway import Gateway, NoAuthStore
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
-T = TypeVar("T")
 ONE_NODE_EACH = {0: ["n1"], 1: ["n2"], 2: ["n3"]}
 """A placement in which a paused node stalls exactly one group, and not the controller."""
 
@@ -194,7 +193,7 @@ class World:
             await asyncio.sleep(1)
 
 
-def run_with_gateways(
+def run_with_gateways[T](
     scenario: Callable[[World], Awaitable[T]], *, gateways: int = 2, seed: int = 1, **layout: Any
 ) -> T:
     async def main() -> T:

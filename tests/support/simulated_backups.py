@@ -60,7 +60,7 @@ def take_backups(seed: int, backups: int = 6, faults: Sequence[str] = ()) -> int
             taker = BackupCreator(transport, controller, RateLimit(10**9), lambda _: None)
             try:
                 cut = await taker.read_cut(memory, settle_seconds=10.0)
-            except (BackupFailed, ShardCtrlerError):
+            except BackupFailed, ShardCtrlerError:
                 continue
             rows = keys_in(cut, memory)
             balances = [int(rows[account]) for account in transfers.accounts]

@@ -3,9 +3,7 @@
 import asyncio
 import time
 from collections.abc import Coroutine
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 TICK_SECONDS: Final = 0.005
 STEP_SECONDS_MAX: Final = 2 * TICK_SECONDS
@@ -41,7 +39,7 @@ class SteadyLoop(asyncio.SelectorEventLoop):
         self.call_later(TICK_SECONDS, self._tick)
 
 
-def run_steadily(main: Coroutine[Any, Any, T]) -> T:
+def run_steadily[T](main: Coroutine[Any, Any, T]) -> T:
     """Like `asyncio.run`, but on a `SteadyLoop`."""
     with asyncio.Runner(loop_factory=SteadyLoop) as runner:
         return runner.run(main)

@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmana
 from itertools import count
 from pathlib import Path
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -37,8 +37,6 @@ from tests.support.http import SimFront, silent
 from tests.support.limited_users import AuthorizedCluster
 from tests.support.users import NOBODY, OPS, SALT, user
 
-T = TypeVar("T")
-
 EXPIRES_AT = 1000
 _READER = user("reader", is_operator=True)
 USER = _READER._replace(secrets=(_READER.secrets[0]._replace(expires=EXPIRES_AT),))
@@ -57,7 +55,7 @@ class World:
         self.trial_numbers = count()
         self.trial: Trial
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run the loop until `work` has finished. A stream that hangs raises `TimeoutError`."""
         task = self.loop.create_task(asyncio.wait_for(work, HANG_SECONDS))
         self.loop._run(task)
@@ -100,7 +98,7 @@ def running_world(directory: Path, patch: pytest.MonkeyPatch) -> Iterator[World]
     """Start a world, and point the CLI and the blocking client at its current trial."""
     world = World(directory)
 
-    async def on_the_loop(function: Callable[..., T], *arguments: Any) -> T:
+    async def on_the_loop[T](function: Callable[..., T], *arguments: Any) -> T:
         return function(*arguments)
 
     @asynccontextmanager

@@ -63,7 +63,7 @@ def gateway(cluster: Cluster, files: TlsFiles) -> Iterator[TlsGateway]:
 def answers(client: Any, *words: str) -> bool:
     try:
         client.execute_command(*words)
-    except (redis.ConnectionError, NoPermissionError):
+    except redis.ConnectionError, NoPermissionError:
         return False
     return True
 

@@ -77,13 +77,6 @@ def first_version(directory: Path) -> tuple[str, ...]:
     return version_of(FIRST, directory)
 
 
-def extract(tar: tarfile.TarFile, directory: Path) -> None:
-    """Extract one of our archives. Python before 3.11.4 has no filters; later versions want one."""
-    if hasattr(tarfile, "data_filter"):
-        tar.extraction_filter = tarfile.data_filter
-    tar.extractall(directory)
-
-
 def version_of(commit: str, directory: Path) -> tuple[str, ...]:
     """Extract an older version from the Git history and return the command that runs it.
 
@@ -101,7 +94,7 @@ def version_of(commit: str, directory: Path) -> tuple[str, ...]:
             )
         pytest.skip(f"this clone has no commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(found.stdout)) as tar:
-        extract(tar, directory)
+        tar.extractall(directory)
     if binding().name == "plyvel-next":  # Releases before 0.8.0 import only plyvel.
         (directory / "plyvel.py").write_text(_PLYVEL_ALIAS)
     return (sys.executable, "-c", _AS_IT_WAS, str(directory))

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
@@ -11,9 +10,7 @@ from shardctrler.client import ControllerClient
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 
-T = TypeVar("T")
-
-Scenario = Callable[["World"], Awaitable[T]]
+type Scenario[T] = Callable[[World], Awaitable[T]]
 
 
 class World:
@@ -52,7 +49,7 @@ class World:
         raise AssertionError("it did not come true in time")
 
 
-def run_scenario(test_body: Scenario[T], *, nodes: int = 3, groups: int = 1) -> T:
+def run_scenario[T](test_body: Scenario[T], *, nodes: int = 3, groups: int = 1) -> T:
     async def main() -> T:
         cluster = SimCluster(RngStreams("reads"), nodes=nodes, groups=groups)
         clerk, admin = await cluster.bootstrap()

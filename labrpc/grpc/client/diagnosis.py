@@ -78,7 +78,7 @@ async def diagnose(address: Address, tls: Tls | None, *, seconds: float = HANDSH
             if tls is None:
                 return await _diagnose_plaintext(host, int(port))
             return await _diagnose_tls(host, int(port), tls)
-    except (OSError, TimeoutError):  # no listener or no response, so TLS is not the cause
+    except OSError, TimeoutError:  # no listener or no response, so TLS is not the cause
         return ""
 
 

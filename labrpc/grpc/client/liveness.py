@@ -148,5 +148,5 @@ async def _is_socket_refusing(family: int, target: Any) -> bool:
                 return not await loop.sock_recv(probe, 1)
         except TimeoutError:
             return False
-        except (ConnectionError, FileNotFoundError):
+        except ConnectionError, FileNotFoundError:
             return True

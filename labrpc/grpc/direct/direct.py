@@ -174,7 +174,6 @@ class DirectConnection(asyncio.Protocol):
             head: A separate prefix of the message. It is allowed only if the message has at least
                 `LARGE_BYTES`.
         """
-        # Avoid `writelines`, which never calls `pause_writing` in Python 3.12.0 to 3.12.8.
         if len(message) < LARGE_BYTES:
             assert not head, "a short message must not have a separate head"
             self._connection.write(_HEAD.pack(len(message)) + message)

@@ -114,7 +114,7 @@ class TlsPort:
                     for _ in range(HANDSHAKE_GAP_TURNS):
                         await asyncio.sleep(0)
                 await handshake
-        except (OSError, TimeoutError):  # SSLError is an OSError
+        except OSError, TimeoutError:  # SSLError is an OSError
             pass  # The caller or `_hand_over` closes the socket; `_log_failure` logs the cause.
 
     async def _hand_over(

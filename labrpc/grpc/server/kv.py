@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from functools import cached_property
-from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, Protocol
 from urllib.parse import unquote
 
 import grpc.aio
@@ -61,7 +61,6 @@ _OPTION_FIELDS: Final = {
 Context = grpc.aio.ServicerContext[bytes, bytes]
 Failure = tuple[grpc.StatusCode, str, tuple[tuple[str, str], ...]]
 """The status code, message and trailing metadata of a failed call."""
-Reply = TypeVar("Reply")
 
 
 class KvMethod(NamedTuple):
@@ -198,7 +197,7 @@ class _Endpoint:
             return grpc.unary_stream_rpc_method_handler(self._counted(self._stream))
         return grpc.unary_unary_rpc_method_handler(self._counted(self._unary))
 
-    def _counted(
+    def _counted[Reply](
         self, handle: Callable[[Any, Context], Awaitable[Reply]]
     ) -> Callable[[Any, Context], Awaitable[Reply]]:
         """Count a call's connection against the limit on clients while the call runs."""

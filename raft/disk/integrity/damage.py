@@ -63,7 +63,7 @@ def stat_or_none(path: Path) -> os.stat_result | None:
     """Return a file's status, or None if it is absent. Raise any other `OSError`."""
     try:
         return path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
 
 

@@ -90,7 +90,7 @@ class WalContents:
             self._verified = VerifiedPrefix()
         try:
             found = check_access(newest) or self._inspect_file(thorough)
-        except (OSError, ValueError):  # After a rotation, the descriptor may be any other file's.
+        except OSError, ValueError:  # After a rotation, the descriptor may be any other file's.
             if newest_wal(self._disk.path) == newest:
                 raise
             found = []

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from math import inf
 from random import Random
-from typing import ClassVar, Final, NamedTuple, TypeVar
+from typing import ClassVar, Final, NamedTuple
 
 from labrpc.backoff import Backoff
 from labrpc.errors import Refused, RpcError, with_address
@@ -27,13 +27,11 @@ from shardkv.common.types import Answer
 from shardkv.errors import InvalidArgument, ShardKVError, Unavailable
 from shardkv.protocol.kv import BadFrame
 
-T = TypeVar("T")
-
 CALL_SECONDS: Final = 2.0
 """The initial timeout of one call, after which the client tries another member."""
 
 
-async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def gather_all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     """Run calls concurrently. The first error is raised only after all of them have finished."""
     results: list[T] = []
     for outcome in await asyncio.gather(*calls, return_exceptions=True):
@@ -151,7 +149,7 @@ class Route:
             groups.setdefault(self.redirects.target_group(view.config, shard), []).append(shard)
         return groups
 
-    async def attempt(
+    async def attempt[T](
         self,
         view: View,
         gid: GroupId,

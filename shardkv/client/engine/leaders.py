@@ -253,7 +253,7 @@ class Leaders:
         try:
             body = await transport.call(member, KV, frame, timeout=PROBE_TIMEOUT_SECONDS)
             reply = decode_reply(body)
-        except (RpcError, BadFrame):
+        except RpcError, BadFrame:
             return  # The late calls continue until their own timeouts.
         if reply.status is Status.ANSWERED:
             self._on_leader_found(gid, member)

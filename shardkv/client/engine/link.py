@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from math import inf
 from random import Random
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from labrpc.backoff import Backoff
 from labrpc.calls import CONTROL, NORMAL, AnnotatedMethod, annotate
@@ -52,8 +52,6 @@ FAILURE_MEMORY_SECONDS: Final = 10.0
 LATE_REPLY_SECONDS_MAX: Final = 30.0
 """How long after a frame was sent its reply is still accepted."""
 
-P = TypeVar("P", bound=Pending)
-
 
 class LinkCallbacks(NamedTuple):
     """The callbacks through which links return operations to their `Operations` engine."""
@@ -75,7 +73,7 @@ class LinkCallbacks(NamedTuple):
     """
 
 
-class Link(Generic[P]):
+class Link[P: Pending]:
     """A queue of one client's operations for one group."""
 
     def __init__(

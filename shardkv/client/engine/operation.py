@@ -16,7 +16,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final
 
 from labrpc.calls import CONTROL, NORMAL
 from shardctrler.types import ShardId
@@ -51,8 +51,6 @@ NO_SHARD: Final = ShardId(-1)
 """The shard of an operation until the first configuration provides the number of shards."""
 
 TICK_SECONDS: Final = 0.05
-
-E = TypeVar("E")
 
 
 def consume_exception(future: "asyncio.Future[Any]") -> None:
@@ -229,7 +227,7 @@ class StepPending(Pending):
         return encode(DeleteRange(*self.numbers(), *self.fields, True))
 
 
-Unnumbered: TypeAlias = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep
+type Unnumbered = Commit | Finish | ResolveOutcome | ForgetOutcomes | Reserve | IndexStep
 
 
 class ControlPending(Pending):
@@ -374,7 +372,7 @@ LOAN_SECONDS_MAX: Final = 30.0
 """A session that a thread has not returned after this long counts as lost to an interrupt."""
 
 
-class ShardSessions(Generic[E]):
+class ShardSessions[E]:
     """A client's sessions in one shard, and the writes that wait for a sequence number.
 
     All engines use the first session, so most clients need no other. Each further session serves

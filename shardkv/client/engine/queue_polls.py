@@ -51,7 +51,7 @@ async def queue_status(
                 return decode_queue_status(reply)
             except LeaderMoved as moved:
                 leader = moved.leader if loop.time() < until else None
-            except (RpcError, BadFrame):
+            except RpcError, BadFrame:
                 break
         return QueueStatus.UNKNOWN
     finally:

@@ -34,7 +34,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from itertools import groupby
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import Final, NamedTuple
 
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.read_session import ReadSession
@@ -58,8 +58,7 @@ from shardkv.protocol.index_terms import Document, parse
 from shardkv.protocol.indexes import Index, IndexState, has_null, split_record
 from shardkv.protocol.internal_keys import form_of
 
-T = TypeVar("T")
-_Violation: TypeAlias = UniqueViolation | NotIndexable
+type _Violation = UniqueViolation | NotIndexable
 
 LOOKUPS_AT_ONCE: Final = 16
 _authorize: "ContextVar[Callable[[bytes], None] | None]" = ContextVar("authorize", default=None)
@@ -162,7 +161,7 @@ class UniqueWriter:
 
     # Catalogs
 
-    async def _with_current_catalogs(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _with_current_catalogs[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat an attempt until it has used all indexes that the shards enforce, and no other."""
         while True:
             try:

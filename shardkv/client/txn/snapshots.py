@@ -70,7 +70,7 @@ async def snapshot(
         groups = set(operations.locate([*map(routing, keys)]).values())
         result = await read_in_one_frame(operations.network, groups, keys, deadline)
         if isinstance(result, list):
-            return [*map(value_row, keys, result)]
+            return [*map(value_row, keys, result, strict=True)]
         rows = await _read_all(store, keys, retry_policy)
         with suppress(*_RETRIABLE_ERRORS):
             if result is IncompleteReason.NEEDS_SPLIT and conflicts >= CONFLICTS_MAX:
@@ -128,7 +128,7 @@ async def _read_all(
         rows = await asyncio.gather(
             *[store._internals.read_row(key, retry_policy.remaining) for key in batch]
         )
-        found += map(value_row, batch, rows)
+        found += map(value_row, batch, rows, strict=True)
         size = sum(len(row.value or b"") for row in found)
         if size > SNAPSHOT_BYTES_MAX:
             raise InvalidArgument(
@@ -178,7 +178,7 @@ async def read_in_one_frame(
             continue
         except Unknown:  # The response may be too large ever to arrive in time.
             return IncompleteReason.NEEDS_SPLIT
-        except (RpcError, BadFrame):
+        except RpcError, BadFrame:
             return IncompleteReason.TRANSIENT
         if reply.status is Status.NOT_LEADER and reply.leader is not None and reply.leader.address:
             if reply.leader.address == to:

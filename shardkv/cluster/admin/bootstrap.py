@@ -15,7 +15,7 @@ joins again under a new ID.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, Statuses, leader_of
@@ -75,7 +75,7 @@ class Complete(NamedTuple):
     """The desired state has been reached."""
 
 
-BootstrapStep: TypeAlias = BootstrapGroup | AddMembers | RemoveLearners | Wait | Complete
+type BootstrapStep = BootstrapGroup | AddMembers | RemoveLearners | Wait | Complete
 
 
 def next_step(spec: GroupSpec, seen: Statuses) -> BootstrapStep:

@@ -310,7 +310,7 @@ def _as_configured(place: NodeEntry) -> NodeEntry:
             place,
             **{key: values.address(text) for key, text in texts.items() if not values.is_off(text)},
         )
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return place
 
 

@@ -8,7 +8,7 @@ observed state.
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
@@ -56,8 +56,6 @@ REPORT_SECONDS: Final = 1.0
 """The minimum interval between "waiting" lines, since catch-up progress changes constantly."""
 
 AnyStep = BootstrapStep | ReplicaMoveStep
-
-Answer = TypeVar("Answer", bound=tuple[object, ...])
 
 
 class MembersRefused(ShardKVError):
@@ -316,7 +314,7 @@ class Operator:
         assert found is not None, "the step must come from a leader's status"
         return found[1].uuid
 
-    async def _call(
+    async def _call[Answer: tuple[object, ...]](
         self, node: str, method: str, request: tuple[object, ...], answer: type[Answer]
     ) -> Answer:
         to = self.nodes[node]

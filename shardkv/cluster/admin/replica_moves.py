@@ -17,7 +17,7 @@ guess.
 """
 
 from collections.abc import Collection, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from raft.core.membership import VOTERS_MAX
 from raft.errors import NEEDS_REPLACEMENT
@@ -75,9 +75,7 @@ class RejectChange(NamedTuple):
     busy: bool = False
 
 
-ReplicaMoveStep: TypeAlias = (
-    BeginChange | MoveLeader | RemoveLearners | Wait | Complete | RejectChange
-)
+type ReplicaMoveStep = BeginChange | MoveLeader | RemoveLearners | Wait | Complete | RejectChange
 
 
 def next_step(change: MemberChange, seen: Statuses, avoid: Collection[str] = ()) -> ReplicaMoveStep:

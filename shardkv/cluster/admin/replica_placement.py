@@ -10,9 +10,9 @@ less often than a host but takes more nodes with it.
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import combinations
-from typing import Final, TypeAlias
+from typing import Final
 
-Place: TypeAlias = tuple[str, ...]
+type Place = tuple[str, ...]
 """A node's failure domains from widest to narrowest, or () if unknown."""
 DEPTH_MAX: Final = 8
 _LEVEL_WEIGHT_RATIO: Final = 64

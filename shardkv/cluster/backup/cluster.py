@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from labrpc.errors import RpcError, Unknown, Unreachable
 from labrpc.transport import Address, Transport
@@ -33,8 +33,6 @@ CLOSE_SECONDS: Final = 1.0
 KEEPALIVE_SECONDS: Final = 20.0
 KEEPALIVES_MAX: Final = 30
 """A target that takes longer than these for one write loses the snapshot."""
-
-T = TypeVar("T", bound=tuple[Any, ...])
 
 
 class TryAgain(Exception):
@@ -110,7 +108,9 @@ class ClusterAccess:
                 addresses.setdefault(str(member.node), member.address)
         return Survey(view, await Operator(self.transport, addresses).observe(seconds), addresses)
 
-    async def call(self, to: str, method: str, kind: type[T], request: tuple[Any, ...]) -> T:
+    async def call[T: tuple[Any, ...]](
+        self, to: str, method: str, kind: type[T], request: tuple[Any, ...]
+    ) -> T:
         """Send a request to a node. Raise `RpcError` or `BadAdmin` if it fails."""
         return await call_node(self.transport, to, method, kind, request, seconds=CALL_SECONDS)
 
@@ -126,7 +126,7 @@ class ClusterAccess:
                 return SnapshotSource(gid, to, opened, tuple(one.node for one in replica.voters))
         raise TryAgain(f"group {gid}: {reason}")
 
-    async def chunks(self, source: SnapshotSource) -> AsyncGenerator[bytes, None]:
+    async def chunks(self, source: SnapshotSource) -> AsyncGenerator[bytes]:
         """Yield a snapshot's chunks. The caller must stop after the final one.
 
         Raises:
@@ -137,7 +137,7 @@ class ClusterAccess:
             body = admin.encode(NextChunk(source.opened.stream, number))
             try:
                 chunk = await self.transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
-            except (Unreachable, Unknown):  # The node keeps its last chunk for a retry.
+            except Unreachable, Unknown:  # The node keeps its last chunk for a retry.
                 chunk = await self.transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
             keepalive = asyncio.ensure_future(self._keep_pinned(source.to, body))
             try:

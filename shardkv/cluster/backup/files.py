@@ -61,8 +61,7 @@ def check_target(directory: Path) -> Path:
     """
     if ".." in directory.parts:
         raise ConfigError(f"{quoted(directory)}: the path must not contain '..'; use the full path")
-    # Before Python 3.13, `Path.resolve` raises `RuntimeError` for a symbolic link loop.
-    directory = Path(os.path.realpath(directory))
+    directory = directory.resolve()
     if not file_checks.is_dir(directory.parent):
         raise ConfigError(f"{quoted(directory.parent)} is not a directory; create it first")
     if file_checks.exists(directory):

@@ -21,7 +21,7 @@ comparison likely to succeed.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Transport
@@ -52,9 +52,6 @@ HOLD_ROUNDS: Final = 4
 """The hold that is requested, as a multiple of step 1. Steps 2 and 3 take up to 2.5 times that."""
 DOUBLINGS_MAX: Final = 3
 CALL_SECONDS: Final = 5.0
-
-T = TypeVar("T")
-Reply = TypeVar("Reply", bound=tuple[Any, ...])
 
 
 class PointRounds:
@@ -147,7 +144,7 @@ class PointRounds:
 
         return await self._ask_leaders(ask)
 
-    async def _ask_leaders(
+    async def _ask_leaders[T](
         self, ask: Callable[[str, tuple[NamedGroup, ...]], Awaitable[Iterable[T]]]
     ) -> dict[PointGroup, T]:
         """Send one request to each node that leads a group, all at once."""
@@ -164,7 +161,7 @@ class PointRounds:
             for group, value in zip(groups, reply, strict=True)
         }
 
-    async def _call(
+    async def _call[Reply: tuple[Any, ...]](
         self, node: str, method: str, kind: type[Reply], request: tuple[Any, ...]
     ) -> Reply:
         if not (to := self._addresses.get(node)):
@@ -175,7 +172,7 @@ class PointRounds:
             raise Refused("UNAVAILABLE", with_address(to, error)) from None
 
 
-async def _all_outcomes(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def _all_outcomes[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     """Like `asyncio.gather`, but raise only after every call has ended."""
     results = []
     for outcome in await asyncio.gather(*calls, return_exceptions=True):

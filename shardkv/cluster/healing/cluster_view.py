@@ -7,7 +7,7 @@ it.
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.replica_placement import (
@@ -18,7 +18,7 @@ from shardkv.protocol.admin import MemberStatus
 from shardkv.protocol.heartbeats import EMPTY_VOLUME
 from shardkv.protocol.placement import Volume
 
-Link: TypeAlias = tuple[str, str]
+type Link = tuple[str, str]
 """A connection from the first node to the second (`peer_links.py`)."""
 
 

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import TypeVar
 
 from shardctrler.setting_types import NodeState
 from shardkv.cluster.admin.replica_placement import (
@@ -24,8 +23,6 @@ from shardkv.cluster.healing.cluster_view import (
 from shardkv.cluster.healing.step_types import HealingStep, describe, nodes_of
 from shardkv.protocol.admin import Remark
 from shardkv.util.text import group_name
-
-Step = TypeVar("Step", bound=HealingStep)
 
 
 class PlanningContext:
@@ -258,7 +255,7 @@ class PlanningContext:
         missing = [node for node in self.live_nodes if not self.has_location(node)]
         return missing if len(missing) < len(self.live_nodes) else []
 
-    def after_delay(self, step: Step, seconds: float) -> Step | None:
+    def after_delay[Step: HealingStep](self, step: Step, seconds: float) -> Step | None:
         """Return the step if no time is left to wait, and otherwise announce it."""
         if seconds <= 0:
             return step

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from statistics import median
-from typing import Final, Generic, NamedTuple
+from typing import Final, NamedTuple
 
 from raft.host.catch_up_guard import catch_up_headroom
 from shardkv.cluster.admin.fault_tolerance import (
@@ -31,7 +31,7 @@ from shardkv.cluster.admin.fault_tolerance import (
 )
 from shardkv.cluster.admin.replica_placement import added_closeness
 from shardkv.cluster.healing.cluster_view import GroupView, Link
-from shardkv.cluster.healing.context import PlanningContext, Step
+from shardkv.cluster.healing.context import PlanningContext
 from shardkv.cluster.healing.group_count import groups_justified
 from shardkv.cluster.healing.overflows import blocks_migration
 from shardkv.cluster.healing.step_types import (
@@ -71,14 +71,14 @@ class FailedPrecondition(NamedTuple):
     is_about_spread: bool = False  # it concerns only failure domains
 
 
-class Proposal(NamedTuple, Generic[Step]):
+class Proposal[Step: HealingStep](NamedTuple):
     """The result of `first_allowed`."""
 
     step: Step | None
     objections: tuple[FailedPrecondition, ...]  # against the proposals that were rejected
 
 
-def first_allowed(
+def first_allowed[Step: HealingStep](
     context: PlanningContext, propose: Callable[[frozenset[str]], Step | None]
 ) -> Proposal[Step]:
     """Ask a rule for steps until one has no objection, or it has no other.

@@ -12,7 +12,7 @@ and between two of those, each plan lowers the size's peak.
 
 from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from shardkv.cluster.admin.bootstrap import GroupSpec
 
@@ -25,7 +25,7 @@ MOVES_MAX: Final = 32
 TARGETS_MAX: Final = 6
 """How many of the least loaded groups are considered for each move."""
 
-Weights: TypeAlias = tuple[float, ...]
+type Weights = tuple[float, ...]
 """One sample: a value for each shard."""
 
 

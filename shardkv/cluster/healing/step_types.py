@@ -1,7 +1,7 @@
 """The steps that the planner can choose. `steps.py` executes them."""
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from shardkv.cluster.admin.bootstrap import GroupSpec
 from shardkv.util.text import group_name
@@ -95,7 +95,7 @@ class MoveShards(NamedTuple):
     filled: tuple[int, ...] = ()  # the filling groups whose share is complete afterward
 
 
-HealingStep: TypeAlias = (
+type HealingStep = (
     ReplaceReplica
     | AddVoters
     | AbortChange

@@ -94,7 +94,7 @@ async def newest_users(transport: Transport, nodes: Iterable[Address]) -> Access
     async def ask(node: Address) -> Access:
         try:
             return decode_access(await transport.call(node, TABLE, b"", timeout=CALL_SECONDS))
-        except (RpcError, BadConfig):
+        except RpcError, BadConfig:
             return NO_ACCESS
 
     found = await asyncio.gather(*(ask(node) for node in dict.fromkeys(nodes)))

@@ -8,7 +8,7 @@ in-memory overlay, so the replica is not modified.
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, TypeVar, get_args
+from typing import Final, get_args
 
 from raft.disk.overlay import Overlay
 from raft.host.replica import Replica
@@ -40,14 +40,12 @@ _CLIENT_COMMANDS: Final = (
     DeleteRange, *get_args(Transaction), *get_args(TtlCommand),
 )  # fmt: skip
 
-M = TypeVar("M", bound=Machine)
-
 
 class ReplicaAdvanced(Exception):
     """The replica applied or received entries during the replay. The caller should retry."""
 
 
-async def replay_log(
+async def replay_log[M: Machine](
     replica: Replica, machine: M, wanted: Callable[[bytes], bool] = lambda _: True
 ) -> M:
     """Advance a new `machine` to the end of the replica's log and return it.

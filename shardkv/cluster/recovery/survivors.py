@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
@@ -38,8 +38,6 @@ from shardkv.protocol.recovery import (
 RPC_SECONDS: Final = 2.0
 STEP_SECONDS: Final = 15.0
 PAUSE_SECONDS: Final = 0.1
-
-Answer = TypeVar("Answer", bound=tuple[object, ...])
 
 
 class Survivors:
@@ -166,7 +164,7 @@ class Survivors:
             self._transport, to, SHARD_STATES, ShardStates, query, seconds=STEP_SECONDS
         )
 
-    async def _call(
+    async def _call[Answer: tuple[object, ...]](
         self,
         node: str,
         method: str,

@@ -17,7 +17,7 @@ share, and which only a new build of the index repairs.
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from labrpc.backoff import Backoff
 from labrpc.errors import Refused, RpcError
@@ -51,8 +51,6 @@ POLL_SECONDS_MAX: Final = 0.5
 RATE_BYTES: Final = 256 * 1024 * 1024
 """The most bytes per second that each replica reads in an operator-initiated comparison."""
 UNSUPPORTED: Final = "the node runs an older version; upgrade it"
-
-ReplyT = TypeVar("ReplyT", bound=tuple[object, ...])
 
 
 class Group(NamedTuple):
@@ -293,10 +291,10 @@ class Verifier:
             return await self._call(node, DIGEST, query, VerifyProgress)
         except Refused as error:
             return UNSUPPORTED if error.code == "UNIMPLEMENTED" else error.message
-        except (RpcError, BadAdmin):
+        except RpcError, BadAdmin:
             return None
 
-    async def _call(
+    async def _call[ReplyT: tuple[object, ...]](
         self, node: str, method: str, request: tuple[object, ...], reply_type: type[ReplyT]
     ) -> ReplyT:
         to = self._addresses.get(node, "")

@@ -199,7 +199,7 @@ class SharedStore:
     def _read_info(self) -> NodeInfo | None:
         try:
             return NodeInfo.read(self.directory)
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
 
     @asynccontextmanager
@@ -301,7 +301,7 @@ class SharedStore:
             if self._try_to_join():
                 try:
                     return connect_unix(self._files / shared_files.SOCKET)
-                except (FileNotFoundError, ConnectionError, BlockingIOError):
+                except FileNotFoundError, ConnectionError, BlockingIOError:
                     lock = DirectoryLock.of_node(self.directory)
                 if lock.try_exclusive():
                     if not await self._start(lock):

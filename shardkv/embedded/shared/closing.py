@@ -27,7 +27,7 @@ _STORE_ENTRIES: Final = frozenset(
 """Any one of these marks a store, because a damaged store may have lost the others."""
 
 
-def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[float, None, None]:
+def pauses_until_closed(path: str | PathLike[str], timeout: float) -> Generator[float]:
     """Implement `wait_until_closed`. The caller sleeps for each number of seconds that it yields.
 
     The generator holds locks, so the caller must close it.
@@ -63,7 +63,7 @@ def _check_directory(store: Path) -> None:
         raise InvalidArgument(f"{store} contains no store; check the store's path")
 
 
-def _obstacles(store: Path) -> Generator[str, None, None]:
+def _obstacles(store: Path) -> Generator[str]:
     """Yield the reason why the store is still open, each time it is checked, until it is closed."""
     while True:
         yield from _stop_shared_node(store)

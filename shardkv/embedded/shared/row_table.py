@@ -30,7 +30,7 @@ from math import inf
 from mmap import mmap
 from struct import Struct
 from threading import Lock
-from typing import Final, TypeAlias
+from typing import Final
 from zlib import crc32
 
 from shardkv.common.limits import KIB, MIB
@@ -59,7 +59,7 @@ _KEY_AT: Final = _FIELDS.size
 _NO_TABLE: Final = _HEADER.pack(-inf, 0, 0)
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 
-Memory: TypeAlias = mmap | bytearray
+type Memory = mmap | bytearray
 
 
 def table_label(cluster: bytes, clock: bytes) -> bytes:

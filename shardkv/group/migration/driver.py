@@ -23,7 +23,7 @@ import asyncio
 import logging
 from collections.abc import Iterable, Iterator
 from random import Random
-from typing import Final, TypeAlias
+from typing import Final
 
 from labrpc.backoff import Backoff
 from labrpc.errors import RpcError
@@ -92,7 +92,7 @@ _ADVANCE, _STOP_WAITING = ShardId(-1), ShardId(-2)
 """Placeholder shard IDs for the steps that concern the whole group."""
 
 
-_Batch: TypeAlias = list[migration.PullReply]
+type _Batch = list[migration.PullReply]
 """Replies that carry consecutive chunks, or a single reply without a chunk.
 
 The list is empty if the source returned nothing usable.

@@ -46,7 +46,7 @@ configurations.
 """
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from raft.types import GroupId
 from shardctrler.types import ConfigNumber, ShardId
@@ -100,7 +100,7 @@ class StopWaiting(NamedTuple):
     number: ConfigNumber  # this group's current configuration
 
 
-MigrationStep: TypeAlias = (
+type MigrationStep = (
     Pull
     | Freeze
     | RestartTransfer

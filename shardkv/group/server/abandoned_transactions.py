@@ -20,7 +20,7 @@ import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from raft.host.background import Work, cancel_and_wait, start_background_task
 from shardctrler.types import ShardId
@@ -47,7 +47,7 @@ CONCURRENCY_MAX: Final = 64
 CONCURRENT_PIECES_MAX: Final = 4
 """Maximum number of pieces that it finishes concurrently. They may share one log entry."""
 
-_Pending: TypeAlias = tuple[ShardId, TransactionId]
+type _Pending = tuple[ShardId, TransactionId]
 """Identifies a prepared part by its shard, or a commit record by its home shard."""
 
 

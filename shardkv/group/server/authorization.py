@@ -27,7 +27,7 @@ cursor or bounds the request gives (`StoreMachine.spans`).
 import asyncio
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from labrpc.admission.time_slice import Shed
 from labrpc.transport import CallHandler
@@ -94,8 +94,6 @@ from shardkv.protocol.reads import (
 )
 from shardkv.protocol.reads import Result as ReadResult
 from shardkv.protocol.usage import HOT, SCAN, HotRequest, ScanRequest
-
-T = TypeVar("T")
 
 LIST_DECODERS: Final[dict[str, Callable[[bytes], ListRequest]]] = {LIST: decode_list}
 """The request decoder of each RPC that lists keys. A node adds those of the previous release."""
@@ -239,7 +237,7 @@ class AuthorizingService:
                 unchecked[at] = command
         return rejected, unchecked, chunks
 
-    async def _authorize_chunks(
+    async def _authorize_chunks[T](
         self, caller: RestrictedCaller, chunks: Mapping[int, bytes], absent: T, retry: T
     ) -> dict[int, T | Denied]:
         """Authorize chunk reads, and return the results of the rejected ones by position.
@@ -441,7 +439,7 @@ def _epoch_count(operations: Sequence[Operation]) -> int:
     return len(shards_with_epochs(operations, [ShardId(0)] * len(operations)))
 
 
-def _merge_results(rejected: Mapping[int, T], others: Sequence[T]) -> tuple[T, ...]:
+def _merge_results[T](rejected: Mapping[int, T], others: Sequence[T]) -> tuple[T, ...]:
     """Merge the results in `rejected`, at their positions, with `others`, which fill the gaps."""
     rest = iter(others)
     count = len(rejected) + len(others)

@@ -252,7 +252,7 @@ class ChangeFeed:
             try:
                 async with asyncio.timeout(BARRIER_SECONDS):
                     await server.rsm.read()
-            except (RaftError, TimeoutError):
+            except RaftError, TimeoutError:
                 return self._not_leader_reply()
         while True:
             step = partial(self._respond_or_wait, request, deadline, expirations)

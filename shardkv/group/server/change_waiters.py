@@ -8,13 +8,12 @@ index nothing has changed for it, so it need not examine those changes later.
 import asyncio
 from bisect import insort
 from collections.abc import Iterable
-from typing import TypeAlias
 
 from raft.types import Index
 
-Wakeup: TypeAlias = "asyncio.Future[Index]"
+type Wakeup = "asyncio.Future[Index]"
 """Resolves to the last log index through which no watched key has changed since the wait began."""
-_Waiters: TypeAlias = dict[Wakeup, asyncio.TimerHandle]
+type _Waiters = dict[Wakeup, asyncio.TimerHandle]
 
 
 class ChangeWaiters:

@@ -79,7 +79,7 @@ async def _query_format(transport: Transport, address: Address, seconds: float) 
     try:
         reply = await transport.call(address, FORMAT_QUERY, b"", timeout=seconds)
         return decode_newest_format(reply)
-    except (RpcError, BadFrame):
+    except RpcError, BadFrame:
         return None
 
 

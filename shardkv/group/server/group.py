@@ -248,7 +248,7 @@ class GroupServer:
             Reply, (_ANSWERED, self.machine.config_number, leader, tuple(results), 0, (), 0)
         )
         if epochs is not None:
-            newest = tuple(map(max, epochs, self._epochs(operations)))
+            newest = tuple(map(max, epochs, self._epochs(operations), strict=True))
             reply = reply._replace(applied=self.replica.applied, epochs=newest)
         elif reads and type(operations[0]) is GetVersioned:
             reply = reply._replace(applied=self.replica.applied)

@@ -33,7 +33,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import ceil
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from raft.errors import NotLeader, RaftError
 from raft.host.background import start_background_task, wait_shielded
@@ -66,7 +66,7 @@ TICK_SECONDS: Final = 0.25
 """Interval at which the steady clock is read while any shard has a clock."""
 DEFERRED_SECONDS: Final = 0.05
 """The pause after a range has held back the expiry of a key."""
-DueKeys: TypeAlias = Mapping[ShardId, Sequence[bytes]]
+type DueKeys = Mapping[ShardId, Sequence[bytes]]
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 log = logging.getLogger("shardkv.keeper")
 

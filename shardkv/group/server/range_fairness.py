@@ -4,7 +4,6 @@ Every query in a transaction also locks a copy of its catalog, which counts as a
 """
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import TypeAlias
 
 from raft.ports import Reader
 from shardctrler.types import ShardId
@@ -30,9 +29,9 @@ from shardkv.protocol.commands import (
 from shardkv.protocol.indexes import CATALOG
 from shardkv.protocol.range_checks import Span, checked_spans, is_covered, span_of
 
-Writer: TypeAlias = Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare
+Writer = Mutation | HintedWrite | Batch | DeleteRange | Commit | Prepare
 """The commands that write keys or lock ranges."""
-_Part: TypeAlias = tuple[ShardId, Sequence[Span], Sequence[Span]]
+type _Part = tuple[ShardId, Sequence[Span], Sequence[Span]]
 """A shard, and the ranges that a command reads and writes in it."""
 
 

@@ -73,7 +73,7 @@ class ReplicaReads:
                 await rsm.read()
                 if self._server.key_expirer.is_behind():
                     await self._server.key_expirer.wait_ready()
-        except (RaftError, TimeoutError):  # no leader confirmed a read index
+        except RaftError, TimeoutError:  # no leader confirmed a read index
             return self._check_without_barrier(stale, age_ms_max)
         # A read whose causal token is still not covered is rejected individually later.
         return None

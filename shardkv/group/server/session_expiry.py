@@ -22,7 +22,7 @@ import logging
 from collections.abc import Sequence
 from itertools import islice
 from math import ceil
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from raft.errors import RaftError
 from shardctrler.types import ShardId
@@ -60,10 +60,9 @@ GROWTH_CHECK_SECONDS: Final = 1.0
 GROWTH_SESSIONS: Final = SESSIONS_MAX // 8
 """A shard is scanned early if it has gained this many sessions, or has space for fewer."""
 
-_T = TypeVar("_T")
-SessionPosition: TypeAlias = tuple[int, int]
+type SessionPosition = tuple[int, int]
 """A session ID and the last sequence number that the session used."""
-_IdleSince: TypeAlias = dict[tuple[ShardId, int], tuple[int, float]]
+type _IdleSince = dict[tuple[ShardId, int], tuple[int, float]]
 """Each session's last sequence number, and the loop time since which it has been unchanged."""
 
 
@@ -248,7 +247,7 @@ def _expire_commands(shard: ShardId, idle: Sequence[tuple[SessionId, int]]) -> l
     return [ExpireSessions(shard, piece) for piece in _pieces(idle)]
 
 
-def _pieces(sessions: Sequence[_T]) -> list[tuple[_T, ...]]:
+def _pieces[T](sessions: Sequence[T]) -> list[tuple[T, ...]]:
     """Split a list of sessions into pieces that fit into one command."""
     starts = range(0, len(sessions), EXPIRE_SESSIONS_MAX)
     return [tuple(sessions[at : at + EXPIRE_SESSIONS_MAX]) for at in starts]

@@ -20,7 +20,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from labrpc.errors import RpcError
 from labrpc.transport import Address, Transport
@@ -40,7 +40,7 @@ LOOKUP_SECONDS: Final = 0.5
 """Timeout of a lookup. A frame waits for it, and the client expects a response within 1 second."""
 CACHED_MAX: Final = 65_536
 
-Session: TypeAlias = tuple[ShardId, SessionId]
+type Session = tuple[ShardId, SessionId]
 
 
 class SessionOwners:
@@ -91,7 +91,7 @@ class SessionOwners:
                 try:
                     async with asyncio.timeout(LOOKUP_SECONDS / 2):
                         await server.rsm.read()
-                except (RaftError, TimeoutError):
+                except RaftError, TimeoutError:
                     continue
                 owner = _read_owner(server, session)
             if owner is not None:
@@ -124,7 +124,7 @@ class SessionOwners:
             body = encode_message(session)
             reply = await self._transport.call(to, OWNER, body, timeout=LOOKUP_SECONDS)
             owner = decode_owner_reply(reply)
-        except (RpcError, BadFrame):
+        except RpcError, BadFrame:
             owner = None
         replies.put_nowait(owner)
 

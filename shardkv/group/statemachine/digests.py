@@ -67,7 +67,7 @@ class IndexMismatch(NamedTuple):
 
 def digests(
     rows: Reader, gid: GroupId, wanted: Collection[int] = (), *, checks_indexes: bool = False
-) -> Generator[Digest | IndexMismatch | int, None, None]:
+) -> Generator[Digest | IndexMismatch | int]:
     """Hash a state in slices, yielding a `Digest` for each shard.
 
     After each slice, this also yields the number of bytes read in it, and the caller may pause.

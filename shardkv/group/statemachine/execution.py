@@ -5,7 +5,7 @@ The caller has already checked that the shard is served here, and passes the vie
 """
 
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
 from raft.disk.overlay import Overlay
 from raft.host.sessions import Command as SessionCommand
@@ -47,7 +47,7 @@ _APPEND: Final = Op.APPEND
 _PUT: Final = Op.PUT
 _FRESH: Final = SequenceCheck.FRESH
 _NOT_APPENDABLE: Final = Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))
-_MultiResultCommand: TypeAlias = Batch | DeleteRange | Commit | Prepare | RenewTtls
+type _MultiResultCommand = Batch | DeleteRange | Commit | Prepare | RenewTtls
 
 
 def write(

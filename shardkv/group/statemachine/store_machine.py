@@ -12,7 +12,7 @@ indexes are in `indexes.py`.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Final, TypeAlias
+from typing import Final
 
 from raft.disk.overlay import Overlay
 from raft.disk.range_heads import Range
@@ -113,7 +113,7 @@ LAZY_DIGEST_BYTES_MAX: Final = 512
 A session identifies a larger command by its digest from the start, which bounds the session's
 memory.
 """
-ShardCommand: TypeAlias = (
+type ShardCommand = (
     Batch | DeleteRange | HintedWrite | TrackKeys | Transaction | ExpireKeys | RenewTtls
     | OpenSession | OpenSessionFor | ExpireSessions | NoteIdleSessions | AdvanceShardAge
     | RaiseVersions | MigrationStep

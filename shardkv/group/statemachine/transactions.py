@@ -25,7 +25,7 @@ its writes. It has the following properties:
 """
 
 from collections.abc import Sequence
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 from raft.disk.overlay import Overlay
 from raft.disk.range_heads import Range
@@ -60,7 +60,7 @@ from shardkv.protocol.range_checks import Span, checked_spans
 _VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
 _OK: Final = Code.OK
 _PUT: Final = Op.PUT
-Puts: TypeAlias = tuple[BatchWrite, ...]
+type Puts = tuple[BatchWrite, ...]
 """Writes for which `are_puts` is true."""
 
 

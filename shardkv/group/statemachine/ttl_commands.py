@@ -10,7 +10,6 @@ therefore leaves the clock alone, and the wrapped command is rejected by its own
 """
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from raft.ports import Reader, Rows
 from shardkv.common.types import LOCKED, Answer, Code
@@ -34,7 +33,7 @@ from shardkv.protocol.commands import (
     WithShardTimes,
 )
 
-TimedCommand: TypeAlias = Commit | Prepare | RenewTtls | Finish
+type TimedCommand = Commit | Prepare | RenewTtls | Finish
 """The commands that `WithShardTimes` may wrap."""
 
 

@@ -179,7 +179,7 @@ def describe_call(method: str, body: bytes, before: UserTable) -> str:
         if isinstance(command, commands.Request):
             return _describe_change(command, before)
         return ""
-    except (admin.BadAdmin, BadConfig, StopReplica):
+    except admin.BadAdmin, BadConfig, StopReplica:
         return ""  # the call was rejected as malformed
 
 

@@ -140,7 +140,7 @@ def _decode_basic_auth(encoded: bytes) -> tuple[str, str]:
     """Decode a Basic name and secret (RFC 7617), or raise `InvalidCredentials`."""
     try:
         name, colon, secret = b64decode(encoded, validate=True).decode().partition(":")
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise InvalidCredentials from None
     if not colon:
         raise InvalidCredentials

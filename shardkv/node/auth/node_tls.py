@@ -273,7 +273,7 @@ class _LoggingSSLObject(ssl.SSLObject):
     def do_handshake(self) -> None:
         try:
             super().do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except ssl.SSLError as error:
             log.warning("HTTP: rejected a connection: %s", _describe_ssl_error(error))

@@ -220,7 +220,7 @@ class NodeGuard:
     def _check_change(self, body: bytes) -> str | None:
         try:
             command = decode_command(body)
-        except (BadConfig, StopReplica):
+        except BadConfig, StopReplica:
             return None  # the controller reports the error
         match command:
             case Request(change=RegisterNode(node, addresses)):

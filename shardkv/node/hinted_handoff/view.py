@@ -162,7 +162,7 @@ class NodeView:
         try:
             body = await self._network.transport.call(node, HINT, request, timeout=PEEK_SECONDS)
             reply = decode_hinted_reply(body)
-        except (RpcError, BadFrame):
+        except RpcError, BadFrame:
             return None  # another member may respond
         if reply.status is HintedStatus.SUPERSEDED:  # the state is an earlier write of the reader
             return KeyState(reply.value, reply.base, reply.changed_at, WriteStamp(reader.writer, 0))

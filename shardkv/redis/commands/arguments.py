@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from random import Random
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shardkv.common.limits import INTEGER_MAX, MIB
 from shardkv.redis.data.matching import compile_glob
@@ -12,7 +12,6 @@ from shardkv.redis.data.replies import ErrorReply, Pairs, Reply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import MemberCollection
 
-V = TypeVar("V")
 Args = Sequence[bytes]
 """The words of a command after its name."""
 
@@ -162,7 +161,7 @@ def random_members_reply(
     return Pairs(picked) if with_values else [member for member, _ in picked]
 
 
-def random_members(rng: Random, members: Members[V], count: int | None) -> list[tuple[bytes, V]]:
+def random_members[V](rng: Random, members: Members[V], count: int | None) -> list[tuple[bytes, V]]:
     """Pick members at random, and return them with their values.
 
     Args:
@@ -187,7 +186,7 @@ def random_members(rng: Random, members: Members[V], count: int | None) -> list[
     raise ErrorReply(f"ERR value is out of range: the reply for count {count} would be too long")
 
 
-def scan_members(members: Members[V], args: Args) -> tuple[bytes, list[tuple[bytes, V]]]:
+def scan_members[V](members: Members[V], args: Args) -> tuple[bytes, list[tuple[bytes, V]]]:
     """Return the next cursor and the matching members for `HSCAN`, `SSCAN` or `ZSCAN`.
 
     Args:

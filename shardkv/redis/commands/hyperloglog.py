@@ -66,7 +66,7 @@ def _merge_registers(rows: Rows, keys: Sequence[bytes]) -> tuple[bytearray, bool
         return bytearray(REGISTERS), False
     check_steps(len(values) * REGISTERS // 4)
     decoded = [_decode_registers(value) for value in values]
-    registers = decoded[0] if len(values) == 1 else bytearray(map(max, *decoded))
+    registers = decoded[0] if len(values) == 1 else bytearray(map(max, *decoded, strict=True))
     return registers, any(map(_is_dense, values))
 
 

@@ -8,7 +8,7 @@ script that never finishes.
 import hashlib
 import struct
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from lupa.lua51 import LuaError, LuaRuntime, lua_type
 from msgpack import UnpackException
@@ -266,7 +266,7 @@ end
 """
 
 
-CommandLookup: TypeAlias = Callable[[str, int], tuple[Callable[[Rows, Args], Reply], bool]]
+type CommandLookup = Callable[[str, int], tuple[Callable[[Rows, Args], Reply], bool]]
 """Maps a command's name and word count to its implementation and whether it writes.
 
 It raises `ErrorReply` if scripts cannot call the command.

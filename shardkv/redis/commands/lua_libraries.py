@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from encodings import utf_16_be  # A confined worker could not import it on first use.
 from functools import reduce
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 
 import msgpack
 
@@ -25,10 +25,10 @@ from shardkv.redis.commands.lua_arguments import (
     type_name,
 )
 
-Plain: TypeAlias = Any
-Table: TypeAlias = dict[Any, Any]
+type Plain = Any
+type Table = dict[Any, Any]
 """A Lua table as a dict. An array has consecutive keys starting at 1."""
-Function: TypeAlias = Callable[[Arguments], Any]
+type Function = Callable[[Arguments], Any]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -288,7 +288,7 @@ def _msgpack_to_plain(value: Any) -> Plain:
 
 # C structs
 
-Order: TypeAlias = Literal["little", "big"]
+type Order = Literal["little", "big"]
 _PART: Final = re.compile(rb"([iIc!])(\d{0,4})|([<>= bBhHlLTfdsx])")
 _SIZES: Final = {"b": 1, "h": 2, "i": 4, "l": 8, "t": 8, "f": 4, "d": 8}
 INTEGER_BYTES_MAX: Final = 32

@@ -1,7 +1,7 @@
 """Set commands."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from shardkv.redis.commands.arguments import (
     SYNTAX,
@@ -18,7 +18,6 @@ from shardkv.redis.data.replies import ErrorReply, Reply, SetReply
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import Set
 
-V = TypeVar("V")
 Operation = Callable[[Rows, Args], list[bytes]]
 """`intersection`, `union` or `difference`."""
 
@@ -113,7 +112,7 @@ def difference(rows: Rows, keys: Sequence[bytes]) -> list[bytes]:
     return list(subtract(first.all(), others))
 
 
-def subtract(found: Mapping[bytes, V], others: Sequence[Members[Any]]) -> dict[bytes, V]:
+def subtract[V](found: Mapping[bytes, V], others: Sequence[Members[Any]]) -> dict[bytes, V]:
     """Return the members of `found` that are in none of the others, reading the smaller side."""
     left = dict(found)
     for other in others:

@@ -5,7 +5,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from shardkv.redis.commands.arguments import (
     SYNTAX,
@@ -26,7 +26,7 @@ from shardkv.redis.data.replies import NULL_ARRAY, ErrorReply, Pairs, Reply, for
 from shardkv.redis.data.rows import Rows
 from shardkv.redis.data.structures import WRONG_TYPE, Set, SortedSet
 
-ScoredMembers: TypeAlias = list[tuple[bytes, float]]
+type ScoredMembers = list[tuple[bytes, float]]
 """Members with their scores, in reply order."""
 
 BAD_SCORE_RANGE: Final = "ERR min or max is not a float"
@@ -188,7 +188,7 @@ def zscan(rows: Rows, args: Args) -> Reply:
 
 # Ranges
 
-RankRange: TypeAlias = Callable[[SortedSet], tuple[int, int]]
+type RankRange = Callable[[SortedSet], tuple[int, int]]
 """Returns the start and stop indexes of a range within a sorted set's order."""
 
 

@@ -226,7 +226,7 @@ def parse_decimal(text: bytes, error: str = NOT_A_FLOAT) -> Decimal:
     """
     try:
         value = Decimal(text.decode("ascii"))
-    except (InvalidOperation, UnicodeDecodeError):
+    except InvalidOperation, UnicodeDecodeError:
         raise ErrorReply(error) from None
     if text != text.strip() or b"_" in text or value.is_nan():
         raise ErrorReply(error)

@@ -7,12 +7,12 @@ is longer than 2 and 3.
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import count
-from typing import Any, ClassVar, Final, TypeAlias
+from typing import Any, ClassVar, Final
 
 from shardkv.redis.data.structures import Effect, Value, Verb, check_bytes
 from shardkv.redis.data.tree import Tree
 
-Position: TypeAlias = tuple[int, ...]
+type Position = tuple[int, ...]
 
 GAP: Final = 2**16
 """Distance between inserted keys where there is room, so that later inserts fit between them."""

@@ -6,17 +6,16 @@ order, so it stays valid on every gateway however the collection changes.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 from zlib import crc32
 
 from shardkv.redis.data.tree import Item, Tree
 
-V = TypeVar("V")
 HASH_BYTES: Final = 4
 HASHES: Final = 2 ** (8 * HASH_BYTES)
 
 
-class Members(Generic[V]):
+class Members[V]:
     """A map from members to values. Prefer the methods that take many members, which read less."""
 
     def __init__(self) -> None:

@@ -6,7 +6,7 @@ the classes in this module.
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from shardkv.common.limits import MIB
 
@@ -14,7 +14,7 @@ REPLY_BYTES_MAX: Final = 64 * MIB
 FRAME_BYTES: Final = 8
 """Approximate framing overhead of each element of a reply."""
 
-Reply: TypeAlias = Any
+type Reply = Any
 """None, bytes, int, float, bool, a reply class of this module, or a list or dict of replies."""
 
 

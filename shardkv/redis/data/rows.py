@@ -22,7 +22,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from functools import cached_property, partial
 from random import Random
-from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -51,8 +51,6 @@ from shardkv.redis.data.values import (
     string_write,
 )
 from shardkv.util.text import quoted
-
-V = TypeVar("V", bound=Value)
 
 DATABASES: Final = 16
 LISTINGS: Final = b"\0\xfflisting"
@@ -102,7 +100,7 @@ class ReadRow(NamedTuple):
 
 UNREAD: Final = ReadRow(None, None, None)
 ABSENT: Final = ReadRow(None, 0, None)
-Loader: TypeAlias = Callable[[Sequence[bytes]], object]
+type Loader = Callable[[Sequence[bytes]], object]
 """Adds the rows of these store keys to the read set. A key that it leaves out ends the run."""
 
 
@@ -301,7 +299,7 @@ class Rows:
             raise ErrorReply(WRONG_TYPE)
         return entry.value
 
-    def get_as(self, key: bytes, kind: type[V]) -> V | None:
+    def get_as[V: Value](self, key: bytes, kind: type[V]) -> V | None:
         """Return the value of a key of type `kind`, or None. Call `save` after modifying it.
 
         Raises:

@@ -1,14 +1,14 @@
 """The stream data structure: entries and the state of consumer groups."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
+from typing import Any, ClassVar, Final, NamedTuple
 
 from shardkv.redis.data.structures import Effect, Value, Verb, check_bytes
 from shardkv.redis.data.tree import Tree
 
-Id: TypeAlias = tuple[int, int]
+type Id = tuple[int, int]
 """An entry ID: milliseconds since the epoch, and a sequence number."""
-Entry: TypeAlias = tuple[Id, Sequence[bytes]]
+type Entry = tuple[Id, Sequence[bytes]]
 """An entry's ID, and its fields and values."""
 
 PART_MAX: Final = 2**64 - 1

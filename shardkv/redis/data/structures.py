@@ -7,15 +7,14 @@ It holds a large value as trees of segments (`tree.py`).
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, ClassVar, Final, Generic, Self, TypeAlias, TypeVar
+from typing import Any, ClassVar, Final, Self
 
 from shardkv.redis.data.members import Members
 from shardkv.redis.data.tree import Tree
 
-V = TypeVar("V")
-Effect: TypeAlias = tuple[Any, ...]
+type Effect = tuple[Any, ...]
 """A verb and its arguments. Strings are bytes, and numbers are int or float."""
-Verb: TypeAlias = Callable[[Any, Sequence[Any]], None]
+type Verb = Callable[[Any, Sequence[Any]], None]
 
 # Wire format: Redis clients match this text.
 WRONG_TYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
@@ -103,7 +102,7 @@ def check_bytes(args: Iterable[Any]) -> None:
         raise TypeError("expected byte strings")
 
 
-class MemberCollection(Value, Generic[V]):
+class MemberCollection[V](Value):
     """A value that consists of distinct members."""
 
     def __init__(self, *indexes: Tree) -> None:

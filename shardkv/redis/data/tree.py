@@ -17,13 +17,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
-Key: TypeAlias = Any
+type Key = Any
 """Bytes, or a tuple of numbers and bytes. All keys of a tree are comparable with each other."""
-Item: TypeAlias = tuple[Key, Any]
+type Item = tuple[Key, Any]
 """A key and its value, which is never None."""
-Change: TypeAlias = tuple[Any, int]
+type Change = tuple[Any, int]
 """A key's new value, or None to remove it, and the resulting change in the count: 1, 0 or -1."""
 
 RESORT_ABOVE: Final = 32
@@ -146,8 +146,8 @@ class Branch:
             start, stop = start - count, stop - count
 
 
-Node: TypeAlias = Leaf | Branch
-Load: TypeAlias = Callable[[Sequence[int], int], Sequence[Node]]
+type Node = Leaf | Branch
+type Load = Callable[[Sequence[int], int], Sequence[Node]]
 """Returns the nodes in these segments, which must have this height. They must not be modified."""
 
 

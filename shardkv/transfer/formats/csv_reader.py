@@ -88,7 +88,7 @@ class CsvReader:
                 for line, cells, _ in rows:
                     yield self._record(line, cells, columns)
 
-    def _rows(self, separator: str) -> Generator[_Row, None, None]:
+    def _rows(self, separator: str) -> Generator[_Row]:
         """Yield the rows that are not blank, starting at `_first_line`."""
         line, options = self._first_line, self._options
         with open_text(self._file, options, newline="") as text:

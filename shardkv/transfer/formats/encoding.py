@@ -44,7 +44,7 @@ def open_text(
     encoding = options.encoding if options.encoding and detected == "utf-8" else detected
     try:
         text = io.TextIOWrapper(file, encoding, newline=newline)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise InvalidArgument(
             f"unknown encoding {quoted(encoding)}; use a name such as utf-8 or windows-1252"
         ) from None

@@ -178,7 +178,7 @@ class JsonReader:
             )
         try:
             return base64.b64decode(_string(fields[encoded]), validate=True)
-        except (ValueError, msgspec.ValidationError):
+        except ValueError, msgspec.ValidationError:
             raise MalformedFile(f"the {role} is not valid base64", line) from None
 
 
@@ -187,7 +187,7 @@ def _starts_with_a_line(text: TextIO) -> bool:
     lines = filter(None, map(str.strip, iter(lambda: text.readline(64 * KIB), "")))
     try:
         _members(next(lines, ""))
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False  # Reading the file as a document reports any error.
     return any(lines)
 

@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -40,12 +39,11 @@ from shardkv.store.async_store import AsyncStore
 from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
 
-T = TypeVar("T")
 ONE = GroupId(1)
 TWO = GroupId(2)
 
 
-def with_cluster(
+def with_cluster[T](
     scenario: Callable[[SimCluster, AsyncStore, ControllerClient, SimTransport], Awaitable[T]],
     *,
     nodes: int = 4,

@@ -175,7 +175,7 @@ def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> N
 
         sizes = []
         watching = cast(
-            AsyncGenerator[kv.WatchReply, None], service.watch(kv.WatchRequest(existing=True))
+            AsyncGenerator[kv.WatchReply], service.watch(kv.WatchRequest(existing=True))
         )
         async with aclosing(watching) as replies:
             async for reply in replies:
@@ -195,7 +195,7 @@ def test_watch_splits_backlog_for_slow_client_across_messages(
 
     async def scenario(service: TypedService) -> None:
         keys = [b"%d" % number for number in range(5)]
-        watching = cast(AsyncGenerator[kv.WatchReply, None], service.watch(kv.WatchRequest()))
+        watching = cast(AsyncGenerator[kv.WatchReply], service.watch(kv.WatchRequest()))
         async with aclosing(watching) as replies:
             assert (await anext(replies)).ready
             for key in keys:

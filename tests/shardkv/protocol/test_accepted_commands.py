@@ -81,7 +81,7 @@ def rows(formats):
 def reencoded(data):
     try:
         return encode(decode(data))
-    except (InvalidArgument, StopReplica):
+    except InvalidArgument, StopReplica:
         return None
 
 

@@ -9,7 +9,7 @@ from shardkv.protocol.kv import pack
 
 
 def test_a_message_is_intact_if_another_thread_encodes_one_meanwhile() -> None:
-    """On Python 3.11, iterating over a named tuple can run finalizers, which release the GIL."""
+    """Python code that runs during the encoding can release the GIL."""
     others: list[bytes] = []
 
     class Interrupted(NamedTuple):

@@ -17,14 +17,12 @@ from typing import (
     Any,
     ClassVar,
     Final,
-    Generic,
     Literal,
     NamedTuple,
     NewType,
     NotRequired,
     Optional,
     TypedDict,
-    TypeVar,
 )
 from uuid import UUID
 
@@ -36,7 +34,6 @@ from hypothesis import strategies as st
 from shardkv import DecodeError, EncodeError, InvalidArgument
 from shardkv.records.schema import Schema
 
-T = TypeVar("T")
 UserId = NewType("UserId", int)
 Color = Enum("Color", {"RED": "red", "BLUE": "blue"})
 Level = IntEnum("Level", "LOW HIGH")
@@ -78,7 +75,7 @@ class Pixel:
 
 
 @dataclass
-class Box(Generic[T]):
+class Box[T]:
     items: list[T]
 
 

@@ -280,7 +280,7 @@ async def _round(writer: Writer, group: str, real: Wire, ours: Sequence[Wire]) -
         wanted, got = await real.ask_all(sent), await rng.choice(ours).ask_all(sent)
         if is_multi and isinstance(wanted[-1], list) and isinstance(got[-1], list):
             sent, wanted, got = some, wanted[-1], got[-1]
-        for asked in map(Asked, sent, wanted, got):
+        for asked in map(Asked, sent, wanted, got, strict=False):
             scenario.append(asked)
             if not asked.is_alike:
                 return scenario

@@ -72,7 +72,7 @@ def test_the_local_check_agrees_with_grpc(options: dict[str, Any], tmp_path: Pat
         node.serve("echo", echo)
         try:
             await node.call(await node.start(), "echo", b"", timeout=SOON)
-        except (CannotListen, Unreachable):
+        except CannotListen, Unreachable:
             assert any(certificate_problems(tls.current(), ()))
         else:
             assert not any(certificate_problems(tls.current(), ()))

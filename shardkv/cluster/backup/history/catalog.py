@@ -109,7 +109,7 @@ def list_series(target: Target) -> list[Series]:
         parsed = {}
         try:
             parsed = {name: SegmentName.parse(name) for name in target.names(series)}
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             if not is_link:
                 continue  # It has just been pruned, or is not a series.
         names = sorted(filter(None, parsed.values()), key=str)

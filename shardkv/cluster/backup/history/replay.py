@@ -115,7 +115,7 @@ class Replay:
         self._ahead: int = getattr(target, "prefetch", 0)
         self._snapshots: dict[str, Snapshot] = {}
 
-    async def run(self, count: int) -> AsyncGenerator[Segment, None]:
+    async def run(self, count: int) -> AsyncGenerator[Segment]:
         """Replay the first `count` segments, and yield each one that has a point.
 
         Raises:

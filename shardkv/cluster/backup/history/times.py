@@ -95,7 +95,7 @@ def _parse_zone(text: str, local: tzinfo | None) -> tzinfo | None:
         raise ValueError(f"has an invalid or ambiguous time zone; {advice}")
     try:
         return ZoneInfo(text)
-    except (KeyError, ValueError, OSError):
+    except KeyError, ValueError, OSError:
         raise ValueError(f"has an unknown time zone; {advice}") from None
 
 

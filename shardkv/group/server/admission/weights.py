@@ -13,7 +13,7 @@ cheaper than it is. Only the internal rows that a check skips are not included i
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from raft.host.replica import Replica
 from shardkv.common.limits import VALUE_BYTES_MAX
@@ -31,8 +31,6 @@ from shardkv.protocol.commands import (
     unlocks_keys,
 )
 from shardkv.protocol.kv import FailureReason, Proposal, Result
-
-T = TypeVar("T")
 
 IN_FLIGHT_WEIGHT_MAX: Final = 1024 * 1024
 """The weight of 16 full entries, behind which any other write may have to wait."""
@@ -96,7 +94,9 @@ class WeightLimit:
         self._replica = replica
         self._in_flight = 0
 
-    def track(self, outcomes: "asyncio.Future[T]", weights: Sequence[int]) -> "asyncio.Future[T]":
+    def track[T](
+        self, outcomes: "asyncio.Future[T]", weights: Sequence[int]
+    ) -> "asyncio.Future[T]":
         """Count proposed commands until they have outcomes, even if the result is canceled."""
         weight = sum(weights)
 

@@ -75,7 +75,7 @@ def test_the_capacity_goes_to_callers_that_are_still_waiting(cancels):
             try:
                 async with asyncio.timeout(0.5 if cancels else None):
                     await clerk.put("hot", "", timeout=None if cancels else 0.5)
-            except (ShardKVError, TimeoutError):
+            except ShardKVError, TimeoutError:
                 return False
             return 4 <= delay < 6
 

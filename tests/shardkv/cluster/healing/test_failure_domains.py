@@ -99,7 +99,7 @@ def test_replica_spreading_converges_from_any_layout(seed: int) -> None:
         assert step.to not in names
         names[names.index(step.source)] = step.to
         after = zones.closeness()
-        assert after < before and sum(map(operator.ne, before, after)) == 1
+        assert after < before and sum(map(operator.ne, before, after, strict=True)) == 1
 
     held = Counter(name for names in zones.voters for name in names)
     for names in zones.voters:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -28,8 +28,6 @@ from shardkv.protocol.command_codec import decode
 from shardkv.protocol.commands import ROWS_DONE, Command, OpenSession, changes_cursor
 from shardkv.protocol.migration import PullReply, PullRequest
 from tests.support.stores import S0, S1, A, B, Group, configures, put
-
-T = TypeVar("T")
 
 
 async def no_ttls(shard: int) -> None:
@@ -96,7 +94,7 @@ class Source:
         return await self.giver.pull(request)
 
 
-def run_scenario(scenario: Callable[[Source], Awaitable[T]]) -> T:
+def run_scenario[T](scenario: Callable[[Source], Awaitable[T]]) -> T:
     async def main() -> T:
         return await scenario(Source())
 

@@ -8,14 +8,13 @@ from enum import Enum, IntEnum, StrEnum
 from functools import cache
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
 from pydantic import PlainSerializer, SecretStr
-from typing_extensions import TypedDict
 
 MODEL_LIBRARIES = ("dataclass", "pydantic", "msgspec")
 LIBRARIES = (*MODEL_LIBRARIES, "json")
