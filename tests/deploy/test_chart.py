@@ -20,7 +20,7 @@ from tests.support.helm import CHART, DOMAIN, HELM_PYTHON, HookFailed, Release, 
 from tests.support.pods import LOAD
 from tests.support.processes import ROOT, run_program, wait_for
 from tests.support.restore_commands import packed, unpacking
-from tests.support.versions import RELEASE_0_9, extract, version_of
+from tests.support.versions import RELEASE_0_9, version_of
 
 pytestmark = [pytest.mark.real, pytest.mark.retryable, pytest.mark.timeout(900)]
 
@@ -187,7 +187,7 @@ def test_the_previous_release_upgrades(release: Release, tmp_path: Path) -> None
     release.host.add_image("shardkv:0.9.0", version_of(RELEASE_0_9, old), old)
     archive = subprocess.check_output(["git", "archive", RELEASE_0_9, "deploy/helm"], cwd=ROOT)
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
-        extract(tar, old)
+        tar.extractall(old)
     install(release, values(replicaCount=4, foundingNodes=4), old / "deploy/helm/shardkv")
 
     pinned = {"image": {"tag": "0.9.0"}}

@@ -19,7 +19,6 @@ from shardkv.process.run import load_settings
 from shardkv.settings import sources
 from shardkv.settings.backup_settings import BackupSettings, merge_settings, settings_for_backup
 from shardkv.settings.table import ConfigError, NodeConfig
-from tests.support.versions import extract
 
 HERE = Path(__file__).parent
 NODES = ["kv-0", "kv-1", "kv-2"]
@@ -32,7 +31,7 @@ SETTINGS = {
 
 def golden(release: str, directory: Path) -> Path:
     with tarfile.open(HERE / f"backup-{release}.tar.gz") as tar:
-        extract(tar, directory)
+        tar.extractall(directory)
     return directory / "backup"
 
 

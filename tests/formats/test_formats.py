@@ -38,7 +38,6 @@ from tests.formats.samples import (
     STORE,
     samples,
 )
-from tests.support.versions import extract
 
 HERE = Path(__file__).parent
 SAMPLES = samples()
@@ -94,7 +93,7 @@ def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path:
     """
     listed = json.loads(archive.with_name(archive.name.replace(".tar.gz", ".json")).read_text())
     with tarfile.open(archive) as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
     cut = sorted(path.name for path in (tmp_path / "store").rglob("*.ldb"))
     assert cut, "the golden store must contain a table"
 
@@ -119,7 +118,7 @@ def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path:
 @pytest.mark.slow
 def test_golden_leases_and_raised_versions_are_read(tmp_path: Path) -> None:
     with tarfile.open(HERE / "store-13.tar.gz") as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
 
     async def check() -> None:
         async with open_node(tmp_path / "store") as node:
@@ -140,7 +139,7 @@ def test_golden_indexes_are_enforced_and_their_unfinished_work_continues(
     archive: str, tmp_path: Path
 ) -> None:
     with tarfile.open(HERE / archive) as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
 
     async def check(clerk: Any, name: str) -> None:
         async def count(kind: bytes, state: str) -> int:
@@ -179,7 +178,7 @@ def test_golden_indexes_are_enforced_and_their_unfinished_work_continues(
 @pytest.mark.gate
 def test_golden_commits_of_format_9_are_not_applied_again(tmp_path: Path) -> None:
     with tarfile.open(HERE / "store-11.tar.gz") as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
 
     async def check() -> None:
         async with open_store(tmp_path / "store") as clerk:
@@ -194,7 +193,7 @@ def test_golden_commits_of_format_9_are_not_applied_again(tmp_path: Path) -> Non
 @pytest.mark.gate
 def test_golden_misfits_stay_rejected_and_their_index_keeps_its_definitions(tmp_path: Path) -> None:
     with tarfile.open(HERE / "store-12.tar.gz") as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
 
     async def check() -> None:
         async with open_store(tmp_path / "store") as clerk:

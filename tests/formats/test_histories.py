@@ -19,7 +19,6 @@ from shardkv.cluster.backup.history.times import format_time
 from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 from tests.formats.make_history import HERE, digests_of
 from tests.support.following import EPOCH, History
-from tests.support.versions import extract
 
 RELEASES = ["0.6.0+early", "0.6.0", "0.7.0", "0.9.0"]
 """The versions that recorded a history. A `+` suffix marks a commit before the release."""
@@ -28,7 +27,7 @@ RELEASES = ["0.6.0+early", "0.6.0", "0.7.0", "0.9.0"]
 @pytest.fixture(params=RELEASES)
 def golden(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Path, dict]:
     with tarfile.open(HERE / f"history-{request.param}.tar.gz") as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
     return tmp_path / "history", json.loads((HERE / f"history-{request.param}.json").read_text())
 
 

@@ -8,7 +8,6 @@ import pytest
 
 from shardkv.cluster.backup.replication import PLAN_FILE
 from tests.support.processes import ROOT, Cluster, free_base_port, run_program
-from tests.support.versions import extract
 
 pytestmark = pytest.mark.release
 
@@ -18,7 +17,7 @@ def test_a_golden_backup_serves_with_its_settings(
     release: str, prefixes: list[str] | None, tmp_path: Path
 ) -> None:
     with tarfile.open(ROOT / "tests" / "formats" / f"backup-{release}.tar.gz") as tar:
-        extract(tar, tmp_path)
+        tar.extractall(tmp_path)
     new = Cluster(tmp_path, shards=4)
     flags = ("--data", str(new.data), "--base-port", str(free_base_port(3)), "--names", "n1,n2,n3")
     assert run_program("restore", str(tmp_path / "backup"), *flags).status == 0
