@@ -22,7 +22,6 @@ Performance:
 - `DB.get` triggers costly compactions, so most point reads use an iterator
   (`leveldb_point_reads.py`).
 - Unsynced writes are buffered, and reach LevelDB in large batches (`leveldb_writers.py`).
-- LevelDB 1.22 blocks all calls while it deletes files, so a thread frees them (`second_links.py`).
 """
 
 import asyncio
@@ -88,7 +87,6 @@ from raft.disk.process import (
     release_lock,
 )
 from raft.disk.range_heads import Range, RangeHead, first_rows
-from raft.disk.second_links import SecondLinks
 from raft.disk.worker import Worker, resolve_future
 from raft.disk.write_buffer import MISSING, Batch, merge_writes
 from raft.errors import StorageFailed, Unavailable, UnreadableValue
@@ -97,10 +95,6 @@ from raft.ports import LazyWrite, Write
 __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
 GROWTH_BYTES: Final = MIB
-LINKS_FROM_BYTES: Final = MIB
-"""Until a process has written this much, LevelDB is far from filling a memtable, so only a manual
-compaction needs second links. A short program thus spends no time on them.
-"""
 DIRECTORY_POLL_SECONDS: Final = 0.1
 _TABLE_SIZE: Final = re.compile(rb"\n (\d+):(\d+)\[")  # in the property `leveldb.sstables`
 
@@ -141,7 +135,6 @@ class LevelDB:
         self._shared_get = partial(self._db.get, verify_checksums=True)
         self._reader = PointReader(self._db, self._large, options)
         self._worker = Worker(f"leveldb-{path.name}")
-        self._links = SecondLinks(path, self.directory_fd, binding().deletes_under_mutex)
         self.debt_gauge: Final = DebtMeter(
             path, self._db, self._worker, options.write_buffer_bytes, self._queue_share
         )
@@ -180,7 +173,6 @@ class LevelDB:
             self.path,
             self._db,
             self._worker,
-            links=self._links,
             submit_buffer=self._submit_buffer,
             guarded=self._failure.run,
             can_create_files=self._is_usable,
@@ -210,7 +202,6 @@ class LevelDB:
                 self._worker,
                 self._reclaimer,
                 self._rewriter,
-                self._links,
                 guarded=self._failure.run,
                 buffered=lambda: self.buffered.pending_bytes,
                 submit_buffer=self._submit_buffer,
@@ -565,7 +556,6 @@ class LevelDB:
         self.synced.close()
         self._large.close()
         self._db.close()
-        self._links.close()
         release_lock(self.directory_fd)
         release_lock(self._lock_fd)
 
@@ -580,8 +570,6 @@ class LevelDB:
     # Batch files
 
     def _after_batch(self) -> None:
-        if self.space.written >= LINKS_FROM_BYTES:
-            self._links.keep()
         written = self.space.written + self._large.written_bytes
         if written >= self._growth_at and self.on_growth is not None:
             self._growth_at = written + GROWTH_BYTES

@@ -23,10 +23,8 @@ log = logging.getLogger("raft.disk.leveldb")
 
 MODULES: Final = {"plyvel": "plyvel", "plyvel-next": "plyvel_next"}
 """The module of each distribution, in order of preference."""
-LEVELDB_VERSION_MIN: Final = (1, 21)
-"""The oldest LevelDB that plyvel supports, although it can be compiled against an older one. Before
-1.21, a synced write on macOS may not survive a power failure. See docs/design/dependencies.md.
-"""
+LEVELDB_VERSION_MIN: Final = (1, 23)
+"""plyvel can be compiled against older versions, whose bugs docs/design/dependencies.md lists."""
 
 
 class Binding(NamedTuple):
@@ -38,11 +36,6 @@ class Binding(NamedTuple):
     open_database: "type[DB]"
     Error: type[Exception]
     CorruptionError: type[Exception]
-
-    @property
-    def deletes_under_mutex(self) -> bool:
-        """Whether reads and writes wait while LevelDB deletes files. See `second_links.py`."""
-        return tuple(map(int, self.leveldb_version.split("."))) < (1, 23)
 
     def __str__(self) -> str:
         return f"{self.name} {self.version} (LevelDB {self.leveldb_version})"
@@ -67,7 +60,7 @@ def binding() -> Binding:
         if tuple(map(int, leveldb_version.split("."))) < LEVELDB_VERSION_MIN:
             required = ".".join(map(str, LEVELDB_VERSION_MIN))
             broken.append(
-                f"{name} uses LevelDB {leveldb_version}, which can lose data (upgrade LevelDB to "
+                f"{name} uses LevelDB {leveldb_version}, which is too old (upgrade LevelDB to "
                 f"{required} or later)"
             )
             continue

@@ -32,7 +32,6 @@ from raft.disk.delete_runs import RUN_IDLE_SECONDS, DeleteRuns
 from raft.disk.leveldb_options import MIB
 from raft.disk.preallocation import wal_bytes, wal_files
 from raft.disk.range_splitting import split_range
-from raft.disk.second_links import SecondLinks
 from raft.disk.worker import Job, Worker
 from raft.ports import LazyWrite
 
@@ -60,7 +59,6 @@ class Reclaimer:
 
     Args:
         writer: The database's writer thread.
-        links: Frees the inputs of a compaction without blocking reads.
         submit_buffer: Submits the write buffer to `writer`.
         guarded: Runs a job on a thread, and fails the database if the job fails.
         can_create_files: Returns whether the database's directory is usable.
@@ -73,7 +71,6 @@ class Reclaimer:
         db: "DB",
         writer: Worker,
         *,
-        links: SecondLinks,
         submit_buffer: Callable[[], None],
         guarded: Callable[[Job], None],
         can_create_files: Callable[[], bool],
@@ -84,7 +81,6 @@ class Reclaimer:
         self._path = path
         self._db = db
         self._writer = writer
-        self._links = links
         self._submit_buffer = submit_buffer
         self._run_guarded = guarded
         self._runs = DeleteRuns(self.size)
@@ -166,13 +162,12 @@ class Reclaimer:
         until = perf_counter() + FLUSH_WAIT_SECONDS_MAX
         while not self.is_closing and perf_counter() < until and self._is_flush_pending():
             sleep(FLUSH_POLL_SECONDS)
-        with self._links.compacting():
-            with self._write_lock:
-                self._is_compacting = True
-            try:
-                self._db.compact_range(start=lo, stop=hi)
-            finally:
-                self._is_compacting = False
+        with self._write_lock:
+            self._is_compacting = True
+        try:
+            self._db.compact_range(start=lo, stop=hi)
+        finally:
+            self._is_compacting = False
 
     def _is_flush_pending(self) -> bool:
         try:

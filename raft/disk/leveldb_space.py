@@ -27,7 +27,6 @@ from raft.disk.leveldb_reclaim import Reclaimer
 from raft.disk.leveldb_rows import KEYSPACE_END, rows_from
 from raft.disk.preallocation import wal_bytes
 from raft.disk.range_heads import Range, RangeHead, first_rows
-from raft.disk.second_links import SecondLinks
 from raft.disk.worker import Job, Worker, resolve_future
 from raft.errors import RaftError
 
@@ -71,7 +70,6 @@ class DatabaseParts(NamedTuple):
     writer: Worker
     reclaimer: Reclaimer
     rewriter: FileRewriter
-    links: SecondLinks
     guarded: Callable[[Job], None]
     """Runs a job on a thread, and fails the database if the job fails."""
     buffered: Callable[[], int]
@@ -166,7 +164,6 @@ class DatabaseSpace:
         parts.close_reader()
         if parts.large.dead_bytes:
             await parts.flush()  # only this kind of flush releases large-value files
-            await self._in_background(parts.links.update)
         else:
             await self.flush_in_background()
         while parts.large.is_removing:  # noqa: ASYNC110 - the thread does not notify the loop

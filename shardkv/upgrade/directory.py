@@ -6,8 +6,9 @@ Each action finds its work in the data itself, does nothing if there is none, an
 1. One synced batch raises the format marker and converts the rows of hinted writes. A release that
    cannot read the result therefore refuses the directory.
 2. `splits.py` repairs the data database.
+3. The second links that a crash has left are removed.
 
-Neither action changes what a row means, and a row that fails its checksum is left as it is. Raft
+No action changes what a row means, and a row that fails its checksum is left as it is. Raft
 logs are never converted, and neither are the settings files that a user may edit.
 
 This module and `splits.py` import nothing from `shardkv` outside this package, so they are below
@@ -15,6 +16,8 @@ This module and `splits.py` import nothing from `shardkv` outside this package, 
 adds a conversion instead of changing these.
 """
 
+import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 from zlib import crc32
@@ -45,6 +48,21 @@ async def upgrade_directory(
     await upgrade_log(log_disk)
     if may_have_splits:
         repair_splits(data, options)
+    for database in (data, data.with_name("log")):
+        remove_second_links(database)
+
+
+def remove_second_links(database: Path) -> None:
+    """Remove the extra hard links that releases up to 0.9.0 kept to the files of a busy database.
+
+    They would retain the space of those files. A link is removed only if the database has the same
+    file under its own name, so no data is lost.
+    """
+    links = database / "second-links"
+    for link in links.glob("*.*.*.link"):
+        with suppress(FileNotFoundError):  # LevelDB had already deleted the file.
+            if os.path.samestat(link.lstat(), (database / link.name.rsplit(".", 2)[0]).lstat()):
+                link.unlink()
 
 
 async def upgrade_log(disk: Disk) -> None:

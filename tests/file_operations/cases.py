@@ -25,7 +25,6 @@ _ONLY_ON_NODES: Final = (
 STORE_KINDS: Final = (
     *(kind for kind in inventory.KINDS if kind not in _ONLY_ON_NODES),
     *("data/set-aside", "new"),
-    *inventory.SECOND_LINKS,
 )
 SOCKET: Final = f"{shared_files.DIRECTORY}/{shared_files.SOCKET}"
 SHARED_KINDS: Final = (
@@ -39,7 +38,6 @@ SHARED_KINDS: Final = (
 )
 ONLY_WHILE_OPEN: Final = (
     *("log/large/*", "log/large/*.batch", "data/set-aside/*"),
-    *inventory.SECOND_LINKS,
     *(SOCKET, f"{SOCKET}.1"),
 )
 """The kinds of files that a closed store does not have."""

@@ -15,7 +15,6 @@ from shardkv.datadir import shared_files
 from tests.file_operations import cases
 from tests.file_operations.cases import CONTENTS, DIRECTORY, Case, Layout, State, run_tool
 from tests.file_operations.program import TIMEOUT, Program
-from tests.restarts.inventory import SECOND_LINKS
 from tests.support.processes import wait_for
 from tests.support.shared_stores import nodes_under
 
@@ -108,8 +107,6 @@ class Oracle:
         ask = self._program.ask
         if case.state != State.CLOSED:
             assert ask("open", layout.link, case.is_shared) and ask("write"), self._program.calls
-        if case.kind in SECOND_LINKS and case.state != State.CLOSED:
-            ask("compact")  # This creates the links at once.
         if case.state == State.LOADING:
             ask("start_loading")
         files = case.apply(layout)

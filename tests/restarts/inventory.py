@@ -33,14 +33,12 @@ AUXILIARY_FILES: Final = (
     *_in_databases("LOG", "LOG.old", "LOCK", "OWNER"),
 )
 """Files that hold no data. They share a case and its restart, under the same oracle."""
-SECOND_LINKS: Final = _in_databases("second-links", "second-links/*")
-"""They exist only with LevelDB 1.22, and only while a database is busy."""
 KINDS: Final = (*DATABASE_FILES, *DIRECTORIES, *STATE_FILES, SECRET_FILE, *AUXILIARY_FILES)
 
 
 def unknown_files(directory: Path) -> list[str]:
     """Return the entries of a node's directory that no case damages."""
-    known = {path for kind in (*KINDS, *SECOND_LINKS) for path in directory.glob(kind)}
+    known = {path for kind in KINDS for path in directory.glob(kind)}
     known |= {(directory / kind).parent for kind in KINDS}
     return sorted(str(path.relative_to(directory)) for path in set(directory.rglob("*")) - known)
 

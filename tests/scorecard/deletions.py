@@ -14,7 +14,6 @@ SLOW_LINKS = "simulation/test_slow_links.py::test_"
 LARGE_VALUES = "raft/disk/test_large_values.py::test_"
 BATCH_STORE = "raft/disk/test_batch_store.py::test_"
 REWRITER = "raft/disk/test_batch_rewriter.py::test_"
-SECOND_LINKS = "raft/disk/test_second_links.py::test_"
 RECLAIM = "raft/disk/test_batch_reclaim.py::test_"
 DATA_STORE = "raft/disk/test_data_store.py::test_"
 
@@ -275,22 +274,6 @@ _ROWS = (
         "N47", "a snapshot does not keep the value files that it refers to",
         RECLAIM + "snapshot_keeps_a_file_that_is_written_while_it_is_taken",
         Edit("raft.disk.leveldb_views", "self._large.open_view()", "0"),
-    ),
-    (
-        "N48", "every file in the directory of second links is deleted",
-        SECOND_LINKS + "other_files_among_the_links_are_kept",
-        Edit("raft.disk.second_links", "filter(_LINK.fullmatch, ", "filter(None, "),
-    ),
-    (
-        "N49", "second links are deleted through a symbolic link",
-        SECOND_LINKS + "a_symbolic_link_to_other_links_is_not_followed",
-        Edit("raft.disk.second_links", " | os.O_NOFOLLOW", ""),
-    ),
-    (
-        "N50", "second links are deleted in a directory that took the database's place",
-        SECOND_LINKS + "a_directory_that_took_the_databases_place_is_not_touched",
-        Edit("raft.disk.second_links", "os.open(name, flags, dir_fd=self._directory_fd)",
-             "os.open(self._path / name, flags)"),
     ),
 )  # fmt: skip
 

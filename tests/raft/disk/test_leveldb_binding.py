@@ -14,7 +14,7 @@ from raft.errors import BindingMissing
 from shardkv.cli.failures import Exit, report_for
 from shardkv.cli.main import run
 
-WORKING = "__leveldb_version__ = '1.22'; __version__ = DB = Error = CorruptionError = None"
+WORKING = "__leveldb_version__ = '1.23'; __version__ = DB = Error = CorruptionError = None"
 BROKEN = "raise ImportError('undefined symbol')"
 
 
@@ -56,19 +56,19 @@ def test_the_error_says_why_an_installed_binding_is_unusable(site: Path) -> None
     assert report_for(raised.value).status == Exit.USAGE, "the data is not at fault"
 
 
-@pytest.mark.parametrize("old", ["1.9", "1.20"])
+@pytest.mark.parametrize("old", ["1.9", "1.22"])
 def test_a_binding_with_an_old_leveldb_is_refused(site: Path, old: str) -> None:
-    (site / "fake_plyvel.py").write_text(WORKING.replace("1.22", old))
+    (site / "fake_plyvel.py").write_text(WORKING.replace("1.23", old))
 
-    with pytest.raises(BindingMissing, match=f"plyvel uses LevelDB {old}, .* 1.21 or later"):
+    with pytest.raises(BindingMissing, match=f"plyvel uses LevelDB {old}, .* 1.23 or later"):
         binding()
 
 
-@pytest.mark.parametrize(("leveldb", "expected"), [("1.20", "plyvel-next"), ("1.21", "plyvel")])
+@pytest.mark.parametrize(("leveldb", "expected"), [("1.22", "plyvel-next"), ("1.23", "plyvel")])
 def test_plyvel_next_replaces_only_a_plyvel_whose_leveldb_is_too_old(
     site: Path, leveldb: str, expected: str
 ) -> None:
-    (site / "fake_plyvel.py").write_text(WORKING.replace("1.22", leveldb))
+    (site / "fake_plyvel.py").write_text(WORKING.replace("1.23", leveldb))
     (site / "fake_plyvel_next.py").write_text(WORKING)
 
     assert binding().name == expected

@@ -19,7 +19,7 @@ from shardkv.node.hinted_handoff.rows import encode_hints, load_hints
 from shardkv.node.hinted_handoff.writes import Hint, KeyHints
 from shardkv.protocol.commands import NO_BASE, BaseVersion
 from shardkv.upgrade import splits
-from shardkv.upgrade.directory import upgrade_log
+from shardkv.upgrade.directory import remove_second_links, upgrade_log
 
 IDENTITY = NodeIdentity(bytes(range(16)), "n1")
 GOLDEN = {
@@ -148,3 +148,19 @@ def test_splits_are_sought_again_only_after_another_program_has_opened_the_data(
     assert [search_count(), search_count()] == [1, 0]
     checked.unlink()
     assert [search_count(), search_count()] == [1, 0]
+
+
+def test_a_second_link_is_removed_only_if_the_database_has_the_same_file(tmp_path):
+    links = tmp_path / "second-links"
+    links.mkdir()
+    for name in ("000001.ldb", "000002.ldb"):
+        (tmp_path / name).write_text(name)
+    (links / "000001.ldb.11.link").hardlink_to(tmp_path / "000001.ldb")
+    others = {"000002.ldb.12.link", "000003.ldb.13.link", "notes"}
+    for name in others:
+        (links / name).write_text("the only copy")
+
+    remove_second_links(tmp_path)
+
+    assert {link.name for link in links.iterdir()} == others
+    assert (tmp_path / "000001.ldb").read_text() == "000001.ldb"
