@@ -16,7 +16,7 @@ section() {
 
 tools() {
     for tool in node npm; do
-        command -v "$tool" >/dev/null || { echo "$tool is missing: install Node.js 20.19 or newer" >&2; return 1; }
+        command -v "$tool" >/dev/null || { echo "$tool is missing: install Node.js 26 or newer" >&2; return 1; }
     done
     if [ ! -x "$chromium" ]; then
         if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
@@ -26,6 +26,7 @@ tools() {
             return 1
         fi
     fi
+    # This fails on an older Node.js, because .npmrc enforces "engines" in package.json.
     npm ci --no-fund --no-audit --loglevel=error
 }
 
