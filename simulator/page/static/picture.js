@@ -1,30 +1,29 @@
 new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-function e(e) {
-	return e.length < 2 ? e[0] ?? "" : `${e.slice(0, -1).join(", ")} and ${e[e.length - 1]}`;
-}
 // src/picture/record.ts
-var t = 1e4, n = /* @__PURE__ */ function(e) {
+var e = 1e4, t = /* @__PURE__ */ function(e) {
 	return e[e.Follower = 0] = "Follower", e[e.Candidate = 1] = "Candidate", e[e.Leader = 2] = "Leader", e;
-}({}), r = /* @__PURE__ */ function(e) {
+}({}), n = /* @__PURE__ */ function(e) {
 	return e[e.Down = 0] = "Down", e[e.Runs = 1] = "Runs", e[e.Paused = 2] = "Paused", e;
-}({}), i = /* @__PURE__ */ function(e) {
+}({}), r = /* @__PURE__ */ function(e) {
 	return e[e.Vote = 0] = "Vote", e[e.Append = 1] = "Append", e[e.Snapshot = 2] = "Snapshot", e;
-}({}), a = /* @__PURE__ */ function(e) {
+}({}), i = /* @__PURE__ */ function(e) {
 	return e[e.Silence = 0] = "Silence", e[e.Answered = 1] = "Answered", e[e.Granted = 2] = "Granted", e[e.Refused = 3] = "Refused", e;
-}({}), o = /* @__PURE__ */ function(e) {
+}({}), a = /* @__PURE__ */ function(e) {
 	return e[e.None = 0] = "None", e[e.Contradicts = 1] = "Contradicts", e[e.WithoutPlace = 2] = "WithoutPlace", e;
-}({}), s = (e) => (Math.round(e * 1e3 / t) / 1e3).toFixed(3), c = (e) => `${s(e)} s`;
-function l(t, n) {
-	let r = n.map((e) => t.servers[e]), i = r.map((e) => e.replace(/^server /, "")), a = e(i);
-	return !r.length || r[0] === i[0] ? a : `${r.length > 1 ? "servers" : "server"} ${a}`;
+}({}), 
+// src/picture/model.ts
+o = (t) => (Math.round(t * 1e3 / e) / 1e3).toFixed(3), s = (e) => `${o(e)} s`;
+function c(e, t) {
+	let n = t.map((t) => e.servers[t]), r = n.map((e) => e.replace(/^server /, "")), i = r.length < 2 ? r[0] ?? "" : `${r.slice(0, -1).join(", ")} and ${r[r.length - 1]}`;
+	return !n.length || n[0] === r[0] ? i : `${n.length > 1 ? "servers" : "server"} ${i}`;
 }
-var u = (e) => Math.max(Math.round(e.seconds * t), 1, ...e.findings.map((e) => e.at ?? 0));
-function d(e, t) {
+var l = (t) => Math.max(Math.round(t.seconds * e), 1, ...t.findings.map((e) => e.at ?? 0));
+function u(e, t) {
 	let n = new Set(t.roles.map(([, e]) => e)), r = new Intl.Collator("en", { numeric: !0 });
 	return [...n].sort((t, n) => r.compare(e.servers[t], e.servers[n]));
 }
-function f(e, t) {
-	let n = u(e), r = [], i = /* @__PURE__ */ new Map(), a = e.servers.map((e, t) => [
+function d(e, t) {
+	let n = l(e), r = [], i = /* @__PURE__ */ new Map(), a = e.servers.map((e, t) => [
 		n,
 		t,
 		null
@@ -39,34 +38,10 @@ function f(e, t) {
 	}
 	return r;
 }
-function p(e, t) {
-	let i = u(e), a = f(e, r.Down), o = [];
-	for (let r of d(e, t)) {
-		let e = t.roles.filter((e) => e[1] === r), s = a.filter((e) => e.server === r);
-		e.forEach(([t, , a, c], l) => {
-			let [u, d] = [t, e[l + 1]?.[0] ?? i];
-			for (let e of s) e.to <= u || e.from >= d || (e.from > u && o.push({
-				server: r,
-				from: u,
-				to: e.from,
-				role: a,
-				term: c
-			}), u = e.to, a = n.Follower);
-			d > u && o.push({
-				server: r,
-				from: u,
-				to: d,
-				role: a,
-				term: c
-			});
-		});
-	}
-	return o;
-}
-function m(e) {
-	let t = e.filter((e) => e.role === n.Leader), r = [];
-	return t.forEach((e, n) => {
-		for (let i of t.slice(n + 1)) {
+function f(e) {
+	let n = e.filter((e) => e.role === t.Leader), r = [];
+	return n.forEach((e, t) => {
+		for (let i of n.slice(t + 1)) {
 			let [t, n] = [Math.max(e.from, i.from), Math.min(e.to, i.to)];
 			e.server !== i.server && t < n && r.push({
 				from: t,
@@ -77,42 +52,41 @@ function m(e) {
 		}
 	}), r;
 }
-var h = (e, t) => {
+var p = (e, t) => {
 	let n = /* @__PURE__ */ new Map();
 	for (let [r, i, a] of e.ups) r <= t && n.set(i, a);
 	return n;
-}, g = (e, t) => e.cuts.findLast(([e]) => e <= t)?.[1] ?? [];
-function _(e, t) {
-	let n = /* @__PURE__ */ new Set(), r = g(e, t);
+}, m = (e, t) => e.cuts.findLast(([e]) => e <= t)?.[1] ?? [];
+function h(e, t) {
+	let n = /* @__PURE__ */ new Set(), r = m(e, t);
 	for (let e = 0; e < r.length; e += 2) n.add(`${r[e]}>${r[e + 1]}`);
 	return (e, t) => n.has(`${e}>${t}`);
 }
-function v(e, t) {
-	let n = [];
-	for (let r of e) {
-		let e = n.find((e) => !t(e[0], r) && !t(r, e[0]));
-		e ? e.push(r) : n.push([r]);
-	}
-	let r = new Map(n.flatMap((e, t) => e.map((e) => [e, t])));
-	return e.every((n) => e.every((e) => n === e || t(n, e) === (r.get(n) !== r.get(e)))) ? n : null;
-}
-function y(e, t, n) {
-	let r = _(e, n), i = v(t, r);
+function g(e, t, n) {
+	let r = h(e, n), i = function(e, t) {
+		let n = [];
+		for (let r of e) {
+			let e = n.find((e) => !t(e[0], r) && !t(r, e[0]));
+			e ? e.push(r) : n.push([r]);
+		}
+		let r = new Map(n.flatMap((e, t) => e.map((e) => [e, t])));
+		return e.every((n) => e.every((e) => n === e || t(n, e) === (r.get(n) !== r.get(e)))) ? n : null;
+	}(t, r);
 	if (i?.length === 1) return "the network is fully connected";
 	if (i) {
 		let t = i.filter((e) => e.length === 1).flat(), n = i.filter((e) => e.length > 1);
-		return n.length === 1 ? `${l(e, t)} ${t.length > 1 ? "are each" : "is"} partitioned from the others` : n.length ? `the network is split into ${i.length} partitions: ${i.map((t) => t.map((t) => l(e, [t]).replace(/^server /, "")).join(" ")).join(" | ")}` : "all servers are isolated";
+		return n.length === 1 ? `${c(e, t)} ${t.length > 1 ? "are each" : "is"} partitioned from the others` : n.length ? `the network is split into ${i.length} partitions: ${i.map((t) => t.map((t) => c(e, [t]).replace(/^server /, "")).join(" ")).join(" | ")}` : "all servers are isolated";
 	}
 	let a = t.flatMap((n) => {
 		let i = t.filter((e) => e !== n && r(e, n));
-		return i.length ? [`${l(e, [n])} cannot receive from ${l(e, i).replace(/^servers? /, "")}`] : [];
+		return i.length ? [`${c(e, [n])} cannot receive from ${c(e, i).replace(/^servers? /, "")}`] : [];
 	});
 	return a.slice(0, 3).join("; ") + (a.length > 3 ? " ..." : "");
 }
-function b(e, t, n) {
-	let r = u(e), i = [];
+function _(e, t, n) {
+	let r = l(e), i = [];
 	return e.cuts.forEach(([a], o) => {
-		let s = _(e, a), c = n.filter((e) => e !== t && (s(t, e) || s(e, t))), l = e.cuts[o + 1]?.[0] ?? r, u = i.at(-1);
+		let s = h(e, a), c = n.filter((e) => e !== t && (s(t, e) || s(e, t))), l = e.cuts[o + 1]?.[0] ?? r, u = i.at(-1);
 		u && u.to === a && u.others.join() === c.join() ? u.to = l : c.length && l > a && i.push({
 			from: a,
 			to: l,
@@ -120,286 +94,90 @@ function b(e, t, n) {
 		});
 	}), i;
 }
-function x(e, t, n, r) {
-	let i = 0, a = [];
-	for (let [o, s, c, l, u] of t.logs) {
-		if (o > r) break;
-		if (s === n) {
-			a = a.filter((e) => e.index > c && e.index < l), i = c;
-			for (let t = 0; t < u.length; t += 2) a.push({
-				index: l + t / 2,
-				term: u[t],
-				text: e.texts[u[t + 1]] ?? ""
-			});
-		}
-	}
-	let o = 0;
-	for (let [e, i, a] of t.applied) {
-		if (e > r) break;
-		i === n && (o = a);
-	}
-	return {
-		base: i,
-		slots: a,
-		applied: o
-	};
-}
-function S(e) {
-	let t = /* @__PURE__ */ new Map(), n = /* @__PURE__ */ new Set();
-	for (let r of e) for (let e of r.slots) {
-		if (e.index > r.applied) continue;
-		let i = t.get(e.index);
-		i && (i.text !== e.text || i.term !== e.term && i.term > 0 && e.term > 0) && n.add(e.index), t.set(e.index, e);
-	}
-	return n;
-}
-var C = (e, t) => e === t ? `index ${e}` : `indexes ${e} to ${t}`;
-function ee(e, t) {
-	let o = d(e, t), s = new Set(o), c = [], f = (e, t, n, r) => void c.push({
-		at: e,
-		text: t,
-		servers: n,
-		great: r
-	}), p = /* @__PURE__ */ new Map();
-	for (let [r, o, s, c] of t.roles) {
-		let [u, d] = p.get(o) ?? [n.Follower, 0];
-		p.set(o, [s, c]);
-		let m = l(e, [o]);
-		if (s === n.Leader) {
-			let n = t.messages.filter((e) => e[2] === i.Vote && e[3] === o && e[5] === c && e[6] === a.Granted);
-			f(r, `${m} becomes leader in term ${c}${n.length ? `, with votes from ${l(e, n.map((e) => e[4])).replace(/^servers? /, "")}` : ""}`, [o], !0);
-		} else s === n.Candidate ? f(r, `${m} requests votes in term ${c}`, [o], !1) : u === n.Leader && f(r, `${m} steps down${c > d ? ` after seeing term ${c}` : ""}`, [o], !0);
-	}
-	let m = /* @__PURE__ */ new Map();
-	for (let [t, n, i] of e.ups) {
-		let a = m.get(n);
-		if (m.set(n, i), !s.has(n) || a === void 0) continue;
-		let o = i === r.Down ? "goes down" : i === r.Paused ? "is paused" : a === r.Paused ? "resumes" : "restarts from its persisted state";
-		f(t, `${l(e, [n])} ${o}`, [n], !0);
-	}
-	let h = "the network is fully connected";
-	for (let [t] of e.cuts) {
-		let n = y(e, o, t);
-		n !== h && f(t, n, [], !0), h = n;
-	}
-	let g = /* @__PURE__ */ new Map();
-	for (let [r, i, a, o, s] of t.logs) {
-		let c = g.get(i) ?? {
-			base: 0,
-			terms: []
-		}, u = c.base + c.terms.length, d = l(e, [i]);
-		o <= u && o > a && f(r, `${d} truncates ${C(o, u)}${s.length ? " to match the leader’s log" : ""}`, [i], !0);
-		let p = o + s.length / 2 - 1;
-		if (s.length) {
-			let a = s[s.length - 2];
-			f(r, t.roles.findLast((e) => e[0] <= r && e[1] === i)?.[2] === n.Leader ? `${d} appends ${te(e, s)} at ${C(o, p)}` : `${d} stores ${C(o, p)} from term ${a}`, [i], !1);
-		}
-		let m = c.terms.slice(Math.max(a - c.base, 0), Math.max(o - c.base - 1, 0));
-		g.set(i, {
-			base: a,
-			terms: [...m, ...s.filter((e, t) => t % 2 == 0)]
-		});
-	}
-	let _ = 0;
-	for (let [n, r, i] of t.applied) i <= _ || (f(n, `${C(_ + 1, i)} committed: ${l(e, [r])} applies it first`.replace(/(indexes [^:]*): (.*) it /, "$1: $2 them "), [r], !1), _ = i);
-	for (let [t, n] of e.notes) f(t, n, [], !1);
-	for (let { text: t, at: n } of e.findings) n !== null && c.push({
-		at: n,
-		text: t,
-		servers: [],
-		great: !0,
-		wrong: !0
-	});
-	let v = u(e);
-	return c.filter((e) => e.at <= v).sort((e, t) => e.at - t.at || Number(e.wrong ?? !1) - Number(t.wrong ?? !1));
-}
-function te(e, t) {
+var v = (e, t) => e === t ? `index ${e}` : `indexes ${e} to ${t}`;
+function y(e, t) {
 	let n = t.filter((e, t) => t % 2 == 1).map((t) => e.texts[t] ?? "").filter((e) => e && e !== "·");
 	return n.length ? n.length > 3 ? `${n.slice(0, 2).join(", ")} and ${n.length - 2} more` : n.join(", ") : t.length === 2 ? "an entry" : `${t.length / 2} entries`;
 }
-function ne(e, n, r) {
-	let i = e.filter((e) => e.great && e.at < n);
-	return Math.max(0, Math.min(i.at(-r)?.at ?? 0, n - t / 2));
-}
-function re(e) {
-	let t = e.findings.map((e) => e.group || /\bgroup \d+\b/.exec(e.text)?.[0]), n = e.groups.filter((e) => e.roles.length > 0);
-	return n.find((e) => t.includes(e.name)) ?? n.find((e) => e.name !== "group 0") ?? n[0];
-}
-// src/picture/draw.ts
-function ie(e, t) {
-	return {
-		run: e,
-		group: t,
-		members: d(e, t),
-		bands: p(e, t),
-		moments: ee(e, t),
-		end: u(e)
-	};
-}
-var ae = 8, w = 62, T = 32, E = 46, D = 6.4, O = 21, oe = 12, se = 160, ce = 80, le = 22, k = (e) => e > 0 ? `t${(e - 1) % ae}` : "tz", A = (e) => e < 640 ? 34 : 88, j = (e) => e.replace(/[&<>"]/g, (e) => ({
+var b = 8, x = 62, S = 32, C = 46, w = 6.4, T = 21, E = 12, ee = 160, te = 80, ne = 22, D = (e) => e > 0 ? `t${(e - 1) % b}` : "tz", O = (e) => e < 640 ? 34 : 88, k = (e) => e.replace(/[&<>"]/g, (e) => ({
 	"&": "&amp;",
 	"<": "&lt;",
 	">": "&gt;",
 	"\"": "&quot;"
-})[e]), M = (e) => e.replace(/^server /, "S"), N = (e) => String(Math.round(e * 10) / 10);
-function P(e) {
-	let t = A(e.width), n = e.width - t - 10;
+})[e]), A = (e) => e.replace(/^server /, "S"), j = (e) => String(Math.round(e * 10) / 10);
+function M(e) {
+	let t = O(e.width), n = e.width - t - 10;
 	return (r) => t + (r - e.from) / (e.to - e.from) * n;
 }
-var F = (e, t) => {
-	let n = A(e.width);
+var N = (e, t) => {
+	let n = O(e.width);
 	return e.from + (t - n) / (e.width - n - 10) * (e.to - e.from);
-};
-function ue(e, n) {
-	let r = P(e), i = (e.to - e.from) / t / Math.max(e.width / 110, 2), a = 10 ** Math.floor(Math.log10(i)), o = [
-		1,
-		2,
-		5,
-		10
-	].map((e) => e * a).find((e) => e >= i), s = Math.max(0, -Math.floor(Math.log10(o) + 1e-9)), c = [];
-	for (let i = Math.ceil(e.from / t / o); i * o * t <= e.to; i++) {
-		let e = N(r(i * o * t));
-		c.push(`<line class="grid" x1="${e}" x2="${e}" y1="38" y2="${n}"/><text class="tick" x="${e}" y="32">${(i * o).toFixed(s)} s</text>`);
-	}
-	return c.join("");
-}
-var de = "<defs>\n<pattern id=\"cut\" width=\"7\" height=\"7\" patternUnits=\"userSpaceOnUse\" patternTransform=\"rotate(45)\"><rect class=\"cut-under\" width=\"7\" height=\"7\"/><rect class=\"cut-over\" width=\"3.5\" height=\"7\"/></pattern>\n<pattern id=\"ask\" width=\"9\" height=\"9\" patternUnits=\"userSpaceOnUse\" patternTransform=\"rotate(45)\"><rect class=\"ask-over\" width=\"4\" height=\"9\"/></pattern>\n<marker id=\"tip\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" markerHeight=\"7\" orient=\"auto-start-reverse\"><path class=\"tip\" d=\"M0 0 8 4 0 8z\"/></marker>\n<marker id=\"tip-lost\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" markerHeight=\"7\" orient=\"auto-start-reverse\"><path class=\"tip-lost\" d=\"M0 0 8 4 0 8z\"/></marker>\n<marker id=\"tip-thin\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"6\" markerHeight=\"6\" orient=\"auto-start-reverse\"><path class=\"tip-thin\" d=\"M0 1 8 4 0 7z\"/></marker>\n</defs>";
-function fe(e, t) {
-	let { run: i, members: a } = e, o = P(t), s = A(t.width), u = new Map(a.map((e, t) => [e, E + t * w])), d = (e, n) => n >= t.from && e <= t.to, p = (e, n) => {
-		let r = Math.max(o(e), s);
-		return [r, Math.max(Math.min(o(n), t.width - 10) - r, 1)];
-	}, h = [];
-	for (let e of a) {
-		let t = u.get(e), n = i.servers[e];
-		h.push(`<text class="lane" x="${s < 60 ? 4 : 8}" y="${t + 21}">${j(s < 60 ? M(n) : n)}</text>`);
-	}
-	for (let t of e.bands) {
-		if (!d(t.from, t.to)) continue;
-		let [e, r] = p(t.from, t.to), i = u.get(t.server), a = [
-			"follower",
-			"candidate",
-			"leader"
-		][t.role];
-		h.push(`<rect class="band ${a} ${k(t.term)}" x="${N(e)}" y="${i}" width="${N(r)}" height="${T}"/>`), t.role === n.Candidate && h.push(`<rect fill="url(#ask)" x="${N(e)}" y="${i}" width="${N(r)}" height="${T}"/>`);
-		let o = (t.role === n.Leader ? [
-			`leader, term ${t.term}`,
-			`leader t${t.term}`,
-			String(t.term)
-		] : t.role === n.Candidate ? [
-			`candidate, term ${t.term}`,
-			"candidate",
-			"cand.",
-			"?"
-		] : [`term ${t.term}`, String(t.term)]).find((e) => e.length * D + 12 <= r);
-		o && h.push(`<text class="words ${a}" x="${N(e + 6)}" y="${i + 21}">${o}</text>`);
-	}
-	for (let [e, t] of [[r.Down, "down"], [r.Paused, "paused"]]) for (let n of f(i, e)) {
-		let i = u.get(n.server);
-		if (i === void 0 || !d(n.from, n.to)) continue;
-		let [a, o] = p(n.from, n.to);
-		h.push(`<rect class="${e === r.Down ? "down" : "paused"}" x="${N(a)}" y="${i}" width="${N(o)}" height="${T}" rx="3"/>`), o > t.length * D + 12 && h.push(`<text class="words down-words" x="${N(a + 6)}" y="${i + 21}">${t}</text>`);
-	}
-	let g = f(i, r.Down);
-	for (let e of a) {
-		let t = u.get(e) + T + 2;
-		for (let n of b(i, e, a)) {
-			if (!d(n.from, n.to) || g.some((t) => t.server === e && t.from <= n.from && t.to >= n.to)) continue;
-			let [r, o] = p(n.from, n.to), s = n.others.length === a.length - 1 ? "all" : l(i, n.others).replace(/^servers? /, ""), c = [`partitioned from ${s}`, "partitioned"].find((e) => e.length * 5.6 + 10 <= o);
-			h.push(`<rect fill="url(#cut)" x="${N(r)}" y="${t}" width="${N(o)}" height="6"><title>${j(l(i, [e]))}: partitioned from ${j(s)}</title></rect>`), c && h.push(`<text class="cut-words" x="${N(r + 2)}" y="${t + 17}">${j(c)}</text>`);
-		}
-	}
-	h.push(...pe(e, t, u), ...me(e, t, u));
-	let _ = E + a.length * w, v = m(e.bands).filter((e) => d(e.from, e.to));
-	if (v.length) {
-		let e = t.width - 10;
-		for (let n of v.sort((e, t) => Number(t.terms[0] === t.terms[1]) - Number(e.terms[0] === e.terms[1]) || t.from - e.from)) {
-			let [r, i] = p(n.from, n.to), a = n.terms[0] === n.terms[1], o = (a ? [`TWO LEADERS IN TERM ${n.terms[0]}`, "TWO LEADERS"] : [
-				`two leaders, in terms ${Math.min(...n.terms)} and ${Math.max(...n.terms)}: the old leader cannot commit`,
-				"leaders in different terms: allowed",
-				"two leaders"
-			]).find((n) => n.length * (a ? 8 : 5.9) <= (a ? t.width - s : e - r)) ?? "", c = r + o.length * 8 > t.width - 10 && a;
-			e = Math.min(e, (c ? t.width - 10 - o.length * 8 : r) - 8), h.push(`<rect class="${a ? "rivals-wrong" : "rivals"}" x="${N(r)}" y="${_}" width="${N(Math.max(i, 2))}" height="6" rx="2"/>`, `<text class="${a ? "rivals-words-wrong" : "rivals-words"}" x="${N(c ? t.width - 10 : r)}" y="${_ + 19}"${c ? " text-anchor=\"end\"" : ""}>${o}</text>`);
-		}
-		_ += 28;
-	}
-	let y = he(e, t, _);
-	h.push(y.svg), _ += y.height;
-	let x = e.run.findings.filter((e) => e.at !== null && e.at >= t.from && e.at <= t.to).sort((e, t) => e.at - t.at).map(({ at: e, text: n }) => {
-		let r = o(e), i = `${c(e)}: ${n}`, a = t.width - 20;
-		if (t.width < 640) return `<line class="rule" x1="${N(r)}" x2="${N(r)}" y1="18" y2="${_}"/><text class="flag" x="${N(Math.min(r, t.width - 4))}" y="13" text-anchor="end">${c(e)}</text>`;
-		let s = i.length * 6.9 > a ? `${i.slice(0, Math.floor(a / 6.9) - 1)}…` : i, l = r + s.length * 6.9 > t.width - 4, u = l ? Math.max(r, s.length * 6.9 + 8) : r;
-		return `<line class="rule" x1="${N(r)}" x2="${N(r)}" y1="18" y2="${_}"/><text class="flag" x="${N(u)}" y="13"${l ? " text-anchor=\"end\"" : ""}>${j(s)}</text>`;
-	});
-	return {
-		svg: de + ue(t, _) + h.join("") + x.slice(0, 1).join(""),
-		height: _ + 4
-	};
-}
-function pe({ group: e }, n, r) {
-	let o = P(n), s = e.messages.filter(([e, t]) => e <= n.to && Math.max(e, t) >= n.from), c = s.filter((e) => e[2] !== i.Vote), l = s.filter((e) => e[2] === i.Vote), u = l.length > ce;
-	return [...c.length <= se ? c : [], ...l.filter((e) => !u || e[6] !== a.Silence)].flatMap(([e, s, c, l, u, d, f]) => {
-		let [p, m] = [r.get(l), r.get(u)];
-		if (p === void 0 || m === void 0 || e < n.from) return [];
-		let h = f === a.Silence, g = h ? e + t / 200 : e + (s - e) / 2, [_, v] = p < m ? [p + T, m] : [p, m + T], [y, b] = [o(e), Math.min(o(g), o(e) + 26)], x = c === i.Vote ? "vote" : "append", S = [
+}, re = "<defs>\n<pattern id=\"cut\" width=\"7\" height=\"7\" patternUnits=\"userSpaceOnUse\" patternTransform=\"rotate(45)\"><rect class=\"cut-under\" width=\"7\" height=\"7\"/><rect class=\"cut-over\" width=\"3.5\" height=\"7\"/></pattern>\n<pattern id=\"ask\" width=\"9\" height=\"9\" patternUnits=\"userSpaceOnUse\" patternTransform=\"rotate(45)\"><rect class=\"ask-over\" width=\"4\" height=\"9\"/></pattern>\n<marker id=\"tip\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" markerHeight=\"7\" orient=\"auto-start-reverse\"><path class=\"tip\" d=\"M0 0 8 4 0 8z\"/></marker>\n<marker id=\"tip-lost\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"7\" markerHeight=\"7\" orient=\"auto-start-reverse\"><path class=\"tip-lost\" d=\"M0 0 8 4 0 8z\"/></marker>\n<marker id=\"tip-thin\" viewBox=\"0 0 8 8\" refX=\"7\" refY=\"4\" markerWidth=\"6\" markerHeight=\"6\" orient=\"auto-start-reverse\"><path class=\"tip-thin\" d=\"M0 1 8 4 0 7z\"/></marker>\n</defs>";
+function ie({ group: t }, n, a) {
+	let o = M(n), s = t.messages.filter(([e, t]) => e <= n.to && Math.max(e, t) >= n.from), c = s.filter((e) => e[2] !== r.Vote), l = s.filter((e) => e[2] === r.Vote), u = l.length > te;
+	return [...c.length <= ee ? c : [], ...l.filter((e) => !u || e[6] !== i.Silence)].flatMap(([t, s, c, l, u, d, f]) => {
+		let [p, m] = [a.get(l), a.get(u)];
+		if (p === void 0 || m === void 0 || t < n.from) return [];
+		let h = f === i.Silence, g = h ? t + e / 200 : t + (s - t) / 2, [_, v] = p < m ? [p + S, m] : [p, m + S], [y, b] = [o(t), Math.min(o(g), o(t) + 26)], x = c === r.Vote ? "vote" : "append", C = [
 			"no response",
 			"replied",
 			"granted",
 			"rejected"
-		][f], C = [
+		][f], w = [
 			"RequestVote",
 			"AppendEntries or heartbeat",
 			"InstallSnapshot"
 		][c];
-		return [`<line class="${x} ${h ? "lost" : S}" x1="${N(y)}" y1="${_}" x2="${N(b)}" y2="${v}" marker-end="url(#tip${c === i.Vote ? h ? "-lost" : "" : "-thin"})"><title>${C} in term ${d}: ${S}</title></line>`];
+		return [`<line class="${x} ${h ? "lost" : C}" x1="${j(y)}" y1="${_}" x2="${j(b)}" y2="${v}" marker-end="url(#tip${c === r.Vote ? h ? "-lost" : "" : "-thin"})"><title>${w} in term ${d}: ${C}</title></line>`];
 	});
 }
-function me({ group: e }, t, n) {
-	let r = P(t), i = /* @__PURE__ */ new Map(), a = [];
+function ae({ group: e }, t, n) {
+	let r = M(t), i = /* @__PURE__ */ new Map(), a = [];
 	for (let [o, s, c] of e.applied) {
 		let e = n.get(s);
 		if (e === void 0 || c === 0 || o < t.from || o > t.to) continue;
 		let l = r(o), u = i.get(s);
-		if (u && l - u.x < le) {
+		if (u && l - u.x < ne) {
 			u.index = c;
 			continue;
 		}
 		let d = {
 			x: l,
-			y: e + T - 1,
+			y: e + S - 1,
 			index: c
 		};
 		i.set(s, d), a.push(d);
 	}
 	return a.map(({ x: e, y: t, index: n }) => {
 		let r = 3.5 + 2.9 * String(n).length;
-		return `<g class="applied"><title>applied up to index ${n}</title><rect x="${N(e - r)}" y="${t - 6.5}" width="${N(2 * r)}" height="13" rx="6.5"/><text x="${N(e)}" y="${t + 3.2}">${n}</text></g>`;
+		return `<g class="applied"><title>applied up to index ${n}</title><rect x="${j(e - r)}" y="${t - 6.5}" width="${j(2 * r)}" height="13" rx="6.5"/><text x="${j(e)}" y="${t + 3.2}">${n}</text></g>`;
 	});
 }
-function he({ run: e, end: t }, n, r) {
-	let i = P(n), a = e.spans.filter(([, , e, r]) => e <= n.to && (r < 0 ? t : r) >= n.from);
-	if (!a.length) return {
+function oe({ run: e, end: t }, n, r) {
+	let i = M(n), o = e.spans.filter(([, , e, r]) => e <= n.to && (r < 0 ? t : r) >= n.from);
+	if (!o.length) return {
 		svg: "",
 		height: 0
 	};
-	let s = A(n.width), c = new Set(e.spans.filter((e) => e[4] !== o.None).map(([e]) => e)), l = [...new Set(a.map(([e]) => e))].sort((e, t) => Number(c.has(t)) - Number(c.has(e)) || e.localeCompare(t, "en", { numeric: !0 })), u = l.slice(0, Math.max(oe, c.size)), d = new Map(u.map((e, t) => [e, r + 8 + t * O])), f = u.map((e) => `<text class="client" x="${s < 60 ? 4 : 8}" y="${d.get(e) + 12}">${j(s < 60 ? e.replace(/^(clerk|client) /, "c") : e)}</text>`);
-	for (let [e, r, o, c, l] of a) {
-		let a = d.get(e);
-		if (a === void 0) continue;
-		let u = Math.max(i(o), s), p = Math.max(Math.min(i(c < 0 ? t : c), n.width - 10) - u, 2), m = [
+	let s = O(n.width), c = new Set(e.spans.filter((e) => e[4] !== a.None).map(([e]) => e)), l = [...new Set(o.map(([e]) => e))].sort((e, t) => Number(c.has(t)) - Number(c.has(e)) || e.localeCompare(t, "en", { numeric: !0 })), u = l.slice(0, Math.max(E, c.size)), d = new Map(u.map((e, t) => [e, r + 8 + t * T])), f = u.map((e) => `<text class="client" x="${s < 60 ? 4 : 8}" y="${d.get(e) + 12}">${k(s < 60 ? e.replace(/^(clerk|client) /, "c") : e)}</text>`);
+	for (let [e, r, a, c, l] of o) {
+		let o = d.get(e);
+		if (o === void 0) continue;
+		let u = Math.max(i(a), s), p = Math.max(Math.min(i(c < 0 ? t : c), n.width - 10) - u, 2), m = [
 			"",
 			" contradicts",
 			" without-place"
 		][l], h = Math.floor((p - 6) / 5.9), g = h >= r.length ? r : h > 5 ? `${r.slice(0, h - 1)}…` : "";
-		f.push(`<g class="span${m}${c < 0 ? " open" : ""}"><title>${j(`${e}: ${r}${c < 0 ? " (no response)" : ""}`)}</title><rect x="${N(u)}" y="${a}" width="${N(p)}" height="16" rx="2"/>${g && `<text x="${N(u + 4)}" y="${a + 11.5}">${j(g)}</text>`}</g>`);
+		f.push(`<g class="span${m}${c < 0 ? " open" : ""}"><title>${k(`${e}: ${r}${c < 0 ? " (no response)" : ""}`)}</title><rect x="${j(u)}" y="${o}" width="${j(p)}" height="16" rx="2"/>${g && `<text x="${j(u + 4)}" y="${o + 11.5}">${k(g)}</text>`}</g>`);
 	}
 	let p = l.length - u.length;
-	return p && f.push(`<text class="client" x="${s}" y="${r + 18 + u.length * O}">and ${p} more clients</text>`), {
+	return p && f.push(`<text class="client" x="${s}" y="${r + 18 + u.length * T}">and ${p} more clients</text>`), {
 		svg: f.join(""),
-		height: 12 + (u.length + Number(p > 0)) * O
+		height: 12 + (u.length + Number(p > 0)) * T
 	};
 }
-function ge({ bands: e, members: t, run: n, end: r }, i) {
-	let a = P({
+function se({ bands: e, members: t, run: n, end: r }, i) {
+	let a = M({
 		from: 0,
 		to: r,
 		width: i
@@ -409,54 +187,51 @@ function ge({ bands: e, members: t, run: n, end: r }, i) {
 			"follower",
 			"candidate",
 			"leader"
-		][i]} ${k(s)}" x="${N(a(n))}" y="${c}" width="${N(Math.max(a(r) - a(n), .6))}" height="${o}"/>`;
-	}), c = 6 + t.length * (o + 1), l = n.findings.flatMap((e) => e.at === null ? [] : [`<line class="rule" x1="${N(a(e.at))}" x2="${N(a(e.at))}" y1="0" y2="${c}"/>`]);
+		][i]} ${D(s)}" x="${j(a(n))}" y="${c}" width="${j(Math.max(a(r) - a(n), .6))}" height="${o}"/>`;
+	}), c = 6 + t.length * (o + 1), l = n.findings.flatMap((e) => e.at === null ? [] : [`<line class="rule" x1="${j(a(e.at))}" x2="${j(a(e.at))}" y1="0" y2="${c}"/>`]);
 	return {
 		svg: s.join("") + l.join(""),
 		height: c
 	};
 }
-function _e({ run: e, group: n, members: o, bands: s }, c) {
-	let l = _(e, c), u = h(e, c), d = o.length > 5 ? 82 : 74, f = new Map(o.map((e, t) => {
+function ce({ run: t, group: a, members: o, bands: s }, c) {
+	let l = h(t, c), u = p(t, c), d = o.length > 5 ? 82 : 74, f = new Map(o.map((e, t) => {
 		let n = 2 * Math.PI * t / o.length - Math.PI / 2;
 		return [e, [120 + d * Math.cos(n), 108 + d * Math.sin(n)]];
-	})), p = (e) => u.get(e) === r.Down, m = [];
+	})), m = (e) => u.get(e) === n.Down, g = [];
 	o.forEach((e, t) => {
 		for (let n of o.slice(t + 1)) {
-			if (p(e) || p(n)) continue;
+			if (m(e) || m(n)) continue;
 			let [t, r] = [!l(e, n), !l(n, e)];
 			if (!t && !r) continue;
 			let [i, a] = t ? [e, n] : [n, e], [[o, s], [c, u]] = [f.get(i), f.get(a)], d = t && r ? [c, u] : [o + (c - o) * .78, s + (u - s) * .78];
-			m.push(`<line class="hears${t && r ? "" : " one-way"}" x1="${N(o)}" y1="${N(s)}" x2="${N(d[0])}" y2="${N(d[1])}"${t && r ? "" : " marker-end=\"url(#tip)\""}/>`);
+			g.push(`<line class="hears${t && r ? "" : " one-way"}" x1="${j(o)}" y1="${j(s)}" x2="${j(d[0])}" y2="${j(d[1])}"${t && r ? "" : " marker-end=\"url(#tip)\""}/>`);
 		}
 	});
-	for (let [e, r, o, s, l, u, d] of n.messages) {
-		let n = r < 0 || d === a.Silence ? e + t / 100 : r;
-		if (e > c || n < c || !f.has(s) || !f.has(l)) continue;
-		let p = Math.min(2 * ((c - e) / Math.max(n - e, 1)), 1) * .5 + .22, [[h, g], [_, v]] = [f.get(s), f.get(l)];
-		m.push(`<circle class="flying ${o === i.Vote ? "asking" : ""} ${k(u)}" cx="${N(h + (_ - h) * p)}" cy="${N(g + (v - g) * p)}" r="4.5"/>`);
+	for (let [t, n, o, s, l, u, d] of a.messages) {
+		let a = n < 0 || d === i.Silence ? t + e / 100 : n;
+		if (t > c || a < c || !f.has(s) || !f.has(l)) continue;
+		let p = Math.min(2 * ((c - t) / Math.max(a - t, 1)), 1) * .5 + .22, [[m, h], [_, v]] = [f.get(s), f.get(l)];
+		g.push(`<circle class="flying ${o === r.Vote ? "asking" : ""} ${D(u)}" cx="${j(m + (_ - m) * p)}" cy="${j(h + (v - h) * p)}" r="4.5"/>`);
 	}
-	for (let t of o) {
-		let [n, r] = f.get(t), i = s.find((e) => e.server === t && e.from <= c && c < e.to) ?? s.findLast((e) => e.server === t && e.from <= c), a = p(t) ? "down" : [
+	for (let e of o) {
+		let [n, r] = f.get(e), i = s.find((t) => t.server === e && t.from <= c && c < t.to) ?? s.findLast((t) => t.server === e && t.from <= c), a = m(e) ? "down" : [
 			"follower",
 			"candidate",
 			"leader"
-		][i?.role ?? 0], o = M(e.servers[t]);
-		m.push(`<g class="node ${a} ${k(i?.term ?? 0)}">${a === "leader" ? `<circle class="halo" cx="${N(n)}" cy="${N(r)}" r="24"/>` : ""}<circle cx="${N(n)}" cy="${N(r)}" r="19"/>${a === "candidate" ? `<circle fill="url(#ask)" cx="${N(n)}" cy="${N(r)}" r="19"/>` : ""}<text x="${N(n)}" y="${N(r + 1)}">${j(o)}</text><text class="term" x="${N(n)}" y="${N(r + 11.5)}">${p(t) ? "down" : `t${i?.term ?? 0}`}</text></g>`);
+		][i?.role ?? 0], o = A(t.servers[e]);
+		g.push(`<g class="node ${a} ${D(i?.term ?? 0)}">${a === "leader" ? `<circle class="halo" cx="${j(n)}" cy="${j(r)}" r="24"/>` : ""}<circle cx="${j(n)}" cy="${j(r)}" r="19"/>${a === "candidate" ? `<circle fill="url(#ask)" cx="${j(n)}" cy="${j(r)}" r="19"/>` : ""}<text x="${j(n)}" y="${j(r + 1)}">${k(o)}</text><text class="term" x="${j(n)}" y="${j(r + 11.5)}">${m(e) ? "down" : `t${i?.term ?? 0}`}</text></g>`);
 	}
-	return m.join("");
+	return g.join("");
 }
 // src/picture/main.ts
-var ve = 12, ye = 900, I = 60, L = 40, R = JSON.parse(document.getElementById("record").textContent), z = document.getElementById("picture"), B = (e) => j(e);
-function be() {
-	return R.findings.length ? R.findings.map((e, t) => `<section class="finding">
-      <p class="what">${e.at === null ? "" : `<button class="jump" data-at="${e.at}">${c(e.at)}</button> `}${t && e.at !== null ? "Earlier cause: " : ""}${B(e.text)}</p>
-      ${e.hint ? `<p class="hint">${B(e.hint[0].toUpperCase() + e.hint.slice(1))}. <span class="source">${B(e.source)}</span></p>` : ""}
-    </section>`).join("") : "<section class=\"finding right\"><p class=\"what\">No violations were found in this run.</p></section>";
-}
-z.innerHTML = `
-<header><h1>${B(R.about.title)}</h1><p class="soft">seed <span class="mono">${B(R.about.seed)}</span></p></header>
-${be()}
+var le = 12, ue = 900, de = 60, et = 40, P = JSON.parse(document.getElementById("record").textContent), F = document.getElementById("picture"), I = (e) => k(e);
+F.innerHTML = `
+<header><h1>${I(P.about.title)}</h1><p class="soft">seed <span class="mono">${I(P.about.seed)}</span></p></header>
+${P.findings.length ? P.findings.map((e, t) => `<section class="finding">
+      <p class="what">${e.at === null ? "" : `<button class="jump" data-at="${e.at}">${s(e.at)}</button> `}${t && e.at !== null ? "Earlier cause: " : ""}${I(e.text)}</p>
+      ${e.hint ? `<p class="hint">${I(e.hint[0].toUpperCase() + e.hint.slice(1))}. <span class="source">${I(e.source)}</span></p>` : ""}
+    </section>`).join("") : "<section class=\"finding right\"><p class=\"what\">No violations were found in this run.</p></section>"}
 <section class="panel timeline" aria-label="Timeline">
   <svg class="strip" role="img" aria-label="Overview of the run; click to jump to a time"></svg>
   <svg class="lanes" role="img" aria-label="Role of each server over time"></svg>
@@ -471,7 +246,7 @@ ${be()}
       <button data-go="out" title="Zoom out (-)" aria-label="Zoom out">−</button>
       <button data-go="all" class="wide" title="Show the whole run (0)">All</button>
     </span>
-    ${R.groups.filter((e) => e.roles.length).length > 1 ? `<label class="groups">Group <select>${R.groups.filter((e) => e.roles.length).map((e) => `<option>${B(e.name)}</option>`).join("")}</select></label>` : ""}
+    ${P.groups.filter((e) => e.roles.length).length > 1 ? `<label class="groups">Group <select>${P.groups.filter((e) => e.roles.length).map((e) => `<option>${I(e.name)}</option>`).join("")}</select></label>` : ""}
     <p class="now" aria-live="polite"></p>
   </div>
 </section>
@@ -484,113 +259,319 @@ ${be()}
 <p>Each server has a lane, and each term has a color. A band is solid for a leader, pale for a follower, striped for a candidate and dark while the server is down. Stripes below a lane show when the server was partitioned and from which peers. Thick arrows are vote requests, drawn red and dashed if there was no response. Thin arrows carry entries and heartbeats. A numbered dot shows the last applied index. The red line marks the violation.</p>
 <p>Use the left and right arrow keys to step through events, and hold Shift to step through major events only. Press Space to play or pause, + and − to zoom, and 0 to show the whole run. Click a lane to jump to that time.</p>
 </details>
-<footer class="soft small">To replay this run: <code>${B(R.about.again)}</code></footer>`;
-var V = (e) => z.querySelector(e), H = {
-	strip: V(".strip"),
-	lanes: V(".lanes"),
-	ring: V(".ring")
-}, U, W, G, K, q;
-function xe(e) {
-	U = ie(R, e);
-	let n = U.moments.findIndex((e) => e.wrong), [r] = m(U.bands);
-	G = n >= 0 ? n : r ? U.moments.findLastIndex((e) => e.at <= r.from) : U.moments.length - 1;
-	let i = z.querySelector(".finding.right");
-	if (i && r) {
-		let [e, t] = [...r.terms].sort((e, t) => e - t);
-		i.innerHTML = `<p class="what"><button class="jump" data-at="${r.from}">${c(r.from)}</button> ${B(l(R, r.servers))} are both leaders, in terms ${e} and ${t}</p>
+<footer class="soft small">To replay this run: <code>${I(P.about.again)}</code></footer>`;
+var L = (e) => F.querySelector(e), R = {
+	strip: L(".strip"),
+	lanes: L(".lanes"),
+	ring: L(".ring")
+}, z, B, V, H, U;
+function W(a) {
+	z = (
+	// src/picture/draw.ts
+	function(e, a) {
+		return {
+			run: e,
+			group: a,
+			members: u(e, a),
+			bands: function(e, r) {
+				let i = l(e), a = d(e, n.Down), o = [];
+				for (let n of u(e, r)) {
+					let e = r.roles.filter((e) => e[1] === n), s = a.filter((e) => e.server === n);
+					e.forEach(([r, , a, c], l) => {
+						let [u, d] = [r, e[l + 1]?.[0] ?? i];
+						for (let e of s) e.to <= u || e.from >= d || (e.from > u && o.push({
+							server: n,
+							from: u,
+							to: e.from,
+							role: a,
+							term: c
+						}), u = e.to, a = t.Follower);
+						d > u && o.push({
+							server: n,
+							from: u,
+							to: d,
+							role: a,
+							term: c
+						});
+					});
+				}
+				return o;
+			}(e, a),
+			moments: function(e, a) {
+				let o = u(e, a), s = new Set(o), d = [], f = (e, t, n, r) => void d.push({
+					at: e,
+					text: t,
+					servers: n,
+					great: r
+				}), p = /* @__PURE__ */ new Map();
+				for (let [n, o, s, l] of a.roles) {
+					let [u, d] = p.get(o) ?? [t.Follower, 0];
+					p.set(o, [s, l]);
+					let m = c(e, [o]);
+					if (s === t.Leader) {
+						let t = a.messages.filter((e) => e[2] === r.Vote && e[3] === o && e[5] === l && e[6] === i.Granted);
+						f(n, `${m} becomes leader in term ${l}${t.length ? `, with votes from ${c(e, t.map((e) => e[4])).replace(/^servers? /, "")}` : ""}`, [o], !0);
+					} else s === t.Candidate ? f(n, `${m} requests votes in term ${l}`, [o], !1) : u === t.Leader && f(n, `${m} steps down${l > d ? ` after seeing term ${l}` : ""}`, [o], !0);
+				}
+				let m = /* @__PURE__ */ new Map();
+				for (let [t, r, i] of e.ups) {
+					let a = m.get(r);
+					if (m.set(r, i), !s.has(r) || a === void 0) continue;
+					let o = i === n.Down ? "goes down" : i === n.Paused ? "is paused" : a === n.Paused ? "resumes" : "restarts from its persisted state";
+					f(t, `${c(e, [r])} ${o}`, [r], !0);
+				}
+				let h = "the network is fully connected";
+				for (let [t] of e.cuts) {
+					let n = g(e, o, t);
+					n !== h && f(t, n, [], !0), h = n;
+				}
+				let _ = /* @__PURE__ */ new Map();
+				for (let [n, r, i, o, s] of a.logs) {
+					let l = _.get(r) ?? {
+						base: 0,
+						terms: []
+					}, u = l.base + l.terms.length, d = c(e, [r]);
+					o <= u && o > i && f(n, `${d} truncates ${v(o, u)}${s.length ? " to match the leader’s log" : ""}`, [r], !0);
+					let p = o + s.length / 2 - 1;
+					if (s.length) {
+						let i = s[s.length - 2];
+						f(n, a.roles.findLast((e) => e[0] <= n && e[1] === r)?.[2] === t.Leader ? `${d} appends ${y(e, s)} at ${v(o, p)}` : `${d} stores ${v(o, p)} from term ${i}`, [r], !1);
+					}
+					let m = l.terms.slice(Math.max(i - l.base, 0), Math.max(o - l.base - 1, 0));
+					_.set(r, {
+						base: i,
+						terms: [...m, ...s.filter((e, t) => t % 2 == 0)]
+					});
+				}
+				let b = 0;
+				for (let [t, n, r] of a.applied) r <= b || (f(t, `${v(b + 1, r)} committed: ${c(e, [n])} applies it first`.replace(/(indexes [^:]*): (.*) it /, "$1: $2 them "), [n], !1), b = r);
+				for (let [t, n] of e.notes) f(t, n, [], !1);
+				for (let { text: t, at: n } of e.findings) n !== null && d.push({
+					at: n,
+					text: t,
+					servers: [],
+					great: !0,
+					wrong: !0
+				});
+				let x = l(e);
+				return d.filter((e) => e.at <= x).sort((e, t) => e.at - t.at || Number(e.wrong ?? !1) - Number(t.wrong ?? !1));
+			}(e, a),
+			end: l(e)
+		};
+	})(P, a);
+	let o = z.moments.findIndex((e) => e.wrong), [p] = f(z.bands);
+	V = o >= 0 ? o : p ? z.moments.findLastIndex((e) => e.at <= p.from) : z.moments.length - 1;
+	let m = F.querySelector(".finding.right");
+	if (m && p) {
+		let [e, t] = [...p.terms].sort((e, t) => e - t);
+		m.innerHTML = `<p class="what"><button class="jump" data-at="${p.from}">${s(p.from)}</button> ${I(c(P, p.servers))} are both leaders, in terms ${e} and ${t}</p>
       <p class="hint">No violations were found. Raft allows this: the old leader can no longer reach a quorum, so it cannot commit new entries. It steps down as soon as it sees the higher term. <span class="source">Raft, section 5.1</span></p>`;
 	}
-	K = U.moments[G]?.at ?? U.end;
-	let a = ne(U.moments, K, ve), o = n < 0 && r ? r.to - K + t / 4 : (K - a) * .06;
-	W = {
-		from: a,
-		to: Math.min(K + o, U.end * 1.02),
-		width: H.lanes.clientWidth || 900
-	}, J();
+	H = z.moments[V]?.at ?? z.end;
+	let h = function(t, n, r) {
+		let i = t.filter((e) => e.great && e.at < n);
+		return Math.max(0, Math.min(i.at(-r)?.at ?? 0, n - e / 2));
+	}(z.moments, H, le), _ = o < 0 && p ? p.to - H + e / 4 : (H - h) * .06;
+	B = {
+		from: h,
+		to: Math.min(H + _, z.end * 1.02),
+		width: R.lanes.clientWidth || 900
+	}, G();
 }
-function J() {
-	W.width = Math.max(H.lanes.clientWidth, 280), Se(H.strip, ge(U, W.width)), Se(H.lanes, fe(U, W)), we();
+function G() {
+	B.width = Math.max(R.lanes.clientWidth, 280), K(R.strip, se(z, B.width)), K(R.lanes, function(r, i) {
+		let { run: a, members: o } = r, l = M(i), u = O(i.width), p = new Map(o.map((e, t) => [e, C + t * x])), m = (e, t) => t >= i.from && e <= i.to, h = (e, t) => {
+			let n = Math.max(l(e), u);
+			return [n, Math.max(Math.min(l(t), i.width - 10) - n, 1)];
+		}, g = [];
+		for (let e of o) {
+			let t = p.get(e), n = a.servers[e];
+			g.push(`<text class="lane" x="${u < 60 ? 4 : 8}" y="${t + 21}">${k(u < 60 ? A(n) : n)}</text>`);
+		}
+		for (let e of r.bands) {
+			if (!m(e.from, e.to)) continue;
+			let [n, r] = h(e.from, e.to), i = p.get(e.server), a = [
+				"follower",
+				"candidate",
+				"leader"
+			][e.role];
+			g.push(`<rect class="band ${a} ${D(e.term)}" x="${j(n)}" y="${i}" width="${j(r)}" height="${S}"/>`), e.role === t.Candidate && g.push(`<rect fill="url(#ask)" x="${j(n)}" y="${i}" width="${j(r)}" height="${S}"/>`);
+			let o = (e.role === t.Leader ? [
+				`leader, term ${e.term}`,
+				`leader t${e.term}`,
+				String(e.term)
+			] : e.role === t.Candidate ? [
+				`candidate, term ${e.term}`,
+				"candidate",
+				"cand.",
+				"?"
+			] : [`term ${e.term}`, String(e.term)]).find((e) => e.length * w + 12 <= r);
+			o && g.push(`<text class="words ${a}" x="${j(n + 6)}" y="${i + 21}">${o}</text>`);
+		}
+		for (let [e, t] of [[n.Down, "down"], [n.Paused, "paused"]]) for (let r of d(a, e)) {
+			let i = p.get(r.server);
+			if (i === void 0 || !m(r.from, r.to)) continue;
+			let [a, o] = h(r.from, r.to);
+			g.push(`<rect class="${e === n.Down ? "down" : "paused"}" x="${j(a)}" y="${i}" width="${j(o)}" height="${S}" rx="3"/>`), o > t.length * w + 12 && g.push(`<text class="words down-words" x="${j(a + 6)}" y="${i + 21}">${t}</text>`);
+		}
+		let v = d(a, n.Down);
+		for (let e of o) {
+			let t = p.get(e) + S + 2;
+			for (let n of _(a, e, o)) {
+				if (!m(n.from, n.to) || v.some((t) => t.server === e && t.from <= n.from && t.to >= n.to)) continue;
+				let [r, i] = h(n.from, n.to), s = n.others.length === o.length - 1 ? "all" : c(a, n.others).replace(/^servers? /, ""), l = [`partitioned from ${s}`, "partitioned"].find((e) => e.length * 5.6 + 10 <= i);
+				g.push(`<rect fill="url(#cut)" x="${j(r)}" y="${t}" width="${j(i)}" height="6"><title>${k(c(a, [e]))}: partitioned from ${k(s)}</title></rect>`), l && g.push(`<text class="cut-words" x="${j(r + 2)}" y="${t + 17}">${k(l)}</text>`);
+			}
+		}
+		g.push(...ie(r, i, p), ...ae(r, i, p));
+		let y = C + o.length * x, b = f(r.bands).filter((e) => m(e.from, e.to));
+		if (b.length) {
+			let e = i.width - 10;
+			for (let t of b.sort((e, t) => Number(t.terms[0] === t.terms[1]) - Number(e.terms[0] === e.terms[1]) || t.from - e.from)) {
+				let [n, r] = h(t.from, t.to), a = t.terms[0] === t.terms[1], o = (a ? [`TWO LEADERS IN TERM ${t.terms[0]}`, "TWO LEADERS"] : [
+					`two leaders, in terms ${Math.min(...t.terms)} and ${Math.max(...t.terms)}: the old leader cannot commit`,
+					"leaders in different terms: allowed",
+					"two leaders"
+				]).find((t) => t.length * (a ? 8 : 5.9) <= (a ? i.width - u : e - n)) ?? "", s = n + o.length * 8 > i.width - 10 && a;
+				e = Math.min(e, (s ? i.width - 10 - o.length * 8 : n) - 8), g.push(`<rect class="${a ? "rivals-wrong" : "rivals"}" x="${j(n)}" y="${y}" width="${j(Math.max(r, 2))}" height="6" rx="2"/>`, `<text class="${a ? "rivals-words-wrong" : "rivals-words"}" x="${j(s ? i.width - 10 : n)}" y="${y + 19}"${s ? " text-anchor=\"end\"" : ""}>${o}</text>`);
+			}
+			y += 28;
+		}
+		let T = oe(r, i, y);
+		g.push(T.svg), y += T.height;
+		let E = r.run.findings.filter((e) => e.at !== null && e.at >= i.from && e.at <= i.to).sort((e, t) => e.at - t.at).map(({ at: e, text: t }) => {
+			let n = l(e), r = `${s(e)}: ${t}`, a = i.width - 20;
+			if (i.width < 640) return `<line class="rule" x1="${j(n)}" x2="${j(n)}" y1="18" y2="${y}"/><text class="flag" x="${j(Math.min(n, i.width - 4))}" y="13" text-anchor="end">${s(e)}</text>`;
+			let o = r.length * 6.9 > a ? `${r.slice(0, Math.floor(a / 6.9) - 1)}…` : r, c = n + o.length * 6.9 > i.width - 4, u = c ? Math.max(n, o.length * 6.9 + 8) : n;
+			return `<line class="rule" x1="${j(n)}" x2="${j(n)}" y1="18" y2="${y}"/><text class="flag" x="${j(u)}" y="13"${c ? " text-anchor=\"end\"" : ""}>${k(o)}</text>`;
+		});
+		return {
+			svg: re + function(t, n) {
+				let r = M(t), i = (t.to - t.from) / e / Math.max(t.width / 110, 2), a = 10 ** Math.floor(Math.log10(i)), o = [
+					1,
+					2,
+					5,
+					10
+				].map((e) => e * a).find((e) => e >= i), s = Math.max(0, -Math.floor(Math.log10(o) + 1e-9)), c = [];
+				for (let i = Math.ceil(t.from / e / o); i * o * e <= t.to; i++) {
+					let t = j(r(i * o * e));
+					c.push(`<line class="grid" x1="${t}" x2="${t}" y1="38" y2="${n}"/><text class="tick" x="${t}" y="32">${(i * o).toFixed(s)} s</text>`);
+				}
+				return c.join("");
+			}(i, y) + g.join("") + E.slice(0, 1).join(""),
+			height: y + 4
+		};
+	}(z, B)), tt();
 }
-function Se(e, t) {
-	e.setAttribute("viewBox", `0 0 ${W.width} ${t.height}`), e.style.height = `${t.height}px`, e.innerHTML = t.svg;
+function K(e, t) {
+	e.setAttribute("viewBox", `0 0 ${B.width} ${t.height}`), e.style.height = `${t.height}px`, e.innerHTML = t.svg;
 }
-function Ce(e, t) {
+function q(e, t) {
 	e.querySelector(".cursor")?.remove(), e.insertAdjacentHTML("beforeend", `<g class="cursor">${t}</g>`);
 }
-function we() {
-	let e = (e) => e.viewBox.baseVal.height, t = P(W)(K);
-	Ce(H.lanes, t < 0 ? "" : `<line x1="${t}" x2="${t}" y1="22" y2="${e(H.lanes)}"/><path d="M${t - 6} 22h12l-6 8z"/>`);
-	let n = P({
+function tt() {
+	let e = (e) => e.viewBox.baseVal.height, r = M(B)(H);
+	q(R.lanes, r < 0 ? "" : `<line x1="${r}" x2="${r}" y1="22" y2="${e(R.lanes)}"/><path d="M${r - 6} 22h12l-6 8z"/>`);
+	let i = M({
 		from: 0,
-		to: U.end,
-		width: W.width
-	}), [r, i] = [n(Math.max(W.from, 0)), n(Math.min(W.to, U.end))];
-	Ce(H.strip, `<rect class="window" x="${r}" y="0.5" width="${Math.max(i - r, 3)}" height="${e(H.strip) - 1}" rx="3"/><line x1="${n(K)}" x2="${n(K)}" y1="0" y2="${e(H.strip)}"/>`), H.ring.innerHTML = _e(U, K), V(".sides").textContent = y(R, U.members, K), V(".when").textContent = `at ${c(K)}`;
-	let a = U.moments[G];
-	V(".now").textContent = a && a.at === K ? `${c(K)}: ${a.text}` : c(K), Te(), Ee();
+		to: z.end,
+		width: B.width
+	}), [a, c] = [i(Math.max(B.from, 0)), i(Math.min(B.to, z.end))];
+	q(R.strip, `<rect class="window" x="${a}" y="0.5" width="${Math.max(c - a, 3)}" height="${e(R.strip) - 1}" rx="3"/><line x1="${i(H)}" x2="${i(H)}" y1="0" y2="${e(R.strip)}"/>`), R.ring.innerHTML = ce(z, H), L(".sides").textContent = g(P, z.members, H), L(".when").textContent = `at ${s(H)}`;
+	let l = z.moments[V];
+	L(".now").textContent = l && l.at === H ? `${s(H)}: ${l.text}` : s(H), function() {
+		let { members: e, group: r } = z, i = e.map((e) => function(e, t, n, r) {
+			let i = 0, a = [];
+			for (let [o, s, c, l, u] of t.logs) {
+				if (o > r) break;
+				if (s === n) {
+					a = a.filter((e) => e.index > c && e.index < l), i = c;
+					for (let t = 0; t < u.length; t += 2) a.push({
+						index: l + t / 2,
+						term: u[t],
+						text: e.texts[u[t + 1]] ?? ""
+					});
+				}
+			}
+			let o = 0;
+			for (let [e, i, a] of t.applied) {
+				if (e > r) break;
+				i === n && (o = a);
+			}
+			return {
+				base: i,
+				slots: a,
+				applied: o
+			};
+		}(P, r, e, H)), a = function(e) {
+			let t = /* @__PURE__ */ new Map(), n = /* @__PURE__ */ new Set();
+			for (let r of e) for (let e of r.slots) {
+				if (e.index > r.applied) continue;
+				let i = t.get(e.index);
+				i && (i.text !== e.text || i.term !== e.term && i.term > 0 && e.term > 0) && n.add(e.index), t.set(e.index, e);
+			}
+			return n;
+		}(i), o = Math.max(1, ...i.map((e) => e.base + e.slots.length)), c = Math.max(1, Math.min(o - de + 1, ...a)), l = Array.from({ length: Math.min(o - c + 1, de) }, (e, t) => c + t), u = p(P, H), d = `<tr><th scope="col">index</th>${l.map((e) => `<th scope="col"${a.has(e) ? " class=\"clash\"" : ""}>${e}</th>`).join("")}</tr>`, f = i.map((r, i) => {
+			let s = e[i], d = z.bands.findLast((e) => e.server === s && e.from <= H), f = u.get(s) === n.Down ? "down" : `${[
+				"follower",
+				"candidate",
+				"leader"
+			][d?.role ?? 0]} t${d?.term ?? 0}`, p = new Map(r.slots.map((e) => [e.index, e])), m = l.map((e) => {
+				let t = p.get(e);
+				if (!t) return e <= r.base ? "<td><span class=\"slot compacted\" title=\"compacted into the snapshot\">▪</span></td>" : "<td></td>";
+				let n = [e <= r.applied ? "committed" : "", a.has(e) ? "clash" : ""].join(" ");
+				return `<td><span class="slot ${D(t.term)} ${n}" title="index ${e}, term ${t.term}: ${I(t.text)}">${t.term || "?"}<small>${I(t.text.length > 6 ? `${t.text.slice(0, 5)}…` : t.text)}</small></span></td>`;
+			}), h = r.base + r.slots.length, g = h < o && o - c > 8 ? ` <span class="role">(ends at ${h})</span>` : "";
+			return `<tr><th scope="row">${I(A(P.servers[s]))} <span class="role ${[
+				"",
+				"asks",
+				"leads"
+			][d?.role ?? t.Follower]}">${f}</span>${g}</th>${m.join("")}</tr>`;
+		}), m = L(".logs .scroll");
+		m.innerHTML = H >= r.logsFrom && r.logs.length ? `<table>${d}${f.join("")}</table>` : `<p class="soft">${r.logs.length ? `Logs were recorded starting at ${s(r.logsFrom)}.` : "No logs were recorded. Either nothing was proposed, or the recorder cannot access this implementation’s logs."}</p>`;
+		let h = m.querySelector("th.clash");
+		m.scrollLeft = h ? h.offsetLeft - m.clientWidth / 2 : m.scrollWidth;
+	}(), function() {
+		let e = L(".story ol"), t = Math.max(0, V - et / 2);
+		e.innerHTML = z.moments.slice(t, t + et).map((e, n) => `<li class="${e.great ? "great" : ""}${e.wrong ? " wrong" : ""}"${t + n === V ? " aria-current=\"true\"" : ""}><button data-moment="${t + n}" tabindex="-1"><span class="mono">${o(e.at)}</span> ${I(e.text)}</button></li>`).join("");
+		let n = e.querySelector("[aria-current]");
+		n && (e.scrollTop = n.offsetTop - e.clientHeight / 2);
+	}();
 }
-function Te() {
-	let { members: e, group: t } = U, i = e.map((e) => x(R, t, e, K)), a = S(i), o = Math.max(1, ...i.map((e) => e.base + e.slots.length)), s = Math.max(1, Math.min(o - I + 1, ...a)), l = Array.from({ length: Math.min(o - s + 1, I) }, (e, t) => s + t), u = h(R, K), d = `<tr><th scope="col">index</th>${l.map((e) => `<th scope="col"${a.has(e) ? " class=\"clash\"" : ""}>${e}</th>`).join("")}</tr>`, f = i.map((t, i) => {
-		let c = e[i], d = U.bands.findLast((e) => e.server === c && e.from <= K), f = u.get(c) === r.Down ? "down" : `${[
-			"follower",
-			"candidate",
-			"leader"
-		][d?.role ?? 0]} t${d?.term ?? 0}`, p = new Map(t.slots.map((e) => [e.index, e])), m = l.map((e) => {
-			let n = p.get(e);
-			if (!n) return e <= t.base ? "<td><span class=\"slot compacted\" title=\"compacted into the snapshot\">▪</span></td>" : "<td></td>";
-			let r = [e <= t.applied ? "committed" : "", a.has(e) ? "clash" : ""].join(" ");
-			return `<td><span class="slot ${k(n.term)} ${r}" title="index ${e}, term ${n.term}: ${B(n.text)}">${n.term || "?"}<small>${B(n.text.length > 6 ? `${n.text.slice(0, 5)}…` : n.text)}</small></span></td>`;
-		}), h = t.base + t.slots.length, g = h < o && o - s > 8 ? ` <span class="role">(ends at ${h})</span>` : "";
-		return `<tr><th scope="row">${B(M(R.servers[c]))} <span class="role ${[
-			"",
-			"asks",
-			"leads"
-		][d?.role ?? n.Follower]}">${f}</span>${g}</th>${m.join("")}</tr>`;
-	}), p = V(".logs .scroll");
-	p.innerHTML = K >= t.logsFrom && t.logs.length ? `<table>${d}${f.join("")}</table>` : `<p class="soft">${t.logs.length ? `Logs were recorded starting at ${c(t.logsFrom)}.` : "No logs were recorded. Either nothing was proposed, or the recorder cannot access this implementation’s logs."}</p>`;
-	let m = p.querySelector("th.clash");
-	p.scrollLeft = m ? m.offsetLeft - p.clientWidth / 2 : p.scrollWidth;
+function J(e) {
+	V = Math.min(Math.max(e, 0), z.moments.length - 1), H = z.moments[V]?.at ?? 0, Y();
 }
-function Ee() {
-	let e = V(".story ol"), t = Math.max(0, G - L / 2);
-	e.innerHTML = U.moments.slice(t, t + L).map((e, n) => `<li class="${e.great ? "great" : ""}${e.wrong ? " wrong" : ""}"${t + n === G ? " aria-current=\"true\"" : ""}><button data-moment="${t + n}" tabindex="-1"><span class="mono">${s(e.at)}</span> ${B(e.text)}</button></li>`).join("");
-	let n = e.querySelector("[aria-current]");
-	n && (e.scrollTop = n.offsetTop - e.clientHeight / 2);
+function Y() {
+	let e = B.to - B.from;
+	H < B.from || H > B.to ? (B.from = Math.max(0, H - e / 2), B.to = B.from + e, G()) : tt();
 }
-function Y(e) {
-	G = Math.min(Math.max(e, 0), U.moments.length - 1), K = U.moments[G]?.at ?? 0, De();
-}
-function De() {
-	let e = W.to - W.from;
-	K < W.from || K > W.to ? (W.from = Math.max(0, K - e / 2), W.to = W.from + e, J()) : we();
-}
-function Oe(e) {
-	K = Math.min(Math.max(e, 0), U.end);
-	let t = U.moments.findIndex((e) => e.at > K);
-	G = Math.max((t < 0 ? U.moments.length : t) - 1, 0), De();
+function nt(e) {
+	H = Math.min(Math.max(e, 0), z.end);
+	let t = z.moments.findIndex((e) => e.at > H);
+	V = Math.max((t < 0 ? z.moments.length : t) - 1, 0), Y();
 }
 function X(e, t) {
-	let n = G + e;
-	for (; t && U.moments[n] && !U.moments[n].great;) n += e;
-	Y(n);
+	let n = V + e;
+	for (; t && z.moments[n] && !z.moments[n].great;) n += e;
+	J(n);
 }
-function Z(e, n = K) {
-	let r = Math.min(Math.max((W.to - W.from) * e, t / 200), U.end * 1.02), i = Math.min(Math.max((n - W.from) / (W.to - W.from), 0), 1);
-	W.from = Math.max(0, n - i * r), W.to = W.from + r, J();
+function Z(t, n = H) {
+	let r = Math.min(Math.max((B.to - B.from) * t, e / 200), z.end * 1.02), i = Math.min(Math.max((n - B.from) / (B.to - B.from), 0), 1);
+	B.from = Math.max(0, n - i * r), B.to = B.from + r, G();
 }
 function Q(e) {
-	clearInterval(q), q = e ? setInterval(() => G >= U.moments.length - 1 ? Q(!1) : X(1, !1), ye) : void 0, V("[data-go=play]").textContent = e ? "Pause" : "Play";
+	clearInterval(U), U = e ? setInterval(() => V >= z.moments.length - 1 ? Q(!1) : X(1, !1), ue) : void 0, L("[data-go=play]").textContent = e ? "Pause" : "Play";
 }
-var ke = {
-	first: () => Y(0),
+var rt = {
+	first: () => J(0),
 	back: (e) => X(-1, e),
 	on: (e) => X(1, e),
-	last: () => Y(U.moments.length - 1),
+	last: () => J(z.moments.length - 1),
 	in: () => Z(.5),
 	out: () => Z(2),
 	all: () => Z(1e400),
-	play: () => Q(q === void 0)
-}, Ae = {
+	play: () => Q(U === void 0)
+}, it = {
 	ArrowLeft: "back",
 	ArrowRight: "on",
 	Home: "first",
@@ -601,23 +582,23 @@ var ke = {
 	"-": "out",
 	0: "all"
 };
-z.addEventListener("click", (e) => {
+F.addEventListener("click", (e) => {
 	let t = e.target.closest("[data-go], [data-at], [data-moment]");
 	if (!t) return;
 	let { go: n, at: r, moment: i } = t.dataset;
-	n !== "play" && Q(!1), n && ke[n](e.shiftKey), r && Oe(Number(r)), i && Y(Number(i));
+	n !== "play" && Q(!1), n && rt[n](e.shiftKey), r && nt(Number(r)), i && J(Number(i));
 }), document.addEventListener("keydown", (e) => {
-	let t = Ae[e.key], n = e.target;
-	!t || e.ctrlKey || e.metaKey || e.altKey || n.closest("select") || e.key === " " && n.closest("button, summary") || (e.preventDefault(), t !== "play" && Q(!1), ke[t](e.shiftKey));
+	let t = it[e.key], n = e.target;
+	!t || e.ctrlKey || e.metaKey || e.altKey || n.closest("select") || e.key === " " && n.closest("button, summary") || (e.preventDefault(), t !== "play" && Q(!1), rt[t](e.shiftKey));
 });
-for (let [e, t] of [[H.lanes, !1], [H.strip, !0]]) {
+for (let [e, t] of [[R.lanes, !1], [R.strip, !0]]) {
 	let n = (n) => {
 		let r = n.clientX - e.getBoundingClientRect().left;
-		Oe(F(t ? {
+		nt(N(t ? {
 			from: 0,
-			to: U.end,
-			width: W.width
-		} : W, r));
+			to: z.end,
+			width: B.width
+		} : B, r));
 	};
 	e.addEventListener("pointerdown", (t) => {
 		t.button === 0 && (Q(!1), n(t), t.pointerType === "mouse" && e.setPointerCapture(t.pointerId));
@@ -625,13 +606,16 @@ for (let [e, t] of [[H.lanes, !1], [H.strip, !0]]) {
 		e.hasPointerCapture(t.pointerId) && n(t);
 	});
 }
-H.lanes.addEventListener("wheel", (e) => {
-	e.ctrlKey && (e.preventDefault(), Z(e.deltaY > 0 ? 1.25 : .8, F(W, e.clientX - H.lanes.getBoundingClientRect().left)));
-}, { passive: !1 }), z.querySelector("select")?.addEventListener("change", (e) => {
-	xe(R.groups.find((t) => t.name === e.target.value));
+R.lanes.addEventListener("wheel", (e) => {
+	e.ctrlKey && (e.preventDefault(), Z(e.deltaY > 0 ? 1.25 : .8, N(B, e.clientX - R.lanes.getBoundingClientRect().left)));
+}, { passive: !1 }), F.querySelector("select")?.addEventListener("change", (e) => {
+	W(P.groups.find((t) => t.name === e.target.value));
 });
-var $ = re(R);
+var $ = function(e) {
+	let t = e.findings.map((e) => e.group || /\bgroup \d+\b/.exec(e.text)?.[0]), n = e.groups.filter((e) => e.roles.length > 0);
+	return n.find((e) => t.includes(e.name)) ?? n.find((e) => e.name !== "group 0") ?? n[0];
+}(P);
 if ($) {
-	let e = z.querySelector("select");
-	e && (e.value = $.name), xe($), new ResizeObserver(() => W.width !== Math.max(H.lanes.clientWidth, 280) && J()).observe(H.lanes);
+	let e = F.querySelector("select");
+	e && (e.value = $.name), W($), new ResizeObserver(() => B.width !== Math.max(R.lanes.clientWidth, 280) && G()).observe(R.lanes);
 }
