@@ -76,7 +76,7 @@ PYTHON
 section tools tools
 [ -z "$failed" ] || exit 1
 section lock lock
-section types npx tsc --noEmit
+section types npm run --silent check
 section unit npx vitest run
 section built built
 section size size
