@@ -1,12 +1,11 @@
 // Launches the system's Chromium in headless mode, and provides checks that apply to every page.
 
 import { mkdirSync, readFileSync } from 'node:fs'
-import { createRequire } from 'node:module'
 import { join } from 'node:path'
 import { type Browser, type BrowserContextOptions, chromium, type Page } from 'playwright-core'
 import { expect } from 'vitest'
 
-const AXE = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8')
+const AXE = readFileSync(new URL(import.meta.resolve('axe-core/axe.min.js')), 'utf8')
 const OUTPUT = join(import.meta.dirname, 'output')
 export const PATIENCE_MS = 45_000 // for steps that take a second on an idle machine
 
