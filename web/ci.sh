@@ -2,7 +2,7 @@
 # The script behind `make ci-web`. It checks types, runs the unit and browser tests, and verifies that the
 # committed assets match a fresh build and are in the wheel. Later sections run even if an earlier one fails.
 cd "$(dirname "$0")" || exit 2
-python=../.venv/bin/python
+python=$(cd .. && pwd)/.venv/bin/python
 chromium=${CHROMIUM:-/usr/bin/chromium}
 failed=""
 
@@ -55,8 +55,8 @@ size() {
 # The wheel must include the built assets, because users may not have Node.js.
 wheel() {
     into=$(mktemp -d)
-    $python -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$into" .. &&
-        $python - "$into" <<'PYTHON'
+    "$python" -m pip wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$into" .. &&
+        "$python" - "$into" <<'PYTHON'
 import sys
 from pathlib import Path
 from zipfile import ZipFile
