@@ -239,7 +239,7 @@ lint-workflows:  ## check .github/workflows with actionlint, which comes from co
 
 # The built files are committed, so that users do not need Node.js.
 web:  ## build the web UI and the simulator's viewer from web/ (needs Node.js 26 or newer)
-	cd web && npm ci --no-fund --no-audit --loglevel=error && npx tsc --noEmit && npx vite build && npx vite build --config picture.config.ts
+	cd web && npm ci --no-fund --no-audit --loglevel=error && npm run --silent check && npx vite build && npx vite build --config picture.config.ts
 
 ci-web: $(DEV_STAMP)  ## check the web UI: reproducible build, types, unit tests and browser tests
 	$(call TERMINATE_AFTER,$(WEB_SECONDS_MAX)) web/ci.sh

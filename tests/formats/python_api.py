@@ -51,14 +51,19 @@ def functions(name: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 def annotated_types(annotated: Any) -> set[Any]:
     """Return this project's types that appear in the annotations of a function or class."""
-    hints = typing.get_type_hints(annotated, _namespace(annotated.__module__))
+    namespace = _namespace(annotated.__module__)
+    owner = namespace.get(annotated.__qualname__.partition(".")[0])
+    parameters = {one.__name__: one for one in getattr(owner, "__type_params__", ())}
+    hints = typing.get_type_hints(annotated, namespace, parameters)
     return {one for hint in hints.values() for one in _parts(hint) if is_ours(one)}
 
 
 def _parts(hint: Any) -> Iterator[Any]:
     if isinstance(hint, typing.TypeVar):
         return
-    if isinstance(hint, list):  # The parameters of a Callable.
+    if isinstance(hint, typing.TypeAliasType):
+        arguments = (hint.__value__,)
+    elif isinstance(hint, list):  # The parameters of a Callable.
         arguments = tuple(hint)
     else:
         yield typing.get_origin(hint) or hint

@@ -142,7 +142,7 @@ def _an_import(cluster: Cluster, tmp_path: Path) -> None:
     (site / "link").symlink_to(site / "b")
     whole = cluster.cli("import", str(site), "--prefix", "again/")
     assert (whole.status, whole.out[:16]) == (1, b"3 files, 6 bytes"), "only regular files count"
-    assert "skipped 'link': symbolic link to a directory\n" in whole.err
+    assert "skipped 'again/link': symbolic link to a directory\n" in whole.err
     (site / "pipe").unlink()
     (site / "link").unlink()
     (site / "large").write_bytes(bytes(1024 * 1024 + 1))

@@ -76,7 +76,7 @@ _ROWS = (
     (
         "Z11", "fsspec reports that a file does not exist if the lookup fails",
         _cut("fsspec isfile-revocation"),
-        Edit("shardkv.filesystem", "except (FileNotFoundError, InvalidArgument):",
+        Edit("shardkv.filesystem", "except FileNotFoundError, InvalidArgument:",
              "except Exception:"),
     ),
     (

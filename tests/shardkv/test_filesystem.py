@@ -219,6 +219,7 @@ def write_to(file, text):
 
 # In a cycle, a compressor may try to write its trailer after the file was discarded.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.filterwarnings("ignore:unclosed GzipFile:ResourceWarning")
 @pytest.mark.parametrize("in_cycle", [False, pytest.param(True, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 @pytest.mark.parametrize("writer", WRITERS)
@@ -258,6 +259,8 @@ def test_finalizer_can_write_a_file_of_its_own(fs):
     assert fs.cat_file("journal") == b"whole"
 
 
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.filterwarnings("ignore:unclosed GzipFile:ResourceWarning")
 @pytest.mark.parametrize("compression", [None, "gzip"])
 @pytest.mark.parametrize("mode", ["w", "wb"])
 def test_transaction_does_not_publish_a_file_that_was_never_closed(fs, mode, compression):
@@ -265,6 +268,7 @@ def test_transaction_does_not_publish_a_file_that_was_never_closed(fs, mode, com
 
     with pytest.raises(shardkv.FileNotWritten, match="never closed"), fs.transaction:
         write_to(fs.open("f", mode, compression=compression), "half of it")
+    gc.collect()  # The exception's traceback keeps the file in a cycle.
 
     assert fs.cat_file("f") == b"old"
 

@@ -49,7 +49,9 @@ ONE_ENTRY_AT_A_TIME = ScenarioConfig(
 
 @pytest.fixture(autouse=True)
 def _long_overload(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The spike is three times as long as usual. Some seeds then need over 30 s to recover."""
     monkeypatch.setattr("simulator.overload.BUSY_SECONDS", 15.0)
+    monkeypatch.setattr("simulator.overload.RECOVERY_SECONDS", 45.0)
 
 
 @pytest.mark.release

@@ -12,9 +12,9 @@ from shardctrler.types import ShardConfig, ShardId
 from shardkv.common.limits import RESTARTS_MAX
 from shardkv.common.routing import SlotRouting
 from shardkv.group.migration.reserve import FREE_BYTES_MIN
+from shardkv.group.server import transfer_throttle
 from shardkv.group.statemachine.phases import Phase
 from shardkv.store.async_store import AsyncStore
-from shardkv.util.rate_limit import RateLimit
 from simulator.cluster import SimCluster
 from tests.support.paced_moves import report_free_bytes
 
@@ -80,7 +80,7 @@ def test_source_serves_shard_while_target_disk_is_full(
     monkeypatch.setattr("shardkv.group.server.transfer_source.CHANGE_ROWS_MAX", 50)
     # In one batch the whole shard would arrive at once.
     monkeypatch.setattr("shardkv.group.server.transfer_throttle.IDLE_BATCH_CHUNKS", 1)
-    monkeypatch.setattr(RateLimit.__init__, "__defaults__", (100_000.0,))
+    monkeypatch.setattr(transfer_throttle, "TRANSFER_BYTES_PER_SECOND", 100_000.0)
 
     async def main() -> None:
         placement = {CONTROLLER: NODES[:3], ONE: NODES[:3], TWO: NODES[3:6]}
@@ -185,7 +185,7 @@ async def slowly_joined(cluster: SimCluster) -> tuple[AsyncStore, Any, ShardConf
 
 @pytest.fixture
 def slow_copies(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(RateLimit.__init__, "__defaults__", (20_000.0,))
+    monkeypatch.setattr(transfer_throttle, "TRANSFER_BYTES_PER_SECOND", 20_000.0)
 
 
 @pytest.mark.release

@@ -42,6 +42,7 @@ from raft.ports import DiskSnapshot, Reader, Write
 from tests.support.descriptors import open_descriptors
 from tests.support.platforms import needs_linux
 
+IN_TABLES = replace(DATA_OPTIONS, batch_value_bytes=1 << 16, bulk_value_bytes=1 << 16)
 REPOSITORY = Path(__file__).parents[3]
 
 
@@ -95,7 +96,7 @@ def test_space_is_reclaimed_after_long_delete_run(
     count, slice_ = 10_000, 500
 
     async def main() -> None:
-        disk = LevelDB.create(tmp_path)
+        disk = LevelDB.create(tmp_path, IN_TABLES)
         for shard in (1, 2, 3):
             for at in range(0, count, slice_):
                 disk.write([(key_of(shard, n), os.urandom(500)) for n in range(at, at + slice_)])
@@ -187,7 +188,7 @@ def test_scattered_deletes_are_reclaimed_when_disk_is_full(
     count = 3000
 
     async def main() -> None:
-        disk = LevelDB.create(tmp_path)
+        disk = LevelDB.create(tmp_path, IN_TABLES)
         for n in range(count):
             disk.write([(b"%d" % (n % 10) + key_of(1, n), os.urandom(4000))])
         await disk.flush()
@@ -1234,8 +1235,7 @@ def test_open_tables_hold_no_file_descriptors(tmp_path: Path) -> None:
     """LevelDB maps each table and closes it, so 1,000 tables fit the usual limit of 1,024 files."""
 
     async def main() -> None:
-        in_tables = replace(DATA_OPTIONS, batch_value_bytes=1 << 16, bulk_value_bytes=1 << 16)
-        disk = LevelDB.create(tmp_path / "db", replace(in_tables, write_buffer_bytes=1 << 20))
+        disk = LevelDB.create(tmp_path / "db", replace(IN_TABLES, write_buffer_bytes=1 << 20))
         before = open_descriptors()
         keys = [b"%d" % n for n in range(1_000)]
         for key in keys:

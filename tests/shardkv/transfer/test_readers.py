@@ -241,7 +241,7 @@ REJECTED = [
     ('[\n{"key": "a", "value": 1},\n]', 2, "trailing comma in array"),
     ('{"a":\n[1,\n]}', 2, "trailing comma"),
     ("[]\nx", 2, "invalid character"),
-    ('{"a": ' + "[" * 100_000, 1, "nested too deeply"),
+    ('{"a": ' + "[" * 1_000_000, 1, "nested too deeply"),
 ]
 
 
@@ -314,7 +314,9 @@ def test_json_values_keep_their_spelling() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", TABLES)
-def test_readers_do_not_hold_the_file_in_memory(kind: str) -> None:
+def test_readers_do_not_hold_the_file_in_memory(kind: str, monkeypatch) -> None:
+    # The search for an export's header reads one line, up to this limit.
+    monkeypatch.setattr("shardkv.transfer.formats.encoding.RECORD_CHARACTERS_MAX", 100_000)
     data = written(kind, [(b"%d" % number, b"v" * 4000, None) for number in range(2000)])
     file = io.BytesIO(data.replace(b"\n", b"") if kind == "json" else data)
     tracemalloc.start()

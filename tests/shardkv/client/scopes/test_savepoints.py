@@ -88,7 +88,7 @@ async def test_changing_a_ttl_in_a_scope_rewrites_the_key(kv, scope, ttl):
         async with locked(kv):
             await change()
     value, version, remaining = await done(kv.get_with_ttl("a"))
-    assert (value, remaining) == (b"1", pytest.approx(ttl, rel=0.1))
+    assert (value, remaining) == (b"1", ttl and pytest.approx(ttl, rel=0.1))
     assert version > before
 
 
