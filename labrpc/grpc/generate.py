@@ -1,10 +1,10 @@
 """Generate Python code from this directory's .proto files: `python -m labrpc.grpc.generate`.
 
-This requires grpcio-tools 1.75.0, the oldest supported version, because generated code rejects a
+This requires grpcio-tools 1.75.1, the oldest supported version, because generated code rejects a
 runtime that is older than its generator. That version pins protobuf below 7, so use a separate
 environment:
 
-    python -m venv /tmp/proto && /tmp/proto/bin/pip install grpcio-tools==1.75.0
+    python -m venv /tmp/proto && /tmp/proto/bin/pip install grpcio-tools==1.75.1
     /tmp/proto/bin/python -m labrpc.grpc.generate
 """
 
@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-GENERATOR: Final = "1.75.0"
+GENERATOR: Final = "1.75.1"
 HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[1]
 PROTOS: Final = ("kv.proto", "wire.proto")

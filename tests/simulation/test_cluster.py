@@ -256,15 +256,16 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
 
 @pytest.mark.release
 def test_shard_migrated_without_its_sessions_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    def forgetful(machine: StoreMachine, held: HeldShard, install: Install, rows: Rows) -> Answer:
-        answer = original(machine, held, install, rows)
-        prefix = machine.shards[install.shard].prefix + SESSIONS
-        for key, _ in list(rows.range(prefix, prefix + ROW_KEYS_END)):
-            rows.delete(key)
+    def forgetful(machine: StoreMachine, held: HeldShard, step, rows: Rows) -> Answer:
+        answer = original(machine, held, step, rows)
+        if isinstance(step, Install):
+            prefix = machine.shards[step.shard].prefix + SESSIONS
+            for key, _ in list(rows.range(prefix, prefix + ROW_KEYS_END)):
+                rows.delete(key)
         return answer
 
-    original = StoreMachine._install
-    monkeypatch.setattr(StoreMachine, "_install", forgetful)
+    original = StoreMachine._migrate
+    monkeypatch.setattr(StoreMachine, "_migrate", forgetful)
 
     with pytest.raises(
         RunFailed, match=r"S4: shard \d+, configuration \d+: group \d froze different sessions"

@@ -14,7 +14,7 @@ from shardkv.errors import LockTimeout
 from shardkv.group.server import locks
 from shardkv.group.server.group import GroupServer
 from shardkv.protocol.locks import QueueRequest, QueueStatus
-from shardkv.recipes.locks import Claim, Lock
+from shardkv.recipes.locks import QUERY_SECONDS, Claim, Lock, list_claims
 from shardkv.store.async_store import AsyncStore
 from simulator.lock_runs import play
 from simulator.observer import InvariantBroken
@@ -81,7 +81,7 @@ def looks_at_the_queue_once(patch: pytest.MonkeyPatch) -> None:
     """Treat a claim as first in the queue as soon as its predecessor is gone."""
 
     async def comes_first(self: Lock, claim: Claim, until: float) -> bool:
-        claims = await self._list_claims(values=False)
+        claims = await list_claims(self._store, self._prefix, QUERY_SECONDS, values=False)
         at = next((at for at, row in enumerate(claims) if row.key == claim.key), 0)
         if at and not await self._wait_until_gone(claims[at - 1], until):
             raise LockTimeout("too late")

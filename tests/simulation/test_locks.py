@@ -500,7 +500,7 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
     negative if the holder was sure for too long.
     """
     if kv_sure is not None:
-        for bound in ("_SURE", "_LOST"):
+        for bound in ("SURE_FRACTION", "LOST_FRACTION"):
             monkeypatch.setattr(f"shardkv.recipes.lock_queue.{bound}", kv_sure)
     found: list[float] = []
 

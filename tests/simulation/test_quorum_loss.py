@@ -189,5 +189,7 @@ def test_version_reuse_after_recovery_breaks_c11(
         self.epoch_start = 0
 
     monkeypatch.setattr(HeldShard, "refresh", broken)
+    # A restart also raises the versions, which would hide this bug.
+    monkeypatch.setattr("shardkv.group.statemachine.shard.version_floor", lambda *_: 0)
 
     assert broken_by(QUORUM_LOSS) == "C11"

@@ -365,7 +365,7 @@ def replies_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
     """Start a new leader's clocks before it has applied its predecessor's entries."""
 
     async def begin(self: KeyExpirer) -> None:
-        self._start_grace_period()
+        self._is_opening = False
         self._clocks.become_leader()
         self._term = self._replica.core.term
 

@@ -90,7 +90,7 @@ class Python:
 
 
 class DuringUpgrade(Python):
-    level = 6
+    level = 8
 
 
 class Fenced(Python):
