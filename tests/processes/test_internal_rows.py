@@ -1,4 +1,4 @@
-"""Tests bulk operations on internal rows with the command line, the blocking client and 0.5.0."""
+"""Tests bulk operations on internal rows with the command line and the blocking client."""
 
 import json
 
@@ -25,9 +25,15 @@ def restore(kv):
     kv.batch([shardkv.Put(each.key, each.value, ttl=each.ttl) for each in EXAMPLES])
 
 
+def exists(kv, key):
+    try:
+        return kv.get(key) is not None
+    except shardkv.IsARedisCollection:
+        return True
+
+
 def existing(kv):
-    values = kv.get_many([each.key for each in EXAMPLES])
-    return {key for key, value in values.items() if value is not None}
+    return {each.key for each in EXAMPLES if exists(kv, each.key)}
 
 
 @pytest.mark.parametrize("form", FORMS, ids=lambda form: form.name)

@@ -367,7 +367,7 @@ def replies_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
     async def begin(self: KeyExpirer) -> None:
         self._is_opening = False
         self._clocks.become_leader()
-        self._term = self._replica.core.term
+        self._started_in = self._replica.core.term, self._machine.level
 
     patch.setattr(KeyExpirer, "_start_clocks", begin)
 

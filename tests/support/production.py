@@ -26,7 +26,11 @@ DATA_SURVIVED = Command("shardkv get canary", ("alive",))
 _SUBNET = "10.0.0"
 _ADDRESSES = {f"n{number}": f"{_SUBNET}.1{number}" for number in range(1, 6)}
 _PATH = "/opt/shardkv/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_PYTHON = Path(sys.base_prefix).resolve()
+_KEPT = _PYTHON.relative_to("/") if _PYTHON.is_relative_to("/opt") else "opt/unused"
+"""Where the interpreter stays visible if it is installed in `/opt`, which each machine replaces."""
 _MOUNTS = f"""set -e
+mkdir -p {_KEPT} && mount --bind {_PYTHON} {_KEPT}
 mount --bind {ROOT} opt/clone
 mount --bind {sys.prefix} opt/venv
 mount --rbind opt /opt
