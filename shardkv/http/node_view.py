@@ -12,7 +12,7 @@ from shardkv.cluster.healing.healer import Healer
 from shardkv.cluster.verify.scrubber import Scrubber
 from shardkv.datadir.node_directory import NodeDatabases
 from shardkv.diagnosis.events import EventLog
-from shardkv.diagnosis.health import Finding
+from shardkv.diagnosis.health import PENDING, Finding, Kind
 from shardkv.diagnosis.readiness import local_findings
 from shardkv.diagnosis.replication import desired_replication
 from shardkv.diagnosis.shard_availability import unserved_here
@@ -68,6 +68,8 @@ class StartingNode(NamedTuple):
     access: Callable[[], AccessStats] = AccessStats
     self_check: Callable[[bool], SelfCheck] = lambda _: SelfCheck()
     """Returns the node's latest report on itself, with its details if the argument is true."""
+    is_creating_admin: Callable[[], bool] = lambda: False
+    """Returns whether the node admits no client yet, because it is creating the first user."""
 
 
 class RunningNode(NamedTuple):
@@ -159,4 +161,8 @@ def findings_of(
     synced = () if node.event_recorder is None else node.event_recorder.synced_groups
     progress = node_progress(node.host, node.assembly.service)
     check = node.start.self_check(show_details)
-    return local_findings(status, node.view, synced, progress, check, warnings)
+    found = local_findings(status, node.view, synced, progress, check, warnings)
+    if node.start.is_creating_admin():
+        text = f"{status.node} admits no client until the user admin exists"
+        found.append(Finding(Kind.NODE_STARTING, PENDING, text, status.node))
+    return found

@@ -52,14 +52,16 @@ class Threads:
 def test_failure_is_reported_when_budget_ends_during_earlier_seed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    now, others_are_over = [0.0], Event()
+    now, first_has_begun, others_are_over = [0.0], Event(), Event()
     monkeypatch.setattr(time, "perf_counter", lambda: now[0])
 
     def fake_run(seed: int, config: ScenarioConfig) -> cli.Result:
         if seed == 1:
+            first_has_begun.set()
             assert others_are_over.wait(60)
         if seed < 3:
             return right(seed, config)
+        assert first_has_begun.wait(60)
         now[0] = 11.0
         others_are_over.set()
         return wrong(seed, config)

@@ -261,6 +261,7 @@ class SimFront:
         if node._cluster.heal is None:
             self._admin.serve(node.transport)
         node.transport.serve(REPORT, admin.rpc_handler(ReportRequest, self._admin._report))
+        self.is_creating_admin = False
         starting = StartingNode(
             node=str(node.name),
             directory=directory,
@@ -269,6 +270,7 @@ class SimFront:
             load=self.load,
             storage=self.storage,
             frames=lambda: {"sent": 2, "dropped": 1, "received": 2, "failed": 1},
+            is_creating_admin=lambda: self.is_creating_admin,
         )
         start = 1_800_000_000.0
         self.front = NodeHttp(

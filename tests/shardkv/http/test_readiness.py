@@ -76,6 +76,18 @@ def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.slow
+def test_a_node_is_not_ready_while_it_creates_the_first_user(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        assert (await world.http.get("/readyz")).status == 200
+        world.fronts[0].is_creating_admin = True
+        answer = await world.http.get("/readyz")
+        assert answer.status == 503
+        assert "until the user admin exists" in answer.json()["reasons"][0]
+
+    with_world(tmp_path, scenario)
+
+
 def test_one_leaderless_group_does_not_make_the_node_unready() -> None:
     """The node still serves the keys of all other groups, whether or not it hosts them."""
     status = node("n1", replica(1, gid=1, leader=""), replica(1, gid=2, leader="n2"))._replace(
