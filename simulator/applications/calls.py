@@ -5,7 +5,7 @@ import re
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
-from functools import partial, wraps
+from functools import wraps
 from pathlib import PurePath
 from types import FrameType
 from typing import Any, Final
@@ -64,8 +64,8 @@ def caller(frame: FrameType | None) -> str:
 def show(value: object) -> str:
     if name := CLASSES.get(type(value)):
         return name
-    is_named = inspect.isroutine(value) and not isinstance(value, partial)
-    text = value.__name__ if is_named else repr(value)
+    # A `partial` counts as a routine, but has no name.
+    text = getattr(value, "__name__", repr(value)) if inspect.isroutine(value) else repr(value)
     text = re.sub(r"( object)? at 0x[0-9a-f]+|\n", "", text)
     return text if len(text) <= VALUE_CHARACTERS_MAX else text[:VALUE_CHARACTERS_MAX] + "..."
 
