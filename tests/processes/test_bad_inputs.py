@@ -334,8 +334,8 @@ async def refuse_everywhere(
         with pytest.raises(Refused, match=rule) as refused:
             await hand.send(where, operation)
         assert refused.value.code == "INVALID_ARGUMENT"
-        good, bad = (await hand.send(where, Get(where), operation)).results
-        assert isinstance(good, Row) and bad == Answer(Code.BAD_COMMAND)
+        with pytest.raises(Refused, match=rule):
+            await hand.send(where, Get(where), operation)
 
 
 def test_oversized_and_malformed_frames_are_rejected(cluster: Cluster) -> None:

@@ -334,7 +334,7 @@ def test_green_threads_share_a_client_without_blocking_each_other(endpoint: str,
     assert "start a cluster with `shardkv up`" in refusal
 
 
-NEEDED = ("grpc", "google", "msgpack", "typing_extensions")
+NEEDED = ("grpc", "google", "hpack", "msgpack", "typing_extensions")
 """The packages that the client's dependencies install."""
 ALONE = """
 import sys, shardkv
@@ -358,7 +358,7 @@ except ModuleNotFoundError as error:
 
 
 def test_the_client_is_installed_without_the_server(endpoint: str, tmp_path: Path) -> None:
-    """The client needs only three libraries. The wheel is built from the sdist, as `build` does."""
+    """The client needs only a few libraries. The wheel is built from the sdist, as `build` does."""
     from hatchling.builders.sdist import SdistBuilder
 
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "env"], check=True)

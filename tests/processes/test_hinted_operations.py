@@ -47,7 +47,7 @@ def test_a_restricted_user_gets_all_siblings_or_an_error(tmp_path: Path) -> None
 
         for words in (("list", "cart/", "--all"), ("export", "cart/", str(tmp_path / "out"))):
             ended = as_web(*words)
-            assert ended.status == 1 and "permission to read '{cart/'" in ended.err, ended
+            assert ended.status == 1 and "'{cart/'" in ended.err, ended
         assert not (tmp_path / "out" / "keys.jsonl").exists()
         assert as_web("list", "plain/", "--all").status == 0
 

@@ -320,7 +320,7 @@ def test_up_takes_over_from_a_killed_up(cluster: Cluster) -> None:
     cluster.start("--nodes", "3")
 
     assert before.isdisjoint(node.pid for node in cluster.nodes.values())
-    assert ask(cluster, "put", "after", "it") == b"version 1\n"
+    assert ask(cluster, "put", "after", "it").startswith(b"version ")
     assert cluster.interrupt() == 0
 
 

@@ -178,7 +178,9 @@ def _register_operations(history: Sequence[Call]) -> list[Operation]:
         if call.outcome == "mismatch":
             assert found != call.if_version, f"refused at the expected version: {call}"
         elif call.kind == "put" and found:
-            assert call.version == found + 1, f"applied at another version: {call}"
+            # A restart raises the versions to the time in microseconds.
+            step = call.version - found
+            assert step == 1 or step > 100_000, f"applied at another version: {call}"
         if found in value_of:
             read = call._replace(kind="get", value=value_of[found], version=found, outcome="ok")
             operations.append(_operation(read))

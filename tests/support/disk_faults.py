@@ -51,7 +51,7 @@ class Disk:
         self.path = directory / "mnt"
         self.path.mkdir()
         with self._image.open("wb") as image:
-            image.truncate(96 * 1024 * 1024)
+            image.truncate(512 * 1024 * 1024)
         self._mounts = 0
 
     def mount(self) -> None:
