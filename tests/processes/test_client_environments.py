@@ -388,7 +388,9 @@ def test_the_client_is_installed_without_the_server(endpoint: str, tmp_path: Pat
     assert done.returncode == 0, done.stderr
     numbers, refusal = done.stdout.splitlines()
     assert numbers == "2 2000000"
-    assert "'shardkv.node' is not part of the installed distribution `shardkv-client`" in refusal
+    assert (
+        "'shardkv.embedded' is not part of the installed distribution `shardkv-client`" in refusal
+    )
 
     for name in ("pytest", "_pytest", "pluggy", "iniconfig", "packaging", "pygments", "py"):
         place = Path(find_spec(name).origin)
