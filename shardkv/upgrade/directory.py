@@ -24,6 +24,7 @@ from zlib import crc32
 
 import msgpack
 
+from raft import file_checks
 from raft.disk import records
 from raft.disk.leveldb_options import LevelDBOptions
 from raft.ports import Disk, Write
@@ -58,8 +59,7 @@ def remove_second_links(database: Path) -> None:
     They would retain the space of those files. A link is removed only if the database has the same
     file under its own name, so no data is lost.
     """
-    links = database / "second-links"
-    for link in links.glob("*.*.*.link"):
+    for link in file_checks.entries(database / "second-links", ".link"):
         with suppress(FileNotFoundError):  # LevelDB had already deleted the file.
             if os.path.samestat(link.lstat(), (database / link.name.rsplit(".", 2)[0]).lstat()):
                 link.unlink()

@@ -1,7 +1,6 @@
 """Tests for measuring compaction debt, and for manual compactions that must not block writers."""
 
 import asyncio
-from contextlib import nullcontext
 from pathlib import Path
 from threading import Event
 from types import SimpleNamespace
@@ -85,7 +84,6 @@ def test_a_manual_compaction_waits_for_a_pending_flush(tmp_path: Path, monkeypat
     db = SimpleNamespace(compact_range=lambda **_: was_pending.append(unflushed.exists()))
 
     unused = dict.fromkeys(["submit_buffer", "guarded", "can_create_files", "has_views"])
-    links = SimpleNamespace(compacting=nullcontext)
-    leveldb_reclaim.Reclaimer(tmp_path, db, None, links=links, **unused).compact_range(b"a", b"b")
+    leveldb_reclaim.Reclaimer(tmp_path, db, None, **unused).compact_range(b"a", b"b")
 
     assert was_pending == [False]
