@@ -10,12 +10,12 @@ the state machine.
 - X3: All responses to one transaction agree (checked together with C5).
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from shardkv.common.types import Answer, Code
 from shardkv.group.statemachine import execution
-from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op
+from shardkv.protocol.commands import Addition, BatchWrite, Check, CheckKind, Op, Removal
 from shardkv.protocol.files import is_head
 from shardkv.protocol.redis_segments import MARK, starts_like_an_effect
 
@@ -30,7 +30,7 @@ REJECTIONS: Final = (
 
 def find_violation(
     checks: Iterable[Check],
-    writes: Iterable[Write],
+    writes: Sequence[Write],
     answer: Answer,
     before: Mapping[bytes, State],
     after: Mapping[bytes, State],
@@ -51,10 +51,21 @@ def find_violation(
     found = {key: value for key, (value, _) in after.items()}
     if found != values:
         return f"the transaction left {found}, expected {values}"
+    at, exists = 0, {key: value is not None for key, (value, _) in before.items()}
+    for write in writes:
+        if isinstance(write, Removal) and answer.details[at + 1] != exists[write.key]:
+            return f"the removal of {write.key!r} is wrong about whether the key existed"
+        exists[write.key] = isinstance(write, Addition) or write.op is not Op.DELETE
+        at += detail_count(write)
     for key, (value, version) in after.items():
         if value is not None and value != before[key][0] and version <= before[key][1]:
             return f"the value of {key!r} changed, but its version did not increase"
     return ""
+
+
+def detail_count(write: Write) -> int:
+    """Return the number of details that a write contributes to its transaction's result."""
+    return 3 if isinstance(write, Addition) else 2 if isinstance(write, Removal) else 1
 
 
 def expected_result(

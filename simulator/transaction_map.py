@@ -27,7 +27,14 @@ from typing import Final, NamedTuple
 
 from shardkv.common.types import Answer, Code
 from shardkv.protocol.commands import Addition, Check, Mutation, Op, TransactionId
-from simulator.commit_checker import REJECTIONS, State, Write, check_holds, expected_result
+from simulator.commit_checker import (
+    REJECTIONS,
+    State,
+    Write,
+    check_holds,
+    detail_count,
+    expected_result,
+)
 from simulator.range_model import RangeClaim, RangeModel, split_checks
 
 PARTS_MAX: Final = 1024
@@ -398,4 +405,4 @@ def versions_of(writes: Sequence[Write], details: Sequence[int]) -> Iterator[tup
     at = 0
     for write in writes:
         yield write.key, details[at]
-        at += 3 if isinstance(write, Addition) else 1
+        at += detail_count(write)

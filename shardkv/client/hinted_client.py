@@ -18,6 +18,7 @@ from shardkv.common.types import KeyVersion, Row
 from shardkv.protocol.commands import (
     BaseVersion,
     Op,
+    Removal,
 )
 from shardkv.protocol.hinted_handoff import (
     HintedOp,
@@ -138,4 +139,6 @@ class HintedClient:
     def record_writes(self, writes: Sequence[Write], versions: Sequence[int]) -> None:
         """Record acknowledged writes for `OwnWrites`."""
         pairs = zip(writes, cast("Sequence[KeyVersion]", versions), strict=True)
-        self.acknowledged.extend([(write.key, new, False) for write, new in pairs if new])
+        self.acknowledged.extend(
+            [(write.key, new, type(write) is Removal) for write, new in pairs if new]
+        )

@@ -52,6 +52,7 @@ from shardkv.protocol.commands import (
     CheckKind,
     IdempotencyKey,
     Op,
+    Removal,
     check_batch,
     check_if_version,
     check_value,
@@ -317,6 +318,11 @@ def add_request(
 ) -> WriteRequest:
     write = Addition(encode_key(key), check_integer(number), None, to_ttl_ms(ttl))
     return WriteRequest(SINGLE, (write,), session=check_session(session, cluster))
+
+
+def removal_request(key: bytes, session: object, cluster: bytes) -> WriteRequest:
+    """Return the request of a delete whose number is 1 if the key existed. It needs format 9."""
+    return WriteRequest(SINGLE, (Removal(Op.DELETE, key),), session=check_session(session, cluster))
 
 
 def batch_request(

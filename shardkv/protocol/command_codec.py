@@ -273,7 +273,7 @@ COMMANDS: Final[tuple[Encoding, ...]] = (
     ),
     # Transactions and indexes
     Encoding(
-        c.Prepare, 30, (3, 4, 6, 7, 8),
+        c.Prepare, 30, (3, 4, 6, 7, 8, 9),
         write_codec.decode_prepare, write_codec.prepare_fields, write_codec.prepare_format,
     ),
     Encoding(

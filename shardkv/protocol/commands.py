@@ -10,6 +10,7 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Final, NamedTuple
 
+from raft.mypyc_attributes import mypyc_attr
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.common.limits import (
     BATCH_BYTES_MAX,
@@ -59,6 +60,8 @@ IDEMPOTENT_FORMAT: Final = 9
 DOWNTIME_FORMAT: Final = 9
 """`RaiseVersions`, and an `ExpireKeys` that accounts for downtime."""
 IDLE_NOTE_FORMAT: Final = 9
+REMOVAL_FORMAT: Final = 9
+"""A `Prepare` or `Commit` with a `Removal`."""
 
 # A cursor is the position of a shard transfer. It is a row key or, after all rows are copied, the
 # number of a change row.
@@ -280,6 +283,18 @@ class BatchWrite(NamedTuple):
     def has_implied_ttl(self) -> bool:
         """Whether this is an append that keeps the TTL, or another write that removes it."""
         return self.ttl_ms == (KEEP_TTL_MS if self.op is Op.APPEND else None)
+
+
+@mypyc_attr(native_class=False)
+class Removal(BatchWrite):
+    """A delete that reports whether its key existed.
+
+    Only a transaction without a ticket or an idempotency key may contain one, and never a piece.
+    Its result has two details. The first is the version of its tombstone, or 0 if the key is not
+    tracked (`statemachine/key_history.py`). The second is 1 if the key existed, and otherwise 0.
+    """
+
+    __slots__ = ()
 
 
 class Batch(NamedTuple):

@@ -9,8 +9,10 @@
 
     part       [shard, checks, writes]
     check      [kind, key, operand]; with a ticket also [4, prefix, [start, end, keys, digest]]
-    write      [1 put | 2 append | 3 delete | 5 add, key, value, if_version, TTL in ms]
+    write      [1 put | 2 append | 3 delete | 5 add | 6 remove, key, value, if_version, TTL in ms]
     verified   [the head of a unique index, ...]
+
+A command with a removal has format 9, and only the fields that precede those of format 8.
 
 Every replica decodes every write, so these decoders accept the common case in one expression, and
 only then look for the specific error. An unknown kind of check or write means that a newer version
@@ -45,6 +47,7 @@ from shardkv.protocol.commands import (
     IDEMPOTENT_FORMAT,
     LARGE_FORMAT,
     OVERSIZE_FORMAT,
+    REMOVAL_FORMAT,
     TICKET_FORMAT,
     TRANSACTION_FORMAT,
     TWO_PHASE_FORMAT,
@@ -60,6 +63,7 @@ from shardkv.protocol.commands import (
     Participant,
     Prepare,
     RangeState,
+    Removal,
     TransactionId,
     check_batch,
     check_if_version,
@@ -90,10 +94,12 @@ _OPS: Final = {int(op): op for op in Op}
 _CHECKS: Final = {int(kind): kind for kind in CheckKind}
 # Looking up an enum member takes 60 ns.
 _OP_PUT: Final = Op.PUT
+_OP_DELETE: Final = Op.DELETE
 _CHECK_VERSION: Final = CheckKind.VERSION
 _PUT: Final = int(Op.PUT)
 _DELETE: Final = int(Op.DELETE)
 _ADD: Final = 5
+_REMOVE: Final = 6
 _VERSION: Final = int(CheckKind.VERSION)
 _TTL_MS_MAX: Final = int(TTL_SECONDS_MAX * 1000)
 
@@ -198,12 +204,18 @@ def commit_format(command: Commit) -> int:
     oldest = TWO_PHASE_FORMAT if participants or digest is not None else TRANSACTION_FORMAT
     for shard, _, writes in parts:
         if shard > home:
-            oldest = TWO_PHASE_FORMAT
-        for write in writes:
-            if write.ttl_ms is not None:
-                if write.ttl_ms < WHOLE_SECOND_MS:
-                    return FINE_TTL_FORMAT
-                oldest = TWO_PHASE_FORMAT
+            oldest = max(oldest, TWO_PHASE_FORMAT)
+        oldest = _writes_format(writes, oldest)
+    return oldest
+
+
+def _writes_format(writes: Sequence[BatchWrite | Addition], oldest: int) -> int:
+    """Return the oldest format, from `oldest` on, that has these writes."""
+    for write in writes:
+        if type(write) is Removal:
+            return REMOVAL_FORMAT
+        if (ttl := write.ttl_ms) is not None and oldest < FINE_TTL_FORMAT:
+            oldest = FINE_TTL_FORMAT if ttl < WHOLE_SECOND_MS else TWO_PHASE_FORMAT
     return oldest
 
 
@@ -218,7 +230,7 @@ def commit_fields(command: Commit) -> tuple[Any, ...]:
 
 def decode_commit(fields: list[Any]) -> Commit:
     version = fields[0]
-    if version >= TICKET_FORMAT:
+    if version == TICKET_FORMAT or (version == IDEMPOTENT_FORMAT and len(fields) != 9):
         return _decode_commit_with_ticket(fields)
     home, session, seq, floor, rows, others, key = command_fields(fields, "Commit", 7)
     _check_sequence(session, seq, floor)
@@ -227,9 +239,11 @@ def decode_commit(fields: list[Any]) -> Commit:
         if rows != [] or key is not None or shard_id(home) not in shards:
             raise BadCommand("a large Commit must have only participants, including its home shard")
         return Commit(home, session, seq, floor, (), shards)
-    parts = _decode_parts(rows, home, False, TRANSACTION_BYTES_MAX)
+    parts = _decode_parts(rows, home, False, TRANSACTION_BYTES_MAX, version == REMOVAL_FORMAT)
     participants = () if others == [] else _decode_participants(others, parts)
     if key is not None:
+        if version == REMOVAL_FORMAT:
+            raise BadCommand("a transaction with an idempotency key must not have a removal")
         if len(parts) > 1 or participants:
             raise BadCommand("a transaction with an idempotency key must stay within one shard")
         key = decode_idempotency_key(key)
@@ -250,7 +264,7 @@ def _decode_commit_with_ticket(fields: list[Any]) -> Commit:
     if key is not None and not is_idempotent:
         raise BadCommand("a transaction of format 8 must not have an idempotency key")
     length_max = IDEMPOTENT_BYTES_MAX if is_idempotent else TRANSACTION_BYTES_MAX
-    parts = _decode_parts(rows, shard_id(home), True, length_max)
+    parts = _decode_parts(rows, shard_id(home), True, length_max, False)
     command = Commit(
         home,
         session,
@@ -301,10 +315,7 @@ def prepare_format(command: Prepare) -> int:
     if command.is_piece:
         length = check_transaction((command.part,), length_max=TRANSACTION_KEY_BYTES_MAX)
         return OVERSIZE_FORMAT if length > TRANSACTION_BYTES_MAX else LARGE_FORMAT
-    for write in command.writes:
-        if write.ttl_ms is not None and write.ttl_ms < WHOLE_SECOND_MS:
-            return FINE_TTL_FORMAT
-    return TWO_PHASE_FORMAT
+    return _writes_format(command.writes, TWO_PHASE_FORMAT)
 
 
 def prepare_fields(command: Prepare) -> tuple[Any, ...]:
@@ -319,7 +330,7 @@ def decode_prepare(fields: list[Any]) -> Prepare:
     version = fields[0]
     has_ticket = version == TICKET_FORMAT
     found = command_fields(fields, "Prepare", 10 if has_ticket else 7)
-    is_piece, ticket = version >= LARGE_FORMAT, 0
+    is_piece, ticket = version in (LARGE_FORMAT, OVERSIZE_FORMAT), 0
     verified: tuple[bytes, ...] = ()
     if has_ticket:
         verified = _verified(found.pop())
@@ -335,7 +346,9 @@ def decode_prepare(fields: list[Any]) -> Prepare:
         raise BadCommand("the home must be a shard, and its part belongs in the Commit")
     may_be_oversize = is_piece and version != LARGE_FORMAT
     length_max = TRANSACTION_KEY_BYTES_MAX if may_be_oversize else TRANSACTION_BYTES_MAX
-    ((_, checks, writes),) = _decode_parts([[shard, checks, writes]], shard, has_ticket, length_max)
+    ((_, checks, writes),) = _decode_parts(
+        [[shard, checks, writes]], shard, has_ticket, length_max, version == REMOVAL_FORMAT
+    )
     id_ = _new(TransactionId, (home, home_session, home_seq))
     command = _new(
         Prepare,
@@ -347,11 +360,15 @@ def decode_prepare(fields: list[Any]) -> Prepare:
 
 
 def _write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]:
-    return [(_ADD, *write) if isinstance(write, Addition) else write for write in writes]
+    return [write if type(write) is BatchWrite else _numbered(write) for write in writes]
+
+
+def _numbered(write: BatchWrite | Addition) -> tuple[Any, ...]:
+    return (_ADD, *write) if isinstance(write, Addition) else (_REMOVE, write.key, b"", None, None)
 
 
 def _decode_parts(
-    rows: Any, home: Any, has_ticket: bool, length_max: int
+    rows: Any, home: Any, has_ticket: bool, length_max: int, may_remove: bool
 ) -> tuple[Participant, ...]:
     """Decode the parts of a transaction, and enforce the limits of `check_transaction`."""
     if type(rows) is not list:
@@ -409,7 +426,7 @@ def _decode_parts(
             if is_shared:
                 shared_rows, shared, shared_length = check_rows, checks, length - start
 
-        writes, size = _decode_writes(write_rows) if write_rows else ((), 0)
+        writes, size = _decode_writes(write_rows, may_remove) if write_rows else ((), 0)
         length += size
         parts.append(_new(Participant, (shard, checks, writes)))
     if not parts:
@@ -419,7 +436,9 @@ def _decode_parts(
     return tuple(parts)
 
 
-def _decode_writes(rows: list[Any]) -> tuple[tuple[BatchWrite | Addition, ...], int]:
+def _decode_writes(
+    rows: list[Any], may_remove: bool
+) -> tuple[tuple[BatchWrite | Addition, ...], int]:
     """Return the writes of one part, and the size of their keys and values."""
     writes: list[BatchWrite | Addition] = []
     length = 0
@@ -438,6 +457,11 @@ def _decode_writes(rows: list[Any]) -> tuple[tuple[BatchWrite | Addition, ...], 
         ):
             writes.append(_new(BatchWrite, (_OP_PUT, key, value, version, ttl)))
             length += len(key) + len(value)
+        elif may_remove and type(op) is int and op == _REMOVE:
+            if value != b"" or version is not None or ttl is not None:
+                raise BadCommand("a removal must not have a value, a version or a TTL")
+            writes.append(_new(Removal, (_OP_DELETE, decode_key(key), b"", None, None)))
+            length += len(key)
         else:
             writes.append(_decode_write(op, key, value, version, ttl))
             length += len(key) + (0 if op == _ADD else len(value))

@@ -145,7 +145,7 @@ def _on_calling_thread[**P, T](
 ) -> Callable[Concatenate["Store", P], T]:
     """Wrap a method as `blocking` does, but run it on the calling thread when possible."""
     name = call.__name__
-    on_loop = blocking(call)
+    on_loop = blocking_with_iterables(call)
 
     @wraps(call)
     def run(store: "Store", /, *arguments: P.args, **kwargs: P.kwargs) -> T:
@@ -338,7 +338,7 @@ class Store:
     put_many = blocking_with_iterables(AsyncStore.put_many)
     append = _on_calling_thread(AsyncStore.append)
     delete = _on_calling_thread(AsyncStore.delete)
-    delete_many = blocking_with_iterables(AsyncStore.delete_many)
+    delete_many = _on_calling_thread(AsyncStore.delete_many)
     delete_prefix = blocking(AsyncStore.delete_prefix)
     delete_range = blocking(AsyncStore.delete_range)
     batch = blocking_with_iterables(AsyncStore.batch)

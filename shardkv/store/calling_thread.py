@@ -32,7 +32,7 @@ Nothing here takes a lock, so a signal handler may call the client in the middle
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -46,7 +46,7 @@ from labrpc.transport import Address
 from raft.host.background import start_background_task
 from raft.types import GroupId
 from shardkv.client.blocking import LoopCaller, current_transaction
-from shardkv.client.engine.arguments import check_session, encode_key
+from shardkv.client.engine.arguments import check_session, collection_items, encode_key
 from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.leader_link import Attempt, LeaderLink
 from shardkv.client.engine.leaders import LATE_SECONDS_MIN
@@ -70,6 +70,7 @@ from shardkv.client.write_plan import (
     Written,
     add_request,
     plan_write,
+    removal_request,
     single_request,
     to_pending,
 )
@@ -77,7 +78,7 @@ from shardkv.client.writer import invalidate_written, retry_unique, seconds_left
 from shardkv.common.types import KEEP, Answer, Code, Keep, KeyVersion, Row
 from shardkv.errors import CheckFailed, ShardKVError, UniqueCheckNeeded
 from shardkv.protocol.answer_errors import OF_A_TRANSACTION, error_of
-from shardkv.protocol.commands import IdempotencyKey, Op
+from shardkv.protocol.commands import REMOVAL_FORMAT, IdempotencyKey, Op, Removal
 from shardkv.protocol.consistency import Consistency, reading
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.store.async_store import AsyncStore
@@ -274,6 +275,23 @@ class CallingThread:
         options = session, idempotency_key, consistency, self._cluster
         self._write(single_request(_DELETE, key, b"", None, if_version, *options), timeout)
 
+    def delete_many(
+        self,
+        keys: Iterable[Any],
+        *,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> dict[Any, bool]:
+        keys = collection_items(keys)
+        if len(keys) != 1 or not self._engine.shared.view.has_level(REMOVAL_FORMAT):
+            return self._on_loop(self._store.delete_many, keys, session=session, timeout=timeout)
+        request = removal_request(encode_key(keys[0]), session, self._cluster)
+        try:
+            return {keys[0]: bool(self._write(request, timeout).numbers[0])}
+        except ShardKVError as error:
+            error.deleted = 0
+            raise
+
     def add(
         self,
         key: bytes | str,
@@ -327,7 +345,7 @@ class CallingThread:
             except Replan, CheckFailed:  # Nothing was applied. The check is that of a lost lock.
                 seconds = seconds_left(self._client, timeout, monotonic() - started)
                 return self._on_loop(self._client.send_write, plan.request, seconds)
-        is_delete = pending.op is _DELETE
+        is_delete = pending.op is _DELETE or type(plan.request.writes[0]) is Removal
         self._hints.record_write(pending.key, KeyVersion(written.versions[0]), is_delete)
         return written
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, overload
 
 from shardctrler.types import ShardId
@@ -36,7 +37,6 @@ from shardkv.errors import (
 from shardkv.protocol.commands import Check, CheckKind, Participant, check_transaction
 from shardkv.protocol.hinted_handoff import original_of, sibling_prefix
 from shardkv.protocol.lists import ListEntry
-from shardkv.store.keys import for_each_key
 from shardkv.store.listings import ListingMethods
 
 if TYPE_CHECKING:
@@ -186,24 +186,25 @@ class CompoundMethods(ListingMethods):
         Returns:
             A dictionary that maps each key to whether it existed.
         """
-        from shardkv.client.range_delete import delete_and_report  # Imported on first use.
+        from shardkv.client.bulk import REMOVED, learn_level  # Imported on first use.
+
+        def alone(key: bytes, _: object, *, timeout: float | None, **__: object) -> Awaitable[bool]:
+            from shardkv.client.range_delete import delete_and_report
+
+            return delete_and_report(self, key, session, timeout)
 
         names = {key: encode_key(key) for key in collection_items(keys)}
-        unknown: list[OutcomeUnknown] = []
-
-        async def one(name: bytes) -> bool:
-            try:
-                return await delete_and_report(self, name, session, timeout)
-            except OutcomeUnknown as error:
-                unknown[:] = [error]  # It takes precedence, since the count is then a lower bound.
-                raise
-
-        existed, failure = await for_each_key(one, [*dict.fromkeys(names.values())])
-        if failure is not None:
-            failure = unknown[0] if unknown else failure
-            if isinstance(failure, ShardKVError):
-                failure.deleted = sum(existed.values())
+        distinct = dict.fromkeys(names.values())
+        if distinct and self._transaction() is None:
+            await learn_level(self._internals, timeout)
+        rows = zip(distinct, repeat(REMOVED), repeat(None))
+        outcomes = await self._put_each(rows, session, timeout, alone)
+        if errors := [each for each in outcomes if isinstance(each, ShardKVError)]:
+            # An unknown outcome takes precedence, since the count is then a lower bound.
+            failure = max(errors, key=lambda error: isinstance(error, OutcomeUnknown))
+            failure.deleted = outcomes.count(1)
             raise failure
+        existed = dict(zip(distinct, map(bool, outcomes), strict=True))
         return {key: existed[name] for key, name in names.items()}
 
     async def delete_prefix(

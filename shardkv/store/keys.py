@@ -621,8 +621,9 @@ class KeyMethods:
         rows: Iterable["PutRow"],
         session: ReadSession | None = None,
         timeout: float | None = None,
+        put: Callable[..., Awaitable[object]] | None = None,
     ) -> Sequence[KeyVersion | ShardKVError]:
-        """Write independent keys in bulk, and return the version or the error of each."""
+        """Write independent keys in bulk, and return the outcome of each. See `Wave`."""
         from shardkv.client.bulk import Wave  # Imported on first use.
 
         session, rest = check_session(session, self._cluster), iter(rows)
@@ -631,7 +632,7 @@ class KeyMethods:
         await self._internals.wait_for_watches(None, timeout)
         while True:
             taken = islice(rest, CONCURRENT_KEYS_MAX)
-            wave = Wave(self._internals, self.put, taken, session, rejection)
+            wave = Wave(self._internals, put or self.put, taken, session, rejection)
             if not wave.outcomes:
                 return outcomes
             is_bulk = timeout is None and (wave.is_large or bool(outcomes))

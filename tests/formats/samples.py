@@ -237,6 +237,7 @@ FORMAT_8: dict[str, store.Command] = {
 GUARD_WRITE = store.BatchWrite(
     store.Op.PUT, b"\xff\xffshardkv\xffxg736561742f/0123456789abcdef00ff", b"mark"
 )
+REMOVAL = (store.Removal(store.Op.DELETE, b"key"),)
 FORMAT_9: dict[str, store.Command] = {
     "Raise": store.RaiseFeatureLevel(9),
     "Commit of a write": store.Commit(
@@ -254,6 +255,12 @@ FORMAT_9: dict[str, store.Command] = {
         (ShardId(1),), store.IdempotencyKey(b"t" * 16), TICKET, VERIFIED, is_batch=True,
     ),
     "Finish that keeps guards": store.Finish(ShardId(1), LARGE_ID, False, keeps_guards=True),
+    "Commit with a removal": store.Commit(
+        ShardId(3), SessionId(8), 5, 4, (store.Participant(ShardId(3), (), REMOVAL),)
+    ),
+    "Prepare with a removal": store.Prepare(
+        ShardId(1), SessionId(2), 6, 5, LARGE_ID, 4, (), REMOVAL
+    ),
 }  # fmt: skip
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)
 HINTED_REPLY = hinted_handoff.HintedReply(hinted_handoff.HintedStatus.HINTED, node="n1")

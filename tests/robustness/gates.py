@@ -4,7 +4,7 @@ import asyncio
 from math import inf
 from typing import Any, Final
 
-from shardkv.group.statemachine.transactions import are_puts
+from shardkv.group.statemachine.transactions import are_blind
 from shardkv.protocol.commands import Batch, Commit, Mutation, Prepare
 from shardkv.protocol.kv import FRAME_METHODS, Proposal, decode_frame
 from tests.robustness.steps import StallPoint
@@ -89,8 +89,8 @@ def _has_command(method: str, body: bytes, kind: str) -> bool:
 def _kind(command: object) -> str:
     if isinstance(command, Commit):  # A single write with a TTL is sent as a transaction.
         size = sum(len(part.checks) + len(part.writes) for part in command.parts)
-        is_chunk = not command.participants and all(  # So are the puts of `put_many`.
-            not part.checks and are_puts(part.writes) for part in command.parts
+        is_chunk = not command.participants and all(  # So are the writes of `put_many`.
+            not part.checks and are_blind(part.writes) for part in command.parts
         )
         return "write" if size == 1 or is_chunk else "commit"
     return {Mutation: "write", Batch: "write", Prepare: "commit"}.get(type(command), "")

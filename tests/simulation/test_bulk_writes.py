@@ -41,7 +41,7 @@ from shardkv.group.server.transfer_source import TransferSource
 from shardkv.protocol import kv
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.command_codec import NEWEST_FORMAT, encode
-from shardkv.protocol.commands import Commit, ExpireSessions, Mutation
+from shardkv.protocol.commands import Commit, ExpireSessions, Mutation, Prepare
 from shardkv.protocol.files import HEAD
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
@@ -157,6 +157,58 @@ def test_keys_share_commands_and_get_their_own_versions(groups: int) -> None:
         assert known_to_hinted_writes == versions
 
     simulate(scenario, groups)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("older", "commands"), [(None, (1, 0)), (NEWEST_FORMAT - 1, (0, 160))])
+def test_deletes_share_a_command_once_every_node_reads_removals(older, commands) -> None:
+    async def scenario(world: World) -> None:
+        present = dict([*VALUES.items()][:60])
+        await world.other.put_many(present)
+        await asyncio.sleep(5)
+
+        assert await world.writer.delete_many(VALUES) == {key: key in present for key in VALUES}
+
+        assert (world.sent(Commit), world.sent(Mutation)) == commands
+        assert not written(await world.other.get_many(VALUES))
+
+    simulate(scenario, older=older)
+
+
+@pytest.mark.slow
+def test_a_retried_chunk_of_deletes_reports_what_its_first_attempt_found() -> None:
+    async def scenario(world: World) -> None:
+        await world.other.put_many(VALUES)
+        await asyncio.sleep(5)
+
+        async def lose_reply(send: Send) -> bytes:
+            world.on_chunk = lambda send: send()
+            await send()
+            raise Unknown("the reply was lost")
+
+        world.on_chunk = lose_reply
+
+        assert await world.writer.delete_many(VALUES) == dict.fromkeys(VALUES, True)
+        assert len([each for each in world.commands if type(each) is Commit]) > 1
+
+    simulate(scenario)
+
+
+@pytest.mark.slow
+def test_fenced_deletes_report_their_keys_from_other_groups_than_the_locks() -> None:
+    async def scenario(world: World) -> None:
+        present = dict([*VALUES.items()][:60])
+        await world.other.put_many(present)
+        await asyncio.sleep(5)
+
+        async with world.writer.lock("job"):
+            existed = await world.writer.delete_many(VALUES)
+
+        assert existed == {key: key in present for key in VALUES}
+        assert world.sent(Prepare) and not written(await world.other.get_many(VALUES))
+        world.cluster.observer.finish()
+
+    simulate(scenario, groups=2)
 
 
 BAD_ROWS: dict[type[ShardKVError], tuple[Any, Any]] = {

@@ -17,6 +17,7 @@ from labrpc.transport import Address, Transport
 from raft.types import GroupId
 from shardctrler.errors import PermissionDenied as ControllerRefused
 from shardctrler.errors import Rejected, ShardCtrlerError
+from shardctrler.settings import cluster_level
 from shardctrler.types import CONTROLLER, ShardConfig, View
 from shardkv.access.rules import parse_denial
 from shardkv.common.routing import Routing, SlotRouting
@@ -117,6 +118,10 @@ class ClusterView:
     def config(self) -> ShardConfig | None:
         """The current configuration, or None until the first one arrives."""
         return None if self.view is None else self.view.config
+
+    def has_level(self, level: int) -> bool:
+        """Return whether every node is known to read this command format. Thread-safe."""
+        return (view := self.view) is not None and cluster_level(view.directory) >= level
 
     def apply_view(self, view: View) -> None:
         """Make all engines route by `view`, unless a newer view has overtaken it."""

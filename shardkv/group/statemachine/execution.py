@@ -46,6 +46,7 @@ _DELETE: Final = Op.DELETE
 _APPEND: Final = Op.APPEND
 _PUT: Final = Op.PUT
 _FRESH: Final = SequenceCheck.FRESH
+_DELETED: Final = Answer(Code.OK, (0,))
 _NOT_APPENDABLE: Final = Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,))
 type _MultiResultCommand = Batch | DeleteRange | Commit | Prepare | RenewTtls
 
@@ -85,11 +86,8 @@ def write(
     if if_version is not None and if_version != version:
         return Answer(Code.VERSION_MISMATCH, (version,))
     if op is _DELETE:
-        if row is not None:
-            held.record_deleted_version(version, rows)
-            rows.delete(key)
-        held.add_tombstone(user_key, rows, stamp)
-        return Answer(_OK, (0,))
+        delete(held, user_key, version, rows, stamp)
+        return _DELETED
     keeps_ttl = False
     if op is _APPEND and row is not None:
         if row.startswith(HEAD, ROW_OVERHEAD_BYTES) and machine.level >= FILES_LEVEL:
@@ -117,6 +115,25 @@ def write(
     if keeps_ttl:
         held.ttls.keep_ttl(rows, user_key, before, version)
     return _new(Answer, (_OK, (version,)))
+
+
+def delete(
+    held: HeldShard, key: bytes, version: int, rows: Rows, stamp: WriteStamp = NO_STAMP
+) -> None:
+    """Delete a key that has this version, or 0 if it is absent."""
+    if version:
+        held.record_deleted_version(version, rows)
+        rows.delete(held.data_prefix + key)
+    if held.history.tracks_any:
+        held.add_tombstone(key, rows, stamp)
+
+
+def remove(held: HeldShard, key: bytes, rows: Rows) -> tuple[int, int]:
+    """Execute a `Removal`, and return the details of its result."""
+    row_key, issued = held.data_prefix + key, held.highest
+    row = rows.get(row_key)
+    delete(held, key, 0 if row is None else row_version(row_key, row), rows)
+    return 0 if held.highest == issued else held.highest, int(row is not None)
 
 
 def _fits_collection(appended: bytes, if_version: KeyVersion | None) -> bool:

@@ -56,6 +56,7 @@ from shardkv.protocol.internal_keys import form_of
 PARSED_ROW_BYTES_MAX: Final = 2 * KIB
 """A record with a larger row has reverse rows. This is part of the stored format."""
 CHECKED_BYTES_MAX: Final = 512 * KIB
+_DELETE: Final = Op.DELETE  # An enum lookup takes 60 ns.
 
 
 class KeyWrite(Protocol):
@@ -190,11 +191,12 @@ class ShardIndexes:
         return found
 
     def may_reject(self, writes: Sequence[KeyWrite], verified: Sequence[bytes]) -> bool:
-        """Return False if `check` would accept these puts whatever the stored rows are."""
+        """Return False if `check` would accept these blind writes whatever the stored rows are."""
         prefixes = tuple([index.prefix for index in self.unique if index.head not in verified])
         return any(
             write.key.startswith(prefixes) or self._unfit(write.key, write.value) is not None
             for write in writes
+            if write.op is not _DELETE
         )
 
     def _unfit(self, key: bytes, value: bytes) -> Index | None:

@@ -53,6 +53,7 @@ from shardkv.protocol.commands import (
     Op,
     Participant,
     RangeState,
+    Removal,
 )
 from shardkv.protocol.integers import parse_integer
 from shardkv.protocol.range_checks import Span, checked_spans
@@ -60,8 +61,9 @@ from shardkv.protocol.range_checks import Span, checked_spans
 _VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
 _OK: Final = Code.OK
 _PUT: Final = Op.PUT
-type Puts = tuple[BatchWrite, ...]
-"""Writes for which `are_puts` is true."""
+_APPEND: Final = Op.APPEND
+type Blind = tuple[BatchWrite, ...]
+"""Writes for which `are_blind` is true."""
 
 
 def transact(
@@ -73,13 +75,14 @@ def transact(
     """Evaluate all checks and apply all writes, or reject permanently without side effects."""
     if (rejection := failed_check(machine, parts, rows)) is not None:
         return rejection
-    if _are_plain_puts(machine, parts, verified):  # nothing else can fail, so no overlay is needed
-        versions: list[int] = []
+    details: list[int] = []
+    if _needs_no_overlay(machine, parts, verified):
         for shard, _, writes in parts:
             if writes:
                 held = machine.shards[shard]
-                versions += _put_all(held, cast(Puts, writes), machine.track_changes(held, rows))
-        return Answer(_OK, tuple(versions))
+                tracked = machine.track_changes(held, rows)
+                details += _write_all(machine, held, cast(Blind, writes), tracked)
+        return Answer(_OK, tuple(details))
     parts = tuple([part for part in parts if part.writes])
     if len(parts) == 1 and len(parts[0].writes) == 1:
         held, write = machine.shards[parts[0].shard], parts[0].writes[0]
@@ -88,7 +91,6 @@ def transact(
     shards = [machine.shards[part.shard] for part in parts]
     highest = [(held.highest, held.highest_deleted) for held in shards]
     overlays = [Overlay(rows) for _ in parts]
-    details: list[int] = []
     at = 0
     for held, part, overlay in zip(shards, parts, overlays, strict=True):
         for write in part.writes:
@@ -151,7 +153,7 @@ def transact_idempotent(
     )
 
 
-def _are_plain_puts(
+def _needs_no_overlay(
     machine: OwnedShards, parts: tuple[Participant, ...], verified: tuple[bytes, ...]
 ) -> bool:
     """Return whether no write can fail and no shard is being transferred.
@@ -169,33 +171,41 @@ def _are_plain_puts(
 def cannot_fail(
     held: HeldShard, writes: Sequence[BatchWrite | Addition], verified: tuple[bytes, ...]
 ) -> bool:
-    """Return whether all writes are plain puts that no index can reject."""
+    """Return whether all writes are blind, and no index can reject them."""
     indexes = held.indexes
-    return are_puts(writes) and not (
-        indexes.prefixes and indexes.may_reject(cast(Puts, writes), verified)
+    return are_blind(writes) and not (
+        indexes.prefixes and indexes.may_reject(cast(Blind, writes), verified)
     )
 
 
-def are_puts(writes: Sequence[BatchWrite | Addition]) -> bool:
-    """Return whether all writes are unconditional puts without a TTL."""
+def are_blind(writes: Sequence[BatchWrite | Addition]) -> bool:
+    """Return whether all writes are unconditional puts or deletes that keep no TTL."""
     for write in writes:
-        if not isinstance(write, BatchWrite) or write.op is not _PUT:
+        if not isinstance(write, BatchWrite) or write.op is _APPEND:
             return False
-        if write.if_version is not None or write.ttl_ms is not None:
+        if write.if_version is not None or write.ttl_ms == KEEP_TTL_MS:
             return False
     return True
 
 
-def _put_all(held: HeldShard, writes: Sequence[BatchWrite], rows: Rows) -> list[int]:
-    """Execute unconditional puts in order, like `execution.write`. Return their versions."""
-    version = held.highest
-    versions: list[int] = []
-    for _, key, value, _, _ in writes:
-        version += 1
-        versions.append(version)
-        rows.put(held.data_prefix + key, encode_row(version, value))
-    held.record_version(version, rows)
-    return versions
+def _write_all(machine: OwnedShards, held: HeldShard, writes: Blind, rows: Rows) -> list[int]:
+    """Execute blind writes in order, like `_write_with_ttl`. Return the details of the results."""
+    base, issued = held.data_prefix, held.highest
+    details: list[int] = []
+    for write in writes:
+        op, key, value, _, ttl = write
+        if op is _PUT:
+            version = held.highest = held.highest + 1
+            details.append(version)
+            rows.put(base + key, encode_row(version, value))
+            if ttl:
+                held.ttls.set_ttl(rows, key, version, ttl, is_lease=is_claim(key, machine.level))
+        else:
+            removed = execution.remove(held, key, rows)
+            details += removed if type(write) is Removal else (0,)
+    if held.highest != issued:
+        held.store_versions(rows)
+    return details
 
 
 def try_write(
@@ -207,6 +217,8 @@ def try_write(
 ) -> Answer:
     if isinstance(write, Addition):
         return _add(machine, held, write, overlay)
+    if type(write) is Removal:
+        return Answer(_OK, execution.remove(held, write.key, overlay))
     return execution.write(machine, held, *write[:4], overlay, NO_STAMP, verified)
 
 

@@ -299,8 +299,10 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     highest = held.highest, held.highest_deleted
     details: list[int] = []
     prepared: list[PreparedWrite] = []
-    if transactions.cannot_fail(held, writes, command.verified):  # so no trial run is needed
-        for put in cast(transactions.Puts, writes):
+    blind = cast(transactions.Blind, writes)
+    cannot_fail = transactions.cannot_fail(held, writes, command.verified)
+    if cannot_fail and _are_puts(blind):  # so no trial run is needed
+        for put in blind:
             held.highest += 1
             details.append(held.highest)
             prepared.append(PreparedWrite(_PUT, put.key, put.value, held.highest))
@@ -326,6 +328,10 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
     return Answer(Code.OK, tuple(details))
 
 
+def _are_puts(writes: transactions.Blind) -> bool:
+    return all(write.op is _PUT and write.ttl_ms is None for write in writes)
+
+
 def _to_prepared_write(
     write: BatchWrite | Addition, details: Sequence[int], now: int
 ) -> PreparedWrite:
@@ -335,7 +341,8 @@ def _to_prepared_write(
     if isinstance(write, Addition):
         total = -details[1] if details[2] else details[1]
         return PreparedWrite(Op.PUT, write.key, b"%d" % total, details[0], ttl, due)
-    return PreparedWrite(write.op, write.key, write.value, details[0], ttl, due)
+    version = 0 if write.op is Op.DELETE else details[0]
+    return PreparedWrite(write.op, write.key, write.value, version, ttl, due)
 
 
 def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -> Answer:

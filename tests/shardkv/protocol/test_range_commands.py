@@ -29,6 +29,8 @@ WRITE = [1, b"k", b"v", None, None]
 PARTS = [[9, [EMPTY], [WRITE]], [3, [EMPTY], []]]
 COMMIT: list[Any] = [8, 31, 9, 1, 4, 2, PARTS, [12], None, 77, [b"index"]]
 PREPARE: list[Any] = [8, 30, 3, 1, 4, 2, [9, 7, 5, 1], [RANGE], [WRITE], False, 77, []]
+REMOVAL = [6, b"k", b"", None, None]
+REMOVING: list[Any] = [9, 31, 9, 1, 4, 2, [[9, [], [REMOVAL]]], [], None]
 STEP: list[Any] = [8, 40, 3, b"seat/", b"0" * 16, 256]
 RESERVE: list[Any] = [8, 39, 3, 77, 250, True, [[b"seat/", b"", None]]]
 GUARD_WRITE = [1, GUARD + b"1", b"v", None, None]
@@ -54,7 +56,15 @@ def request(*writes: Any, others: Any = (), checks: Any = (), is_batch: bool = T
 MALFORMED = {
     "format 9 without a key": (changed(request(WRITE), 8, None), BadCommand),
     "format 9 without a ticket": (changed(request(WRITE), 9, 0), BadCommand),
-    "a Prepare of format 9": (changed(PREPARE, 0, 9), StopReplica),
+    "a Prepare of format 9 with a ticket": (changed(PREPARE, 0, 9), BadCommand),
+    "format 9 without a removal": (changed(REMOVING, 6, [[9, [], [WRITE]]]), BadCommand),
+    "a removal in format 4": (changed(REMOVING, 0, 4), StopReplica),
+    "a removal with a ticket": (changed(PREPARE, 8, [REMOVAL]), StopReplica),
+    "a removal with a key": (changed(REMOVING, 8, [b"t" * 16]), BadCommand),
+    "a removal with a value": (
+        changed(REMOVING, 6, [[9, [], [changed(REMOVAL, 2, b"v")]]]),
+        BadCommand,
+    ),
     "no request": (request(GUARD_WRITE), BadCommand),
     "two writes that are no batch": (request(WRITE, WRITE, is_batch=False), BadCommand),
     "a write after a guard": (request(WRITE, GUARD_WRITE, WRITE), BadCommand),
