@@ -36,10 +36,7 @@ EXCEPTIONS: Final = {
     },
     "Installed files, not data": {
         "shardkv/http/page.py": ["STATIC.rglob"],
-        "shardkv/util/import_check.py": [
-            "(Path(__file__).parents[1] / SERVER).is_dir",
-            "(here / name).is_dir",
-        ],
+        "shardkv/util/import_check.py": ["os.path.isdir", "os.path.isdir"],
     },
     "Only a message depends on the answer, and an `OSError` might quote a secret": {
         "shardkv/client/credentials.py": ["os.path.exists"],

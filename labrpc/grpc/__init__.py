@@ -10,7 +10,10 @@ library, and `tls.py` connects without it there.
 """
 
 import os
-from typing import Final
+
+TYPE_CHECKING = False  # `import shardkv` loads this module, and `typing` is slow to import.
+if TYPE_CHECKING:
+    from typing import Final
 
 FORK_SUPPORT: Final = "GRPC_ENABLE_FORK_SUPPORT"
 

@@ -3,8 +3,11 @@
 import errno
 import os
 import sys
-from collections.abc import Callable
-from typing import Final
+
+TYPE_CHECKING = False  # `import shardkv` loads this module, and `typing` is slow to import.
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Final
 
 IS_CLIENT_ONLY: Final = sys.platform == "win32"
 """Whether this system cannot run nodes, embedded stores, the simulator or the command line."""

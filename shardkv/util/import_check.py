@@ -8,28 +8,32 @@ The `shardkv-client` distribution contains only some of the modules. Importing o
 raises an error that explains how to install it.
 """
 
+# ruff: noqa: PTH112, PTH118, PTH120 - `pathlib` is slow to import
+import os
 import sys
 from importlib.util import find_spec
-from pathlib import Path
-from typing import Final
+
+TYPE_CHECKING = False  # `import shardkv` loads this module, and `typing` is slow to import.
+if TYPE_CHECKING:
+    from typing import Final
 
 PACKAGES: Final = ("raft", "labrpc", "shardctrler")
 SERVER: Final = "node"
 """A subpackage of `shardkv` that the client distribution does not include."""
+_SHARDKV: Final = os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
 
 
 def check_packages_not_shadowed(packages: tuple[str, ...] = PACKAGES) -> None:
     """Raise `ImportError`, with the offending file and a remedy, if a package is shadowed."""
-    here = Path(__file__).resolve().parents[2]
     for name in packages:
         try:
             spec = find_spec(name)
         except ValueError:  # a manually created module without a spec
             continue
-        if spec is None or not (here / name).is_dir():
+        ours = os.path.join(os.path.dirname(_SHARDKV), name)
+        if spec is None or not os.path.isdir(ours):
             continue
-        paths = [Path(path).resolve() for path in spec.submodule_search_locations or ()]
-        if here / name not in paths:
+        if ours not in map(os.path.realpath, spec.submodule_search_locations or ()):
             raise ImportError(
                 f"{spec.origin} shadows the package {name!r}, which shardkv needs; rename it, "
                 "or start the program from another directory",
@@ -55,5 +59,5 @@ class MissingServerFinder:
 
 def install_missing_server_hint() -> None:
     """If only the client is installed, make import errors for server modules say so."""
-    if not (Path(__file__).parents[1] / SERVER).is_dir():
+    if not os.path.isdir(os.path.join(_SHARDKV, SERVER)):
         sys.meta_path.append(MissingServerFinder())

@@ -33,9 +33,8 @@ def test_importing_the_package_loads_no_client() -> None:
         "shardkv.common",
         "shardkv.common.version",
     }
-    # Since Python 3.14, `logging` imports `dataclasses`.
-    modules -= set(output_of("import logging, sys; print(*sys.modules)").split())
-    assert not modules & {"asyncio", "msgpack", "dataclasses", "importlib.resources"}
+    modules -= set(output_of("import sys; print(*sys.modules)").split())
+    assert not modules & {"asyncio", "msgpack", "logging", "pathlib", "re", "typing"}
 
 
 @pytest.mark.slow
@@ -97,12 +96,16 @@ for name in shardkv.__all__:
 
 
 FORK_DURING_IMPORT = """
-import os, signal, sys, threading, warnings, shardkv
+import os, signal, sys, threading, warnings
+first, pause_at = sys.argv[1:]
+__import__(first)
+import shardkv
+shardkv.util.lazy_import.FORK_WAIT_SECONDS_MAX = 3600
 warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of forks with threads.
 importing, forking = threading.Event(), threading.Event()
 
 def pause(event, arguments):
-    if event == "exec" and getattr(arguments[0], "co_filename", "").endswith("/blocking_store.py"):
+    if event == "exec" and getattr(arguments[0], "co_filename", "").endswith(pause_at):
         importing.set()
         forking.wait()
 
@@ -119,8 +122,30 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 
 
 @pytest.mark.slow
-def test_a_child_can_use_a_name_that_another_thread_was_loading_at_the_fork() -> None:
-    assert output_of(FORK_DURING_IMPORT) == "0\n"
+@pytest.mark.parametrize(
+    ("imported_first", "pause_at"),
+    [("logging", "/loop_thread.py"), ("shardkv", "/loop_thread.py"), ("shardkv", "/sync.py")],
+    ids=["logging first", "logging before the fork", "logging during the fork"],
+)
+def test_a_child_can_use_a_name_that_another_thread_was_loading_at_the_fork(
+    imported_first: str, pause_at: str
+) -> None:
+    assert output_of(FORK_DURING_IMPORT, imported_first, pause_at) == "0\n"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("freezes", [False, True])
+def test_imported_objects_skip_the_young_generations_unless_some_are_frozen(freezes: bool) -> None:
+    program = f"""
+import gc, shardkv
+if {freezes}:
+    gc.freeze()
+gc.disable()
+shardkv.connect
+print(len(gc.get_objects(0)) > 10_000, gc.get_freeze_count() > 0)
+"""
+
+    assert output_of(program) == f"{freezes} {freezes}\n"
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
