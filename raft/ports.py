@@ -197,5 +197,8 @@ class StateMachine(Protocol):
         ...
 
     def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
-        """Return deletes for up to `rows_max` rows that no command will read again."""
+        """Return background writes for about `rows_max` rows, which change no command's result.
+
+        They delete rows that no command will read again, or store rows derived from others.
+        """
         ...

@@ -1,7 +1,8 @@
 """State hashing, and the check that a snapshot equals its group's state at that index (R13).
 
 Data and change records of shard generations that a group has dropped are garbage. Each replica
-deletes them on its own schedule, so they are not part of the state.
+deletes them on its own schedule, so they are not part of the state. Neither is the key directory,
+which each replica builds on its own schedule too.
 """
 
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from raft.host.snapshot_stream import SnapshotChunk
 from raft.ports import Reader
 from raft.types import GroupId, Index, Membership
 from shardctrler.types import ShardId
-from shardkv.group.statemachine.rows import CHANGES, GENERATIONS, generation_prefix
+from shardkv.group.statemachine.rows import CHANGES, DERIVED, GENERATIONS, generation_prefix
 from shardkv.group.statemachine.shard import live_prefixes
 from shardkv.group.statemachine.store_machine import StoreMachine
 from simulator.observer import Observer
@@ -86,6 +87,8 @@ def _live_records(rows: Reader, machine: object) -> Iterator[tuple[bytes, bytes]
 def rows_hash(rows: Reader, machine: object, members: Membership) -> bytes:
     hash_ = blake2b(encode_membership(members), digest_size=8)
     for key, row in _live_records(rows, machine):
+        if DERIVED[0] <= key < DERIVED[1] and isinstance(machine, StoreMachine):
+            continue
         hash_.update(len(key).to_bytes(4, "big") + key)
         hash_.update(len(row).to_bytes(4, "big") + row)
     return hash_.digest()

@@ -99,8 +99,8 @@ class SimCluster:
         self.changes_in_flight = 0  # configuration changes that administrators have in flight
         self.lease_options: Callable[[str, int], LeaseOptions] | None = None
         """Returns a node's part in read leases, given its name and the number of its start."""
-        self.stresses_key_indexes = True
-        """Whether nodes start with the limits and lookups of `key_index_checker.py`."""
+        self.checks_directories = True
+        """Whether nodes run the checks and rebuilds of `directory_checker.py`."""
         self.draws_first_seqs = False
         """Whether clients start their sessions at random sequence numbers, which only a rollback
         requires. Otherwise they start at 1, as older clients do, so that known seeds replay.

@@ -206,7 +206,7 @@ class ConvergenceChecker:
     def _has_no_garbage(self) -> bool:
         cluster = self._cluster
         servers = [server for gid in cluster.gids for server in cluster.servers(gid)]
-        return not any(server.machine.has_garbage for server in servers)  # type: ignore[attr-defined]
+        return not any(server.machine.has_garbage for server in servers)
 
     def _has_no_orphans(self) -> bool:
         return not any(

@@ -113,8 +113,8 @@ INVARIANTS: Final[Mapping[str, str]] = {
         "does not own [end of run]"
     ),
     "S13": (
-        "a replica's key index returns exactly the keys that a scan of its served shards finds "
-        "(`key_index_checker.py`) [periodically, while entries are applied]"
+        "a key directory that is in use has exactly the keys and versions of its replica's shards "
+        "(`directory_checker.py`) [periodically, while entries are applied]"
     ),
     "S14": (
         "a shard's index entries and reverse rows are a function of its records; only those "

@@ -33,7 +33,6 @@ from shardctrler.types import NodeAddresses
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.healing.healer import Healer
 from shardkv.datadir.disk_space import UNLIMITED, DiskSpace, DiskUsage
-from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.statemachine.phases import Phase
 from shardkv.node.admin_service import AdminService
@@ -46,7 +45,7 @@ from shardkv.protocol.admin import (
 from shardkv.protocol.heartbeats import Heartbeat, Utilization
 from shardkv.protocol.placement import Volume
 from simulator.checkers import NodeSender, RaftInvariants, watch_drive
-from simulator.key_index_checker import SIMULATED_LIMITS, KeyIndexChecker
+from simulator.directory_checker import DirectoryChecker
 from simulator.observer import Observer
 from simulator.store_invariants import WatchedMachine
 from simulator.weaker_reads import watch_barrier
@@ -85,7 +84,7 @@ class NodeEnvironment(Protocol):
     keeps: tuple[str, ...]
     write_quorum: int
     may_be_ruined: bool
-    stresses_key_indexes: bool
+    checks_directories: bool
     lease_options: Callable[[str, int], LeaseOptions] | None
 
     def new_machine(self, gid: GroupId, nshards: int) -> WatchedMachine: ...
@@ -101,7 +100,7 @@ class WatchedHost(Host):
     last_barrier: dict[GroupId, "asyncio.Future[None]"]
     """The most recently requested read barrier of each group."""
     sim_cluster: NodeEnvironment
-    key_indexes: KeyIndexChecker
+    directories: DirectoryChecker
 
     async def recreate_group(self, gid: GroupId, uuid: GroupUuid) -> ReplicaRecord:
         self.sim_cluster.on_group_recovered(gid, uuid, self.replicas[gid].core.log)
@@ -123,8 +122,8 @@ class WatchedHost(Host):
         if waiting and waiting[-1] is not self.last_barrier.get(replica.gid):
             self.last_barrier[replica.gid] = waiting[-1]
             watch_barrier(self.watchers[replica.gid], self.node, replica, waiting[-1])
-        if self.sim_cluster.stresses_key_indexes:
-            self.key_indexes.on_wake(replica)
+        if self.sim_cluster.checks_directories:
+            self.directories.on_wake(replica)
         Host._wake(self, replica)  # hot path, so avoid `super`
 
 
@@ -297,7 +296,6 @@ class SimNode:
         self.host.watch_leaders(transport.is_unreachable)
         space = self.disk_space = DiskSpace(lambda: self.space or UNLIMITED)
         self.host.catch_up.read_usage = space.measure
-        index_limits = SIMULATED_LIMITS if cluster.stresses_key_indexes else None
         self.assembly = GroupServices(
             self.host,
             transport,
@@ -309,7 +307,6 @@ class SimNode:
             rng=Random(rng.random()),
             new_machine=cluster.new_machine,
             services=NodeServices(
-                key_indexes=KeyIndexBudget(limits=index_limits),
                 has_disk_space=lambda: space.has_disk_space,
                 group_commit_min=2,  # so that a few clients exercise group commit
                 now=lambda: self._loop.time() + self.clock_offset,
@@ -317,15 +314,15 @@ class SimNode:
                 write_quorum=cluster.write_quorum,
             ),
         )
-        self.host.key_indexes = self._new_key_index_checker(self.assembly)
+        self.host.directories = self._new_directory_checker(self.assembly)
         await self.assembly.open()
         self._start_hinted_handoff(self.assembly)
         if cluster.heal is not None:
             self._start_maintenance(self.assembly, self.host, transport, Random(rng.random()))
 
-    def _new_key_index_checker(self, assembly: GroupServices) -> KeyIndexChecker:
-        rng = self._cluster.chance.rng(f"key-index/{self.name}/{self.starts}")
-        return KeyIndexChecker(self.name, assembly.service.groups, self._cluster.observer, rng)
+    def _new_directory_checker(self, assembly: GroupServices) -> DirectoryChecker:
+        rng = self._cluster.chance.rng(f"directory/{self.name}/{self.starts}")
+        return DirectoryChecker(self.name, assembly.service.groups, self._cluster.observer, rng)
 
     def _start_hinted_handoff(self, assembly: GroupServices) -> None:
         if prefixes := self._cluster.keeps:

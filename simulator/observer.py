@@ -43,7 +43,7 @@ FREQUENT_PROBES: Final = (
     "named write answered from the table",
     "named batch answered from the table",
     "list that showed a whole batch",
-    "key index compared with a scan",
+    "key directory compared with a scan",
     "shard moved A to B to A",
     "source down during a hand-over",
     "destination down during a hand-over",

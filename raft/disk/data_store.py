@@ -22,7 +22,7 @@ from typing import Final
 from raft.core.codec import encode_membership
 from raft.disk.log_store import LogStore
 from raft.disk.overlay import LazyOverlay
-from raft.disk.range_heads import Range, RangeHead, heads
+from raft.disk.range_heads import Columns, Range, RangeHead, heads, small_rows
 from raft.disk.records import FORMAT, REJOIN_ADVICE, corruption_error, group_key, group_of, seal
 from raft.disk.state_rows import (
     INITIAL_PROGRESS,
@@ -141,6 +141,13 @@ class ReplicaData:
         prefix = self._prefix
         prefixed = [(prefix + lo, prefix + hi) for lo, hi in ranges]
         return heads(self._disk, prefixed, rows_max, bytes_max, len(prefix) + skip, resolve)
+
+    def small_rows(self, lo: bytes, hi: bytes, rows_max: int, skip: int, reverse: bool) -> Columns:
+        """See `raft/disk/range_heads.py`."""
+        prefix = self._prefix
+        return small_rows(
+            self._disk, prefix + lo, prefix + hi, rows_max, len(prefix) + skip, reverse
+        )
 
     def overlay(self) -> LazyOverlay:
         """Return a view for applying entries. Pass its `writes()` to `commit`."""

@@ -28,6 +28,8 @@ RUN_IDLE_SECONDS: Final = 5.0
 """A run ends after this long without a delete."""
 RUNS_MAX: Final = 64
 """Maximum number of tracked runs. Starting another ends the least recently extended one."""
+SCATTERED_ROWS_MAX: Final = 100
+"""Runs with fewer deletes are ended first, so that scattered deletes do not cut a cleanup short."""
 
 KeyRange = tuple[bytes, bytes]
 Size = Callable[[bytes, bytes], int]
@@ -94,7 +96,7 @@ class DeleteRuns:
                 run = self._runs.pop(prefix, None)
                 if run is None:
                     if len(self._runs) >= RUNS_MAX:
-                        ended.append(self._runs.pop(next(iter(self._runs))).end())
+                        ended.append(self._evict())
                     run = DeleteRun(self._size)
                 self._runs[prefix] = run
                 run.last_delete_at = now
@@ -103,6 +105,10 @@ class DeleteRuns:
         if run is not None and run.bytes >= RUN_BYTES_MAX:
             ended.append(run.end())
         return [each for each in ended if each is not None]
+
+    def _evict(self) -> KeyRange | None:
+        short = (prefix for prefix, run in self._runs.items() if run.rows < SCATTERED_ROWS_MAX)
+        return self._runs.pop(next(short, next(iter(self._runs)))).end()
 
     def end_idle(self, now: float) -> list[KeyRange]:
         """End the idle runs and return the ranges of the long ones."""

@@ -32,9 +32,10 @@ import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
+from operator import call
 from pathlib import Path
 from time import thread_time
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from raft.disk.compaction_debt import DebtMeter
 from raft.disk.large_values.links import RecentValueFiles
@@ -75,6 +76,7 @@ from raft.disk.leveldb_rows import (
     read_head,
     rows_between,
     rows_from,
+    rows_in_bulk,
 )
 from raft.disk.leveldb_space import DatabaseParts, DatabaseSpace
 from raft.disk.leveldb_views import IteratorView, OpenViews, ViewParts
@@ -86,7 +88,7 @@ from raft.disk.process import (
     is_damage,
     release_lock,
 )
-from raft.disk.range_heads import Range, RangeHead, first_rows
+from raft.disk.range_heads import Columns, Range, RangeHead, first_rows, take_rows
 from raft.disk.worker import Worker, resolve_future
 from raft.disk.write_buffer import MISSING, Batch, merge_writes
 from raft.errors import StorageFailed, Unavailable, UnreadableValue
@@ -96,6 +98,8 @@ __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
 GROWTH_BYTES: Final = MIB
 DIRECTORY_POLL_SECONDS: Final = 0.1
+UNWRITTEN_ROWS_MAX: Final = 256
+"""With more rows in the write buffer, a scan is left to the event loop, which can submit them."""
 _TABLE_SIZE: Final = re.compile(rb"\n (\d+):(\d+)\[")  # in the property `leveldb.sstables`
 
 
@@ -133,6 +137,7 @@ class LevelDB:
         self._is_closing = False
         self._shared_get: Callable[[bytes], bytes | None]
         self._shared_get = partial(self._db.get, verify_checksums=True)
+        self._shared_call: Callable[..., Any] = partial(call)
         self._reader = PointReader(self._db, self._large, options)
         self._worker = Worker(f"leveldb-{path.name}")
         self.debt_gauge: Final = DebtMeter(
@@ -376,7 +381,7 @@ class LevelDB:
         A thread refers to `_shared_get` exactly while it is inside LevelDB, so `close` waits until
         that object is freed. Unlike a lock or a counter, the reference cannot be leaked by an
         interrupt, or be held while a signal handler closes the database. Never keep it in a local.
-        If `close` begins after the test of `_is_closing`, the thread calls `_reject_get` instead.
+        If `close` begins after the test of `_is_closing`, the thread calls `_reject_read` instead.
         """
         value = self._buffer.get(key)
         if value is not MISSING:
@@ -390,6 +395,41 @@ class LevelDB:
             return self._large.read(value, False)
         except (binding().Error, ValueDamaged) as error:
             raise Unavailable(error_text(error)) from error
+
+    def small_rows_from_any_thread(
+        self, lo: bytes, hi: bytes, rows_max: int, skip: int, reverse: bool
+    ) -> Columns:
+        """Like `small_rows`, but thread-safe. Raise `Unavailable` if only that method can answer.
+
+        `_shared_call` protects each step as `_shared_get` does a get. No step runs Python code.
+        """
+        if self._buffer.unwritten_rows > UNWRITTEN_ROWS_MAX:
+            raise Unavailable("too many rows are buffered")
+        started, writes = thread_time(), self._buffer.writes_in(lo, hi)
+        wanted = rows_max + len(writes)  # Each write may delete a row.
+        try:
+            rows = rows_in_bulk(self._db, self._call, lo, hi, wanted, reverse)
+        except binding().Error as error:
+            raise Unavailable(error_text(error)) from error
+        if rows is None:
+            raise Unavailable("the scan has reached the end of the database")
+        self.space.record_rows(started, lo, hi, rows, len(rows) < wanted, reverse)
+        newer = writes[::-1] if reverse else writes
+        merged = merge_writes(iter(rows), newer, reverse) if newer else rows
+        keys, values = take_rows(merged, rows_max, skip)
+        if max(values, default=b"") >= REFERENCE_PREFIX:
+            raise Unavailable("a value may be in a file")
+        return keys, values
+
+    def _call(self, *arguments: Any, **options: Any) -> Any:
+        return self._shared_call(*arguments, **options)
+
+    def small_rows(self, lo: bytes, hi: bytes, rows_max: int, skip: int, reverse: bool) -> Columns:
+        """See `raft/disk/range_heads.py`."""
+        try:
+            return self.small_rows_from_any_thread(lo, hi, rows_max, skip, reverse)
+        except Unavailable:
+            return take_rows(self.range(lo, hi, reverse=reverse), rows_max, skip)
 
     def range(
         self, lo: bytes, hi: bytes, *, reverse: bool = False
@@ -542,9 +582,9 @@ class LevelDB:
         self.views.close()
         if not self._is_closing:  # see `get_from_any_thread`
             self._is_closing = True
-            in_use = weakref.ref(self._shared_get)
-            self._shared_get = _reject_get
-            while in_use() is not None:  # noqa: ASYNC110 - a reader cannot signal that it has left
+            in_use = weakref.WeakSet([self._shared_get, self._shared_call])
+            self._shared_get = self._shared_call = _reject_read
+            while in_use:  # noqa: ASYNC110 - a reader cannot signal that it has left
                 await asyncio.sleep(0.001)
         await self._reclaimer.close()
         if self._is_busy:
@@ -637,5 +677,5 @@ class LevelDB:
             return False
 
 
-def _reject_get(_key: bytes) -> bytes | None:
+def _reject_read(*_: object, **_options: object) -> NoReturn:
     raise Unavailable("the database is closed")

@@ -1,8 +1,9 @@
 """Range scans on LevelDB."""
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain, islice, takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from raft.disk.large_values.references import (
     BATCH_INDEX_PREFIX,
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from raft.disk.leveldb_binding import DB, RawIterator, RowIterator
 
 OnError = Callable[[BaseException], NoReturn]
+type Call = Callable[..., Any]
 KEYSPACE_END: Final = INDEX_PREFIX + b"\xff" * 16
 """An upper bound on all keys, including index rows."""
 
@@ -81,6 +83,30 @@ def rows_from(raw: "RawIterator", lo: bytes, hi: bytes) -> Iterator[tuple[bytes,
     while raw.valid() and (row := raw.item())[0] < hi:
         yield row
         raw.next()
+
+
+def rows_in_bulk(
+    db: "DB", call: Call, lo: bytes, hi: bytes, rows_max: int, reverse: bool
+) -> list[tuple[bytes, bytes]] | None:
+    """Return the first stored rows of a range, without running Python code for each of them.
+
+    Return None if the iterator has ended, because that may hide an error (see `_scan_forward`).
+
+    Args:
+        call: Calls a function with arguments. Every use of LevelDB goes through it.
+    """
+    start, stop = (None, hi) if reverse else (lo, None)
+    rows = call(
+        db.iterator, reverse=reverse, start=start, stop=stop, verify_checksums=True, fill_cache=True
+    )
+    try:
+        beyond = iter([(b"" if reverse else hi, b"")])
+        is_in_range = (lo,).__lt__ if reverse else (hi,).__gt__
+        found: list[tuple[bytes, bytes]]
+        found = call(list, islice(takewhile(is_in_range, chain(rows, beyond)), rows_max))
+    finally:
+        rows.close()
+    return found if next(beyond, None) else None
 
 
 def index_rows(db: "DB", path: Path) -> Iterator[tuple[bytes, bytes]]:

@@ -204,14 +204,22 @@ class DatabaseSpace:
             ]
             self.on_slow_scan(excess, passed)
 
+    def record_rows(
+        self, started: float, lo: bytes, hi: bytes, rows: list[Row], is_all: bool, reverse: bool
+    ) -> None:
+        """Like `record_scan`, for the first rows of one range. Thread-safe."""
+        excess = thread_time() - started - SCAN_SECONDS - SEEK_SECONDS - len(rows) * ROW_SECONDS
+        if excess > 0 and (report := self.on_slow_scan) is not None:
+            excess -= sum([len(value) for _, value in rows]) * BYTE_SECONDS
+            passed = (lo, hi) if is_all else (rows[-1][0], hi) if reverse else (lo, rows[-1][0])
+            if excess > 0:
+                report(excess, [passed])
+
     def time_seek(self, rows: Iterator[Row], lo: bytes, hi: bytes, reverse: bool) -> Iterator[Row]:
         """Yield the rows of a range scan, and report it if finding the first one was slow."""
         started = thread_time()
         head = first_rows(rows, 1, 1, 0)
-        if reverse and head.rows:
-            self.record_scan(started, [(head.rows[0][0], hi)], [head._replace(is_complete=True)])
-        else:
-            self.record_scan(started, [(lo, hi)], [head])
+        self.record_rows(started, lo, hi, head.rows, head.is_complete, reverse)
         yield from head.rows
         yield from rows
 

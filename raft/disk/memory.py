@@ -6,10 +6,11 @@ in constant time, and a later write copies only the list of leaves and the leave
 
 import asyncio
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
+from raft.disk.range_heads import Columns, take_rows
 from raft.disk.worker import resolve_future
 from raft.errors import Unavailable
 from raft.ports import LazyWrite, Write
@@ -35,11 +36,22 @@ class MemoryDisk:
 
     def get_from_any_thread(self, key: bytes) -> bytes | None:
         """Like `get`, but raise `Unavailable` if a write, which may move other rows, overlapped."""
+        return self._between_writes(lambda: self._view.get(key))
+
+    def small_rows_from_any_thread(
+        self, lo: bytes, hi: bytes, rows_max: int, skip: int, reverse: bool
+    ) -> Columns:
+        """Like `get_from_any_thread`, for `small_rows` in `range_heads.py`."""
+        return self._between_writes(
+            lambda: take_rows(self._view.range(lo, hi, reverse=reverse), rows_max, skip)
+        )
+
+    def _between_writes[T](self, read: Callable[[], T]) -> T:
         steps = self._write_steps
-        with suppress(IndexError):  # a leaf was being added or removed
-            value = self._view.get(key)
+        with suppress(LookupError):  # a leaf or a row was being added or removed
+            result = read()
             if steps % 2 == 0 and steps == self._write_steps:
-                return value
+                return result
         raise Unavailable("a write is in progress")
 
     def range(

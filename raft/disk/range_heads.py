@@ -1,12 +1,17 @@
 """Batched reads of the first rows of many key ranges."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import NamedTuple, Protocol, cast
 
 from raft.ports import Reader
 
 Range = tuple[bytes, bytes]
 """The bounds of the half-open range `lo <= key < hi`."""
+
+
+type Columns = tuple[list[bytes], list[bytes]]
+"""The keys and the values of some rows."""
 
 
 class RangeHead(NamedTuple):
@@ -32,6 +37,33 @@ class HeadReader(Protocol):
     ) -> list[RangeHead]:
         """See the module-level function `heads`."""
         ...
+
+
+class SmallRowReader(Protocol):
+    """A map that reads small rows faster than `range` does."""
+
+    def small_rows(self, lo: bytes, hi: bytes, rows_max: int, skip: int, reverse: bool) -> Columns:
+        """See the module-level function `small_rows`."""
+        ...
+
+
+def small_rows(
+    reader: Reader, lo: bytes, hi: bytes, rows_max: int, skip: int, reverse: bool = False
+) -> Columns:
+    """Return the first rows of a range whose values are so small that only their number matters.
+
+    Args:
+        skip: The number of leading bytes to strip from each key.
+    """
+    if hasattr(reader, "small_rows"):
+        return cast(SmallRowReader, reader).small_rows(lo, hi, rows_max, skip, reverse)
+    return take_rows(reader.range(lo, hi, reverse=reverse), rows_max, skip)
+
+
+def take_rows(rows: Iterable[tuple[bytes, bytes]], rows_max: int, skip: int) -> Columns:
+    """Return the first rows, without the first `skip` bytes of each key."""
+    taken = [*islice(rows, rows_max)]
+    return [key[skip:] for key, _ in taken], [value for _, value in taken]
 
 
 def heads(

@@ -2,12 +2,14 @@
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from hashlib import blake2b
+from itertools import chain
 from struct import Struct
 from typing import Final
 
 import msgpack
 
 from raft.checksum import crc32
+from raft.disk.range_heads import Range
 from raft.disk.records import group_key
 from raft.disk.state_rows import (
     PROGRESS,
@@ -39,6 +41,7 @@ class Capture:
     """
 
     def __init__(self, gid: GroupId, rows: DiskSnapshot, current: ApplyProgress) -> None:
+        self.gid = gid
         self._rows = rows
         key = group_key(PROGRESS, gid)
         raw = rows.get(key)
@@ -54,9 +57,14 @@ class Capture:
         """The rows under the state machine's own keys, valid until `close`."""
         return _PrefixReader(self._rows, self._lo)
 
-    def chunks(self, bytes_max: int) -> Iterator[bytes]:
-        """Yield the rows in chunks of about `bytes_max` bytes, never splitting a row."""
-        rows = self._rows.range(self._lo, self._hi)
+    def chunks(self, bytes_max: int, omitted: Range = (b"", b"")) -> Iterator[bytes]:
+        """Yield the rows in chunks of about `bytes_max` bytes, never splitting a row.
+
+        Args:
+            omitted: A range of the state machine's keys to leave out.
+        """
+        ranges = (self._lo, self._lo + omitted[0]), (self._lo + omitted[1], self._hi)
+        rows = chain.from_iterable(self._rows.range(lo, hi) for lo, hi in ranges if lo < hi)
         yield from encode_chunks(rows, self.meta.last, bytes_max, len(self._lo))
 
     def close(self) -> None:

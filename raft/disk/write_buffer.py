@@ -94,23 +94,24 @@ class WriteBuffer:
         """Whether all writes have reached the database."""
         return not (self._rows or self.batches)
 
+    @property
+    def unwritten_rows(self) -> int:
+        """The number of buffered rows, including frozen batches."""
+        return len(self._rows) + sum(map(len, self.batches))
+
     def put(self, batch: Sequence[LazyWrite]) -> None:
         """Buffer the writes of a batch, in order."""
         rows = self._rows
-        size = self.bytes
+        size, count = self.bytes, len(rows)
         for key, value in batch:
-            old = rows.get(key, MISSING)
-            if old is MISSING:
+            old = rows.setdefault(key, value)  # Most rows of a large batch are new.
+            if len(rows) > count:
+                count += 1
                 size += len(key)
-            elif type(old) is bytes:
-                size -= len(old)
-            elif old is not None:
-                size -= LAZY_ROW_BYTES
-            if type(value) is bytes:
-                size += len(value)
-            elif value is not None:
-                size += LAZY_ROW_BYTES
-            rows[key] = value
+            else:
+                size -= len(old) if type(old) is bytes else 0 if old is None else LAZY_ROW_BYTES
+                rows[key] = value
+            size += len(value) if type(value) is bytes else 0 if value is None else LAZY_ROW_BYTES
         self.bytes = size
 
     def get(self, key: bytes) -> bytes | None:
@@ -121,9 +122,11 @@ class WriteBuffer:
         return value if type(value) is bytes else materialize(value)
 
     def writes_in(self, lo: bytes, hi: bytes) -> list[Write]:
-        """Return a new sorted list of the writes with `lo <= key < hi`."""
+        """Return a new sorted list of the writes with `lo <= key < hi`. Thread-safe."""
+        rows = self._rows  # Another thread must read this before the batches that it may join.
+        buffered = [(key, materialize(rows[key])) for key in list(rows) if lo <= key < hi]
         found = writes_in_batches(self.batches, lo, hi) if self.batches else {}
-        found.update((key, materialize(row)) for key, row in self._rows.items() if lo <= key < hi)
+        found.update(buffered)
         return [(key, found[key]) for key in sorted(found)]
 
     def layers_in(self, lo: bytes, hi: bytes) -> list[tuple[Batch, list[bytes]]]:

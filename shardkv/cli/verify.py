@@ -36,10 +36,10 @@ async def verify(conn: ClusterConnection, gids: tuple[int, ...]) -> int:
     """Check that the replicas of each group, or of the given groups, are identical.
 
     The replicas of a group are compared shard by shard at the same log index, while writes and
-    migrations continue. Group 0 is the controller. Each replica also checks that its indexes match
-    its records.
+    migrations continue. Group 0 is the controller. Each replica also checks that its indexes and
+    its key directory match its data.
 
-    Exits with status 1 if a replica differs or an index is damaged; the output names it and shows
+    Exits with status 1 if a replica differs or is damaged; the output names the damage and shows
     how to repair it. Exits with status 3 if some replicas could not be compared.
     """
     conn.require_operator()
@@ -61,7 +61,7 @@ async def verify(conn: ClusterConnection, gids: tuple[int, ...]) -> int:
 
 def exit_status(found: Sequence[Comparison]) -> int:
     """Return the exit status, which is 0 only if all replicas were compared and are correct."""
-    if any(_differs(one) or one.damaged_indexes for one in found):
+    if any(_differs(one) or one.damaged_indexes or one.damaged_directories for one in found):
         return 1
     return 3 if any(one.failure or one.skipped for one in found) else 0
 
@@ -139,6 +139,11 @@ def format_comparison(found: Comparison) -> list[str]:
             f"{name}: {describe_index(*index)} does not match its records{_where(gid, shards)}; "
             f"run `{drop_command(*index)}`, and then build it again with {create_call(*index)}"
         )
+    output += [
+        f"{name}: the key directory on {node} did not match its keys, so listings and counts may "
+        "have been wrong; the node has stopped using it and is rebuilding it"
+        for node in found.damaged_directories
+    ]
     return output + [f"{name}: {node} not compared: {why}" for node, why in found.skipped.items()]
 
 
@@ -178,6 +183,7 @@ def _comparison_json(found: Comparison) -> Mapping[str, Any]:
             }
             for index in found.damaged_indexes
         ],
+        "damaged_directories": list(found.damaged_directories),
         "not_compared": dict(found.skipped),
         "trouble": found.failure or None,
     }

@@ -16,15 +16,17 @@ point.
 """
 
 import asyncio
-from collections.abc import Callable
 from typing import Final, cast
 
+from raft.disk.leveldb import LevelDB
+from raft.disk.memory import MemoryDisk
+from raft.disk.range_heads import Columns
 from raft.disk.state_rows import rows_prefix
 from raft.errors import Unavailable
 from raft.ports import Reader
 from shardkv.common.types import Row
+from shardkv.group.server.directory_pages import read_directory_page
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.indexed_pages import read_indexed
 from shardkv.group.server.traffic_sampler import TrafficSampler
 from shardkv.group.statemachine.rows import RowDamaged
 from shardkv.protocol.list_pages import ListReply, ListRequest
@@ -34,20 +36,17 @@ SAMPLE_SECONDS: Final = 0.1
 
 
 class EmbeddedReads:
-    """Reads the rows of an embedded store's group. Create and close it on the event loop.
-
-    Args:
-        get: The data disk's `get_from_any_thread`.
-    """
+    """Reads the rows of an embedded store's group. Create and close it on the event loop."""
 
     def __init__(
-        self, server: GroupServer, get: Callable[[bytes], bytes | None], sampler: TrafficSampler
+        self, server: GroupServer, disk: LevelDB | MemoryDisk, sampler: TrafficSampler
     ) -> None:
         self.server = server
-        self._get = get
+        self._get = disk.get_from_any_thread
+        self._small_rows = disk.small_rows_from_any_thread
         self._sampler = sampler
         self._prefix = rows_prefix(server.gid, server.replica.store.install)
-        self._rows = cast(Reader, self)  # `StoreMachine.get` needs only `get`.
+        self._rows = cast(Reader, self)  # Its users need only `get` and `small_rows`.
         self.served: list[bytes] = []
         """The keys that have been read, until they are sampled."""
         self._timer = asyncio.get_running_loop().call_later(SAMPLE_SECONDS, self.sample)
@@ -70,14 +69,14 @@ class EmbeddedReads:
         return row
 
     def read_page(self, request: ListRequest) -> ListReply | None:
-        """Like `read`, for a page that the key index can provide."""
+        """Like `read`, for a page that the key directory can provide."""
         if self.server.key_expirer.is_behind():
             return None
         replica = self.server.replica
         core = replica.core
         applied = core.applied
         try:
-            page = read_indexed(self.server, request, self.get)
+            page = read_directory_page(self.server, request, self._rows)
         except Unavailable, RowDamaged:
             return None
         if not replica.is_leader or replica.store.applied.term != core.term:
@@ -86,6 +85,10 @@ class EmbeddedReads:
 
     def get(self, row_key: bytes) -> bytes | None:
         return self._get(self._prefix + row_key)
+
+    def small_rows(self, lo: bytes, hi: bytes, rows_max: int, skip: int, reverse: bool) -> Columns:
+        prefix = self._prefix
+        return self._small_rows(prefix + lo, prefix + hi, rows_max, len(prefix) + skip, reverse)
 
     def sample(self) -> None:
         """Pass the served gets to the sampler, now and from now on."""

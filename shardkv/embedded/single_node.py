@@ -19,7 +19,6 @@ from functools import partial
 from os import PathLike
 from pathlib import Path
 from random import Random
-from time import perf_counter
 from typing import Final, NamedTuple
 
 import raft.errors
@@ -61,7 +60,6 @@ from shardkv.embedded.client import EmbeddedStore
 from shardkv.embedded.reads import EmbeddedReads
 from shardkv.errors import Closed, DataUnusable, InvalidArgument, StoreInUse, Unavailable
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.node import promotion
 from shardkv.node.assembly import GroupServices
@@ -409,7 +407,6 @@ async def _start_node(
         endpoints=[address],
         rng=rng,
         services=NodeServices(
-            key_indexes=KeyIndexBudget(perf_counter),
             has_disk_space=storage.has_disk_space,
             is_durable=always if storage.monitor is None else storage.monitor.is_durable,
             wall=lambda: time.time(),  # Tests may replace the function.
@@ -428,7 +425,7 @@ async def _start_node(
     if not storage.is_shared:
         await group.sessions.expire_all()
     disk, cluster = storage.data_disk, storage.identity.cluster
-    reads = EmbeddedReads(group.server, disk.get_from_any_thread, assembly.service.sampler)
+    reads = EmbeddedReads(group.server, disk, assembly.service.sampler)
     closing.callback(reads.close)
     store = failures.store = EmbeddedStore(
         transport,

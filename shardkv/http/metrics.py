@@ -149,7 +149,6 @@ def _running_metrics(node: RunningNode, status: NodeStatus) -> Iterator[Family]:
     yield from _transaction_metrics(node.assembly)
     yield _feature_level_metric(node.assembly)
     yield from _lock_metrics(node.assembly)
-    yield from _key_index_metrics(node.assembly)
     yield from _usage_metrics(node.assembly)
     yield from _database_metrics(node.databases)
     yield from _compaction_metrics(node.compactor)
@@ -704,27 +703,6 @@ def _lock_metrics(assembly: GroupServices) -> Iterator[Family]:
         "shardkv_locks_waiting",
         "Number of clients waiting for a lock; reported by the group's leader.",
         [(gid, sum(lock.waiting for lock in locks)) for gid, locks in by_group],
-        "group",
-    )
-
-
-def _key_index_metrics(assembly: GroupServices) -> Iterator[Family]:
-    indexes = [(gid, group.server.key_index) for gid, group in sorted(assembly.groups.items())]
-    yield _gauge(
-        "shardkv_key_index_bytes",
-        "Memory used by the ordered key indexes of all replicas on this node.",
-        sum(index.pages.size for _, index in indexes),
-    )
-    yield _counter(
-        "shardkv_key_index_hits",
-        "Lookups for listings and lock queues that the key index answered.",
-        [(gid, index.hits) for gid, index in indexes],
-        "group",
-    )
-    yield _counter(
-        "shardkv_key_index_misses",
-        "Lookups for listings and lock queues in ranges that were not indexed.",
-        [(gid, index.misses) for gid, index in indexes],
         "group",
     )
 

@@ -436,6 +436,11 @@ class GroupServices:
             page = next((config for config in applied if config.number == number), None)
         return Page(max([self.feed.number, *[config.number for config in applied]]), page)
 
+    def rebuild_directory(self, gid: GroupId) -> None:
+        """Make the local replica of a group, if there still is one, rebuild its key directory."""
+        if (group := self.groups.get(gid)) is not None:
+            group.server.rsm.directory.rebuild()
+
     def state_machine(self, gid: GroupId) -> ReplicatedStateMachine | None:
         """See `shardkv.cluster.backup.service.Groups`."""
         if gid == CONTROLLER:

@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -160,11 +161,18 @@ class Compactor:
         """Return the ranges of slow scans, or nothing at time `until` or if there is a request."""
         database = self.databases[DATA_DATABASE]
         slow: deque[Range] = deque(maxlen=SLOW_RANGES_MAX)
+        loop = asyncio.get_running_loop()
+
+        def request() -> None:
+            if database.space.on_slow_scan is on_slow_scan and not self._should_postpone():
+                self._requested.set()
 
         def on_slow_scan(seconds: float, ranges: Sequence[Range]) -> None:
+            """Any thread may call this. A race only miscounts the wasted time."""
             slow.extend(ranges)
-            if not self._should_postpone() and database.policy.record_slow_scan(seconds):
-                self._requested.set()
+            if database.policy.record_slow_scan(seconds):
+                with suppress(RuntimeError):  # The event loop has ended.
+                    loop.call_soon_threadsafe(request)
 
         database.space.on_slow_scan = on_slow_scan if self._clock() < until else None
         await wait_for_event(self._requested, until - self._clock())
@@ -172,7 +180,7 @@ class Compactor:
         if self._requests or not self._requested.is_set():
             return ()
         self._requested.clear()
-        return slow
+        return list(slow)
 
     async def _compact_slow_ranges(self, ranges: Sequence[Range]) -> None:
         database = self.databases[DATA_DATABASE]

@@ -59,7 +59,9 @@ class Maintenance:
         serve_peer_checks(
             host.node, transport, peer_transport, lambda: assembly.feed.view, is_overloaded
         )
-        self.verifier = VerifyService(host, assembly.service.throttle, retire, rng)
+        self.verifier = VerifyService(
+            host, assembly.service.throttle, retire, assembly.rebuild_directory, rng
+        )
         self.verifier.serve(transport)
         self._slow_disk = SlowDiskHandover(host, transport, lambda: assembly.feed.view)
         self.healer = Healer(

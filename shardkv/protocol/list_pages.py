@@ -114,8 +114,10 @@ class Extra(IntEnum):
     The rows are then the other keys, except for those that the replica can prove to be internal.
     Such a row has a value only if the replica could not decide.
 
-    The replica counts one shard after another until it has used its budget, and rejects the rest
-    with REPLY_FULL. At most one shard is counted in part, up to the response's `cursor`.
+    The entries of an index have such a form too, but all count if the prefix asks for them.
+
+    The replica counts until it has used its budget, and rejects the shards that it has not begun
+    with REPLY_FULL. Those that have more keys were counted up to the response's `cursor`.
     """
 
 
@@ -173,7 +175,7 @@ class ListReply(NamedTuple):
             session and for a count.
         with_ttl: See `Extra.TTLS`.
         counted: See `Extra.COUNT`.
-        cursor: The last key counted in a shard that has more.
+        cursor: The last key counted, if a shard has more.
     """
 
     more: bool = False
@@ -192,6 +194,11 @@ class ListReply(NamedTuple):
 def entries_of(page: ListReply) -> tuple[ListEntry, ...]:
     values = repeat(None) if page.values is None else page.values
     return named_tuples(ListEntry, zip(page.keys, page.versions, values, strict=False))
+
+
+def page_of(entries: Sequence[ListEntry], has_values: bool = True) -> ListReply:
+    keys, versions, values = zip(*entries, strict=True) if entries else ((), (), ())
+    return ListReply(keys=keys, versions=versions, values=values if has_values else None)
 
 
 def covers_every_shard(reply: ListReply) -> bool:

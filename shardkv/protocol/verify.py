@@ -68,6 +68,7 @@ class VerifyProgress(NamedTuple):
     digests: tuple[ShardDigest, ...]
     damaged_indexes: tuple[DamagedIndex, ...] = ()
     ticket: int = 0
+    has_damaged_directory: int = 0  # 1 if the key directory was wrong, and is being rebuilt
 
 
 class DiscardReplica(NamedTuple):

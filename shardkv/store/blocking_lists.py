@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from labrpc.clock import monotonic
 from raft.types import GroupId
 from shardctrler.types import ShardId
-from shardkv.client.blocking import LoopCaller, iterate_on_loop
+from shardkv.client.blocking import ROWS_PER_FETCH, LoopCaller
 from shardkv.client.engine.arguments import check_session, positive_seconds, to_bytes
 from shardkv.client.engine.group_calls import CALL_SECONDS
 from shardkv.client.engine.read_session import ReadSession
@@ -61,6 +61,9 @@ FetchPages = Callable[[Sequence[ListRequest], float], ListReply | None]
 
 It raises `PagesUnavailable` if it sent the requests but cannot use the responses.
 """
+
+
+type _Chunks = AsyncIterator[Sequence[ListEntry]]
 
 
 class _FirstPage(NamedTuple):
@@ -136,11 +139,17 @@ class BlockingLists:
         session = check_session(session, self._cluster)
         how = ReadArguments(values, consistency, max_age, session, timeout)
         rows, rest = self._begin(selection, after, limit, how)
-        return iter(rows) if rest is None else chain(rows, iterate_on_loop(self._on_loop, rest))
+        return iter(rows) if rest is None else chain(rows, chain.from_iterable(self._pull(rest)))
+
+    def _pull(self, chunks: _Chunks) -> Iterator[Sequence[ListEntry]]:
+        """Yield the rows that the event loop fetches, without a step for each of them."""
+        while len(rows := self._on_loop(_next_rows, chunks)) >= ROWS_PER_FETCH:
+            yield rows
+        yield rows
 
     def _begin(
         self, selection: Selection, after: bytes | None, limit: int | None, how: ReadArguments
-    ) -> tuple[Sequence[ListEntry], AsyncIterator[ListEntry] | None]:
+    ) -> tuple[Sequence[ListEntry], _Chunks | None]:
         """Return the rows that this thread can fetch, and what remains for the event loop."""
         check_position(after, limit)
         seconds = self._seconds if how.timeout is None else positive_seconds(how.timeout)
@@ -159,7 +168,9 @@ class BlockingLists:
                 self._pause(selection.scope, error)
                 how = how._replace(elapsed=min(monotonic() - started, seconds / 2))
         if page is None:
-            return (), self._lists.rows(selection, after, limit, how)
+            return (), self._lists.chunks(
+                selection, self._lists.options(selection, how), after, limit
+            )
         rows = page.rows
         if page.has_forms:  # Telling internal rows from users' keys may take further requests.
             options = self._lists.options(selection, how)
@@ -168,7 +179,8 @@ class BlockingLists:
         if not page.more or len(rows) == limit:
             return rows, None
         remaining = None if limit is None else limit - len(rows)
-        return rows, self._lists.rows(selection, page.rows[-1].key, remaining, how)
+        options = self._lists.options(selection, how)
+        return rows, self._lists.chunks(selection, options, page.rows[-1].key, remaining)
 
     def _pause(self, prefix: bytes, cause: PagesUnavailable) -> None:
         until = monotonic() + PAUSE_SECONDS
@@ -208,6 +220,16 @@ class BlockingLists:
         if has_forms and any(key.startswith(HIDDEN) for key in page.keys):
             raise PrefixUnavailable  # Only the event loop skips the chunks of files.
         return _FirstPage(entries_of(page), page.more, has_forms)
+
+
+async def _next_rows(chunks: _Chunks) -> Sequence[ListEntry]:
+    """Return at least `ROWS_PER_FETCH` rows, and fewer only at the end."""
+    rows: list[ListEntry] = []
+    async for chunk in chunks:
+        rows += chunk
+        if len(rows) >= ROWS_PER_FETCH:
+            break
+    return rows
 
 
 @lru_cache(CACHED_OPTIONS_MAX)

@@ -100,7 +100,7 @@ class Loader:
         steps = self._timed(kv.add, f"{self._name}/steps")
         self._steps.append(Step(writes, time.time()))
         assert steps == len(self._steps), "an increment was lost or applied twice"
-        # Repeated small listings make the nodes build a key index, which must follow the writes.
+        # Small listings read the key directory, which must follow the writes.
         for key in list(writes)[:2]:
             rows = self._timed(kv.list_page, key[:-1]).rows
             listed = {row.key.decode(): row.version for row in rows}

@@ -16,6 +16,7 @@ from labrpc.sim.disk import SimDrive
 from labrpc.sim.loop import run
 from raft.disk.leveldb import LevelDB
 from raft.disk.memory import MemoryDisk, MemorySlot
+from raft.disk.range_heads import small_rows
 from raft.disk.slot import FileSlot
 from raft.disk.worker import Worker
 from raft.ports import Disk, SizeEstimator, Slot
@@ -118,6 +119,34 @@ def bench(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bench]:
 
 def keys(rows: Iterator[tuple[bytes, bytes]]) -> list[bytes]:
     return [key for key, _ in rows]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_small_rows_equal_the_first_rows_of_a_model(bench: Bench, seed: int) -> None:
+    """The rows are buffered, on their way to the database, or in it, and some are at its ends."""
+
+    async def main() -> None:
+        disk, rng, model = bench.open(), Random(seed), {}
+
+        def word() -> bytes:
+            return bytes(rng.choices(b"abc", k=rng.randint(1, 3)))
+
+        for step in range(150):
+            batch = [(word(), rng.choice([None, b"%d" % step])) for _ in range(rng.randint(0, 6))]
+            disk.write(batch)
+            model.update(batch)
+            if rng.random() < 0.05:
+                await disk.flush()
+            for _ in range(5):
+                lo, hi = sorted([word(), word()])
+                count, reverse = rng.choice([1, 3, 99]), rng.random() < 0.5
+                rows = [row for row in model.items() if row[1] and lo <= row[0] < hi]
+                expected = [(key[1:], value) for key, value in sorted(rows, reverse=reverse)]
+                found = small_rows(disk, lo, hi, count, 1, reverse)
+                assert list(zip(*found, strict=True)) == expected[:count]
+        await disk.close()
+
+    bench.run(main())
 
 
 def test_write_is_readable_immediately(bench: Bench) -> None:

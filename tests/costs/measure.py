@@ -77,7 +77,7 @@ async def _start(seed: str) -> tuple[SimCluster, AsyncStore, list[str]]:
         compaction=CompactionConfig(),
     )
     cluster.new_machine = StoreMachine  # The checker's calls to the product must not count.
-    cluster.stresses_key_indexes = False
+    cluster.checks_directories = False
     kv, controller = await cluster.bootstrap()
     config = (await controller.newest()).config
     shards = dict(zip(await kv.shards_of(KEYS), KEYS, strict=True))

@@ -69,6 +69,7 @@ from shardctrler.types import (
 )
 from shardkv.common.types import Answer, Code, KeyVersion, Row, SessionId, TransferId
 from shardkv.group.statemachine import rows, transaction_table
+from shardkv.group.statemachine.key_directory import directory_row
 from shardkv.group.statemachine.key_history import KeyHistory
 from shardkv.group.statemachine.phases import Phase
 from shardkv.node.hinted_handoff import rows as hinted_rows
@@ -771,6 +772,14 @@ def _on_disk() -> dict[str, Sample]:
         ),
         "disk: row": (
             rows.encode_row(7, b"value"), lambda raw: rows.decode_row(b"", raw), Row(b"value", 7)
+        ),
+        "disk: directory row": (
+            b"".join(directory_row(b"s" + bytes(10) + b"dkey", rows.encode_row(7, b"v"))),
+            lambda raw: (raw[:4], rows.row_version(b"", raw[4:])), (b"kkey", 7),
+        ),
+        "disk: cursor of the key directory": (
+            rows.DIRECTORY_CURSOR_KEY + rows.encode_cursor(b"t"),
+            lambda raw: (raw[:1], rows.decode_cursor(raw[1:])), (b"j", b"t"),
         ),
         "disk: part of a transaction": (
             transaction_table.encode_part(PART),

@@ -22,6 +22,8 @@ from shardkv.client.internals import internals_of
 from shardkv.embedded.single_node import GROUP, open_node, open_store
 from shardkv.errors import NotIndexable, UniqueViolation
 from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
+from shardkv.group.statemachine.key_directory import directory_row, is_data_key
+from shardkv.group.statemachine.rows import DIRECTORY, GENERATIONS
 from shardkv.protocol import commands as store
 from shardkv.protocol.indexes import ENTRY, GUARD, PROGRESS, REVERSE, row_head
 from tests.formats.make import INDEXED, MISFITS, RECORDS, YEARS, Book, put_once
@@ -111,6 +113,27 @@ def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path:
             for key in listed["keys"]:
                 row = await clerk.get_row(bytes.fromhex(key))
                 assert row.version == appended.get(key, 0)
+
+    asyncio.run(check())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("archive", sorted(HERE.glob("store-*.tar.gz")), ids=lambda path: path.name)
+def test_golden_data_directory_gets_a_key_directory(archive: Path, tmp_path: Path) -> None:
+    with tarfile.open(archive) as tar:
+        tar.extractall(tmp_path)
+
+    async def check() -> None:
+        async with open_node(tmp_path / "store") as node:
+            server = node.assembly.groups[GROUP].server
+            while server.replica.collect_garbage(7):
+                pass
+            rows = server.replica.store.reader
+            expected = [
+                directory_row(*row) for row in rows.range(*GENERATIONS) if is_data_key(row[0])
+            ]
+            assert server.machine.is_directory_exact
+            assert list(rows.range(*DIRECTORY)) == sorted(expected) != []
 
     asyncio.run(check())
 

@@ -18,6 +18,7 @@ REMOVED = (
     *("once", "--request-id", "get_living", "Living", "Listed", "Done", "--above-version"),
     *("NamesFull", "RequestNameReused", "NotAllowed", "NotLoggedIn", "--lose-kept"),
     *("--skip-incomplete", "skip_incomplete"),
+    *("shardkv_key_index_bytes", "shardkv_key_index_hits_total", "shardkv_key_index_misses_total"),
 )
 """The names that were removed on purpose."""
 CHANGED = re.compile(r"python \S+\.([Aa]dd|[Aa]ppend) takes ttl .*, else None")

@@ -27,7 +27,7 @@ def test_clients_of_a_shared_store_see_each_others_records_and_indexes(tmp_path:
         assert [each["entries"] for each in indexes(store)["indexes"]] == [0]
         with shardkv.open(store, shared=True) as one, shardkv.open(store, shared=True) as other:
             writer, reader = one.view("user/"), other.view("user/")
-            for number in range(100):  # Repeated reads fill the shared memory and the key index.
+            for number in range(100):  # Repeated reads fill the shared memory.
                 key, record = f"u{number % 7}", {"email": number}
                 writer[key] = record
                 assert reader[key] == record

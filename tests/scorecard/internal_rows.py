@@ -66,7 +66,7 @@ _ROWS = (
     ),
     (
         "I13", "a count includes internal rows", BULK,
-        "group.server.listing", "count - with_form", "count",
+        "group.server.listing", "tally.examined - tally.with_form", "tally.examined",
     ),
     (
         "I14", "a listing shows a common prefix that has only internal rows",

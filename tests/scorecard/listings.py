@@ -1,28 +1,30 @@
-"""Scorecard rows for listings and the key index."""
+"""Scorecard rows for listings and the key directory."""
 
 from collections.abc import Iterator
 
 from tests.scorecard.edits import Edit
 from tests.scorecard.trials import Row, tests
 
-LISTS = "tests/simulation/test_indexed_pages.py::test_"
+LISTS = "tests/simulation/test_directory_pages.py::test_"
 MESSAGES = "tests/shardkv/protocol/test_list_pages.py::test_"
 MODEL = (
-    "tests/shardkv/group/server/test_key_index.py"
-    "::test_results_equal_the_model_within_one_memory_limit[2]"
+    "tests/shardkv/group/server/test_key_directory.py"
+    "::test_a_directory_in_use_equals_a_scan_under_migrations_crashes_and_builds[0]"
 )
-SERVER, INDEX = "shardkv.group.server.indexed_pages", "shardkv.group.server.key_index.index"
+SERVER = "shardkv.group.server.directory_pages"
+DIRECTORY = "shardkv.group.statemachine.key_directory"
 
 _ROWS = (
     (
         "CL1", "a leader's listing has no read barrier",
-        LISTS + "a_leader_without_a_quorum_does_not_list_from_its_index",
+        LISTS + "a_leader_without_a_quorum_does_not_list_from_its_directory",
         Edit("shardkv.group.server.listing", "await server.rsm.read()", "pass"),
     ),
     (
-        "CL3", "a page from the index covers a shard that is not served",
-        LISTS + "the_index_does_not_answer_for_a_shard_of_another_group",
-        Edit(SERVER, "if not machine.serves(shard):", "if False:"),
+        "CL3", "a page from the directory covers a shard that is not served",
+        "tests/shardkv/group/server/test_directory_listing_locks.py"
+        "::test_a_listing_of_another_groups_shard_does_not_use_the_directory",
+        Edit(SERVER, "if not machine.serves(held.id):", "if False:"),
     ),
     (
         "CL4", "a merged page skips the rows that a group has not sent yet",
@@ -30,16 +32,19 @@ _ROWS = (
         Edit("shardkv.protocol.list_pages", "min(map(keys.index, ends)) + 1", "len(keys)"),
     ),
     (
-        "KI1", "the key index ignores deletes", MODEL,
-        Edit(INDEX, "pages.update(key, value is not None)", "pages.update(key, True)"),
+        "KD1", "the key directory keeps deleted keys", MODEL,
+        Edit(DIRECTORY, "rows.delete(key)", "pass"),
     ),
     (
-        "KI2", "the key index ignores writes during its scan", MODEL,
-        Edit(INDEX, "elif scan is not None:", "elif False:"),
+        "KD2", "collecting garbage removes the directory row of a live key", MODEL,
+        Edit(DIRECTORY, "not _exists(rows, held.data_prefix + key)", "True"),
     ),
     (
-        "KI3", "the key index survives a change of the served shards", MODEL,
-        Edit(INDEX, "may_change_shards = True", "pass"),
+        "KD3", "the key directory is read while it has the keys of a shard that has left", MODEL,
+        Edit(
+            "shardkv.group.statemachine.ownership",
+            "self.has_directory and not self._garbage_cursors", "self.has_directory",
+        ),
     ),
 )  # fmt: skip
 

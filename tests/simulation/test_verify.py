@@ -13,6 +13,7 @@ from raft.host.replica import Replica
 from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardctrler.types import ShardId
+from shardkv.cli.verify import exit_status, format_comparison
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from shardkv.cluster.verify.comparison import UNSUPPORTED, DivergentReplica
 from shardkv.cluster.verify.scrubber import RECHECK_SECONDS
@@ -39,7 +40,7 @@ def run_scenario(
     async def main() -> None:
         cluster = SimCluster(RngStreams(f"verify/{seed}"), heal=heal, nshards=8, **shape)
         cluster.controllers = [node.address for node in cluster.nodes.values()]
-        cluster.stresses_key_indexes = False  # Their checker would find the corrupted rows first.
+        cluster.checks_directories = False  # Their checker would find the corrupted rows first.
         await cluster.start()
         clerk, admin = cluster.client()
         number = await admin.join([cluster.joining(gid) for gid in cluster.gids])
@@ -129,6 +130,26 @@ def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
         await asyncio.gather(*(one.close() for one in inspectors))
 
     run_scenario(scenario, f"anew/{leads}", groups=1, nodes=3, heal=HealPolicy(grace_seconds=5.0))
+
+
+@pytest.mark.slow
+def test_a_damaged_key_directory_is_reported_and_rebuilt() -> None:
+    async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
+        await clerk.put_many({"a": "1", "b": "2"})
+        servers = cluster.servers(G1)
+        await until(lambda: all(each.machine.is_directory_exact for each in servers), 9, "built")
+        node, replica = held(cluster, G1, leads=True)
+        replica.store.commit([(b"ka", None)], replica.store.applied, None)
+
+        found = await run_verifier(cluster, G1)
+
+        assert found.damaged_directories == [node] and exit_status([found]) == 1
+        assert f"the key directory on {node} did not match" in format_comparison(found)[-1]
+        assert [row.key async for row in clerk.list()] == [b"a", b"b"]
+        await until(lambda: all(each.machine.is_directory_exact for each in servers), 9, "rebuilt")
+        assert exit_status([await run_verifier(cluster, G1)]) == 0
+
+    run_scenario(scenario, "directory", groups=1, nodes=3)
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ def no_row_checkers(monkeypatch):
     start = SimCluster.start
 
     def start_without_checker(cluster):
-        cluster.stresses_key_indexes = False
+        cluster.checks_directories = False
         return start(cluster)
 
     monkeypatch.setattr(SimCluster, "start", start_without_checker)

@@ -25,9 +25,10 @@ from raft.errors import SnapshotDamaged, SnapshotRevoked
 from raft.host.host import Host
 from raft.host.rsm import ReplicatedStateMachine
 from raft.types import GroupId, Index
-from shardctrler.types import View
+from shardctrler.types import CONTROLLER, View
 from shardkv.cluster.backup.holds import HoldService, LocalGroup, barrier_timeout
 from shardkv.cluster.backup.point_rounds import PointRounds
+from shardkv.group.statemachine.rows import DERIVED
 from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.backup import (
     CHUNK_BYTES_MAX,
@@ -79,7 +80,8 @@ class _Stream:
 
     def __init__(self, capture: Capture, timer: asyncio.TimerHandle) -> None:
         self.capture = capture
-        self.chunks: Iterator[bytes] = iter(capture.chunks(CHUNK_BYTES_MAX))
+        omitted = (b"", b"") if capture.gid == CONTROLLER else DERIVED  # D5 in `key_directory.py`
+        self.chunks: Iterator[bytes] = iter(capture.chunks(CHUNK_BYTES_MAX, omitted))
         self.number = -1  # the number of the last chunk sent
         self.chunk = b""
         self.timer = timer

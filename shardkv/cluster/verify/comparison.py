@@ -11,7 +11,8 @@ decides what is committed and keeps the group running. If there are only two vot
 agrees, the difference is only reported.
 
 Each replica also checks its indexes against its own records. That finds damage which all replicas
-share, and which only a new build of the index repairs.
+share, and which only a new build of the index repairs. A replica that finds its key directory
+damaged rebuilds it at once.
 """
 
 import asyncio
@@ -103,6 +104,7 @@ class Comparison:
     failure: str = ""  # why nothing was compared; "" if the comparison ran
     # node -> the indexes that do not match its records
     mismatches: Mapping[str, Sequence[DamagedIndex]] = field(default_factory=dict)
+    damaged_directories: Sequence[str] = ()  # the nodes whose key directory was wrong
 
     @property
     def verdict(self) -> DigestComparison:
@@ -213,6 +215,7 @@ class Verifier:
             skipped=skipped,
             tickets=tickets,
             mismatches={node: reply.damaged_indexes for node, reply in by_node.items()},
+            damaged_directories=[node for node in by_node if by_node[node].has_damaged_directory],
         )
 
     async def condemn(self, found: Comparison, divergent: DivergentReplica) -> None:

@@ -38,7 +38,7 @@ from raft.host.rsm import NO_COMMANDS
 from raft.types import GroupId
 from shardkv.cluster.verify.replica_eviction import can_still_commit
 from shardkv.group.server.transfer_throttle import TransferThrottle
-from shardkv.group.statemachine.digests import Digest, IndexMismatch, digests
+from shardkv.group.statemachine.digests import Digest, DirectoryMismatch, IndexMismatch, digests
 from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.verify import (
     CONDEMN,
@@ -74,7 +74,15 @@ DIVERGED_REASON: Final = "its state differs from that of the other replicas"
 class _DigestJob:
     """One comparison on one replica: waiting for the marker, reading, or finished."""
 
-    def __init__(self, replica: Replica, request: DigestQuery, throttle: TransferThrottle) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        request: DigestQuery,
+        throttle: TransferThrottle,
+        rebuild_directory: Callable[[GroupId], None],
+    ) -> None:
+        self._rebuild_directory = rebuild_directory
+        self.has_damaged_directory = False
         self.replica = replica
         self.throttle = throttle
         self.wanted = frozenset(request.shards)
@@ -107,6 +115,9 @@ class _DigestJob:
                     if isinstance(found, IndexMismatch):
                         self._add_mismatch(found)
                         continue
+                    if isinstance(found, DirectoryMismatch):
+                        self._repair_directory()
+                        continue
                     self.bytes_read += found
                     await self.throttle.pause_scan(clock() - started)
                     # This yields to the event loop even if no time is left to wait.
@@ -124,6 +135,11 @@ class _DigestJob:
         self.damaged[index.head] = DamagedIndex(
             index.prefix, index.fields, int(index.is_unique), (*earlier, shard)
         )
+
+    def _repair_directory(self) -> None:
+        log.error("group %d: the key directory is damaged; rebuilding it", self.replica.gid)
+        self.has_damaged_directory = True
+        self._rebuild_directory(self.replica.gid)
 
     def release_snapshot(self) -> None:
         """Release the database snapshot."""
@@ -145,6 +161,7 @@ class VerifyService:
 
     Args:
         retire: Stops the local replica of a group and durably deletes it.
+        rebuild_directory: Makes the local replica of a group build its key directory again.
         rng: The source of tickets, which are random so that they do not repeat after a restart.
     """
 
@@ -153,11 +170,13 @@ class VerifyService:
         host: Host,
         throttle: TransferThrottle,
         retire: Callable[[GroupId], Awaitable[None]],
+        rebuild_directory: Callable[[GroupId], None],
         rng: Random,
     ) -> None:
         self._host = host
         self._throttle = throttle
         self._retire = retire
+        self._rebuild_directory = rebuild_directory
         self._rng = rng
         self._jobs: dict[int, _DigestJob] = {}
         self._dropping: dict[GroupId, asyncio.Task[None]] = {}
@@ -191,10 +210,8 @@ class VerifyService:
             job.timer.cancel()
         job.timer = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._remove_job, ticket)
         shards = tuple(ShardDigest(*one) for one in sorted(job.digests.items()))
-        damaged = tuple(job.damaged.values())
-        return VerifyProgress(
-            job.state, job.index, job.term, job.bytes_read, shards, damaged, ticket
-        )
+        findings = shards, tuple(job.damaged.values()), ticket, int(job.has_damaged_directory)
+        return VerifyProgress(job.state, job.index, job.term, job.bytes_read, *findings)
 
     def _begin(self, request: DigestQuery) -> int:
         """Start a job that waits for the group's next marker, and return its ticket."""
@@ -205,7 +222,7 @@ class VerifyService:
                 f"this node has reached its limit of {JOBS_MAX} concurrent comparisons",
             )
         ticket = self._rng.getrandbits(62) + 1
-        self._jobs[ticket] = _DigestJob(replica, request, self._throttle)
+        self._jobs[ticket] = _DigestJob(replica, request, self._throttle, self._rebuild_directory)
         return ticket
 
     async def mark(self, request: AppendMarker) -> MarkerPosition:

@@ -34,7 +34,6 @@ from shardkv.group.server.feature_levels import FeatureLevelUpgrader
 from shardkv.group.server.group_machine import GroupStateMachine
 from shardkv.group.server.incoming_shards import IncomingShardWaiters
 from shardkv.group.server.key_expiry import KeyExpirer
-from shardkv.group.server.key_index.index import KeyIndex
 from shardkv.group.server.node_services import NodeServices, always
 from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.server.version_raiser import VersionRaiser
@@ -136,7 +135,6 @@ class GroupServer:
         self.reading = services.metrics.admission.reading
         self._is_saturated = services.is_saturated
         self._uses_leases = replica.core.uses_leases
-        self.key_index = KeyIndex(replica, rsm, machine, services.key_indexes)
         self.key_expirer = KeyExpirer(
             replica, rsm, machine, self._fairness, services.now, wall_clocks
         )

@@ -7,9 +7,10 @@ from typing import Protocol
 from raft.host.batcher import Batcher
 from raft.host.rsm import ReplicatedStateMachine
 from raft.host.tracing import EntryTracer
-from raft.ports import LazyWrite, Reader, Rows
+from raft.ports import Reader, Rows, Write
 from raft.types import Entry, Index
 from shardkv.common.types import Row
+from shardkv.group.server.directory_keeper import DirectoryKeeper
 from shardkv.group.server.node_services import NodeServices
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import ExpireKeys
@@ -60,10 +61,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         self._clock_listeners: list[Callable[[], None]] = []
         self.on_applied: Callable[[Rows, Index], None] | None = None
         """Called with each batch's rows and last index while watched (`change_feed.py`)."""
-        self.on_writes: Callable[[Sequence[LazyWrite]], None] | None = None
-        """Called with each batch's writes while keys are indexed (`key_index/`)."""
-        self.on_reset: Callable[[], None] | None = None
-        """Called when a snapshot replaces the rows, and when the replica stops."""
+        self.directory = DirectoryKeeper(machine, services.has_disk_space)
         self.row_observer: RowObserver | None = None
         self.on_chunks_applied: Callable[[float, int], object] | None = None
         """Called with the duration and the size in bytes of each batch that staged shard data."""
@@ -92,8 +90,7 @@ class GroupStateMachine(ReplicatedStateMachine):
         entries = entries[:count]
         if self.row_observer is not None:
             self.row_observer.on_batch(rows)
-        if self.on_writes is not None:
-            self.on_writes(rows.writes())
+        self.directory.after_batch(rows)
         seconds = self._meter.clock() - started
         self._meter.apply.observe(seconds)
         if self._store.chunks_staged != chunks_before and self.on_chunks_applied is not None:
@@ -130,13 +127,15 @@ class GroupStateMachine(ReplicatedStateMachine):
     def reload(self, rows: Reader) -> None:
         self._notify_reset()
         super().reload(rows)
+        self.directory.reload(rows)
         self._notify_clock_listeners()
+
+    def find_garbage(self, rows: Reader, rows_max: int) -> Sequence[Write]:
+        return self.directory.background_writes(rows, rows_max)
 
     def _notify_reset(self) -> None:
         if self.row_observer is not None:
             self.row_observer.on_reset()
-        if self.on_reset is not None:
-            self.on_reset()
 
     def _notify_clock_listeners(self) -> None:
         for listener in self._clock_listeners:

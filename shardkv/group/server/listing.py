@@ -7,20 +7,18 @@ work, all within one event loop iteration, so it sees one state of the shards th
 from collections.abc import Sequence
 from typing import Final
 
-from raft.disk.range_heads import Range, heads
-from raft.disk.stored_rows import resolved
+from raft.disk.range_heads import Range, heads, small_rows
 from raft.errors import RaftError
-from shardctrler.types import ShardId
 from shardkv.common.limits import PAGE_BYTES_MAX
 from shardkv.common.types import LOCKED, Answer
+from shardkv.group.server.directory_pages import KEY_OFFSET, listable_range, read_directory_page
 from shardkv.group.server.group import GroupServer
-from shardkv.group.server.indexed_pages import is_indexable, read_indexed, record_scan
 from shardkv.group.server.page_merges import SCAN_BYTES_MAX, EntryMerge, SmallestKeys, narrow_span
 from shardkv.group.server.reads import UNCONFIRMED, ReplicaReads
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES, decode_row
 from shardkv.group.statemachine.ttl import NEVER
 from shardkv.protocol.indexes import CATALOG, ENTRY, head_of, join_record, prefix_of
-from shardkv.protocol.internal_keys import RowKind, are_ordinary, form_of
+from shardkv.protocol.internal_keys import KeyFormat, RowKind, are_ordinary, form_of
 from shardkv.protocol.kv import BadFrame
 from shardkv.protocol.list_pages import (
     COUNT_ROWS_MAX,
@@ -31,13 +29,18 @@ from shardkv.protocol.list_pages import (
     ListRequest,
     Part,
     ShardPage,
+    entries_of,
+    page_of,
 )
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.ranges import WHOLE_PREFIX
 from shardkv.protocol.reads import ReadFailureReason, ReadRejection
 
 COUNT_KEYS_MAX: Final = 4096
-"""Maximum number of keys that one request counts."""
+"""Maximum number of keys that one request counts in the shards."""
+DIRECTORY_KEYS_MAX: Final = 16 * 1024
+"""The same in the key directory, which is read in steps of `DIRECTORY_STEP_KEYS`."""
+DIRECTORY_STEP_KEYS: Final = 1024
 _REPLY_FULL: Final = ReadRejection(ReadFailureReason.REPLY_FULL)
 
 
@@ -75,18 +78,14 @@ def read_page(server: GroupServer, request: ListRequest) -> ListReply:
     """Return the response to a request from the applied state."""
     if server.rsm.stop_reason is not None:
         return _reject(request, UNCONFIRMED)
-    may_use_index = is_indexable(request)
-    if may_use_index and (page := read_indexed(server, request, server.replica.store.reader.get)):
-        return page
     if request.extra is Extra.COUNT:
         return count_keys(server, request)
-    page = scan_page(server, request)
+    reader = server.replica.store.reader
+    page = read_directory_page(server, request, reader) or scan_page(server, request)
     if request.extra is Extra.TTLS:
         page = page._replace(with_ttl=_rows_with_ttl(server, request, page))
     if request.positions or set(map(type, page.parts)) != {ShardPage}:
         return page
-    if may_use_index:
-        record_scan(server, request, page)
     return page._replace(is_leader=server.rsm.is_leader, parts=())
 
 
@@ -139,20 +138,17 @@ def _spans(server: GroupServer, request: ListRequest) -> list[Range | Answer]:
     ]
 
 
-def _page_of(
-    server: GroupServer, rows: Sequence[ListEntry], values: bool, more: bool, parts: Sequence[Part]
+def _with_parts(
+    server: GroupServer, page: ListReply, more: bool, parts: Sequence[Part]
 ) -> ListReply:
-    keys, versions, column = zip(*rows, strict=True) if rows else ((), (), ())
-    present = column if values else None
-    applied = server.replica.applied
-    return ListReply(more, False, keys, versions, present, applied=applied, parts=tuple(parts))
+    return page._replace(more=more, applied=server.replica.applied, parts=tuple(parts))
 
 
 # Pages
 
 
 def scan_page(server: GroupServer, request: ListRequest) -> ListReply:
-    """Return a page with a part for each shard, without using the key index."""
+    """Return a page with a part for each shard, without using the key directory."""
     machine, reader = server.machine, server.replica.store.reader
     options, bounds, shards = request.options, request.bounds, request.options.shards
     parts, spans, indexes = _served_spans(server, request)
@@ -167,15 +163,16 @@ def scan_page(server: GroupServer, request: ListRequest) -> ListReply:
             if bounds.reverse or bounds.delimiter
             else SmallestKeys(reader, readable, rows_max, DATA_KEY_BYTES)
         )
-        rows = merge.take_page(rows_max, bytes_max, options.values)
-        if rows or locked is None:
+        page = merge.take_page(rows_max, bytes_max, options.values)
+        if page.keys or locked is None:
             break
         parts[indexes[locked[1]]] = LOCKED  # no key precedes it, so continue without its shard
         del indexes[locked[1]], spans[locked[1]]
     is_cut_short = locked is not None
     if options.values and request.prefix.startswith(ENTRY) and head_of(request.prefix) is not None:
-        entries, rows = rows, _with_records(server, rows, bytes_max)
-        is_cut_short = is_cut_short or len(rows) < len(entries)
+        entries = entries_of(page)
+        page = page_of(_with_records(server, entries, bytes_max))
+        is_cut_short = is_cut_short or len(page.keys) < len(entries)
     pages_by_state: dict[tuple[int, bool], ShardPage] = {}
     for at, index in enumerate(indexes):
         if (more := merge.has_more(at)) is not None:
@@ -183,8 +180,7 @@ def scan_page(server: GroupServer, request: ListRequest) -> ListReply:
             if page_state not in pages_by_state:
                 pages_by_state[page_state] = ShardPage(*page_state)
             parts[index] = pages_by_state[page_state]
-    has_values = options.values or bool(bounds.delimiter)
-    return _page_of(server, rows, has_values, any(more for _, more in pages_by_state), parts)
+    return _with_parts(server, page, any(more for _, more in pages_by_state), parts)
 
 
 def _with_records(
@@ -234,75 +230,100 @@ def count_keys(server: GroupServer, request: ListRequest) -> ListReply:
 
     Value files are read only for keys that may be internal.
     """
+    tally = _Tally(server, is_query=request.prefix.startswith(ENTRY))
+    if (bounds := listable_range(server, request)) is None:
+        parts, cursor = _count_in_shards(server, request, tally)
+    else:
+        cursor = _count_in_directory(server, bounds, tally)
+        epochs = map(server.machine.epoch, request.options.shards)
+        parts = [ShardPage(epoch, cursor is not None) for epoch in epochs]
+    page = _with_parts(server, page_of(tally.others), cursor is not None, parts)
+    return page._replace(counted=tally.examined - tally.with_form, cursor=cursor)
+
+
+class _Tally:
+    """The result of one request for a count, and its remaining budget.
+
+    Args:
+        is_query: Whether the keys are the entries of an index, which all count.
+
+    Attributes:
+        others: The rows that have a form, but are not provably internal.
+    """
+
+    def __init__(self, server: GroupServer, is_query: bool) -> None:
+        self._server = server
+        self._is_query = is_query
+        self.examined = self.with_form = 0
+        self.others: list[ListEntry] = []
+        self.bytes_left = SCAN_BYTES_MAX
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.others) == COUNT_ROWS_MAX or self.bytes_left <= 0
+
+    def add(self, keys: list[bytes]) -> int:
+        """Count these keys until the tally is full, but at least one. Return their number."""
+        count = len(keys)
+        if not self._is_query and not are_ordinary(keys):
+            for at, key in enumerate(keys, 1):
+                if (form := form_of(key)) is not None:
+                    self._classify(key, form)
+                    if self.is_full:
+                        count = at
+                        break
+        self.examined += count
+        return count
+
+    def _classify(self, key: bytes, form: KeyFormat) -> None:
+        server, reader = self._server, self._server.replica.store.reader
+        held = server.machine.shards[server.routing(key)]
+        row = reader.get(held.data_prefix + key) or b""
+        value, version = decode_row(key, row)
+        verdict = form.classify(key, value, held.ttls.lookup(reader, key, version) is not None)
+        if verdict is not RowKind.INTERNAL:
+            self.others.append(ListEntry(key, version, None if verdict is RowKind.USER else value))
+        self.with_form += 1
+        self.bytes_left -= len(row)
+
+
+def _count_in_directory(server: GroupServer, bounds: Range, tally: _Tally) -> bytes | None:
+    """Return the last key that was counted, or None if the range has no more."""
+    lo, hi = bounds
+    while True:
+        keys, _ = small_rows(server.replica.store.reader, lo, hi, DIRECTORY_STEP_KEYS, KEY_OFFSET)
+        count = tally.add(keys)
+        if count == len(keys) < DIRECTORY_STEP_KEYS:
+            return None
+        tally.bytes_left -= sum(map(len, keys))
+        if tally.is_full or tally.examined >= DIRECTORY_KEYS_MAX:
+            return keys[count - 1]
+        lo = lo[:KEY_OFFSET] + keys[-1] + b"\0"
+
+
+def _count_in_shards(
+    server: GroupServer, request: ListRequest, tally: _Tally
+) -> tuple[list[Part], bytes | None]:
+    """Count one shard after another. Return their parts, and the cursor of the unfinished one."""
     machine, reader = server.machine, server.replica.store.reader
     parts, spans, indexes = _served_spans(server, request)
-    count = 0
-    with_form = 0
-    bytes_left = SCAN_BYTES_MAX
-    others: list[ListEntry] = []
-    cursor = None
     for index, (lo, hi) in zip(indexes, spans, strict=True):
         shard = request.options.shards[index]
-        base = lo[:DATA_KEY_BYTES]
         # A transaction may be about to create or delete a locked key, so the count stops before it.
         locked = machine.first_locked([shard], [(lo, hi)])
         if locked is not None:
-            hi = base + locked[0]
-        rows_max = COUNT_KEYS_MAX - count
-        (head,) = heads(reader, [(lo, hi)], rows_max, bytes_left, DATA_KEY_BYTES, resolve=False)
+            hi = lo[:DATA_KEY_BYTES] + locked[0]
+        budget = COUNT_KEYS_MAX - tally.examined, tally.bytes_left
+        (head,) = heads(reader, [(lo, hi)], *budget, DATA_KEY_BYTES, resolve=False)
         if locked is not None and not head.rows:
             parts[index] = LOCKED
             continue
-        rows = head.rows
-        bytes_left -= head.size
-        if not are_ordinary([key for key, _ in rows]):
-            examined, found, size = _set_forms_aside(server, shard, base, rows, others, bytes_left)
-            rows = rows[:examined]
-            with_form += found
-            bytes_left -= size
-        count += len(rows)
-        is_cut_short = len(rows) < len(head.rows) or len(others) == COUNT_ROWS_MAX
-        more = locked is not None or not head.is_complete or is_cut_short
+        count = tally.add([key for key, _ in head.rows])
+        tally.bytes_left -= head.size
+        more = locked is not None or not head.is_complete or count < len(head.rows)
         parts[index] = ShardPage(machine.epoch(shard), more)
         if more:
-            cursor = rows[-1][0]
-        if more or count >= COUNT_KEYS_MAX or bytes_left <= 0:
+            return parts, head.rows[count - 1][0]
+        if tally.is_full or tally.examined >= COUNT_KEYS_MAX:
             break
-    page = _page_of(server, others, True, cursor is not None, parts)
-    return page._replace(counted=count - with_form, cursor=cursor)
-
-
-def _set_forms_aside(
-    server: GroupServer,
-    shard: ShardId,
-    base: bytes,
-    rows: list[tuple[bytes, bytes]],
-    others: list[ListEntry],
-    bytes_max: int,
-) -> tuple[int, int, int]:
-    """Add the rows that have a form but are not provably internal to `others`, until it is full.
-
-    Args:
-        base: The prefix of the shard's row keys.
-        bytes_max: The limit on reading value files. The last value may exceed it.
-
-    Returns:
-        How many rows were examined, how many of them have a form, and the bytes read from files.
-    """
-    ttls = server.machine.ttl_table(shard)
-    reader = server.replica.store.reader
-    found = size = 0
-    for examined, (key, stored) in enumerate(rows, 1):
-        if (form := form_of(key)) is None:
-            continue
-        found += 1
-        row = resolved(reader, base + key, stored)
-        size += len(row) - len(stored)
-        value, version = decode_row(key, row)
-        has_ttl = ttls is None or ttls.lookup(reader, key, version) is not None
-        verdict = form.classify(key, value, has_ttl)
-        if verdict is not RowKind.INTERNAL:
-            others.append(ListEntry(key, version, None if verdict is RowKind.USER else value))
-        if len(others) == COUNT_ROWS_MAX or size > max(bytes_max, 0):
-            return examined, found, size
-    return len(rows), found, size
+    return parts, None

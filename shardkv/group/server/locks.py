@@ -26,7 +26,7 @@ from typing import Final
 from labrpc.admission.time_slice import Shed
 from labrpc.calls import CALLER
 from labrpc.transport import Transport
-from raft.disk.range_heads import first_rows, heads
+from raft.disk.range_heads import heads
 from raft.disk.worker import resolve_future
 from raft.ports import Reader
 from shardctrler.types import ShardId
@@ -35,7 +35,7 @@ from shardkv.common.types import Answer, Row
 from shardkv.group.server.change_feed import ChangeFeed, ChangeFeedService
 from shardkv.group.server.group import GroupServer
 from shardkv.group.server.service import decode_or_refuse
-from shardkv.group.statemachine.rows import DATA_KEY_BYTES, after_prefix, row_version
+from shardkv.group.statemachine.rows import DATA_KEY_BYTES, row_version
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.internal_keys import LOCK_CLAIM, form_of
 from shardkv.protocol.kv import Status
@@ -54,8 +54,6 @@ APPEAR_SECONDS: Final = 1.0
 KEYS_MAX: Final = 1_000
 BYTES_MAX: Final = 4 * MIB
 """With `KEYS_MAX`, the limit on the queue size. A client must list a longer queue itself."""
-INDEXED_KEYS_MAX: Final = 128
-"""A longer queue is scanned, because a point read costs several times as much as a scanned row."""
 
 
 class QueueService:
@@ -134,21 +132,11 @@ def _find_predecessor(
     if isinstance(span, Answer) or machine.first_locked([shard], [span]) is not None:
         return QueueStatus.UNKNOWN
     reader = server.replica.store.reader
-    data_prefix = machine.shards[shard].data_prefix
-    keys = _indexed_keys(server, request.prefix)
-    if keys == [request.key]:
-        return QueueStatus.FIRST
-    if keys is not None and request.key not in keys:
-        return QueueStatus.ABSENT
-    row_key = data_prefix + request.key
+    row_key = machine.shards[shard].data_prefix + request.key
     row = reader.get(row_key)
     if row is None:
         return QueueStatus.ABSENT  # avoids scanning the queue and its tombstones
-    if keys is None:
-        (queue,) = heads(reader, [span], KEYS_MAX, BYTES_MAX, DATA_KEY_BYTES)
-    else:  # Keys of other shards have no row here, and are not part of the queue.
-        rows = ((key, each) for key in keys if (each := reader.get(data_prefix + key)) is not None)
-        queue = first_rows(rows, KEYS_MAX, BYTES_MAX, 0)
+    (queue,) = heads(reader, [span], KEYS_MAX, BYTES_MAX, DATA_KEY_BYTES)
     if not queue.is_complete:
         return QueueStatus.UNKNOWN
     own_version = row_version(row_key, row)
@@ -160,13 +148,6 @@ def _find_predecessor(
     # Any other key may be an ordinary one, for which the client must not wait (`lock_queue.py`).
     is_claim = form_of(predecessor) is LOCK_CLAIM
     return predecessor if is_claim else QueueStatus.UNKNOWN
-
-
-def _indexed_keys(server: GroupServer, prefix: bytes) -> list[bytes] | None:
-    """Return all keys with a prefix from the key index, or None if they must be scanned."""
-    end = after_prefix(prefix) if prefix.rstrip(b"\xff") else None
-    keys = server.key_index.keys(prefix, end, False, INDEXED_KEYS_MAX + 1, is_queue=True)
-    return None if keys is None or len(keys) > INDEXED_KEYS_MAX else keys
 
 
 def locks_held(machine: StoreMachine, rows: Reader) -> Iterator[LockInfo]:

@@ -11,7 +11,6 @@ from typing import Any, Protocol
 from raft.host.group_commit import CONCURRENCY_MIN
 from raft.host.tracing import EntryTracer
 from raft.types import GroupId
-from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.group.server.request_metrics import RequestMetrics
 from shardkv.protocol.kv import Frame
 
@@ -52,8 +51,6 @@ class NodeServices:
     """The dependencies that a node gives its groups. The defaults trace and reject nothing."""
 
     metrics: RequestMetrics = field(default_factory=loop_metrics)
-    key_indexes: KeyIndexBudget = field(default_factory=KeyIndexBudget)
-    """The memory and time that the key indexes of all groups share."""
     has_disk_space: Callable[[], bool] = always
     """Returns whether the node has enough free disk space for client writes."""
     is_durable: Callable[[], bool] = always

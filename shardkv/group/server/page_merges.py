@@ -6,7 +6,7 @@ A *span* is the range of row keys that a listing reads in one shard.
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heapreplace
-from itertools import accumulate, repeat
+from itertools import accumulate
 from math import ceil
 from operator import itemgetter
 from typing import Final
@@ -18,8 +18,8 @@ from shardkv.common.types import KeyVersion
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES as VERSION_BYTES
 from shardkv.group.statemachine.rows import decode_row, row_versions
 from shardkv.protocol.internal_keys import form_of
-from shardkv.protocol.list_pages import ROW_OVERHEAD_BYTES
-from shardkv.protocol.lists import ListEntry, named_tuples
+from shardkv.protocol.list_pages import ROW_OVERHEAD_BYTES, ListReply, page_of
+from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.ranges import Bounds, Descending
 
 SCAN_BYTES_MAX: Final = 4 * MIB
@@ -65,7 +65,7 @@ class SmallestKeys:
             return None
         return at in self._last and (at in self._unfinished or self._last[at] > self._through)
 
-    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]:
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> ListReply:
         """Return the smallest rows that fit, and at least one if any exists. Call only once."""
         rows = self._rows
         last = self._last
@@ -94,12 +94,10 @@ class SmallestKeys:
             rows_per_span = min(4 * rows_per_span, rows_max)
             ranges = [self._rest_of(at) for at in behind]
             self._read(behind, ranges, rows_per_span, self._bytes_left)
-        del rows[count:]
-        self._through = rows[-1][0] if rows else b""
-        found = [row[VERSION_BYTES:] for _, row in rows] if values else repeat(None)
-        return named_tuples(
-            ListEntry, zip(map(_KEY, rows), row_versions(rows), found, strict=False)
-        )
+        keys, stored = [key for key, _ in rows[:count]], [row for _, row in rows[:count]]
+        self._through = keys[-1] if keys else b""
+        found = [row[VERSION_BYTES:] for row in stored] if values else None
+        return ListReply(keys=keys, versions=row_versions(keys, stored), values=found)
 
     def _finish_first_pass(self, rows_max: int, bytes_max: int, values: bool) -> None:
         """Continue after `_PROBE_BYTES`, with fewer rows per span if the values fill the page."""
@@ -177,7 +175,7 @@ class EntryMerge:
         """Return whether a span may have more entries, or None if it was not read at all."""
         return at not in self._exhausted if at < len(self._entries) else None
 
-    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> tuple[ListEntry, ...]:
+    def take_page(self, rows_max: int, bytes_max: int, values: bool) -> ListReply:
         """Return the first entries that fit, and at least one if any exists. Call only once."""
         page: list[ListEntry] = []
         while self._heads:
@@ -202,7 +200,7 @@ class EntryMerge:
         # The generators refer to this object, so without this only the garbage collector would
         # release their database iterators.
         self._entries = [iter(())] * len(self._entries)
-        return tuple(page)
+        return page_of(page, values or bool(self._bounds.delimiter))
 
     def _next_entry(self, at: int) -> tuple[bytes, int, bytes | None] | None:
         for name, row in self._entries[at]:

@@ -10,7 +10,8 @@ schedule. No record refers to them, so the scan does not reach them.
 
 The controller group has no shards. Its whole state is digested as shard 0.
 
-The same scan can check each shard's indexes (`index_audit.py`). That does not affect the digests.
+The same scan can check each shard's indexes (`index_audit.py`), and a scan of all shards the key
+directory (`directory_audit.py`). That does not affect the digests.
 """
 
 from collections.abc import Collection, Generator, Iterator
@@ -22,6 +23,7 @@ from typing import Final, NamedTuple
 from raft.ports import Reader
 from raft.types import GroupId
 from shardctrler.types import CONTROLLER, ShardId
+from shardkv.group.statemachine.directory_audit import DirectoryAudit, is_directory_exact
 from shardkv.group.statemachine.index_audit import IndexAudit
 from shardkv.group.statemachine.phases import SERVING_PHASES
 from shardkv.group.statemachine.rows import (
@@ -65,9 +67,13 @@ class IndexMismatch(NamedTuple):
     damaged: Index
 
 
+class DirectoryMismatch(NamedTuple):
+    """A key directory that does not match the group's data rows."""
+
+
 def digests(
     rows: Reader, gid: GroupId, wanted: Collection[int] = (), *, checks_indexes: bool = False
-) -> Generator[Digest | IndexMismatch | int]:
+) -> Generator[Digest | IndexMismatch | DirectoryMismatch | int]:
     """Hash a state in slices, yielding a `Digest` for each shard.
 
     After each slice, this also yields the number of bytes read in it, and the caller may pause.
@@ -75,9 +81,12 @@ def digests(
     Args:
         rows: The state, which must not change during the iteration.
         wanted: The shards to hash, or all that have a record if empty.
-        checks_indexes: Whether to yield an `IndexMismatch` for each damaged index.
+        checks_indexes: Whether to yield an `IndexMismatch` for each damaged index, and a
+            `DirectoryMismatch`.
     """
     count = size = 0
+    is_whole = checks_indexes and gid != CONTROLLER and not wanted
+    directory = _start_directory_audit(rows) if is_whole else None
     for shard, shard_rows in _rows_by_shard(rows, gid):
         if wanted and shard not in wanted:
             continue
@@ -86,6 +95,8 @@ def digests(
         for key, value in shard_rows:
             if audit is not None:
                 count += INDEXED_ROW_COST * audit.add(key, value)
+            if directory is not None:
+                directory.add(key, value)
             hash_.update(_LENGTHS.pack(len(key), len(value)) + key)
             hash_.update(value)
             count, size = count + 1, size + len(key) + len(value)
@@ -96,6 +107,18 @@ def digests(
             yield IndexMismatch(shard, index)
         yield Digest(shard, hash_.digest())
     yield size
+    if directory is not None:
+        yield from directory.subtract_directory()
+        if directory.is_damaged:
+            yield DirectoryMismatch()
+
+
+def _start_directory_audit(rows: Reader) -> DirectoryAudit | None:
+    """Return the check of the key directory, or None if that is not in use."""
+    try:
+        return DirectoryAudit(rows) if is_directory_exact(rows) else None
+    except RowDamaged:
+        return None  # The damaged row makes the digest differ, or stops the replica at its start.
 
 
 def _start_audit(rows: Reader, shard: ShardId) -> IndexAudit | None:

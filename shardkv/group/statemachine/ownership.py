@@ -172,6 +172,10 @@ class OwnedShards:
         """The feature level: the newest command format accepted. It never decreases."""
         self.is_named = True  # whether the configuration names this group's UUID
         self.shards = [self._new_shard(ShardId(s), ABSENT_RECORD) for s in range(self.nshards)]
+        self.stored: dict[ShardId, None] = {}
+        """The shards of which the group has a live copy, in any phase."""
+        self.has_directory = False
+        """Whether the key directory is complete. Only its keeper on a replica sets this (D5)."""
         self._migrating: dict[ShardId, None] = {}
         # Maps each garbage prefix to the first key that may still exist under it. Scanning from the
         # start of the prefix each time would step over the tombstones of all rows deleted so far.
@@ -224,6 +228,15 @@ class OwnedShards:
     @property
     def migrating_count(self) -> int:
         return len(self._migrating)
+
+    @property
+    def has_garbage(self) -> bool:
+        return bool(self._garbage_cursors)
+
+    @property
+    def is_directory_exact(self) -> bool:
+        """Whether the key directory has exactly the keys of the shards in `stored` (S13)."""
+        return self.has_directory and not self._garbage_cursors
 
     def serves(self, shard: ShardId) -> bool:
         """Return whether this group serves client requests for the shard."""
@@ -606,6 +619,10 @@ class OwnedShards:
             self.unraised.pop(held.id, None)
         else:
             self.unraised[held.id] = None
+        if held.record.phase is Phase.ABSENT:
+            self.stored.pop(held.id, None)
+        else:
+            self.stored[held.id] = None
         if held.record.phase in SETTLED_PHASES:
             self._migrating.pop(held.id, None)
         else:

@@ -114,7 +114,7 @@ def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) 
             to_delete = keys
             examined = len(keys)
             bytes_left = bytes_left - head.size
-            highest = max(row_versions(head.rows), default=0)
+            highest = max(row_versions(keys, [row for _, row in head.rows]), default=0)
             lo = end if head.is_complete else base + keys[-1] + b"\0"
     for row_key, row in visible_rows(rows.range, base, lo, hi):
         key = row_key[DATA_KEY_BYTES:]

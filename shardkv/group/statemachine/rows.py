@@ -4,6 +4,10 @@
 key (below group and install number)      value
 ========================================  =========================================================
 `c`                                       the group's feature level, the encoded configuration
+`j`                                       format, the row key at which the build of the key
+                                          directory continues (`key_directory.py`)
+`k` key                                   a *directory row*: the format and the version of the key's
+                                          data row; for an entry of an index, the whole row
 `r` u16 shard                             the `ShardRecord`: phase, numbers, transfer progress
 `s` u16 shard, u64 generation, `b` ...    the results of each session's batches (`batches.py`)
 `s` u16 shard, u64 generation, `d` key    client data: format, u64 version, the value
@@ -49,7 +53,7 @@ identifies the next change row and sorts above every row key.
 """
 
 from collections.abc import Sequence
-from struct import Struct
+from struct import Struct, unpack
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -62,6 +66,11 @@ from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import COUNTER, ROW_KEYS_END
 
 CONFIG_KEY: Final = b"c"
+DIRECTORY_CURSOR_KEY: Final = b"j"
+DIRECTORY: Final = (b"k", b"l")
+"""The key range `[lo, hi)` of all directory rows."""
+DERIVED: Final = (DIRECTORY_CURSOR_KEY, DIRECTORY[1])
+"""The key range `[lo, hi)` of the rows that each replica derives from the others."""
 RECORDS: Final = (b"r", b"s")
 """The key range `[lo, hi)` of all shard records."""
 GENERATIONS: Final = (b"s", b"t")
@@ -243,13 +252,17 @@ def row_version(key: bytes, row: bytes) -> int:
     return version
 
 
-def row_versions(rows: list[tuple[bytes, bytes]]) -> tuple[int, ...]:
+def row_versions(keys: Sequence[bytes], rows: Sequence[bytes]) -> tuple[int, ...]:
     """Return `row_version` of each key and row, with one call to unpack them all."""
-    packed = b"".join([row[:ROW_OVERHEAD_BYTES] for _, row in rows])
-    formats = set(packed[::ROW_OVERHEAD_BYTES])
-    if len(packed) < len(rows) * ROW_OVERHEAD_BYTES or formats - {_FORMAT}:
-        return tuple([row_version(key, row) for key, row in rows])  # This raises `RowDamaged`.
-    return Struct(">" + "xQ" * len(rows)).unpack(packed)
+    packed = b"".join([row[:ROW_OVERHEAD_BYTES] for row in rows])
+    count = len(rows)
+    if len(packed) < count * ROW_OVERHEAD_BYTES or (
+        packed[::ROW_OVERHEAD_BYTES].count(_FORMAT) < count
+    ):
+        return tuple(map(row_version, keys, rows, strict=True))  # This raises `RowDamaged`.
+    versions = bytearray(packed)
+    del versions[::ROW_OVERHEAD_BYTES]
+    return unpack(f">{count}Q", versions)
 
 
 def encode_versions(highest: int, highest_deleted: int, epoch_start: int) -> bytes:
@@ -274,6 +287,17 @@ def decode_raised(key: bytes, row: bytes) -> tuple[int, int]:
         raise RowDamaged(key, row)
     _, time, epoch_start = _RAISED.unpack(row)
     return time, epoch_start
+
+
+def encode_cursor(cursor: bytes) -> bytes:
+    return bytes((_FORMAT,)) + cursor
+
+
+def decode_cursor(row: bytes) -> bytes:
+    """Decode the cursor of the key directory. Raise `RowDamaged` if the row is malformed."""
+    if not row or row[0] != _FORMAT or not DIRECTORY[0] <= row[1:] <= GENERATIONS[1]:
+        raise RowDamaged(DIRECTORY_CURSOR_KEY, row)
+    return row[1:]
 
 
 def encode_config_row(config: bytes, level: int = LEVEL_MIN) -> bytes:

@@ -69,7 +69,7 @@ def test_active_run_is_not_evicted_by_other_deletes() -> None:
     runs = DeleteRuns(nothing)
     for at in range(0, RUN_ROWS_MIN, 500):
         runs.record(deletes(0, *range(at, at + 500)), 0.0)
-        for shard in range(RUNS_MAX - 1):
+        for shard in range(2 * RUNS_MAX):
             runs.record(deletes(1 + (at + shard) % 99, at), 0.0)
 
     assert runs.end_idle(RUN_IDLE_SECONDS) == [(key_of(0, 0), key_of(0, RUN_ROWS_MIN - 1) + b"\0")]
@@ -79,7 +79,7 @@ def test_number_of_tracked_runs_is_bounded() -> None:
     runs = DeleteRuns(nothing)
     runs.record(deletes(0, *range(RUN_ROWS_MIN)), 0.0)
 
-    ended = [runs.record(deletes(shard, 1), 0.0) for shard in range(1, RUNS_MAX + 2)]
+    ended = [runs.record(deletes(shard, *range(100)), 0.0) for shard in range(1, RUNS_MAX + 2)]
 
     assert len(runs) == RUNS_MAX
     assert [lo for each in ended for lo, _ in each] == [key_of(0, 0)], (

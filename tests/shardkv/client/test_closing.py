@@ -10,6 +10,7 @@ import pytest
 
 import shardkv
 import shardkv.aio
+from shardkv.protocol.list_pages import LIST_ROWS_MAX
 
 CLOSERS = ["close", "aclose"]
 
@@ -91,6 +92,7 @@ def in_another_thread(function):
 
 
 def test_listing_raises_if_another_thread_closes_the_store(filled):
+    filled.put_many({f"key/more/{number}": "" for number in range(LIST_ROWS_MAX)})
     rows = filled.list("key/")
     next(rows)
     in_another_thread(filled.close)

@@ -192,7 +192,7 @@ def test_no_get_is_served_until_the_log_is_replayed(
         await start(assembly, gid, **options)
         if gid == GROUP:
             disk, sampler = assembly.host._data_disk, assembly.service.sampler
-            reads = EmbeddedReads(assembly.groups[gid].server, disk.get_from_any_thread, sampler)
+            reads = EmbeddedReads(assembly.groups[gid].server, disk, sampler)
             reads.close()
             sys.settrace(line_tracer(lambda: seen.append((row := reads.read(b"k")) and row.value)))
 

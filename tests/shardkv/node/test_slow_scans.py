@@ -1,8 +1,7 @@
 """Tests that deleted keys stop slowing locks and listings, on LevelDB in an embedded store.
 
 They count the bytes that a scan has to step over. There are too few deletes for the periodic survey
-or for a run of deletes, so only a slow scan can cause the compaction. The key index gets no memory,
-because it would replace the scans.
+or for a run of deletes, so only a slow scan can cause the compaction.
 """
 
 import asyncio
@@ -20,7 +19,6 @@ from raft.disk import leveldb_space
 from raft.disk.leveldb import LevelDB
 from shardkv import Delete, Put, aio
 from shardkv.common.limits import KIB
-from shardkv.group.server.key_index.budget import KeyIndexBudget
 from shardkv.node.compaction import Compactor, Database
 from shardkv.node.compaction_policy import CompactionPolicy
 
@@ -83,7 +81,6 @@ async def opened(path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[N
 
     with monkeypatch.context() as patch:
         patch.setattr(Compactor, "of", remember)
-        patch.setattr(KeyIndexBudget, "has_space", lambda *_, **__: False)
         async with aio.open(path, shards=4) as node.kv:
             yield node
 

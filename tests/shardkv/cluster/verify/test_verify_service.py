@@ -102,7 +102,7 @@ def run_scenario(
             lambda: round(loop.time() * operations_per_second),
             lambda: loop.time() + work_seconds(),
         )
-        verify = VerifyService(host, throttle, retire, Random(1))
+        verify = VerifyService(host, throttle, retire, lambda gid: None, Random(1))
         verify.serve(SimpleNamespace(serve=lambda *_: None))  # type: ignore[arg-type]
         await scenario(verify, replica)
         await verify.close()
@@ -132,12 +132,12 @@ def test_digest_is_reported_after_rate_limited_read_completes(
         begun = loop.time()
         (state,) = replica.apply_mark(rows)
         await asyncio.sleep(4.5)
-        assert await verify.digest(polling(ticket)) == (READING, 9, 2, 500, (), (), ticket)
+        assert await verify.digest(polling(ticket)) == (READING, 9, 2, 500, (), (), ticket, 0)
         assert not state.closed
 
         while (progress := await verify.digest(polling(ticket))).state != DONE:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-        assert progress == (DONE, 9, 2, 1_000, (ShardDigest(*whole),), (), ticket)
+        assert progress == (DONE, 9, 2, 1_000, (ShardDigest(*whole),), (), ticket, 0)
         assert 9.9 < loop.time() - begun < 10.5, "reading takes one second per 100 bytes"
         assert state.closed == 1
 

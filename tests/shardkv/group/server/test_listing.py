@@ -19,7 +19,7 @@ from shardkv.common.types import KeyVersion
 from shardkv.group.server import page_merges
 from shardkv.group.server.page_merges import SmallestKeys
 from shardkv.group.statemachine.rows import RowDamaged, encode_row
-from shardkv.protocol.list_pages import LIST_ROWS_MAX, ROW_OVERHEAD_BYTES, ShardPage
+from shardkv.protocol.list_pages import LIST_ROWS_MAX, ROW_OVERHEAD_BYTES, ShardPage, entries_of
 from shardkv.protocol.lists import ListEntry
 from tests.support.listing_replies import list_reply
 from tests.support.stores import A, Group, configures, put
@@ -58,7 +58,7 @@ def test_merge_returns_the_smallest_keys_of_all_shards_in_order(seed: int) -> No
     wanted = rng.choice([1, 7, 50, 1000])
     least = store.least(wanted)
 
-    taken = least.take_page(wanted, MANY, values=True)
+    taken = entries_of(least.take_page(wanted, MANY, values=True))
 
     assert list(taken) == store.all[:wanted]
     if len(store.all) <= wanted:
@@ -73,7 +73,7 @@ def test_every_shard_with_remaining_rows_reports_more(seed: int) -> None:
     rng = Random(seed)
     store = Store(keys(rng, 60), rng)
     least = store.least(20)
-    last = least.take_page(20, MANY, values=False)[-1].key
+    last = entries_of(least.take_page(20, MANY, values=False))[-1].key
 
     for shard in range(SHARDS):
         rest = store.disk.range(b"%c" % shard + last + b"\0", b"%c" % (shard + 1))
@@ -87,7 +87,7 @@ def test_page_of_large_values_is_complete_and_reads_little_more(seed: int, value
     store = Store(keys(rng, 600), rng, value_bytes=8000)
     least = store.least(1000)
 
-    taken = least.take_page(1000, 400_000, values)
+    taken = entries_of(least.take_page(1000, 400_000, values))
 
     assert [row.key for row in taken] == [row.key for row in store.all[: len(taken)]]
     if values:
@@ -103,7 +103,7 @@ def test_one_shard_can_fill_a_whole_page() -> None:
     for number in range(300):
         store.disk.write([(b"\3key/%06d" % number, encode_row(1, b"v"))])
 
-    taken = store.least(200).take_page(200, MANY, values=False)
+    taken = entries_of(store.least(200).take_page(200, MANY, values=False))
 
     assert [row.key for row in taken] == [b"key/%06d" % number for number in range(200)]
 
@@ -112,13 +112,13 @@ def test_page_respects_the_byte_limit_but_has_at_least_one_row() -> None:
     rng = Random(2)
     store = Store(keys(rng, 50), rng, value_bytes=100)
 
-    some = store.least(50).take_page(50, 500, values=True)
+    some = entries_of(store.least(50).take_page(50, 500, values=True))
     size = sum(len(row.key) + ROW_OVERHEAD_BYTES + len(row.value or b"") for row in some)
 
     assert list(some) == store.all[: len(some)]
     assert 1 < len(some) < 50
     assert size <= 500
-    assert list(store.least(50).take_page(50, 1, values=True)) == store.all[:1]
+    assert list(entries_of(store.least(50).take_page(50, 1, values=True))) == store.all[:1]
 
 
 def test_scan_budget_leaves_shards_with_large_rows_unread(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,7 +130,7 @@ def test_scan_budget_leaves_shards_with_large_rows_unread(monkeypatch: pytest.Mo
         store.disk.write(rows)
     least = store.least(100)
 
-    taken = least.take_page(100, MANY, values=False)
+    taken = entries_of(least.take_page(100, MANY, values=False))
     looked_at = [shard for shard in range(SHARDS) if least.has_more(shard) is not None]
 
     assert 0 < len(looked_at) < SHARDS
@@ -148,7 +148,7 @@ def test_small_scan_budget_skips_no_rows(monkeypatch: pytest.MonkeyPatch, seed: 
 
     least = store.least(30)
 
-    taken = least.take_page(30, MANY, values=True)
+    taken = entries_of(least.take_page(30, MANY, values=True))
 
     seen = [row for row in store.all if least.has_more(store.shards[row.key]) is not None]
     assert list(taken) == seen[: len(taken)] != []
@@ -262,7 +262,7 @@ def test_page_is_the_longest_run_of_smallest_rows_that_fits(seed: int) -> None:
     count = min(rows_max, sum(total <= bytes_max for total in accumulate(sizes)))
     least = store.least(rows_max)
 
-    assert list(least.take_page(rows_max, bytes_max, values=True)) == store.all[:count]
+    assert list(entries_of(least.take_page(rows_max, bytes_max, values=True))) == store.all[:count]
     assert all(least.has_more(store.shards[row.key]) for row in store.all[count:])
 
 
@@ -272,4 +272,4 @@ def test_damaged_row_fails_the_page(row: bytes) -> None:
     store.disk.write([(b"\3key/5", row)])
 
     with pytest.raises(RowDamaged):
-        store.least(50).take_page(50, MANY, values=False)
+        entries_of(store.least(50).take_page(50, MANY, values=False))

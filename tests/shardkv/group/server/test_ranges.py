@@ -11,7 +11,7 @@ from shardkv.group.server import listing, page_merges
 from shardkv.group.server.listing import count_keys, scan_page
 from shardkv.group.server.page_merges import EntryMerge
 from shardkv.group.statemachine.rows import encode_row
-from shardkv.protocol.list_pages import ListRequest, ShardPage
+from shardkv.protocol.list_pages import ListRequest, ShardPage, entries_of
 from shardkv.protocol.ranges import Bounds
 from tests.support.listing_replies import list_request
 from tests.support.stores import S0, A, Group, configures, put
@@ -39,7 +39,7 @@ class CountingReader:
 def test_a_large_subtree_is_skipped_by_a_seek(reverse: bool) -> None:
     reader = CountingReader([b"0a", b"0c", *[b"0b/%05d" % n for n in range(5000)]])
     merge = EntryMerge(reader, [(b"0", b"1")], Bounds(reverse=reverse, delimiter=b"/"), skip=1)
-    names = [row.key for row in merge.take_page(10, 10**6, values=False)]
+    names = [row.key for row in entries_of(merge.take_page(10, 10**6, values=False))]
     assert names == sorted([b"a", b"b/", b"c"], reverse=reverse)
     assert merge.has_more(0) is False
     assert reader.rows_read <= 3 + page_merges.SEEK_ROWS
@@ -48,7 +48,7 @@ def test_a_large_subtree_is_skipped_by_a_seek(reverse: bool) -> None:
 def test_a_page_ends_when_its_scan_budget_is_used() -> None:
     reader = CountingReader([b"0%04d/%d" % (n, m) for n in range(1000) for m in range(7)])
     merge = EntryMerge(reader, [(b"0", b"1")], Bounds(delimiter=b"/"), skip=1)
-    assert 0 < len(merge.take_page(1000, 10**6, values=False)) < 1000
+    assert 0 < len(entries_of(merge.take_page(1000, 10**6, values=False))) < 1000
     assert merge.has_more(0) is True
     assert reader.rows_read <= page_merges.SCAN_ROWS_MAX + page_merges.SEEK_ROWS
 

@@ -43,7 +43,7 @@ def compare(
     def server(reader: object) -> Any:
         store = SimpleNamespace(reader=reader)
         replica = SimpleNamespace(age=0.0, applied=group.index, store=store)
-        return SimpleNamespace(machine=group.machine, replica=replica)
+        return SimpleNamespace(machine=group.machine, replica=replica, routing=lambda key: 0)
 
     async def main() -> None:
         async with database(tmp_path, group.rows.map, options=DATA_OPTIONS) as disk:

@@ -1,9 +1,9 @@
-"""Tests for when a listing may use the key index, which knows nothing about write locks."""
+"""Tests for when a listing may use the key directory, which knows nothing about write locks."""
 
 import pytest
 
 from shardkv.common.types import Code, SessionId
-from shardkv.group.server.indexed_pages import _is_readable
+from shardkv.group.server.directory_pages import _is_readable
 from shardkv.protocol.commands import (
     BatchWrite,
     Op,
@@ -40,7 +40,7 @@ def group() -> Group:
         pytest.param(b"m", b"z", False, id="start-at-the-last-lock"),
     ],
 )
-def test_a_listing_uses_the_index_only_if_its_range_has_no_write_lock(
+def test_a_listing_uses_the_directory_only_if_its_range_has_no_write_lock(
     group: Group, start: bytes, end: bytes | None, is_readable: bool
 ) -> None:
     assert _is_readable(group.machine, (S0, S1, S2), start, end) is is_readable
@@ -50,5 +50,5 @@ def test_a_write_lock_in_a_shard_that_is_not_listed_is_ignored(group: Group) -> 
     assert _is_readable(group.machine, (S0, S2), b"", None)
 
 
-def test_a_listing_of_another_groups_shard_does_not_use_the_index(group: Group) -> None:
+def test_a_listing_of_another_groups_shard_does_not_use_the_directory(group: Group) -> None:
     assert not _is_readable(group.machine, (S0, S3), b"", None)

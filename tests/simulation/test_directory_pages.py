@@ -8,9 +8,9 @@ from random import Random
 import pytest
 
 from shardkv import OutcomeUnknown, Put, Unavailable
-from shardkv.group.server.indexed_pages import INDEXED_ROWS_MAX, read_indexed
-from shardkv.group.server.listing import scan_page
-from shardkv.protocol.list_pages import LIST, ListRequest, PageOptions, ShardPage, entries_of
+from shardkv.group.server.directory_pages import read_directory_page
+from shardkv.group.server.listing import count_keys, scan_page
+from shardkv.protocol.list_pages import LIST, Extra, ListRequest, PageOptions, ShardPage, entries_of
 from shardkv.protocol.ranges import Bounds
 from tests.support.seeds import some
 from tests.support.weaker_reads import run_scenario
@@ -37,21 +37,24 @@ def random_request(rng, server):
 
 
 def compare_with_a_scan(server, request):
-    """Check the page from the index, and return its kind."""
-    page = read_indexed(server, request, server.replica.store.reader.get)
+    """Check the page from the directory, and return its kind."""
+    page = read_directory_page(server, request, server.replica.store.reader)
     unlimited = request.options._replace(rows_max=2000, bytes_max=10**6)
     scan = scan_page(server, request._replace(options=unlimited))
     is_complete = all(isinstance(part, ShardPage) and not part.more for part in scan.parts)
     if page is None:
         return "scanned" if is_complete else "locked or moved"
     assert is_complete, request
+    if not request.bounds.reverse:
+        count = count_keys(server, request._replace(extra=Extra.COUNT))
+        assert (count.counted, count.more) == (len(scan.keys), False), request
     assert page.more <= len(page.keys) <= request.options.rows_max
     assert entries_of(page) == entries_of(scan)[: len(page.keys) if page.more else None], request
     return "partial" if page.more else "complete"
 
 
 @pytest.mark.parametrize("seed", some(range(4)))
-def test_the_index_agrees_with_a_scan_during_transactions_expiry_and_moves(seed):
+def test_the_directory_agrees_with_a_scan_during_transactions_expiry_and_moves(seed):
     async def scenario(world):
         rng, outcomes = Random(seed), Counter()
 
@@ -110,10 +113,10 @@ def test_a_listing_finds_the_leaders_and_asks_each_once_in_parallel(monkeypatch)
 
 
 @pytest.mark.smoke
-def test_a_leader_without_a_quorum_does_not_list_from_its_index():
+def test_a_leader_without_a_quorum_does_not_list_from_its_directory():
     async def scenario(world):
         server = world.node(1, leads=True).assembly.service.groups[1]
-        await world.until(lambda: server.key_index.keys(b"w", b"x", False, 9) is not None)
+        await world.until(lambda: server.machine.is_directory_exact)
         for node in world.cluster.nodes.values():
             world.cut_off(node)
 
@@ -124,10 +127,10 @@ def test_a_leader_without_a_quorum_does_not_list_from_its_index():
 
 
 @pytest.mark.smoke
-def test_the_index_does_not_answer_for_a_shard_of_another_group():
+def test_the_directory_does_not_answer_for_a_shard_of_another_group():
     async def scenario(world):
         server = world.node(1, leads=True).assembly.service.groups[1]
-        await world.until(lambda: server.key_index.keys(b"w", b"x", False, 9) is not None)
+        await world.until(lambda: server.machine.is_directory_exact)
         options = PageOptions(1, 0, False, 0, False, 8, 100, tuple(range(server.machine.nshards)))
         request = ListRequest(options, b"w", None, Bounds())
 
@@ -136,21 +139,33 @@ def test_the_index_does_not_answer_for_a_shard_of_another_group():
     run_scenario(scenario, groups=2)
 
 
-def test_only_a_small_listing_without_a_limit_counts_as_a_use_of_the_index(monkeypatch):
-    monkeypatch.setattr("simulator.node.KeyIndexChecker.on_wake", lambda *_: None)
+@pytest.mark.smoke
+def test_the_directory_does_not_answer_with_keys_of_shards_that_were_not_requested():
+    async def scenario(world):
+        server = world.node(1, leads=True).assembly.service.groups[1]
+        await world.until(lambda: server.machine.is_directory_exact)
+        others = tuple(set(range(server.machine.nshards)) - {server.routing(b"warm")})
+        request = ListRequest(PageOptions(1, 0, False, 0, False, 8, 100, others), b"w")
+
+        assert compare_with_a_scan(server, request) == "scanned"
+
+    run_scenario(scenario)
+
+
+def test_a_listing_and_a_count_scan_no_shard(monkeypatch):
+    monkeypatch.setattr("simulator.directory_checker.REBUILD_PROBABILITY", 0)
 
     async def scenario(world):
-        index = world.node(1, leads=True).assembly.service.groups[1].key_index
-        for _ in range(30):
-            await keys_of(world)
-            await asyncio.sleep(0.05)
-        assert index.hits > 0
+        await world.clerk.put_many({b"w%04d" % n: b"value" for n in range(2500)})
+        servers = [node.assembly.service.groups[1] for node in world.cluster.nodes.values()]
+        await world.until(lambda: all(each.machine.is_directory_exact for each in servers))
+        monkeypatch.delattr("shardkv.group.server.listing._served_spans")
 
-        await world.clerk.put_many({b"w%d" % n: b"" for n in range(INDEXED_ROWS_MAX)})
-        lookups = index.hits, index.misses
-        await keys_of(world)
-        index.release()
-        await keys_of(world)
-        assert (index.hits, index.misses) == lookups
+        rows = [row async for row in world.clerk.list("w001", values=True)]
+
+        assert [(row.key, row.value) for row in rows] == [
+            (b"w%04d" % n, b"value") for n in range(10, 20)
+        ]
+        assert len(await keys_of(world)) == await world.clerk.count("w") == 2501
 
     run_scenario(scenario)
