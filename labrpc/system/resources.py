@@ -14,6 +14,10 @@ _FALLBACK_FILE_LIMITS: Final = (65536, 24576, 10240, 4096, 1024)
 """The limits to try if the hard limit is refused. macOS has defaulted to the second and third."""
 _TASKS: Final = Path("/proc/self/task")
 _MEMORY_FILE: Final = Path("/proc/self/statm")
+_MEMORY_LIMIT_FILES: Final = (
+    "/sys/fs/cgroup/memory.max",
+    "/sys/fs/cgroup/memory/memory.limit_in_bytes",  # cgroup v1
+)
 _SCHEDSTAT_FILE: Final = Path("/proc/thread-self/schedstat")
 _BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
 
@@ -45,6 +49,15 @@ def address_space_limit() -> int | None:
     """Return the limit on this process's virtual memory in bytes, or None if it has none."""
     soft, _ = resource.getrlimit(resource.RLIMIT_AS)
     return soft if soft != resource.RLIM_INFINITY else None
+
+
+def memory_bytes() -> int:
+    """Return the size of the machine's memory, or the container's limit if that is lower."""
+    sizes = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    for file in _MEMORY_LIMIT_FILES:
+        with contextlib.suppress(OSError, ValueError):  # There is no such limit.
+            sizes.append(int(Path(file).read_bytes()))
+    return min(sizes)
 
 
 def limit_address_space(size: int) -> None:

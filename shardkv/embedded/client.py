@@ -8,30 +8,27 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 from sys import is_finalizing
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from labrpc.errors import Unknown
 from labrpc.inproc import InprocTransport
 from labrpc.transport import Address
-from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.internals import internals_of
 from shardkv.common.types import Row
 from shardkv.embedded.reads import EmbeddedReads
+from shardkv.embedded.shared.calls import SharedCalls
 from shardkv.errors import Closed, possibly_applied
 from shardkv.protocol.list_pages import ListReply, ListRequest
 from shardkv.store.async_store import AsyncStore
-from shardkv.store.calling_thread import Begin, CallingThread
+from shardkv.store.calling_thread import Begin
 
 if TYPE_CHECKING:
     from labrpc.grpc.client.blocking_pool import BlockingPool
     from shardkv.client.loop_thread import RunningStore
     from shardkv.client.usage_reports import HotReport
     from shardkv.store.blocking_lists import FetchPages
-
-GETS_PER_YIELD: Final = 8
-"""A blocking get lets other threads run this often, or about every 50 microseconds in a loop."""
 
 
 class EmbeddedStore(AsyncStore):
@@ -86,7 +83,7 @@ class _OwnNode:
             raise Unknown("the store was closed") from None
 
 
-class EmbeddedCalls(CallingThread):
+class EmbeddedCalls(SharedCalls):
     """The single-key calls of a blocking embedded store. Create it on the store's event loop."""
 
     def __init__(self, running: "RunningStore[AsyncStore]") -> None:
@@ -94,22 +91,14 @@ class EmbeddedCalls(CallingThread):
         assert isinstance(store, EmbeddedStore)
         transport = internals_of(store).engine.network.transport
         assert isinstance(transport, InprocTransport)
-        super().__init__(store, cast("BlockingPool", _OwnNode(transport, running)), running.run)
+        pool = cast("BlockingPool", _OwnNode(transport, running))
         self._reads = store._reads
-        self._yield_gil = running.yield_gil
+        super().__init__(
+            store, pool, running.run, cached_row=self._read_applied, yield_gil=running.yield_gil
+        )
 
-    def read_row(self, key: bytes) -> Row:
-        return self._read(key, None)
-
-    def _read(self, key: bytes, timeout: float | None) -> Row:
-        if not is_finalizing():
-            if timeout is not None:
-                positive_seconds(timeout)
-            if len(self._reads.served) % GETS_PER_YIELD == GETS_PER_YIELD - 1:
-                self._yield_gil()
-            if (row := self._reads.read(key)) is not None:
-                return row
-        return super()._read(key, timeout)
+    def _read_applied(self, key: bytes) -> Row | None:
+        return None if is_finalizing() else self._reads.read(key)
 
     def _run_in_engine(self, engine: Operations, pending: Pending, begin: Begin) -> Any:
         # Unlike that of a cluster client, this event loop ends when the store is closed.

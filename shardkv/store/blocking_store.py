@@ -172,7 +172,7 @@ def _on_shared_memory[**P, T](
 
     @wraps(call)
     def run(store: "Store", /, *arguments: P.args, **kwargs: P.kwargs) -> T:
-        calls = None if store._pickled_as is None else store._calling_thread()
+        calls = store._calling_thread()
         if (method := getattr(calls, name, None)) is None:
             return on_loop(store, *arguments, **kwargs)
         result: T = method(*arguments, **kwargs)

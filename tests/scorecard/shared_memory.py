@@ -17,11 +17,7 @@ _ROWS = (
     (
         "the row table shows a batch's first key before it has removed the others",
         f"{GENERATED}node_is_paused",
-        Edit(
-            TABLE,
-            "[key for key in keys if self._remove(key)]",
-            "(key for key in keys if self._remove(key))",
-        ),
+        Edit(TABLE, "for key in keys:", "for key in {*keys} - {row[0] for row in rows}:"),
     ),
     (
         "a client reads a dead node's row table after the lease",
@@ -55,15 +51,15 @@ _ROWS = (
     (
         "keys that a prepared transaction has locked stay in the row table",
         FOLLOWING,
-        Edit(MIRROR, '*(b"o", b"v"),', '*(b"o", b"p", b"v"),'),
+        Edit(MIRROR, 'b"o", b"v"),', 'b"o", b"p", b"v"),'),
     ),
     (
         "deleted and expired keys stay in the row table",
         FOLLOWING,
         Edit(
             MIRROR,
-            "for row_key, _ in rows.writes():",
-            "for row_key, _ in filter(all, rows.writes()):",
+            "for row_key, row in rows.writes():",
+            "for row_key, row in filter(all, rows.writes()):",
         ),
     ),
     (
@@ -95,6 +91,11 @@ _ROWS = (
         "a node that was paused renews its lease for a directory that it has lost",
         SHARING,
         Edit(NODE, "rows.renew(before_check)", "rows.renew(monotonic_with_suspend())"),
+    ),
+    (
+        "the loader adds locked keys to the row table",
+        FOLLOWING,
+        Edit("shardkv.embedded.shared.row_loader", "if held.can_fast_read:", "if True:"),
     ),
 )
 

@@ -5,9 +5,9 @@
 `closing.py` makes a node without clients exit at once, and waits for that.
 They coordinate through the two locks of `datadir/shared_files.py`.
 
-Clients serve repeated gets from shared memory. `row_table.py` has its layout and invariants, and
-`row_mirror.py` keeps it current. `row_server.py` hands it to `row_client.py`, and `calls.py` reads
-it on the calling thread.
+Clients serve gets from shared memory. `row_table.py` has its layout and invariants, `row_mirror.py`
+keeps it current, and `row_loader.py` adds older rows. `row_server.py` hands it to `row_client.py`,
+and `calls.py` reads it on the calling thread.
 
 Invariants:
 

@@ -1,4 +1,4 @@
-"""The blocking calls of a shared store, whose gets try the row table on the calling thread."""
+"""The blocking calls of an embedded or shared store, whose point reads first try local memory."""
 
 import time
 from collections.abc import Awaitable, Callable, Iterable
@@ -15,10 +15,10 @@ GETS_PER_YIELD: Final = 16
 
 
 class SharedCalls(CallingThread):
-    """The single-key calls of a blocking shared store. The other arguments are `CallingThread`'s.
+    """The calls of a blocking store on this machine. The other arguments are `CallingThread`'s.
 
     Args:
-        cached_row: `TableReader.get`.
+        cached_row: `TableReader.get` or `EmbeddedReads.read`.
         yield_gil: Lets other threads run if one is waiting for the event loop.
     """
 
@@ -42,6 +42,9 @@ class SharedCalls(CallingThread):
         else:
             self._finish_cached_read(options.get("timeout"))
         return values
+
+    def read_row(self, key: bytes) -> Row:
+        return self._read(key, None)
 
     def _read(self, key: bytes, timeout: float | None) -> Row:
         row = self._cached_row(key)

@@ -12,16 +12,27 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Final
 
 from labrpc.system.descriptors import close_now
+from labrpc.system.resources import address_space_limit, memory_bytes
 from labrpc.system.shared_memory import clock_identity, create_sealed, send_descriptor
 from labrpc.system.sockets import unix_family
+from shardkv.common.limits import MIB
 from shardkv.datadir.shared_files import LEASE_SECONDS, ROWS_SOCKET
 from shardkv.embedded.shared.row_mirror import RowMirror
-from shardkv.embedded.shared.row_table import TABLE_BYTES, TableWriter, table_label
+from shardkv.embedded.shared.row_table import (
+    TABLE_BYTES_MAX,
+    TABLE_BYTES_MIN,
+    TableWriter,
+    table_label,
+)
 from shardkv.group.server.group import GroupServer
 
 log = logging.getLogger("shardkv.shared")
+
+MEMORY_DIVISOR: Final = 16
+"""The table may take this fraction of the memory that the node can use."""
 
 
 class RowServer:
@@ -56,7 +67,7 @@ class RowServer:
     def _start(self, server: GroupServer, cluster: bytes, stack: ExitStack) -> None:
         path = Path(ROWS_SOCKET)
         path.unlink(missing_ok=True)  # The previous node was killed.
-        descriptor, memory = create_sealed("shardkv-rows", TABLE_BYTES)
+        descriptor, memory = create_sealed("shardkv-rows", _table_bytes())
         stack.callback(close_now, descriptor)
         label = table_label(cluster, clock_identity())
         listener = stack.enter_context(socket.socket(unix_family()))
@@ -71,6 +82,14 @@ class RowServer:
         self._is_behind = server.key_expirer.is_behind
         server.rsm.row_observer = RowMirror(server, self._table)
         stack.callback(self.revoke)
+
+
+def _table_bytes() -> int:
+    """Return the size of the table, whose pages take memory only once they are used."""
+    if address_space_limit() is not None:
+        return TABLE_BYTES_MIN
+    share = memory_bytes() // MEMORY_DIVISOR // MIB * MIB
+    return max(TABLE_BYTES_MIN, min(share, TABLE_BYTES_MAX))
 
 
 async def _hand_out(listener: socket.socket, label: bytes, descriptor: int) -> None:

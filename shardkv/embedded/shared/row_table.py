@@ -1,4 +1,4 @@
-"""The table of recently read rows, from which a shared store's clients serve gets.
+"""The table of rows from which a shared store's clients serve gets.
 
 The node is the only writer. Readers take no lock and write nothing, so none can delay or disturb
 another. This module is pure: the memory and the time are passed in.
@@ -8,7 +8,8 @@ another. This module is pure: the memory and the time are passed in.
     records   a ring of immutable records: checksum, size, slot, version, key size, key, value
 
 The ring evicts its oldest records. A hot key therefore costs one miss each time the ring goes
-round, however much other data is read.
+round, however much other data is read or written. The ring starts out short, and grows only
+while most records are of new keys, so a small store that is updated often occupies little memory.
 
 A get that finds a row is linearizable because of these invariants:
 
@@ -38,7 +39,9 @@ from shardkv.common.types import ABSENT, Row
 from shardkv.common.version import __version__
 from shardkv.datadir.shared_files import LEASE_SECONDS
 
-TABLE_BYTES: Final = 36 * MIB
+TABLE_BYTES_MIN: Final = 36 * MIB
+TABLE_BYTES_MAX: Final = 216 * MIB
+RING_BYTES_MIN: Final = 32 * MIB
 RECORD_BYTES_MAX: Final = 64 * KIB
 """The size limit of a record, so that a few large values cannot evict everything else."""
 
@@ -52,6 +55,9 @@ _INDEX_AT: Final = 64
 _BUCKET: Final = Struct(f"{2 * _SLOTS}I")  # the tags, then the offsets; both are 0 in a free slot
 _BUCKET_BYTES: Final = _BUCKET.size
 _WORD_BYTES: Final = 4
+_TAGS: Final = Struct(f"{_SLOTS}I")
+_EVICTION_STEPS: Final = 1024
+"""The ring is evicted in this many steps, each of which needs one memory barrier."""
 _FRAME: Final = Struct("=II")  # the checksum of the body, and the size of the whole record
 _BODY_AT: Final = _FRAME.size
 _FIELDS: Final = Struct("=IQH")  # the start of the body: slot, version, key size
@@ -60,6 +66,8 @@ _NO_TABLE: Final = _HEADER.pack(-inf, 0, 0)
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 
 type Memory = mmap | bytearray
+type KeyRow = tuple[bytes, bytes, int]
+"""A key, its value and its version. The version of an absent key is 0."""
 
 
 def table_label(cluster: bytes, clock: bytes) -> bytes:
@@ -73,6 +81,10 @@ class TableWriter:
     Args:
         memory: Zeroed memory, whose size is a multiple of 8.
         salt: 32 random bits.
+
+    Attributes:
+        capacity: The size to which the ring can grow, in bytes.
+        losses: How often the table was cleared, or the ring has started to evict another round.
     """
 
     def __init__(self, memory: Memory, salt: int) -> None:
@@ -81,8 +93,12 @@ class TableWriter:
         self._times = memoryview(memory).cast("d")
         self._buckets = len(memory) // _BYTES_PER_BUCKET
         self._ring_at = _INDEX_AT + self._buckets * _BUCKET_BYTES
-        self._record_bytes_max = min(RECORD_BYTES_MAX, len(memory) - self._ring_at)
-        self._free = self._ring_at
+        self.capacity = len(memory) - self._ring_at
+        self.losses = 0
+        self._record_bytes_max = min(RECORD_BYTES_MAX, self.capacity)
+        self._ring_end = self._ring_at + min(RING_BYTES_MIN, self.capacity)
+        self._free = self._free_end = self._ring_at  # The space between these two is zeroed.
+        self._added = self._replaced = 0  # the records of this round
         # The records that remain from the ring's previous round.
         self._oldest = self._previous_end = self._ring_at
         self._barrier = Lock()
@@ -98,62 +114,51 @@ class TableWriter:
     def clear(self) -> None:
         """Invalidate every record in one step, by making its checksum wrong."""
         self._words[_SALT_WORD] = (self._words[_SALT_WORD] + 1) % 2**32
+        self.losses += 1
         self._order_stores()
 
-    def replace(self, keys: Iterable[bytes], read: Callable[[bytes], Row | None]) -> None:
-        """Update those of a batch's keys that are in the table.
-
-        Args:
-            read: Returns a key's row after the batch, or None if a get must go to the node.
-        """
-        removed = [key for key in keys if self._remove(key)]
+    def replace(self, keys: Iterable[bytes], rows: Iterable[KeyRow]) -> None:
+        """Remove the keys that a batch has written, and then add those that a get may return."""
+        memory, buckets = self._memory, self._buckets
+        for key in keys:
+            tag = crc32(key) or 1
+            bucket = _INDEX_AT + tag % buckets * _BUCKET_BYTES
+            if tag in (tags := _TAGS.unpack_from(memory, bucket)):
+                self._free_slot(bucket // _WORD_BYTES + tags.index(tag))
+                self._replaced += 1
         self._order_stores()
-        for key in removed:
-            if (row := read(key)) is not None:
-                self.add(key, row)
+        self.add(rows)
 
-    def add(self, key: bytes, row: Row) -> None:
-        """Add a key's current row, unless it is too large."""
-        value = row.value or b""
-        size = _BODY_AT + _KEY_AT + len(key) + len(value)
-        if size > self._record_bytes_max:
-            return
-        at = self._allocate(size)
-        tag = crc32(key) or 1
-        slot = self._choose_slot(tag)
-        body = _FIELDS.pack(slot, row.version, len(key)) + key + value
-        checksum = crc32(body, self._words[_SALT_WORD])
-        self._memory[at : at + size] = _FRAME.pack(checksum, size) + body
-        # Until the record is visible, this place may hold an intact older record of the same key
-        # from the ring's previous round, which a reader would return. So the record must be visible
-        # before its offset. The reader needs no barrier, because the address of its copy depends
-        # on the offset, and Arm orders such loads. The tag needs none, because keys are compared.
-        self._order_stores()
-        self._words[slot + _SLOTS] = at
-        self._words[slot] = tag
-
-    def _remove(self, key: bytes) -> bool:
-        """Free the one slot that has the key's tag. Return whether there was one."""
-        tag = crc32(key) or 1
-        first, tags = self._bucket(tag)
-        if tag not in tags:
-            return False
-        self._free_slot(first + tags.index(tag))
-        return True
-
-    def _bucket(self, tag: int) -> tuple[int, list[int]]:
-        """Return the first slot of a tag's bucket, as an index into the words, and its tags."""
-        first = (_INDEX_AT + tag % self._buckets * _BUCKET_BYTES) // _WORD_BYTES
-        return first, self._words[first : first + _SLOTS].tolist()
-
-    def _choose_slot(self, tag: int) -> int:
-        """Return the slot that has this tag, or else a free one, or else the bucket's oldest."""
-        first, tags = self._bucket(tag)
-        if tag in tags:
-            return first + tags.index(tag)
-        if 0 in tags:
-            return first + tags.index(0)
-        return min(range(first, first + _SLOTS), key=self._distance_to_eviction)
+    def add(self, rows: Iterable[KeyRow]) -> None:
+        """Add current rows, except those that are too large. Only one slot ever has a given tag."""
+        memory, words, buckets = self._memory, self._words, self._buckets
+        salt = words[_SALT_WORD]
+        for key, value, version in rows:
+            size = _BODY_AT + _KEY_AT + len(key) + len(value)
+            if size > self._record_bytes_max:
+                continue
+            if self._free + size > self._free_end:
+                self._make_space(size)
+            tag = crc32(key) or 1
+            bucket = _INDEX_AT + tag % buckets * _BUCKET_BYTES
+            slot, tags = bucket // _WORD_BYTES, _TAGS.unpack_from(memory, bucket)
+            if tag in tags:
+                slot += tags.index(tag)
+                self._replaced += 1
+            elif 0 in tags:
+                slot += tags.index(0)
+            else:
+                slot = min(range(slot, slot + _SLOTS), key=self._distance_to_eviction)
+            at = self._free
+            self._free = end = at + size
+            self._added += 1
+            body = _FIELDS.pack(slot, version, len(key)) + key + value
+            memory[at:end] = _FRAME.pack(crc32(body, salt), size) + body
+            # These stores need no barrier. A reader that sees the offset before the whole record
+            # finds zeros there, and so a wrong checksum. An early tag is harmless, because keys are
+            # compared.
+            words[slot + _SLOTS] = at
+            words[slot] = tag
 
     def _distance_to_eviction(self, slot: int) -> int:
         return (self._words[slot + _SLOTS] - self._free) % len(self._memory)
@@ -162,23 +167,31 @@ class TableWriter:
         self._words[slot + _SLOTS] = 0
         self._words[slot] = 0
 
-    def _allocate(self, size: int) -> int:
-        """Return the offset for a new record, after evicting the records that are there."""
-        if self._free + size > len(self._memory):
-            self._evict_below(len(self._memory))
+    def _make_space(self, size: int) -> None:
+        """Make at least `size` bytes free, by growing the ring or evicting its oldest records."""
+        if self._free + size > self._ring_end and 2 * self._replaced < self._added:
+            self._ring_end = min(len(self._memory), self._ring_end + RING_BYTES_MIN)
+        if self._free + size > self._ring_end:
+            self._evict_below(self._ring_end)
             self._previous_end = self._free
             self._oldest = self._free = self._ring_at
-        at = self._free
-        self._free += size
-        self._evict_below(self._free)
-        return at
+            self._added = self._replaced = 0
+            self.losses += 1
+        self._free_end = min(self._free + size + self.capacity // _EVICTION_STEPS, self._ring_end)
+        self._evict_below(self._free_end)
 
     def _evict_below(self, end: int) -> None:
+        begin = self._oldest
         while (at := self._oldest) < end and at < self._previous_end:
             self._oldest += _FRAME.unpack_from(self._memory, at)[1]
             slot = _FIELDS.unpack_from(self._memory, at + _BODY_AT)[0]
             if self._words[slot + _SLOTS] == at:
                 self._free_slot(slot)
+        # An intact older record of a key must be gone before an offset points to its place again.
+        # The reader needs no barrier, because the address of its copy depends on the offset, and
+        # Arm orders such loads.
+        self._memory[begin:at] = bytes(at - begin)
+        self._order_stores()
 
     def _order_stores(self) -> None:
         """Make earlier stores visible before later ones, which ARM does not do by itself.

@@ -30,8 +30,8 @@ from shardkv.client import loop_thread
 from shardkv.client.engine import leader_link
 from shardkv.client.loop_thread import LoopResult
 from shardkv.common.types import Code
-from shardkv.embedded.client import GETS_PER_YIELD
 from shardkv.embedded.reads import EmbeddedReads
+from shardkv.embedded.shared.calls import GETS_PER_YIELD
 from shardkv.embedded.single_node import GROUP
 from shardkv.node.assembly import GroupServices
 from shardkv.protocol.command_codec import encode

@@ -6,11 +6,12 @@ from random import Random
 
 import pytest
 
-from raft.ports import Rows
+from raft.ports import Reader, Rows
 from shardkv import Add, Delete, Put
 from shardkv.client.engine.row_reads import get_rows
 from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.common.types import LOCKED
+from shardkv.embedded.shared import row_loader
 from shardkv.embedded.shared.row_mirror import RowMirror
 from shardkv.embedded.shared.row_table import TableReader, TableWriter
 from shardkv.embedded.single_node import GROUP, open_node
@@ -30,19 +31,32 @@ async def read_in_frames(kv: AsyncStore) -> None:
 class Checked:
     """A table that is compared with the state machine after each batch."""
 
-    def __init__(self, server: GroupServer) -> None:
-        memory = bytearray(16 * 1024)
-        table = TableWriter(memory, 1)
+    def __init__(self, server: GroupServer, size: int = 16 * 1024) -> None:
+        memory = bytearray(size)
+        table = self.writer = TableWriter(memory, 1)
         table.renew(0.0)
         self.reader = TableReader(lambda: 0.0, lambda: None)
         self.reader.use(memory)
         self.server = server
         self.seen: Counter[str] = Counter()
         self.wrong: list[object] = []
+        self.loads = False
+        """Whether the loader makes a whole pass after each batch."""
         server.rsm.row_observer = self.mirror = RowMirror(server, table)
-        server.rsm.on_applied = self.compare  # Change events are sent from here.
+        server.rsm.on_applied = self.on_applied  # Change events are sent from here.
 
-    def compare(self, rows: Rows, index: int) -> None:
+    def on_applied(self, rows: Rows, index: int) -> None:
+        self.compare(rows, index)
+        if self.loads:
+            asyncio.get_running_loop().call_soon(self.load, index)
+
+    def load(self, index: int) -> None:
+        self.mirror._loader._start_pass()
+        while not self.mirror._loader._has_ended:
+            self.mirror._loader._load_page()
+        self.compare(self.server.replica.store.reader, index)
+
+    def compare(self, rows: Reader, index: int) -> None:
         for key in KEYS:
             actual = self.server.machine.get(rows, self.server.routing(key), key)
             cached = self.reader.get(key)
@@ -89,7 +103,8 @@ def test_the_table_has_only_rows_that_a_get_would_return(seed: int) -> None:
 
     async def main() -> None:
         async with open_node(None, shards=2, timeout=60) as node:
-            kv, table = node.store, Checked(node.assembly.groups[GROUP].server)
+            kv, table = node.store, Checked(node.assembly.groups[GROUP].server, 256 * 1024)
+            table.loads = seed % 2 == 1
             for kind in ("put_many", *rng.sample(KINDS, len(KINDS)), *rng.choices(KINDS[:5], k=8)):
                 for _ in range(20):  # A large transaction finishes in the background.
                     await read_in_frames(kv)
@@ -114,6 +129,42 @@ def test_a_put_updates_its_key_and_keeps_the_others() -> None:
             assert table.reader.get(KEYS[0]) == (b"new", version)
             assert None not in map(table.reader.get, KEYS)
         assert not any(map(table.reader.get, KEYS)), "the replica has stopped"
+
+    run_steadily(main())
+
+
+def test_written_keys_need_no_miss() -> None:
+    async def main() -> None:
+        async with open_node(None, shards=2, timeout=60) as node:
+            table = Checked(node.assembly.groups[GROUP].server)
+            versions = await node.store.put_many(dict.fromkeys(KEYS, b"value"))
+            assert {key: table.reader.get(key) for key in KEYS} == {
+                key: (b"value", version) for key, version in versions.items()
+            }
+
+    run_steadily(main())
+
+
+@pytest.mark.parametrize(("size", "fits"), [(256 * 1024, True), (8 * 1024, False)])
+def test_misses_load_older_rows_again_only_if_all_fit(size: int, fits: bool, monkeypatch) -> None:
+    monkeypatch.setattr(row_loader, "PAGE_ROWS", 50)
+    keys = [b"old/%d" % number for number in range(300)]
+
+    async def main() -> None:
+        async with open_node(None, shards=2, timeout=60) as node:
+            await node.store.put_many(dict.fromkeys(keys, b"value"))
+            table = Checked(node.assembly.groups[GROUP].server, size)
+
+            async def rows_after(misses: int) -> int:
+                await get_rows(node.store._internals.engine, keys[:misses], None)
+                while table.mirror._loader._timer is not None:  # noqa: ASYNC110 - it has no event
+                    await asyncio.sleep(0)
+                return sum(table.reader.get(key) is not None for key in keys)
+
+            assert await rows_after(row_loader.FREE_MISSES) == row_loader.FREE_MISSES
+            assert await rows_after(2) > (299 if fits else 50)
+            table.writer.clear()
+            assert await rows_after(20) == (300 if fits else 20)
 
     run_steadily(main())
 

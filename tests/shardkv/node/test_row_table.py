@@ -17,6 +17,7 @@ from shardkv.datadir.shared_files import LEASE_SECONDS
 from shardkv.embedded.shared import row_table
 from shardkv.embedded.shared.row_table import (
     RECORD_BYTES_MAX,
+    KeyRow,
     TableReader,
     TableWriter,
     table_label,
@@ -25,6 +26,10 @@ from shardkv.embedded.shared.row_table import (
 COLLIDING = (b"plumless", b"buckeroo")
 KEYS = (*COLLIDING, *(b"key%d" % number for number in range(8)))
 TINY_BYTES = 568  # one bucket, and a ring of about ten records
+
+
+def entries(rows: dict[bytes, Row]) -> list[KeyRow]:
+    return [(key, row.value or b"", row.version) for key, row in rows.items()]
 
 
 @contextmanager
@@ -72,14 +77,14 @@ class World:
         if self.rng.random() < 0.1:
             self.table.clear()
         else:
-            self.table.replace(batch, self.states[-1].get)
+            self.table.replace(batch, entries(batch))
         self.revealed = len(self.states) - 1
 
     def step_node(self) -> None:
         choice = self.rng.random()
         if choice < 0.6:
             key = self.rng.choice(KEYS)
-            self.table.add(key, self.states[-1][key])
+            self.table.add(entries({key: self.states[-1][key]}))
         elif choice < 0.85:
             self.write()
         elif choice < 0.99:
@@ -147,10 +152,10 @@ def test_no_stale_row_is_read_if_the_index_becomes_visible_before_the_records() 
 
     table._barrier = Barrier()
     reader = TableReader(lambda: 0.0, lambda: None)
-    table.add(b"key", Row(b"value", 1))
+    table.add(entries({b"key": Row(b"value", 1)}))
     for version in range(2, 50):  # The ring goes round, so each record overwrites a stale one.
         row = Row(b"value", version)
-        table.replace([b"key"], {b"key": row}.get)
+        table.replace([b"key"], entries({b"key": row}))
         reader.use(memory[:ring_at] + visible[ring_at:])
         assert reader.get(b"key") in (row, None)
 
@@ -158,13 +163,13 @@ def test_no_stale_row_is_read_if_the_index_becomes_visible_before_the_records() 
 def test_a_key_with_the_same_hash_is_a_miss() -> None:
     assert crc32(COLLIDING[0]) == crc32(COLLIDING[1])
     _, table, reader = open_table(TINY_BYTES)
-    table.add(COLLIDING[0], Row(b"value", 1))
+    table.add(entries({COLLIDING[0]: Row(b"value", 1)}))
     assert [reader.get(key) for key in COLLIDING] == [Row(b"value", 1), None]
 
 
 def test_no_changed_byte_yields_another_row() -> None:
     memory, table, reader = open_table(TINY_BYTES)
-    table.add(b"key", row := Row(b"value", 3))
+    table.add(entries({b"key": (row := Row(b"value", 3))}))
     for at in range(memory.index(b"keyvalue") - 22, len(memory)):
         memory[at] ^= 1
         assert reader.get(b"key") in (row, None)
@@ -175,7 +180,7 @@ def test_no_changed_byte_yields_another_row() -> None:
 def test_a_reader_whose_clock_is_outside_the_lease_asks_the_node(jump: float) -> None:
     now = 0.0
     memory, table, reader = open_table(TINY_BYTES, lambda: now)
-    table.add(b"key", ABSENT)
+    table.add(entries({b"key": ABSENT}))
     assert reader.get(b"key") is ABSENT
     now = jump
     assert reader.get(b"key") is None
@@ -188,7 +193,7 @@ def test_a_reader_whose_clock_is_outside_the_lease_asks_the_node(jump: float) ->
 
 def test_a_revoked_table_is_not_used() -> None:
     _, table, reader = open_table(TINY_BYTES)
-    table.add(b"key", ABSENT)
+    table.add(entries({b"key": ABSENT}))
     table.revoke()
     assert reader.get(b"key") is None
 
@@ -197,20 +202,32 @@ def test_a_hot_key_rarely_misses_while_cold_data_passes_through() -> None:
     _, table, reader = open_table(64 * 1024)
     row, misses = Row(bytes(100), 1), 0
     for number in range(4000):  # about nine times the table
-        table.add(b"cold%d" % number, row)
+        table.add(entries({b"cold%d" % number: row}))
         if reader.get(b"hot") is None:
             misses += 1
-            table.add(b"hot", row)
+            table.add(entries({b"hot": row}))
 
     assert misses <= 15
     assert sum(reader.get(b"cold%d" % number) == row for number in range(3600, 4000)) > 360
 
 
+@pytest.mark.parametrize(("keys", "rounds"), [(20, 1), (1500, 4)])
+def test_the_ring_grows_only_for_new_keys(keys: int, rounds: int, monkeypatch) -> None:
+    monkeypatch.setattr(row_table, "RING_BYTES_MIN", 64 * 1024)
+    memory, table, reader = open_table(1024 * 1024)
+    rows = {b"key%d" % number: Row(b"v" * 100, 1) for number in range(keys)}
+    for _ in range(1500 // keys):
+        table.replace(rows, entries(rows))
+
+    assert sum(reader.get(key) == row for key, row in rows.items()) > 0.99 * keys
+    assert len(memory.rstrip(b"\0")) - table._ring_at <= rounds * 64 * 1024
+
+
 def test_a_large_value_evicts_nothing() -> None:
     _, table, reader = open_table(2 * RECORD_BYTES_MAX)
-    table.add(b"small", ABSENT)
+    table.add(entries({b"small": ABSENT}))
     for _ in range(3):
-        table.add(b"large", Row(bytes(RECORD_BYTES_MAX), 1))
+        table.add(entries({b"large": Row(bytes(RECORD_BYTES_MAX), 1)}))
     assert (reader.get(b"small"), reader.get(b"large")) == (ABSENT, None)
 
 
