@@ -21,7 +21,8 @@ class InprocTransport:
         self.address = address
         self._loop = asyncio.get_running_loop()
         self.handlers: dict[str, CallHandler] = {}
-        self._running: dict[asyncio.Task[bytes], None] = {}
+        self._running: dict[asyncio.Task[bytes], asyncio.Future[None]] = {}
+        """Each handler's task, and the future on which its caller waits."""
         self._closed = False
 
     async def call(self, to: Address, method: str, body: bytes, *, timeout: float) -> bytes:
@@ -37,25 +38,18 @@ class InprocTransport:
         timeout = useful_seconds(method, timeout, now)
         described = describe_caller(self, method, now + timeout)
         task = self._loop.create_task(self._handle(method, handler, body, described))
-        self._running[task] = None
+        ended = self._running[task] = self._loop.create_future()
         task.add_done_callback(self._on_task_done)
-        caller = asyncio.current_task()
-        cancelled = 0 if caller is None else caller.cancelling()
+        timer = self._loop.call_later(timeout, _end_wait, ended)
         try:
-            async with asyncio.timeout(timeout):
-                await asyncio.wait([task])  # The handler continues if the caller stops waiting.
-                return task.result()
-        except TimeoutError:
-            raise Unknown(f"no response to {method} within {timeout:g} s") from None
-        except asyncio.CancelledError:
-            # When `asyncio.run` exits, both tasks are canceled. A caller that mistook this for a
-            # lost response would retry, and the program would never exit.
-            is_caller_cancelled = caller is not None and caller.cancelling() > cancelled
-            if task.cancelled() and not is_caller_cancelled:
-                raise Unknown(
-                    f"{method} was canceled because the process is shutting down"
-                ) from None
-            raise
+            await ended  # The handler continues if the caller stops waiting.
+        finally:
+            timer.cancel()
+        if not task.done():
+            raise Unknown(f"no response to {method} within {timeout:g} s")
+        if task.cancelled():
+            raise Unknown(f"{method} was canceled because the process is shutting down")
+        return task.result()
 
     async def call_inline(self, method: str, body: bytes, timeout: float) -> bytes:
         """Like `call`, but run the handler in the caller's task, which must enforce `timeout`.
@@ -80,7 +74,7 @@ class InprocTransport:
             raise Refused("INTERNAL", "internal error; see the server's log for details") from None
 
     def _on_task_done(self, task: "asyncio.Task[bytes]") -> None:
-        del self._running[task]
+        _end_wait(self._running.pop(task))
         if not task.cancelled():
             task.exception()  # retrieve it, so that asyncio does not log it if the caller has left
 
@@ -95,3 +89,8 @@ class InprocTransport:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _end_wait(ended: "asyncio.Future[None]") -> None:
+    if not ended.done():
+        ended.set_result(None)

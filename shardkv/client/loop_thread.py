@@ -34,6 +34,7 @@ from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.client import simulation_hooks
 from shardkv.client.blocking import Cleanup
 from shardkv.client.engine.operation import consume_exception
+from shardkv.client.event_loops import ClientLoop, SocketlessLoop
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
@@ -94,7 +95,11 @@ class LoopResult[T]:
         """
         _store_tasks.set(self._tasks)
         try:
-            self._task = asyncio.ensure_future(self._work())
+            work = self._work()
+            if asyncio.iscoroutine(work):
+                self._task = self._loop.create_task(work, eager_start=True)
+            else:
+                self._task = asyncio.ensure_future(work)
         except Exception as error:  # Raised in the calling thread.
             self._task = self._loop.create_future()
             self._task.set_exception(error)
@@ -220,31 +225,6 @@ class Inbox:
         abandon()
 
 
-class SocketlessLoop(asyncio.BaseEventLoop):
-    """An event loop that waits on a lock instead of a selector, for an embedded store.
-
-    A put takes a dozen iterations and two wake-ups. A selector would make a system call, and give
-    up the GIL, for each of them.
-    """
-
-    time = staticmethod(clock.monotonic)
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._selector = self
-        self._no_wake_up = threading.Lock()  # Released while a wake-up is pending.
-
-    def select(self, timeout: float | None) -> None:
-        self._no_wake_up.acquire(timeout=-1 if timeout is None else timeout)
-
-    def _write_to_self(self) -> None:
-        with contextlib.suppress(RuntimeError):  # A wake-up is already pending.
-            self._no_wake_up.release()
-
-    def _process_events(self, events: None) -> None:
-        """Do nothing, because `select` reports no events."""
-
-
 class LoopThread(threading.Thread):
     """A thread that creates, runs and closes an event loop.
 
@@ -256,7 +236,7 @@ class LoopThread(threading.Thread):
 
     def __init__(self, new_loop: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         super().__init__(name="shardkv", daemon=True)
-        self._new_loop = new_loop or clock.new_event_loop
+        self._new_loop = new_loop or ClientLoop
         # Guards the next two fields and the decisions based on them.
         self._startup_lock = threading.Lock()
         self._is_wanted = True

@@ -1,7 +1,7 @@
 """The blocking client, which can be used from any thread.
 
 A background thread runs the event loop (`shardkv/client/loop_thread.py`). A cluster client's
-single-key calls and small listings run on the calling thread (`shardkv/store/calling_thread.py`),
+gets, writes and small listings run on the calling thread (`shardkv/store/calling_thread.py`),
 and so do an embedded store's gets and small listings (`shardkv/embedded/client.py`). Other
 calls submit their work to the loop and wait. An exception in the waiting thread, such as
 `KeyboardInterrupt`, cancels the operation and leaves the store usable. A write that is interrupted
@@ -341,7 +341,7 @@ class Store:
     delete_many = _on_calling_thread(AsyncStore.delete_many)
     delete_prefix = blocking(AsyncStore.delete_prefix)
     delete_range = blocking(AsyncStore.delete_range)
-    batch = blocking_with_iterables(AsyncStore.batch)
+    batch = _on_calling_thread(AsyncStore.batch)
     wait_for_replicas = blocking_with_iterables(AsyncStore.wait_for_replicas)
     list = _listing(AsyncStore.list)
     list_page = _on_calling_thread(AsyncStore.list_page)
@@ -358,7 +358,7 @@ class Store:
     with_copies = blocking(AsyncStore.with_copies)
     merge = blocking_with_iterables(AsyncStore.merge)
 
-    txn = blocking_with_iterables(AsyncStore.txn)
+    txn = _on_calling_thread(AsyncStore.txn)
     add = _on_calling_thread(AsyncStore.add)
     snapshot = blocking_with_iterables(AsyncStore.snapshot)
 
@@ -424,6 +424,7 @@ class Store:
             direct = DirectCalls(
                 calls.read_any_row,
                 lambda **options: calls.lists.list(**options),
+                calls.write,
                 are_usable=lambda: running.process == os.getpid() and not running.is_closed,
             )
         return transact(self._on_loop, self._wrapped, function, timeout, direct)

@@ -1,4 +1,4 @@
-"""Blocking single-key calls that run on the calling thread.
+"""Blocking gets, writes and small transactions that run on the calling thread.
 
 Handing a call to the event loop's thread and back costs more than the call itself. So the calling
 thread makes the *first attempt* of an operation on its own, with three things that it borrows:
@@ -64,21 +64,26 @@ from shardkv.client.txn.transaction import (
     translate_rejection,
 )
 from shardkv.client.write_plan import (
+    MUTATION,
+    SINGLE,
     Route,
     WritePlan,
     WriteRequest,
     Written,
     add_request,
+    batch_request,
     plan_write,
     removal_request,
     single_request,
     to_pending,
+    txn_request,
 )
 from shardkv.client.writer import invalidate_written, retry_unique, seconds_left
+from shardkv.common.transactions import TxnResult
 from shardkv.common.types import KEEP, Answer, Code, Keep, KeyVersion, Row
 from shardkv.errors import CheckFailed, ShardKVError, UniqueCheckNeeded
 from shardkv.protocol.answer_errors import OF_A_TRANSACTION, error_of
-from shardkv.protocol.commands import REMOVAL_FORMAT, IdempotencyKey, Op, Removal
+from shardkv.protocol.commands import REMOVAL_FORMAT, IdempotencyKey, Op
 from shardkv.protocol.consistency import Consistency, reading
 from shardkv.protocol.kv import BadFrame, Reply
 from shardkv.store.async_store import AsyncStore
@@ -125,7 +130,7 @@ class _Unfinished(NamedTuple):
 
 
 class CallingThread:
-    """The single-key calls of one client, for any number of threads. `AsyncStore` documents them.
+    """The blocking calls of one client, for any number of threads. `AsyncStore` documents them.
 
     Create it on the client's event loop.
 
@@ -246,7 +251,7 @@ class CallingThread:
     ) -> KeyVersion:
         options = session, idempotency_key, consistency, self._cluster
         request = single_request(_PUT, key, value, ttl, if_version, *options)
-        return KeyVersion(self._write(request, timeout).versions[0])
+        return KeyVersion(self.write(request, timeout).versions[0])
 
     def append(
         self,
@@ -260,7 +265,7 @@ class CallingThread:
     ) -> KeyVersion:
         options = session, idempotency_key, None, self._cluster
         request = single_request(Op.APPEND, key, value, ttl, None, *options)
-        return KeyVersion(self._write(request, timeout).versions[0])
+        return KeyVersion(self.write(request, timeout).versions[0])
 
     def delete(
         self,
@@ -273,7 +278,7 @@ class CallingThread:
         timeout: float | None = None,
     ) -> None:
         options = session, idempotency_key, consistency, self._cluster
-        self._write(single_request(_DELETE, key, b"", None, if_version, *options), timeout)
+        self.write(single_request(_DELETE, key, b"", None, if_version, *options), timeout)
 
     def delete_many(
         self,
@@ -287,7 +292,7 @@ class CallingThread:
             return self._on_loop(self._store.delete_many, keys, session=session, timeout=timeout)
         request = removal_request(encode_key(keys[0]), session, self._cluster)
         try:
-            return {keys[0]: bool(self._write(request, timeout).numbers[0])}
+            return {keys[0]: bool(self.write(request, timeout).numbers[0])}
         except ShardKVError as error:
             error.deleted = 0
             raise
@@ -302,20 +307,47 @@ class CallingThread:
         timeout: float | None = None,
     ) -> int | None:
         request = add_request(key, number, ttl, session, self._cluster)
-        return self._write(request, timeout).numbers[0]
+        return self.write(request, timeout).numbers[0]
 
-    def _write(self, request: WriteRequest, timeout: float | None) -> Written:
-        """Plan and execute the write of one key, as `writer.write` does."""
-        client = self._client
+    def batch(
+        self,
+        operations: Iterable[object],
+        *,
+        session: ReadSession | None = None,
+        idempotency_key: IdempotencyKey | str | bytes | None = None,
+        timeout: float | None = None,
+    ) -> list[int]:
+        request = batch_request(operations, session, idempotency_key, self._cluster)
+        return [*self.write(request, timeout).versions]
+
+    def txn(
+        self,
+        checks: Iterable[object],
+        writes: Iterable[object] = (),
+        *,
+        session: ReadSession | None = None,
+        timeout: float | None = None,
+    ) -> TxnResult:
+        written = self.write(txn_request(checks, writes, session, self._cluster), timeout)
+        return TxnResult(written.versions, written.numbers)
+
+    def write(self, request: WriteRequest, timeout: float | None) -> Written:
+        """Plan and execute a write, as `writer.write` does."""
+        client, routing = self._client, self._engine.shared.view.routing
+        is_single = request.shape is SINGLE
         try:
-            is_sure = True
+            needs_loop = not is_single and (routing is None or client.has_starting_watches)
             if caller_scopes() or process_scopes:
-                request = request._replace(fences=fences_of(client))
+                fences = *fences_of(client, has_writes=bool(request.writes)), *request.fences
+                request = request._replace(fences=tuple(dict.fromkeys(fences)))
                 if (transaction := current_transaction(client, is_read=False)) is not None:
-                    return transaction._write(plan_write(request, is_joined=True).request)
-                is_sure = all(fence.sure for fence in request.fences)
-            plan = plan_write(request)
-            if not is_sure or plan.waits_for_replicas or plan.route is _HINTED:
+                    if is_single:
+                        return transaction._write(plan_write(request, is_joined=True).request)
+                    needs_loop = True
+            if needs_loop or (request.fences and not all(each.sure for each in request.fences)):
+                return self._on_loop(client.write, request, timeout)
+            plan = plan_write(request, routing)
+            if plan.waits_for_replicas or plan.route is _HINTED:
                 return self._on_loop(client.write, request, timeout)
             started = monotonic()
             try:
@@ -327,26 +359,34 @@ class CallingThread:
                 if client.caches:
                     invalidate_written(client.caches, request.writes)
         except ShardKVError as error:
-            error.operation = None  # A single write needs no index.
+            if is_single:
+                error.operation = None  # A single write needs no index.
             raise
 
     def _send(self, plan: WritePlan, timeout: float | None) -> Written:
         """Send a plan as one command, or else have the event loop send it."""
+        request = plan.request
         pending = to_pending(plan, self._unsent, self._client.new_ticket)
+        if plan.route is MUTATION:
+            version = self._run(self._engine, pending, timeout)
+            self._hints.record_write(pending.key, version, pending.op is _DELETE)
+            return Written((version,))
         if not isinstance(pending, TransactionPending):
-            written = Written((self._run(self._engine, pending, timeout),))
+            written = Written(tuple(self._run(self._engine, pending, timeout)))
         else:
             engine = self._transactions = self._transactions or self._on_loop(self._new_engine)
             started = monotonic()
-            if pending.is_large or pending.needs_format_9 or engine.is_known_cross_group(pending):
-                return self._on_loop(self._client.send_write, plan.request, timeout)
+            is_simple = not (pending.ranges or pending.is_large or pending.needs_format_9)
+            if not is_simple or engine.is_known_cross_group(pending):
+                return self._on_loop(self._client.send_write, request, timeout)
             try:
                 written = Written(*self._run(engine, pending, timeout))
-            except Replan, CheckFailed:  # Nothing was applied. The check is that of a lost lock.
+            except (Replan, CheckFailed) as error:  # Nothing was applied.
+                if type(error) is CheckFailed and not request.fences:
+                    raise
                 seconds = seconds_left(self._client, timeout, monotonic() - started)
-                return self._on_loop(self._client.send_write, plan.request, seconds)
-        is_delete = pending.op is _DELETE or type(plan.request.writes[0]) is Removal
-        self._hints.record_write(pending.key, KeyVersion(written.versions[0]), is_delete)
+                return self._on_loop(self._client.send_write, request, seconds)
+        self._hints.record_writes(request.writes, written.versions)
         return written
 
     # Running an operation
