@@ -38,8 +38,9 @@ _RECORD_OVERHEAD_BYTES: Final = 16
 
 def key_rows(stored: list[tuple[bytes, bytes]]) -> Iterable[KeyRow]:
     """Decode pairs of a client's key and its data row. Raise `RowDamaged` if one is malformed."""
-    pairs = zip(stored, row_versions(stored), strict=True)
-    return [(key, row[ROW_OVERHEAD_BYTES:], version) for (key, row), version in pairs]
+    keys, rows = zip(*stored, strict=True) if stored else ((), ())
+    values = [row[ROW_OVERHEAD_BYTES:] for row in rows]
+    return zip(keys, values, row_versions(keys, rows), strict=True)
 
 
 class RowLoader:
