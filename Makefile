@@ -157,14 +157,16 @@ $(FAST_STAMP): pyproject.toml constraints.txt tools/hatch_build.py $(shell find 
 	@touch $@
 
 # Options for `python -m bench`, such as BENCH='--rows p32 --rounds 2'; BENCH=--help lists them.
+# With options, `python -m bench.matrix` is not run.
 BENCH ?=
 
 # The etcd binary to compare with. docs/performance.md explains how to get a newer one than the system's.
 BENCH_ETCD ?= etcd
 
 # The pins also apply to the etcd client that the benchmark installs, so both clients use the same grpcio.
-bench: $(STAMP)  ## compare with etcd and regenerate docs/performance.md (30 minutes; needs wrk and etcd)
+bench: $(STAMP)  ## compare with etcd, sqlite3 and Redis, and regenerate docs/performance.md (90 minutes)
 	BENCH_ETCD='$(BENCH_ETCD)' $(BIN)/python -m bench $(BENCH)
+	$(if $(BENCH),,BENCH_ETCD='$(BENCH_ETCD)' $(BIN)/python -m bench.matrix --publish)
 
 clean:  ## remove build artifacts; keeps ./data
 	rm -rf web/node_modules web/e2e/output

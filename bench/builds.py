@@ -82,6 +82,9 @@ class Build:
 
     def etcd_python(self) -> Path:
         """Return a Python with etcd's client on this build's interpreter; install it if needed."""
+        probe = [str(self.python), "-P", "-c", "import aetcd"]
+        if subprocess.run(probe, capture_output=True, check=False).returncode == 0:
+            return self.python
         digest = hashlib.sha256(repr((self.interpreter, ETCD_CLIENT)).encode()).hexdigest()
         venv = ROOT / "build" / f"etcd-client-{digest[:8]}"
         python, stamp = venv / "bin/python", venv / ".installed"

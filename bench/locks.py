@@ -5,7 +5,7 @@
 The shardkv cluster has three nodes and two groups, with fsync enabled. Rounds alternate with a
 three-node etcd cluster, addressed at its leader. Several clients with separate connections compete
 for one lock. The handoff latency runs from the call to `release` until the next holder's `acquire`
-returns. `bench.single_client` measures a free lock.
+returns. `bench.matrix` measures a free lock.
 """
 
 import argparse

@@ -12,18 +12,14 @@ from typing import Final
 from bench.builds import ROOT
 from bench.measuring import RESULTS
 from bench.pages import (
-    bulk,
-    embedded,
     features,
     headline,
     large_data,
-    listing,
+    matrix,
     overload,
     overload_plot,
     ranges,
-    records,
     shared,
-    single_client,
     sizing,
 )
 from bench.pages.tables import Found, Section
@@ -38,12 +34,8 @@ README_END: Final = "<!-- end: generated -->\n"
 SUMMARY: Final = """\
 # Performance
 
-- **Against etcd,** on a small machine, shardkv is faster for many concurrent Python clients, and
-  fails over sooner. etcd is faster for generic gRPC clients, a single client's writes and large
-  reads, and gains with more cores.
-- **Against sqlite3,** an embedded store reads as cheaply, but a single write costs several times
-  more.
-- **Against Redis,** the gateway needs 6 to 30 times the CPU time.
+The first section times every feature beside etcd, sqlite3 or Redis. The others measure many
+concurrent clients, failures and overload.
 
 [Sizing](sizing.md) covers large data sets, restarts and rebalancing, and
 [Optimizations](optimizations.md) explains the results.
@@ -66,9 +58,9 @@ the notation are those of [Performance](performance.md).
 RUNNING: Final = """\
 ## Running the benchmarks
 
-    sudo apt-get install etcd-server wrk openssl
-    make bench                      # about 30 minutes; rewrites this page and the README
-    make bench BENCH=--help         # with options, only --publish rewrites them
+    sudo apt-get install etcd-server etcd-client redis-server sqlite3 wrk openssl
+    make bench                      # about 90 minutes; rewrites this page and the README
+    make bench BENCH=--help         # only puts, gets and failover; --publish rewrites the pages
     shardkv bench --clients 100     # a pipelined load on your own cluster
 
 The benchmarks need Linux and an idle machine, and `TMPDIR` must be on a real disk for fsync to
@@ -77,18 +69,19 @@ count. The row with a CPU quota and `bench.overload` need writable cgroups, and 
 operations never count toward a rate. Except in `bench.overload` and `bench.large_data`, they make
 the command fail.
 
-Debian 12 ships etcd 3.4. To compare with 3.5, unpack Debian 13's `etcd-server` package:
+Debian 12 ships etcd 3.4. To compare with 3.5, unpack Debian 13's packages:
 
-    mkdir -p build && dpkg-deb --extract etcd-server_3.5.16-*.deb build/etcd
+    mkdir -p build && for deb in etcd-*_3.5.16-*.deb; do dpkg-deb -x $deb build/etcd; done
     make bench BENCH_ETCD=build/etcd/usr/bin/etcd
 
 To repeat a section, run its command with `.venv/bin/python`, and then `python -m bench.report`.
 Transactions, locks and watches include etcd if `golang-go` and `golang-etcd-server-dev` are
-installed. The gateway benchmark needs `redis-server`, and the embedded and shared ones need
-`make dev`. To compare a change with another checkout, select the rows that it affects:
+installed, and `bench.shared` needs `make dev`. To compare a change with another checkout, select
+the jobs that it affects:
 
-    python -m bench.single_client --rows list lock --groups 1 --baseline ../other-checkout
+    python -m bench.matrix --stores cluster --keys 100000 --rows 'list|lock' --baseline ../other
 
+`bench.matrix --publish` replaces the results of the stores and sizes that it measures.
 `bench.large_data --publish` adds each run to the published ones, and replaces a run with the same
 load if it repeats all of that run's steps. To start over, delete `bench/results/large-data.json`.
 """
@@ -98,24 +91,17 @@ type Sections = Mapping[str, tuple[str, Callable[[Found], Section]]]
 """For each result file, in page order: the module that writes it, and its section."""
 
 SECTIONS: Final[Sections] = {
+    "matrix": ("bench.matrix --publish", matrix.matrix),
     "clients": ("bench --publish", headline.clients),
-    "single-client": ("bench.single_client --publish", single_client.single_client),
     "failover": ("bench --publish --rows failover", headline.failover),
     "elections": ("bench.elections", headline.elections),
     "overload": ("bench.overload", overload.overload),
-    "embedded": ("bench.embedded", embedded.embedded),
     "shared": ("bench.shared", shared.shared),
     "transactions": ("bench.transactions", features.transactions),
     "ranges": ("bench.ranges", ranges.ranges),
-    "records": ("bench.records", records.records),
     "locks": ("bench.locks", features.locks),
     "watches": ("bench.watches", features.watches),
-    "files": ("bench.files", features.files),
-    "bulk": ("bench.bulk", bulk.bulk),
-    "listing": ("bench.listing", listing.listing),
-    "range-delete": ("bench.range_delete", listing.range_delete),
     "gateway": ("bench.gateway", features.gateway),
-    "redis-collections": ("bench.redis_collections", features.redis_collections),
 }
 SIZING_SECTIONS: Final[Sections] = {
     "large-data": ("bench.large_data --publish", large_data.large_data),
@@ -129,7 +115,7 @@ SIZING_SECTIONS: Final[Sections] = {
     "groups": ("bench.groups", sizing.groups),
     "backup": ("bench.backup", features.backup),
 }
-MERGED: Final = frozenset({"large-data"})
+MERGED: Final = frozenset({"matrix", "large-data"})
 """Result files that collect separate `runs`, each with its own date, build and options."""
 
 
@@ -146,10 +132,7 @@ def main() -> None:
 def published() -> Results:
     """Read the result files."""
     paths = {name: RESULTS / f"{name}.json" for name in (*SECTIONS, *SIZING_SECTIONS)}
-    found = {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
-    if "embedded" in found:  # One table has the results of both.
-        found["embedded"]["shared"] = found["shared"]
-    return found
+    return {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
 
 
 def page(results: Results) -> str:
@@ -168,7 +151,10 @@ def sizing_page(results: Results) -> str:
 def readme(text: str, results: Results) -> str:
     """Return the README with the part between its two markers regenerated."""
     begin, end = text.index(README_BEGIN) + len(README_BEGIN), text.index(README_END)
-    generated = headline.readme(results["clients"], results["single-client"], results["failover"])
+    generated = [
+        *matrix.readme(results["matrix"]),
+        *headline.readme(results["clients"], results["failover"]),
+    ]
     return "\n".join([text[:begin], *map(wrap, generated), text[end:]])
 
 
@@ -194,11 +180,11 @@ def _sections(sections: Sections, results: Results) -> Iterator[str]:
             found = results[name]
             yield from map(wrap, section(found))
             runs = found["runs"] if name in MERGED else [found, *found.get("reruns", ())]
-            commands: dict[str, list[str]] = {}
+            commands: dict[str, dict[str, None]] = {}
             for run in runs:
                 words = ["python -m", module, *_arguments(run["about"]["options"])]
                 setup = _setup(run, results["clients"]["about"])
-                commands.setdefault(setup, []).append(f"`{' '.join(words)}`")
+                commands.setdefault(setup, {})[f"`{' '.join(words)}`"] = None
             for setup, listed in commands.items():
                 yield f"<sub>{setup}: {', '.join(listed)}</sub>\n"
 
@@ -213,6 +199,7 @@ def _setup(found: Found, usual: Found) -> str:
         facts.append(f"Python {about['python']}")
     if "etcd" in found:
         facts.append(f"etcd {found['etcd']}")
+    facts += [f"{peer} {version}" for peer, version in found.get("peers", {}).items()]
     if about["cores"] != usual["cores"]:
         facts.append(f"{about['cores']} cores")
     if about["processor"] != usual["processor"]:

@@ -1,18 +1,14 @@
 """Measure a store that several processes share, beside sqlite3 and diskcache.
 
-    python -m bench.shared [--keys 10000] [--rounds 5] [--seconds 1] [--processes 1 8]
-                           [--operations put get mix miss]
+    python -m bench.shared [--keys 10000] [--rounds 5] [--seconds 1] [--processes 8]
+                           [--operations put get mix]
 
-The stores are set up as in `bench.embedded`, so every write is synced, but shardkv is opened with
-`shared=True`. In each round, the processes put or get random keys on every store in turn, one call
-at a time. A call that is still waiting at the end is completed and counted. A process that waits
-long makes few calls, so read the maximum latency together with p99.
+Every write is synced: sqlite3 has `journal_mode=WAL` and `synchronous=FULL`, and diskcache has
+`sqlite_synchronous=2` and no eviction. In each round, the processes put or get random keys on every
+store in turn, one call at a time. A call that is still waiting at the end is completed and counted.
+A process that waits long makes few calls, so read the maximum latency together with p99.
 
-`mix` has 10% puts. `miss` gets keys that do not exist and were never read, so shardkv must ask its
-node. CPU time includes that node. Every key is read once beforehand, which fills shardkv's shared
-memory. From about 250,000 keys on, the data exceeds that memory.
-
-`shared_startup.py` measures the time to open the store, and the memory of its node.
+`mix` has 10% puts. CPU time includes shardkv's node. Every key is read once beforehand.
 """
 
 import argparse
@@ -30,10 +26,18 @@ from random import Random
 from typing import Any, Final
 
 import shardkv
-from bench.embedded import DISKCACHE, SQLITE, VALUE_BYTES
-from bench.generators.shared_worker import PUT_SHARES, STORES, Load, Timings, key_of, serve
+from bench.generators.shared_worker import (
+    DISKCACHE,
+    PUT_SHARES,
+    SQLITE,
+    STORES,
+    VALUE_BYTES,
+    Load,
+    Timings,
+    key_of,
+    serve,
+)
 from bench.measuring import about, median, precise_cpu_seconds, quantile, save
-from bench.shared_startup import measure_startup, stop_shared_node
 from bench.stores import OURS
 from shardkv.datadir.shared_files import NodeInfo
 
@@ -117,7 +121,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--keys", type=int, default=10_000, help="keys in each store")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0, help="time per round and store")
-    parser.add_argument("--processes", type=int, nargs="+", default=[1, 8])
+    parser.add_argument("--processes", type=int, nargs="+", default=[8])
     parser.add_argument("--operations", nargs="+", choices=PUT_SHARES, default=[*PUT_SHARES])
     parser.add_argument("--out", default="shared", help="name of the result file")
     options = parser.parse_args(arguments)
@@ -126,12 +130,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     machine, rng = about(vars(options)), Random(1)  # Before the workers raise the load average.
     with tempfile.TemporaryDirectory(prefix="bench-shared-") as directory:
         place = Path(directory)
-        startup = measure_startup(place, options.rounds)
-        for name, rounds in startup.items():
-            show(f"start {name}", rounds)
         load_keys(place, options.keys, rng)
         with ExitStack() as stack:
-            stack.callback(stop_shared_node, place / OURS)
+            stack.callback(shardkv.wait_until_closed, place / OURS)
             workers = [
                 stack.enter_context(worker(place, options.keys))
                 for _ in range(max(options.processes))
@@ -139,7 +140,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             read_all_keys(place, options.keys)
             rows = list(run(workers, NodeInfo.read(place / OURS).pid, options, rng))
     versions = {SQLITE: sqlite3.sqlite_version, DISKCACHE: version(DISKCACHE)}
-    save(options.out, options, about=machine, startup=startup, rows=rows, versions=versions)
+    save(options.out, options, about=machine, rows=rows, versions=versions)
 
 
 if __name__ == "__main__":

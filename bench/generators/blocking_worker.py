@@ -66,7 +66,7 @@ def connect_shardkv(settings: dict[str, Any]) -> tuple[Any, Any]:
 def connect_etcd(settings: dict[str, Any]) -> tuple[Any, Any]:
     """Call etcd's generated stubs directly, which is the least work a grpcio client can do."""
     import grpc
-    from aetcd.rpc import rpc_pb2, rpc_pb2_grpc  # type: ignore[import-not-found]
+    from aetcd.rpc import rpc_pb2, rpc_pb2_grpc
 
     address = f"{settings['host']}:{settings['port']}"
     options = {"timeout": settings["etcd_timeout"]}

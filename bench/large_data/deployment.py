@@ -13,8 +13,8 @@ from typing import Any, ClassVar, Final
 from bench.builds import ROOT, BenchmarkError, Build
 from bench.cluster import cluster
 from bench.large_data.nodes import Nodes
-from bench.overload.deployment import Worker
 from bench.stores import Etcd
+from bench.worker_process import Worker
 
 COMMAND_SECONDS: Final = 60.0
 

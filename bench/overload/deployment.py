@@ -3,22 +3,20 @@
 import argparse
 import base64
 import contextlib
-import json
 import secrets
-import subprocess
-import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from bench.builds import ROOT, BenchmarkError, Build
+from bench.builds import ROOT, Build
 from bench.cpu_quota import CpuQuota, cpu_quota
 from bench.overload.pool import OTHER_HOST
 from bench.overload.workload import Workload
 from bench.peers.processes import running
 from bench.stores import HOST, NODES, PREFIX, Cluster, Etcd, Shardkv, make_certificates
+from bench.worker_process import Worker
 
 WORKER: Final = "bench.overload.worker"
 GATEWAY: Final = "gateway"
@@ -27,46 +25,6 @@ LIGHT_KEYS: Final = 64
 DATA_BYTES_MAX: Final = 16 * 1024**2
 """With large values, the busy client uses fewer keys."""
 PROBE_PATHS: Final = ("/livez", "/readyz")
-_START_WORKER: Final = """
-import importlib, sys
-sys.path.insert(0, sys.argv[1])
-import bench
-sys.path[0] = sys.argv[2]
-importlib.import_module(sys.argv[3]).main()
-"""
-"""Takes `bench` from the first checkout, and the client library from the second."""
-
-
-class Worker:
-    """The handle of a process that runs `main` of a module such as `worker.py`."""
-
-    def __init__(self, module: str, settings: Mapping[str, Any], checkout: Path) -> None:
-        command = [sys.executable, "-P", "-c", _START_WORKER, str(ROOT), str(checkout), module]
-        self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        )
-        self.pid = self._process.pid
-        self._write(settings)
-
-    def _write(self, message: object) -> None:
-        print(json.dumps(message), file=self._process.stdin, flush=True)
-
-    def start(self, method: str, *arguments: object) -> None:
-        self._write([method, *arguments])
-
-    def result(self) -> Any:
-        assert self._process.stdout is not None
-        if not (line := self._process.stdout.readline()):
-            raise BenchmarkError("a client process failed; its error is printed above")
-        return json.loads(line)
-
-    def call(self, method: str, *arguments: object) -> Any:
-        self.start(method, *arguments)
-        return self.result()
-
-    def close(self) -> None:
-        self._process.kill()
-        self._process.communicate()
 
 
 @dataclass(frozen=True, slots=True)

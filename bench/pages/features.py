@@ -1,10 +1,10 @@
-"""The sections on transactions, locks, watches, files and the Redis gateway."""
+"""The sections on transactions, locks, watches and the Redis gateway under concurrent load."""
 
 from typing import Final
 
 from bench import transactions as transaction_bench
 from bench.measuring import median
-from bench.pages.tables import Found, Section, middle, rate_and_latency, span, spread, table
+from bench.pages.tables import Found, Section, middle, rate_and_latency, spread, table
 from bench.stores import ETCD, OURS
 
 SAME_CLIENTS: Final = "The clients are those of [Transactions](#transactions)."
@@ -57,7 +57,7 @@ def _latencies(row: Found) -> str:
 def locks(found: Found) -> Section:
     yield "## Locks\n"
     yield (
-        "Clients compete for one lock; for a free lock, see [above](#one-blocking-client). A "
+        "Clients compete for one lock; for a free lock, see [above](#all-jobs). A "
         f"handoff lasts from a release until the next client has the lock. {SAME_CLIENTS} A cell "
         "shows the p50 and p99 latency in milliseconds.\n"
     )
@@ -97,31 +97,6 @@ def watches(found: Found) -> Section:
     )
 
 
-def files(found: Found) -> Section:
-    yield "## Files\n"
-    yield (
-        f"One client writes a {found['about']['options']['mib']:,} MiB file and reads it back, "
-        "while another puts small values. The disk takes "
-        f"{found['disk_mib_per_second']:.0f} MiB/s from a single process.\n"
-    )
-    rows = []
-    for name, row in found["rows"].items():
-        *nodes, client = row.get("grown_mib", [""])
-        rows.append(
-            (
-                "none" if name == "alone" else name,
-                f"{row['mib_per_second']:.0f}" if "mib_per_second" in row else "",
-                f"{row['put_p99_ms']:.0f}", max(nodes, default=""),
-                client,
-            )
-        )  # fmt: skip
-    yield table(
-        ("File transfer", "MiB/s", "Put p99 ms", "Node memory growth, MiB",
-         "Client memory growth, MiB"),
-        rows,
-    )  # fmt: skip
-
-
 def gateway(found: Found) -> Section:
     yield "## Through the Redis gateway\n"
     yield (
@@ -149,29 +124,6 @@ def gateway(found: Found) -> Section:
          "Ratio of gateway to Redis"),
         costs,
     )  # fmt: skip
-
-
-def redis_collections(found: Found) -> Section:
-    yield "## Large Redis collections\n"
-    yield (
-        f"The table divides the CPU time of a command on {found['about']['options']['members']:,} "
-        "members of 32 bytes by that on 100, including the gateways and the nodes. A range spans "
-        "direct commands, scripts, and two gateways used in turn. Reads are of random members, "
-        "and writes alternately add a member and remove the oldest. The gateway's memory is "
-        "measured after that row and all earlier ones.\n"
-    )
-
-    def growth(row: Found, kind: str) -> str:
-        costs = [row[name]["cpu_ms"] for name in row if name.startswith(f"{kind},")]
-        return span([large / small for small, large in costs], ".1f")
-
-    yield table(
-        ("Type", "Reads", "Writes", "Gateway MB"),
-        [
-            (name, growth(row, "read"), growth(row, "write"), f"{row['gateway_mb']:.0f}")
-            for name, row in found["types"].items()
-        ],
-    )
 
 
 def backup(found: Found) -> Section:

@@ -22,7 +22,6 @@ from bench.elections import (
 )
 from bench.failover import ETCD_TIMEOUT_SECONDS, HANG, KILL, POWER_LOSS
 from bench.measuring import median
-from bench.pages import single_client
 from bench.pages.tables import Found, Section, build, ratio, span, spread, table
 from bench.stores import ETCD, KEYS, OURS, VALUE_BYTES
 
@@ -184,13 +183,13 @@ def elections(found: Found) -> Section:
     yield table(("Condition", "Keys written", "Elections"), lines)
 
 
-def readme(loads: Found, one_client: Found, outages: Found) -> Section:
+def readme(loads: Found, outages: Found) -> Section:
     """Yield the generated part of the README's section on speed."""
     runs = _runs(loads)
     yield (
-        f"Three nodes and their clients share {loads['about']['cores']} cores, and every write is "
-        f"synced to disk. These figures are for {build(loads['about'])}, beside etcd "
-        f"{loads[ETCD]}. Each range spans {loads['about']['options']['runs']} separate runs:\n"
+        f"With many concurrent clients, three nodes reach these rates ({build(loads['about'])}; "
+        f"etcd {loads[ETCD]}). Here a higher ratio is better, and each range spans "
+        f"{loads['about']['options']['runs']} runs:\n"
     )
     lines = []
     for name in HEADLINE_ROWS:
@@ -201,10 +200,10 @@ def readme(loads: Found, one_client: Found, outages: Found) -> Section:
             cells += [span([round(rate, -1) for rate in rates], ",.0f"), span(ratios, ".1f")]
         lines.append(cells)
     yield table(("Load", "Puts/s", "Ratio to etcd", "Gets/s", "Ratio to etcd"), lines)
-    yield f"{single_client.sentence(one_client)} {_outage_sentence(outages)}\n"
+    yield f"{_outage_sentence(outages)}\n"
     if loads["about"]["load_before"] > loads["about"]["cores"]:
         yield "**Warning:** the machine was busy with other work, so the figures are unreliable.\n"
-    if problems(loads) or single_client.problems(one_client):
+    if problems(loads):
         yield "**Warning:** this run had problems, which the performance page lists.\n"
 
 

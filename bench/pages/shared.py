@@ -1,37 +1,23 @@
-"""The section on a shared store's node and writers. `embedded.py` has its CPU times."""
+"""The section on several processes that share one directory."""
 
 from typing import Final
 
-from bench.measuring import median
 from bench.pages.tables import Found, Section, middle, table
 
-STARTUP_FIGURES: Final = {
-    "first_ms": "Start the node and get a key (ms)",
-    "later_ms": "Open another client and get a key (ms)",
-    "rss_mb": "RSS of the idle node (MB)",
-}
+TITLES: Final = {"put": "Puts", "get": "Gets", "mix": "10% puts"}
 
 
 def shared(found: Found) -> Section:
-    yield "### Shared store\n"
-    most = max(found["about"]["options"]["processes"])
-    writers = [
-        f"{middle(row, 'rate'):,.0f} puts/s on {row['store']}, where the longest took "
-        f"{max(one['max_ms'] for one in row['rounds']):,.0f} ms"
-        for row in found["rows"]
-        if (row["operation"], row["processes"]) == ("put", most)
-    ]
+    yield "## Processes that share a store\n"
     yield (
-        f"The node syncs concurrent writes together. With the [settings above](#embedded-store), "
-        f"{most} processes made {'; '.join(writers)}.\n"
+        "Each process makes one call at a time, and every store syncs every write. shardkv's node "
+        "syncs concurrent writes together. A cell shows calls per second and, in parentheses, the "
+        "longest call in milliseconds.\n"
     )
-    yield (
-        "The first `shardkv.open(path, shared=True)` starts a node, and later ones connect to it. "
-        "These medians are for an existing store with one key, and exclude the client's imports.\n"
-    )
-    ways = found["startup"]["shared"], found["startup"]["node"]
-    lines = [
-        (title, *(f"{median(one[name] for one in rounds):,.1f}" for rounds in ways))
-        for name, title in STARTUP_FIGURES.items()
-    ]
-    yield table(("Measurement", "`shared=True`", "`shardkv node` and `connect`"), lines)
+    lines: dict[str, dict[str, str]] = {}
+    for row in found["rows"]:
+        longest = max(one["max_ms"] for one in row["rounds"])
+        cells = lines.setdefault(f"{TITLES[row['operation']]}, {row['processes']} processes", {})
+        cells[row["store"]] = f"{middle(row, 'rate'):,.0f} ({longest:,.0f})"
+    stores = dict.fromkeys(row["store"] for row in found["rows"])
+    yield table(("Load", *stores), [(load, *cells.values()) for load, cells in lines.items()])

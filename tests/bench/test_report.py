@@ -49,8 +49,8 @@ def test_a_section_names_a_setup_that_differs_from_the_introduction() -> None:
     results = dict(report.published())
     assert "compiled build, Python" not in report.page(results)
 
-    about = {**results["files"]["about"], "compiled": True, "python": "3.99.0", "cores": 64}
-    results["files"] = {**results["files"], "about": about}
+    about = {**results["shared"]["about"], "compiled": True, "python": "3.99.0", "cores": 64}
+    results["shared"] = {**results["shared"], "about": about}
 
     assert "compiled build, Python 3.99.0, 64 cores" in report.page(results)
 
@@ -147,7 +147,7 @@ def test_the_readme_gives_the_range_of_separate_runs() -> None:
     second = result(rounds(1200), rounds(600))
     found["rows"] += [row for row in second["rows"] if row["row"] in HEADLINE_ROWS]
 
-    readme = "\n".join(headline.readme(found, report.published()["single-client"], outages))
+    readme = "\n".join(headline.readme(found, outages))
     page = "\n".join(headline.clients(found))
 
     assert "| 32 processes | 900 to 1,200 | 2.0 to 3.0 | 900 to 1,200 | 2.0 to 3.0 |" in readme

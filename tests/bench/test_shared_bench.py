@@ -5,18 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from bench import cluster, shared
-from bench.embedded import Subject
-from bench.generators.shared_worker import Load, run_load
+from bench import shared
+from bench.generators.shared_worker import Load, Subject, run_load
 from bench.pages.shared import shared as section
-from tests.support.ports import free_base_port
 
 
 @pytest.mark.release
-def test_a_small_run_yields_a_complete_section(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(cluster, "BASE_PORT", free_base_port(1))
+def test_a_small_run_yields_a_complete_section(tmp_path: Path) -> None:
     out = tmp_path / "found.json"
     shared.main(["--keys=10", "--rounds=1", "--seconds=0.01", "--processes=2", f"--out={out}"])
 
@@ -27,6 +22,6 @@ def test_a_small_run_yields_a_complete_section(
 
 def test_a_missing_key_ends_the_benchmark() -> None:
     values: dict[str, bytes] = {}
-    empty = Subject(values.get, values.__setitem__, values.update, None)
+    empty = Subject(values.get, values.__setitem__, values.update)
     with pytest.raises(SystemExit, match="has lost"):
         run_load(empty, 1, Load("empty", "get", 0, 0))

@@ -1,0 +1,15 @@
+"""The rows of the matrix. A job may leave data behind that later ones work among."""
+
+from typing import Final
+
+from bench.matrix.jobs import deletes, files, interfaces, keys, programs, records, redis
+
+STORE_JOBS: Final = (
+    *keys.JOBS,
+    *interfaces.JOBS,
+    *programs.JOBS,
+    *deletes.JOBS,
+    *files.JOBS,
+    *records.JOBS,
+)
+REDIS_JOBS: Final = tuple(redis.JOBS)
