@@ -3,6 +3,7 @@
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
@@ -14,7 +15,7 @@ import pytest
 
 import shardkv
 from shardkv.common.limits import MIB
-from shardkv.datadir.disk_space import directory_bytes
+from shardkv.datadir.disk_space import CHECK_SECONDS, directory_bytes
 from tests.support import killed_overwriter
 from tests.support.processes import ROOT, running, wait_for
 from tests.support.small_disk import small_disk
@@ -31,14 +32,12 @@ def value_of(key: bytes) -> bytes:
 class Subject(NamedTuple):
     kv: shardkv.Store
     compact: Callable[[], object]
-    full_percent: float
-    """A share of free space that is slightly too small for writes."""
 
 
 @contextmanager
 def embedded(_: Path, data: Path) -> Iterator[Subject]:
     with shardkv.open(data) as kv:
-        yield Subject(kv, kv.compact, 18)
+        yield Subject(kv, kv.compact)
 
 
 @contextmanager
@@ -48,7 +47,7 @@ def node(directory: Path, data: Path) -> Iterator[Subject]:
         running(directory, nodes=1, replicas=1, data=data, settings=settings) as cluster,
         shardkv.connect(cluster.endpoints) as kv,
     ):
-        yield Subject(kv, lambda: cluster.cli("ctl", "compact"), 4.5)
+        yield Subject(kv, lambda: cluster.cli("ctl", "compact"))
 
 
 def try_to_write(kv: shardkv.Store, keys: list[bytes]) -> bool:
@@ -78,14 +77,18 @@ def test_deletes_free_a_disk_that_a_bulk_load_has_filled(tmp_path, open_store, s
     """Delete a prefix, or with a stride, keys from every file."""
     with (
         small_disk(tmp_path, 380 * MIB) as disk,
-        open_store(tmp_path / "cluster", disk.path / "data") as (kv, compact, full_percent),
+        open_store(tmp_path / "cluster", disk.path / "data") as (kv, compact),
     ):
         disk.fill(percent_left=70)
         keys = load_until_full(kv)
         disk.empty()
         compact()  # From now on, only the deletes can free space.
-        disk.fill(percent_left=full_percent)
-        wait_for(lambda: not try_to_write(kv, keys[-1:]), "a rejected write", pause=0.2)
+        for percent in range(20, 0, -1):  # The reserve for compactions depends on the files.
+            disk.fill(percent_left=percent)
+            time.sleep(1.2 * CHECK_SECONDS)
+            if not try_to_write(kv, keys[-1:]):
+                break
+        free_before = disk.free
 
         if stride is None:
             deleted = {key for key in keys if key.startswith(b"old/")}
@@ -94,6 +97,8 @@ def test_deletes_free_a_disk_that_a_bulk_load_has_filled(tmp_path, open_store, s
             deleted = set(keys[::stride])
             kv.delete_many(deleted)
 
+        freed_min = len(deleted) * len(value_of(b"")) // 2
+        wait_for(lambda: disk.free > free_before + freed_min, "free space", 40, pause=0.2)
         wait_for(lambda: try_to_write(kv, keys[-1:]), "an accepted write", 40, pause=0.2)
         found = {row.key for row in kv.list(values=True) if row.value == value_of(row.key)}
         assert found == set(keys) - deleted | {keys[-1]}
