@@ -218,7 +218,7 @@ class CompoundMethods(ListingMethods):
     ) -> int:
         """Delete every key that starts with `prefix`. This is not atomic.
 
-        The servers delete the keys in small steps, at up to 70,000 keys per second, so other
+        The servers delete the keys in small steps, at up to 250,000 keys per second, so other
         clients can see some keys gone and others still present. Every key that was written before
         the call is deleted. A key that is written during the call may remain. A file or a Redis
         collection is deleted whole and counts as one key. Locks and other internal rows are left

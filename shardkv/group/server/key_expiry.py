@@ -6,10 +6,11 @@ the leader proposes those commands, by the clocks of `shard_clocks.py`.
 - While any local shard has a clock, a timer checks for due keys four times per second. A group that
   has never used TTLs has no timer and no added idle cost.
 - The leader proposes `ExpireKeys` for some of the shards with due keys, sized to take a few
-  milliseconds to apply. It then sleeps for as long as applying took. If a million keys expire
-  within a minute, other writes still get half of the CPU time and wait for at most one such entry.
-  With a slow disk, the leader uses fewer and larger entries. That adds little to a latency
-  dominated by the disk, and prevents keys from being created faster than they expire.
+  milliseconds to apply. Unless no client has sent the group anything meanwhile, it then sleeps for
+  as long as applying took. If a million keys expire within a minute, other writes still get half
+  of the CPU time and wait for at most one such entry. With a slow disk, the leader uses fewer and
+  larger entries. That adds little to a latency dominated by the disk, and prevents keys from being
+  created faster than they expire.
 - *Grace period.* No lease expires in the first seconds after an election, after a shard arrives, or
   after the timer fired late. A live client that could not reach the leader can renew its keys
   during that time. Below feature level 9, leases are not marked, so this holds for every key. An
@@ -144,6 +145,8 @@ class KeyExpirer:
         self._timer: asyncio.TimerHandle | None = None
         self._expiry_task: asyncio.Task[None] | None = None
         self._start_task: asyncio.Task[None] | None = None
+        self.has_clients = False
+        """Whether a client's frame has arrived since the last pause between expiry entries."""
         self._batch_keys = KEYS_MIN  # number of keys for the next expiry entry
         self.update_anchors()
         if wall_clocks is not None:
@@ -503,7 +506,8 @@ class KeyExpirer:
                 self._batch_keys = max(self._batch_keys // 2, KEYS_MIN)
             elif took < target / 2:
                 self._batch_keys = min(self._batch_keys * 2, KEYS_MAX)
-            await asyncio.sleep(took)
+            pause, self.has_clients = took if self.has_clients else 0, False
+            await asyncio.sleep(pause)
 
     def _deferred_shards(self, shards: Sequence[ShardId], limit: int) -> DueKeys:
         """Return the shards in which a range holds back due keys, each with its other due keys.

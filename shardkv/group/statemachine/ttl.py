@@ -61,6 +61,7 @@ _CLOCK_ROW: Final = Struct(">BQQ")
 _DOWNTIME_CLOCK_ROW: Final = Struct(">BQQQ")
 _TTL_ROW: Final = Struct(">BQQQQ")
 _INDEX_TIME: Final = Struct(">Q")
+_new: Final = tuple.__new__  # half the cost of a NamedTuple's constructor
 LOCKED_RETRY_MS: Final = 1000
 """Delay before a key that is due but locked or in its grace period is checked again."""
 NEVER: Final = INTEGER_MAX
@@ -186,7 +187,7 @@ class TtlTable:
                 rows.delete(self._index_key(old.check_at, key))
             check_at = due
             self._add_to_index(rows, check_at, key)
-        self._write_entry(rows, key, TtlEntry(version, ttl, due, check_at, is_lease))
+        self._write_entry(rows, key, _new(TtlEntry, (version, ttl, due, check_at, is_lease)))
 
     def keep_ttl(self, rows: Rows, key: bytes, before: int, version: int) -> None:
         """Carry a key's deadline over from version `before` to the newly written `version`.
@@ -306,11 +307,12 @@ class TtlTable:
                 break
             due.append((check_at, key))
         size = 0
-        for check_at, key in due:
+        # Reading these rows together keeps the seeks within the same blocks.
+        entries = [self._read_entry(rows, key) for _, key in due]
+        for (check_at, key), entry in zip(due, entries, strict=True):
             if size >= GARBAGE_BYTES_MAX:
                 self.next_check, self._index_lo = check_at, self._index_key(check_at, key)
                 break
-            entry = self._read_entry(rows, key)
             if entry is None or entry.check_at != check_at:  # harmless; invariant K3 excludes it
                 rows.delete(self._index_key(check_at, key))
                 continue
@@ -394,7 +396,9 @@ class TtlTable:
             raise RowDamaged(row_key, row)
         kind, version, ttl, due, check_at = _TTL_ROW.unpack(row)
         is_lease = kind == _DOWNTIME_FORMAT
-        return TtlEntry(version, ttl, due + self.downtime if is_lease else due, check_at, is_lease)
+        due += self.downtime if is_lease else 0
+        entry: TtlEntry = _new(TtlEntry, (version, ttl, due, check_at, is_lease))
+        return entry
 
     def key_version(self, rows: Reader, key: bytes) -> int:
         """Return the key's current version, or 0 if it is absent."""

@@ -75,9 +75,7 @@ def expire(machine: OwnedShards, held: HeldShard, command: ExpireKeys, rows: Row
     _advance_clock(machine, held, command.time, command.wall, rows, command.downtime)
 
     def delete(key: bytes, version: int) -> None:
-        held.record_deleted_version(version, rows)
-        rows.delete(held.data_prefix + key)
-        held.add_tombstone(key, rows)
+        execution.delete(held, key, version, rows)
 
     def must_wait(key: bytes, entry: TtlEntry) -> bool:
         return (command.spares_leases and entry.is_lease) or held.is_locked(rows, key)
