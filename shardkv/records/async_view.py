@@ -85,10 +85,11 @@ class Query[V](BaseQuery[V]):
 
         for entry in cursor.received:
             yield await checked(entry)
+        is_exact, checks_entries = cursor.plan.is_exact, cursor.plan.checks_entries
         for rows in cursor.listings:
             async for entry in rows:
-                if cursor.is_new(entry):
-                    yield await checked(entry)
+                if is_exact or cursor.is_new(entry):
+                    yield await checked(entry) if checks_entries else convert(cursor, entry)
 
 
 class View[V]:

@@ -15,6 +15,7 @@ from collections.abc import (
 )
 from contextlib import suppress
 from itertools import chain, islice
+from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, cast, overload
 
 from shardkv.client.blocking import LoopCaller, Transaction, blocking, current_transaction
@@ -106,7 +107,8 @@ class Query[V](BaseQuery[V]):
                 refuse_older_iterator(self._store._internals, created)
             yield from cursor.received
             for rows in cursor.listings:
-                yield from filter(cursor.is_new, cast(InlineRows, rows).blocking)
+                listed = cast(InlineRows, rows).blocking
+                yield from listed if cursor.plan.is_exact else filter(cursor.is_new, listed)
 
         def checked(entry: ListEntry) -> T:
             for objection in cursor.plan.objections_to(entry.key):
@@ -114,7 +116,8 @@ class Query[V](BaseQuery[V]):
             return convert(cursor, entry)
 
         # Unlike a generator, a map continues after a `DecodeError`.
-        return map(checked, entries(next_moment()))
+        converted = checked if cursor.plan.checks_entries else MethodType(convert, cursor)
+        return map(converted, entries(next_moment()))
 
 
 class View[V](MutableMapping[str, V]):

@@ -131,9 +131,11 @@ class Cursor[V]:
     """One execution of a plan.
 
     After `start`, an iteration takes the entries in `received`, and then those in `listings` for
-    which `is_new` holds. Before it converts an entry, it calls `look_for` with each of the plan's
-    objections to it. Each client has its own loop, because a coroutine for each entry would slow a
-    blocking query down.
+    which `is_new` holds, as it always does if the plan is exact. Before it converts an entry, it
+    calls `look_for` with each of the plan's objections to it.
+
+    Each client has its own loop, because a coroutine for each entry would slow a blocking query
+    down.
     """
 
     def __init__(
@@ -174,7 +176,7 @@ class Cursor[V]:
             rows = next(listings)
             first = await anext(rows, None)
             self.received = [first] if first and self.is_new(first) else []
-            self.listings = chain([rows], listings)
+            self.listings = [rows] if self.plan.is_exact else chain([rows], listings)
         else:
             listing = EntryListing(self.plan, limit, transaction.notes.values)
             entries = self.received = await transaction._complete(listing)

@@ -12,7 +12,7 @@ from shardkv.client.engine.arguments import (
     to_dict,
     to_ttl_ms,
 )
-from shardkv.client.engine.inner_forms import check_readable
+from shardkv.client.engine.inner_forms import INNER_FORMS, check_readable
 from shardkv.client.interrupts import is_interrupt
 from shardkv.client.listing import ListPage
 from shardkv.common.coordination import Change
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from shardkv.records.models.base import ModelCodec
 
 
+CACHED_FIELDS_MAX: Final = 64
 type Ttl = float | timedelta | Keep | None
 type WriteTtl = Ttl | EllipsisType
 """The TTL of a write through a view. `...` selects the view's default, since None means no TTL."""
@@ -76,6 +77,7 @@ class Schema[V]:
         self.reader = b"" if self._model_codec is None else self._model_codec.reader
         to_ttl_ms(ttl)  # Report an invalid TTL now rather than at the first write.
         self._ttl = ttl
+        self._fields: dict[str, ViewField] = {}
 
     def __str__(self) -> str:
         return f"{quoted(self.prefix)}, codec={self._codec_name}, ttl={self._ttl}"
@@ -91,6 +93,8 @@ class Schema[V]:
 
     def field(self, name: str) -> "ViewField":
         """Return a field of the records. Raise `InvalidArgument` if it cannot be indexed."""
+        if (field := self._fields.get(name)) is not None:
+            return field
         if self._model is None and not may_write_json(self._codec):
             raise InvalidArgument(
                 f"cannot index {quoted(name)}, because the codec {self._codec_name} does not "
@@ -99,7 +103,10 @@ class Schema[V]:
         with fork_safe():  # Imported on first use.
             from shardkv.records.fields import view_field
 
-        return view_field(self._model_codec, name)
+        field = view_field(self._model_codec, name)
+        if len(self._fields) < CACHED_FIELDS_MAX:
+            self._fields[name] = field
+        return field
 
     def index_fields(self, names: Iterable[object]) -> list["ViewField"]:
         """Return the fields of an index, or raise `InvalidArgument`."""
@@ -127,7 +134,7 @@ class Schema[V]:
                 f"the keys of a view must be str, not {type(key).__name__}; convert the key first"
             )
         try:
-            return self.prefix + key.encode(errors="surrogateescape")
+            return self.prefix + key.encode("utf-8", "surrogateescape")
         except UnicodeEncodeError:
             raise InvalidArgument(f"key {quoted(key)} is not valid Unicode") from None
 
@@ -155,7 +162,7 @@ class Schema[V]:
 
     def name(self, stored: bytes) -> str:
         """Return the view's key for a stored key."""
-        return stored[len(self.prefix) :].decode(errors="surrogateescape")
+        return stored[len(self.prefix) :].decode("utf-8", "surrogateescape")
 
     def prefix_to_clear(self) -> bytes:
         if not self.prefix:
@@ -175,6 +182,8 @@ class Schema[V]:
         try:
             if model and row is not None and row.value is not None:
                 data = model.dumps_over(value, row.value)
+            elif model:
+                data = model.dumps(value)
             else:
                 data = to_bytes(self._codec.dumps(value), "the result of dumps()")
             if len(data) > VALUE_BYTES_MAX:
@@ -211,9 +220,11 @@ class Schema[V]:
 
     def item(self, row: ListEntry) -> tuple[str, V]:
         """Decode an entry of a listing with values."""
-        assert row.value is not None, "the listing must include values"
-        check_readable(row.key, row.value)
-        return self.name(row.key), self.decode(row.key, row.value)
+        key, _, value = row
+        assert value is not None, "the listing must include values"
+        if value.startswith(INNER_FORMS):  # This saves a call.
+            check_readable(key, value)
+        return self.name(key), self.decode(key, value)
 
     def page(self, page: ListPage) -> ViewPage[V]:
         return ViewPage(tuple(map(self.item, page.rows)), page.token)

@@ -157,6 +157,7 @@ class Plan(NamedTuple):
         fields: The first fields of the index, as the view reads them.
         has_own_definitions: Whether the index defines them exactly as the view would.
         is_sorted: Whether the last of these was named by `order_by`.
+        is_exact: Whether all fields of the index are equal, so that no entry can move within it.
         incomparable: The entries that Python could not compare with the bounds.
         missing: In an index without definitions, the entries of records that may lack a field whose
             default matches.
@@ -171,6 +172,7 @@ class Plan(NamedTuple):
     end: bytes | None
     reverse: bool
     is_sorted: bool
+    is_exact: bool
     incomparable: Objection | None
     missing: Sequence[Objection]
     unsent: list[bytes]
@@ -184,6 +186,11 @@ class Plan(NamedTuple):
         """The ranges to check before the query, except one that its own listing starts with."""
         found = self.incomparable
         return [*self.missing, found] if found and found.start != self.start else self.missing
+
+    @property
+    def checks_entries(self) -> bool:
+        """Whether `objections_to` may object to an entry."""
+        return self.is_sorted or self.incomparable is not None
 
     def check_unsent(self, objection: Objection) -> None:
         """Raise `InvalidArgument` if one of a transaction's own writes is in a range."""
@@ -280,7 +287,8 @@ def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
         first = objection.start  # The query meets such an entry first, which saves a listing.
     return Plan(
         index, fields, index.definitions[: len(own)] == own, head, first, last,
-        conditions.reverse, conditions.is_sorted, objection, missing, [],
+        conditions.reverse, conditions.is_sorted, len(conditions.equal) == len(index.fields),
+        objection, missing, [],
     )  # fmt: skip
 
 

@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, get_type_hints
 
-_COLLECTIONS: Final = (list, tuple, set, frozenset)
+_COLLECTIONS: Final = (list, tuple, set, frozenset, dict)
 
 
 class DataclassFields:
@@ -37,17 +37,15 @@ class DataclassFields:
 
     def fill_in_defaults(self, value: Any) -> None:
         """Give every dataclass in a value its own copy of each default that it has used."""
-        if (names := self._defaults.get(type(value))) and not vars(value).keys() >= names:
-            vars(value).update({name: getattr(value, name) for name in sorted(names)})
-        for each in self._parts(value):
-            self.fill_in_defaults(each)
-
-    def _parts(self, value: Any) -> Iterable[Any]:
-        if (names := self._nested.get(type(value))) is not None:
-            return [getattr(value, name) for name in names] if names else ()
-        if isinstance(value, dict):
-            return value.values()
-        return value if isinstance(value, _COLLECTIONS) else ()
+        cls = type(value)
+        if (names := self._defaults.get(cls)) and not value.__dict__.keys() >= names:
+            value.__dict__.update({name: getattr(value, name) for name in sorted(names)})
+        if (nested := self._nested.get(cls)) is not None:
+            for name in nested:
+                self.fill_in_defaults(getattr(value, name))
+        elif isinstance(value, _COLLECTIONS):
+            for each in value.values() if isinstance(value, dict) else value:
+                self.fill_in_defaults(each)
 
     def restore_assigned(self, value: Any, stored: Any) -> None:
         """Give back their stored values to the fields that `__post_init__` has assigned."""
