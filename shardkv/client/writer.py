@@ -5,7 +5,9 @@ that checks the claim of every enclosing lock at its version. The next holder ac
 after that claim is gone, and therefore after all writes that were made under it.
 
 No client can know beforehand that a write gives a record a new unique value. The shard rejects such
-a write, and `retry_unique` then verifies the value and sends the same request again.
+a write, and `retry_unique` then verifies the value and sends the same request again. Such puts
+tend to come in runs, so the next one to that prefix first reads its guards. If they show that a
+value is new, it saves the commit of a rejection.
 """
 
 from __future__ import annotations
@@ -35,11 +37,12 @@ from shardkv.client.write_plan import (
 )
 from shardkv.common.transactions import Range
 from shardkv.errors import CheckFailed, LockLost, ShardKVError, UniqueCheckNeeded
-from shardkv.protocol.commands import Op
+from shardkv.protocol.commands import BatchWrite, Op
 from shardkv.util.lazy_import import fork_safe
 
 if TYPE_CHECKING:
     from shardkv.client.indexes.catalogs import IndexClient
+    from shardkv.client.indexes.unique import UniqueWriter
 
     class WriteClient(IndexClient, Protocol):
         """The members of `ClientInternals` that a write needs."""
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
         hints: HintedClient
         loop: asyncio.AbstractEventLoop
         caches: frozenset[OpenCache]
+        new_values_prefix: bytes
 
         @property
         def has_starting_watches(self) -> bool: ...
@@ -100,10 +104,26 @@ def seconds_left(client: WriteClient, timeout: float | None, elapsed: float) -> 
     return max(TICK_SECONDS, client.engine.resolve_timeout(timeout) - elapsed)
 
 
+def expects_new_value(client: WriteClient, plan: WritePlan) -> bool:
+    """Return whether a plan is a put like the last one that needed verification. Thread-safe."""
+    prefix, request = client.new_values_prefix, plan.request
+    if not prefix or request.shape is not SINGLE or request.idempotency_key is not None:
+        return False
+    (write,) = request.writes
+    is_put = type(write) is BatchWrite and write.op is Op.PUT
+    return is_put and write.key.startswith(prefix) and plan.route is not Route.HINTED
+
+
 async def _execute(client: WriteClient, plan: WritePlan, timeout: float | None) -> Written:
-    started = client.loop.time()
+    started, left = client.loop.time(), timeout
+    if client.new_values_prefix and expects_new_value(client, plan):
+        writer = _unique_writer(client, plan, client.engine.resolve_timeout(timeout))
+        if (predicted := await writer.predict_rejection(client.new_values_prefix)) is not None:
+            return await writer.transact(predicted)
+        client.new_values_prefix = b""
+        left = seconds_left(client, timeout, client.loop.time() - started)
     try:
-        return await send(client, plan, timeout)
+        return await send(client, plan, left)
     except UniqueCheckNeeded as rejection:
         seconds = seconds_left(client, timeout, client.loop.time() - started)
         return await retry_unique(client, plan, rejection, seconds)
@@ -162,14 +182,21 @@ async def retry_unique(
     client: WriteClient, plan: WritePlan, rejection: UniqueCheckNeeded, seconds: float
 ) -> Written:
     """Verify the new unique values for which a plan was rejected, and send its request again."""
-    with fork_safe():  # Imported on first use.
-        from shardkv.client.indexes.unique import UniqueWriter
-
     try:
-        return await UniqueWriter(client, plan.request, seconds).transact(rejection)
+        written = await _unique_writer(client, plan, seconds).transact(rejection)
     except ShardKVError as error:
         error.__suppress_context__ = True  # The rejection would only confuse a traceback.
         raise
+    if plan.request.shape is SINGLE:
+        client.new_values_prefix = plan.request.writes[0].key[: rejection.prefix_bytes]
+    return written
+
+
+def _unique_writer(client: WriteClient, plan: WritePlan, seconds: float) -> UniqueWriter:
+    with fork_safe():  # Imported on first use.
+        from shardkv.client.indexes.unique import UniqueWriter
+
+    return UniqueWriter(client, plan.request, seconds)
 
 
 async def _write_to_all(client: WriteClient, plan: WritePlan, timeout: float | None) -> Written:

@@ -57,20 +57,20 @@ _TIMESTAMP: Final = re.compile(
 )
 _NOT_STRUCTURE: Final = bytes(byte for byte in range(256) if byte not in b'"[]{}')
 _DEPTH_CHANGES: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
-_decode: Final = json.JSONDecoder(parse_int=str.encode).decode
+_decode: Final = json.JSONDecoder(parse_int=str.encode).raw_decode
 
 
 def parse(value: bytes | None) -> Document | None:
     """Return the document in a value, or None if it is not one."""
-    if not value or not value.lstrip(b" \t\r\n").startswith(b"{"):
+    if not value or not (value := value.strip(b" \t\r\n")).startswith(b"{"):
         return None
     if value.count(b"[") + value.count(b"{") > DEPTH_MAX and _depth(value) > DEPTH_MAX:
         return None  # Whether the parser overflows its stack would differ between replicas.
     try:
-        document: Document = _decode(value.decode())
+        document, end = _decode(text := value.decode())
     except ValueError:
         return None
-    return document
+    return document if end == len(text) else None
 
 
 def _depth(value: bytes) -> int:

@@ -127,6 +127,8 @@ class Index:
 
     def terms(self, document: Document) -> bytes:
         """Return the terms of a record's fields, one after another."""
+        if len(self.definitions) == 1:
+            return self.definitions[0].term_in(document)
         if self.definitions:
             return b"".join([field.term_in(document) for field in self.definitions])
         return b"".join([term_at(document, field.split(".")) for field in self.fields])
@@ -151,8 +153,10 @@ class Index:
 
     def terms_in(self, entry: bytes) -> bytes:
         """Return the terms that the key of an entry contains."""
-        terms = entry[len(self.head) :].split(END)[: len(self.fields)]
-        return END.join(terms) + END
+        start = end = len(self.head)
+        for _ in self.fields:
+            end = entry.index(END, end) + 1
+        return entry[start:end]
 
     def reverse_key(self, key: bytes, tag: bytes) -> bytes:
         digest = blake2b(key, digest_size=16).hexdigest().encode()
@@ -342,5 +346,5 @@ def join_record(key: bytes, value: bytes) -> bytes:
 
 def split_record(joined: bytes) -> tuple[bytes, bytes]:
     """Return the key and the value that `join_record` was given."""
-    end = _KEY_LENGTH.size + _KEY_LENGTH.unpack_from(joined)[0]
-    return joined[_KEY_LENGTH.size : end], joined[end:]
+    end = 2 + (joined[0] << 8 | joined[1])  # `_KEY_LENGTH`, without the cost of a call
+    return joined[2:end], joined[end:]

@@ -9,7 +9,7 @@ from hashlib import sha256
 from random import Random
 
 from raft.disk.overlay import Overlay
-from shardkv.client.indexes.guards import guard_of, with_fingerprint
+from shardkv.client.indexes.guards import guard_of, with_fingerprints
 from shardkv.group.statemachine.indexes import PARSED_ROW_BYTES_MAX, ShardIndexes
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES, encode_row
 from shardkv.protocol import indexes
@@ -167,7 +167,7 @@ def _row_lines(prefix: bytes) -> Iterator[str]:
     guard = b""
     for value in (record, b'{"team":8,"address":{"city":""}}', record):
         key, fingerprint = guard_of(index, index.terms(parse(value) or {}))
-        guard = with_fingerprint(guard, fingerprint)
+        guard = with_fingerprints(guard, fingerprint)
         yield f"guard of {value!r}: {key!r}, fingerprint {fingerprint.hex()}, row {guard.hex()}"
 
 

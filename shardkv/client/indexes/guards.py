@@ -1,5 +1,6 @@
 """The guard rows of unique indexes, which `unique.py` explains."""
 
+from binascii import hexlify
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from typing import Final
@@ -11,12 +12,15 @@ from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.indexes import GUARD, GUARD_BYTES_MAX, Index, with_kind
 
 FINGERPRINT_BYTES: Final = 2
+_VERSION: Final = CheckKind.VERSION  # An enum lookup takes 60 ns.
+_PUT: Final = Op.PUT
+_new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 
 
 def guard_of(index: Index, terms: bytes) -> tuple[bytes, bytes]:
     """Return the key of a unique value's guard, and the value's fingerprint. This is a format."""
     digest = blake2b(terms, digest_size=2 + FINGERPRINT_BYTES).digest()
-    return with_kind(GUARD, index.head) + digest[:2].hex().encode(), digest[2:]
+    return with_kind(GUARD, index.head) + hexlify(digest[:2]), digest[2:]
 
 
 def may_contain(guard: bytes, fingerprint: bytes) -> bool:
@@ -29,8 +33,14 @@ def may_contain(guard: bytes, fingerprint: bytes) -> bool:
     return at >= 0
 
 
-def with_fingerprint(guard: bytes, fingerprint: bytes) -> bytes:
-    return guard if may_contain(guard, fingerprint) else guard + fingerprint
+def with_fingerprints(guard: bytes, added: bytes) -> bytes:
+    """Return a guard that may contain each of some concatenated fingerprints."""
+    if not guard and len(added) == FINGERPRINT_BYTES:  # The usual case in a small index.
+        return added
+    for at in range(0, len(added), FINGERPRINT_BYTES):
+        if not may_contain(guard, fingerprint := added[at : at + FINGERPRINT_BYTES]):
+            guard += fingerprint
+    return guard
 
 
 async def read_guards(
@@ -45,7 +55,7 @@ def guard_updates(
 ) -> tuple[list[Check], list[BatchWrite]]:
     """Return the checks and writes that add fingerprints to guards, unless those have changed."""
     values: dict[bytes, bytes] = {}
-    for key, fingerprint in added:
-        values[key] = with_fingerprint(values.get(key) or guards[key].value or b"", fingerprint)
-    checks = [Check(CheckKind.VERSION, key, guards[key].version) for key in values]
-    return checks, [BatchWrite(Op.PUT, key, value) for key, value in values.items()]
+    for key, fingerprints in added:
+        values[key] = with_fingerprints(values.get(key) or guards[key].value or b"", fingerprints)
+    checks = [_new(Check, (_VERSION, key, guards[key].version)) for key in values]
+    return checks, [_new(BatchWrite, (_PUT, *row, None, None)) for row in values.items()]

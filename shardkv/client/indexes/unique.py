@@ -48,6 +48,8 @@ from shardkv.errors import (
     CheckFailed,
     NoIndex,
     NotIndexable,
+    PermissionDenied,
+    Unavailable,
     UniqueCheckNeeded,
     UniqueViolation,
     VersionMismatch,
@@ -61,6 +63,8 @@ from shardkv.protocol.internal_keys import form_of
 type _Violation = UniqueViolation | NotIndexable
 
 LOOKUPS_AT_ONCE: Final = 16
+PREDICTION_SHARE: Final = 0.1
+"""The share of its time for which a put waits for guards that it may not need."""
 _authorize: "ContextVar[Callable[[bytes], None] | None]" = ContextVar("authorize", default=None)
 
 
@@ -118,6 +122,25 @@ class UniqueWriter:
         self._policy = client.retry_policy(seconds)
         self._catalogs: dict[bytes, Catalog] = {}
         self._examples: dict[bytes, bytes] = {}  # A rejected key of each prefix.
+        self._guards: dict[bytes, Row] = {}  # Those that were read for the first attempt.
+
+    async def predict_rejection(self, prefix: bytes) -> UniqueCheckNeeded | None:
+        """Return the rejection that a single put would get, if its guards show a new value (U6).
+
+        A wrong prediction, as from an outdated catalog, only makes the put a transaction.
+        """
+        catalog = self._client.catalogs.get(prefix)
+        if catalog is None or _authorize.get() is not None:
+            return None
+        documents = {key: parse(value) for key, value in _values(self._writes, {})}
+        claims = _claims_of(documents, [index for index in catalog.indexes if index.is_unique])
+        keys, seconds = [claim.guard for claim in claims], self._seconds * PREDICTION_SHARE
+        try:
+            self._guards = await read_guards(self._client, keys, seconds)
+        except Unavailable, PermissionDenied:  # A put that keeps its values needs no guard.
+            return None
+        is_new = len(_doubtful(claims, self._guards)) < len(claims)
+        return UniqueCheckNeeded(len(prefix)) if is_new else None
 
     async def transact(self, rejection: UniqueCheckNeeded) -> Written:
         """Apply all writes or none. Raise `UniqueViolation`, or the errors of `txn`."""
@@ -229,7 +252,9 @@ class UniqueWriter:
         if violations and await self._reload_catalogs():
             return await self._verify(is_atomic=is_atomic)
         claims = _claims_of({k: v for k, v in documents.items() if k not in violations}, indexes)
-        guards = await read_guards(self._client, [each.guard for each in claims], self._seconds)
+        guards, self._guards = self._guards, {}
+        unread = [each.guard for each in claims if each.guard not in guards]
+        guards |= await read_guards(self._client, unread, self._seconds)
         holders = await self._look_up(_doubtful(claims, guards))  # U3
         positions = {write.key: at for at, write in enumerate(self._writes)}
         taken: dict[tuple[Index, bytes], bytes] = {}  # By the records that are accepted so far.

@@ -43,6 +43,7 @@ from shardkv.protocol.indexes import (
     shard_tags,
     with_kind,
 )
+from shardkv.protocol.internal_keys import form_of
 
 BYTES_PER_KEY: Final = KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
@@ -153,11 +154,11 @@ def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) 
 
 def _add_entries(held: HeldShard, rows: Rows, index: Index, found: RangeHead) -> bool:
     """Write the entries of some rows, and return whether one of them is a misfit."""
-    has_misfits = False
+    has_misfits, indexes = False, [index]
     for key, row in found.rows:
-        if index in held.indexes.covering(key):
-            entries = held.indexes.add(rows, [index], key, row)
-            if first_unfit([index], entries, row[ROW_OVERHEAD_BYTES:]) is not None:
+        if form_of(key) is None:
+            entries = held.indexes.add(rows, indexes, key, row)
+            if first_unfit(indexes, entries, row[ROW_OVERHEAD_BYTES:]) is not None:
                 has_misfits = True
     return has_misfits
 

@@ -27,6 +27,7 @@ Otherwise, one short command that deletes hundreds of them would stall every rep
 from collections.abc import Iterator, Sequence
 from typing import Final, Protocol
 
+from raft.disk.range_heads import Range, RangeHead, heads
 from raft.ports import LazyRow, LazyWrite, Reader, Rows
 from shardkv.common.limits import KIB
 from shardkv.common.types import Answer, Code
@@ -72,9 +73,9 @@ class KeyWrite(Protocol):
 
 def first_unfit(indexes: Sequence[Index], entries: Sequence[bytes], value: bytes) -> Index | None:
     """Return one of some indexes that cannot hold a value, given its entries in them (I9)."""
-    for index, entry in zip(indexes, entries, strict=False):
-        if MISFIT in entry and has_misfit(index.terms_in(entry)):
-            return index
+    for at, entry in enumerate(entries):
+        if MISFIT in entry and has_misfit(indexes[at].terms_in(entry)):
+            return indexes[at]
     return indexes[0] if not entries and starts_like_an_object(value) else None
 
 
@@ -196,7 +197,7 @@ class ShardIndexes:
         return any(
             write.key.startswith(prefixes) or self._unfit(write.key, write.value) is not None
             for write in writes
-            if write.op is not _DELETE
+            if write.op is not _DELETE and write.key.startswith(self.prefixes)
         )
 
     def _unfit(self, key: bytes, value: bytes) -> Index | None:
@@ -277,8 +278,18 @@ class IndexingRows:
     ) -> Iterator[tuple[bytes, bytes]]:
         return self._rows.range(lo, hi, reverse=reverse)
 
+    def heads(
+        self,
+        ranges: Sequence[Range],
+        rows_max: int,
+        bytes_max: int,
+        skip: int = 0,
+        resolve: bool = True,
+    ) -> list[RangeHead]:
+        return heads(self._rows, ranges, rows_max, bytes_max, skip, resolve)
+
     def put(self, key: bytes, value: bytes) -> None:
-        if key.startswith(self._base):
+        if key.startswith(self._indexes.prefixes, DATA_KEY_BYTES) and key.startswith(self._base):
             self._indexes.update(self._rows, key[DATA_KEY_BYTES:], value)
         self._rows.put(key, value)
 
@@ -286,7 +297,7 @@ class IndexingRows:
         self._rows.put_lazy(key, row)  # No data row is lazy.
 
     def delete(self, key: bytes) -> None:
-        if key.startswith(self._base):
+        if key.startswith(self._indexes.prefixes, DATA_KEY_BYTES) and key.startswith(self._base):
             self._indexes.update(self._rows, key[DATA_KEY_BYTES:], None)
         self._rows.delete(key)
 

@@ -10,14 +10,13 @@ from typing import Final
 
 from shardkv.client.indexes.catalogs import IndexClient, list_rows, transact_with_indexes
 from shardkv.client.indexes.guards import (
-    FINGERPRINT_BYTES,
     guard_of,
     guard_updates,
     read_guards,
-    with_fingerprint,
 )
 from shardkv.client.indexes.unique import holders_of
 from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
+from shardkv.common.types import ABSENT
 from shardkv.errors import CheckFailed, UniqueViolation
 from shardkv.protocol.commands import Check, CheckKind
 from shardkv.protocol.indexes import Index, has_null
@@ -43,8 +42,10 @@ async def verify(
             return error
         previous = terms
         key, fingerprint = guard_of(index, terms)
-        fingerprints[key] = with_fingerprint(fingerprints.get(key, b""), fingerprint)
-    keys = [*fingerprints]
+        fingerprints[key] = fingerprints.get(key, b"") + fingerprint
+    # In the order of their shards, most transactions need one command, and their seeks are close.
+    routing = await client.engine.routing(timeout)
+    keys = sorted(sorted(fingerprints), key=routing)
     for begin in range(0, len(keys), GUARDS_AT_ONCE):
         wanted = {key: fingerprints[key] for key in keys[begin : begin + GUARDS_AT_ONCE]}
         await _fill_guards(client, wanted, timeout)
@@ -72,17 +73,13 @@ async def _fill_guards(
     client: IndexClient, fingerprints: Mapping[bytes, bytes], timeout: float | None
 ) -> None:
     """Add fingerprints to guards, which writers and other builds may change meanwhile."""
-    added = [
-        (key, joined[at : at + FINGERPRINT_BYTES])
-        for key, joined in fingerprints.items()
-        for at in range(0, len(joined), FINGERPRINT_BYTES)
-    ]
-    policy = client.retry_policy(timeout)
+    added, policy = fingerprints.items(), client.retry_policy(timeout)
+    guards = dict.fromkeys(fingerprints, ABSENT)  # Most are, and the transaction checks it.
     while True:
-        guards = await read_guards(client, fingerprints, policy.remaining)
         try:
             await transact_with_indexes(client, *guard_updates(guards, added), policy.remaining)
         except CheckFailed:
             await asyncio.sleep(policy.next_backoff())
+            guards = await read_guards(client, fingerprints, policy.remaining)
         else:
             return

@@ -217,10 +217,10 @@ def test_a_guard_never_forgets_a_fingerprint():
     rng, guard, added = Random(1), b"", []
     while len(guard) < GUARD_BYTES_MAX:
         added.append(bytes(rng.choices(range(20), k=guards.FINGERPRINT_BYTES)))
-        guard = guards.with_fingerprint(guard, added[-1])
+        guard = guards.with_fingerprints(guard, added[-1])
         assert {guard[at : at + 2] for at in range(0, len(guard), 2)} == set(added)
         assert guards.may_contain(guard, b"\xff\xff") == (len(guard) == GUARD_BYTES_MAX)
-    assert guards.with_fingerprint(guard, b"\xff\xff") == guard
+    assert guards.with_fingerprints(guard, b"\xff\xff") == guard
 
 
 @in_virtual_time
@@ -238,3 +238,36 @@ async def test_a_client_with_an_outdated_catalog_follows_the_current_one():
         await ours.put("c", {"name": "c", "pin": 3})
         with pytest.raises(UniqueViolation, match="same name"):
             await ours.put("d", {"name": "c", "pin": 4})
+
+
+@in_virtual_time
+async def test_a_run_of_new_values_takes_one_commit_each_and_still_finds_a_duplicate():
+    async with one_node(1) as node:
+        kv, server = node.kv, node.server(1)
+        await kv.view("user/").create_index("email", unique=True)
+        await kv.put("user/first", user("first@x"))
+        before = server.machine.client_writes
+
+        for number in range(5):
+            await kv.put(f"user/{number}", user(f"{number}@x"))
+
+        assert server.machine.client_writes - before == 5
+        with pytest.raises(UniqueViolation):
+            await kv.put("user/eve", user("3@x"))
+        await kv.put("user/3", user("3@x", age=30))
+        assert await kv.view("user/").count() == 6
+
+
+@in_virtual_time
+async def test_a_put_that_expects_a_new_value_succeeds_after_the_index_is_dropped():
+    async with one_node(1) as node:
+        kv = node.kv
+        await kv.view("user/").create_index("email", unique=True)
+        await kv.put("user/ada", user("ada@x"))
+        outdated = dict(kv._internals.catalogs)
+        await kv.view("user/").drop_index("email", unique=True)
+        kv._internals.catalogs.update(outdated)
+
+        await kv.put("user/eve", user("ada@x"))
+
+        assert await kv.view("user/").count() == 2
