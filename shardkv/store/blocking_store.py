@@ -163,24 +163,6 @@ def _on_calling_thread[**P, T](
     return run
 
 
-def _on_shared_memory[**P, T](
-    call: Callable[Concatenate[AsyncStore, P], Awaitable[T]],
-) -> Callable[Concatenate["Store", P], T]:
-    """Wrap a read as `blocking_with_iterables` does, but prefer that of `SharedCalls`."""
-    name = call.__name__
-    on_loop = blocking_with_iterables(call)
-
-    @wraps(call)
-    def run(store: "Store", /, *arguments: P.args, **kwargs: P.kwargs) -> T:
-        calls = store._calling_thread()
-        if (method := getattr(calls, name, None)) is None:
-            return on_loop(store, *arguments, **kwargs)
-        result: T = method(*arguments, **kwargs)
-        return result
-
-    return run
-
-
 def _listing[**P, T](
     call: Callable[Concatenate[AsyncStore, P], AsyncIterator[T]],
 ) -> Callable[Concatenate["Store", P], Iterator[T]]:
@@ -332,7 +314,7 @@ class Store:
         raise TypeError(f"{self!r} cannot be pickled: {advice}")
 
     get = _on_calling_thread(AsyncStore.get)
-    get_many = _on_shared_memory(AsyncStore.get_many)
+    get_many = _on_calling_thread(AsyncStore.get_many)
     get_row = _on_calling_thread(AsyncStore.get_row)
     put = _on_calling_thread(AsyncStore.put)
     put_many = blocking_with_iterables(AsyncStore.put_many)

@@ -32,7 +32,7 @@ Nothing here takes a lock, so a signal handler may call the client in the middle
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -46,9 +46,10 @@ from labrpc.transport import Address
 from raft.host.background import start_background_task
 from raft.types import GroupId
 from shardkv.client.blocking import LoopCaller, current_transaction
+from shardkv.client.bulk_reads import get_cached_values, plan_frames, reply_seconds
 from shardkv.client.engine.arguments import check_session, collection_items, encode_key
 from shardkv.client.engine.inner_forms import value_row
-from shardkv.client.engine.leader_link import Attempt, LeaderLink
+from shardkv.client.engine.leader_link import FRAME_OPERATIONS, Attempt, LeaderLink
 from shardkv.client.engine.leaders import LATE_SECONDS_MIN
 from shardkv.client.engine.operation import TICK_SECONDS, Pending
 from shardkv.client.engine.operations import Operations
@@ -236,6 +237,47 @@ class CallingThread:
         pending.read_session = ReadSession(self._cluster)  # See `ClientInternals.read_row`.
         row: Row = self._run(self._engine, pending, None)
         return row
+
+    def get_many(self, keys: Iterable[Any], **options: Any) -> dict[Any, bytes | None]:
+        wanted, timeout, started = collection_items(keys), options.get("timeout"), monotonic()
+        ask_engine: Callable[..., Awaitable[dict[Any, bytes | None]]] = self._store.get_many
+        is_joined = current_transaction(self._client, is_read=True) is not None
+        if options.keys() - {"timeout"} or self._hints.tracks_reads or is_joined or not wanted:
+            return self._on_loop(ask_engine, wanted, **options)
+        values, missing = self._read_many(wanted, timeout)
+        if missing:
+            if self._engine.resolve_timeout(timeout) > 0:
+                timeout = seconds_left(self._client, timeout, monotonic() - started)
+            values.update(self._on_loop(ask_engine, missing, timeout=timeout))
+        return values
+
+    def _read_many(
+        self, keys: Sequence[Any], timeout: float | None
+    ) -> tuple[dict[Any, bytes | None], list[Any]]:
+        """Read keys that fit in one frame. Return their values, and the keys that remain."""
+        seconds, thread = self._engine.resolve_timeout(timeout), get_ident()
+        is_possible = seconds > 0 and self._tracer is None and thread != self._loop_thread
+        if not is_possible or len(keys) > FRAME_OPERATIONS or len(self._threads) >= THREADS_MAX:
+            return {}, [*keys]
+        if len(frames := plan_frames(self._engine, keys, self._unsent)) != 1:
+            return {}, [*keys]
+        link, leader, _ = frame = frames[0]
+        if (connection := self._pool.borrow(leader)) is None:
+            self._call_soon(self._pool.maybe_grow, leader)
+            return {}, [*keys]
+        rows: dict[bytes, Row] = {}
+        try:
+            self._threads.add(thread)
+            is_replaced = partial(self._is_replaced, link.gid, leader, monotonic())
+            body = connection.call(link.method, frame.encode(), reply_seconds(seconds), is_replaced)
+            frame.add_rows(body, rows)
+        except RpcError, BadFrame:
+            self._call_soon(self._pool.drop_idle, leader)
+        finally:
+            self._threads.discard(thread)
+            self._pool.release(connection)
+            del connection  # The caller may keep an exception, and with it this stack frame.
+        return get_cached_values(rows.get, keys)
 
     def put(
         self,

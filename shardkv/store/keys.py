@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from itertools import islice, repeat
 from random import Random
-from typing import TYPE_CHECKING, Final, NoReturn, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, cast, overload
 
-from labrpc.calls import BULK
+from labrpc.calls import BULK, NORMAL
 from labrpc.transport import Address, Transport
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import (
@@ -35,6 +35,7 @@ from shardkv.client.scope import current_scopes
 from shardkv.client.txn.joined import refuse_in_transaction
 from shardkv.client.txn.optimistic import Transaction, current_transaction
 from shardkv.client.write_plan import add_request, batch_request, single_request, txn_request
+from shardkv.client.writer import seconds_left
 from shardkv.common.routing import Routing
 from shardkv.common.transactions import Range, TxnCheck, TxnResult, TxnWrite
 from shardkv.common.types import KEEP, BatchOperation, Keep, KeyVersion, Row
@@ -391,23 +392,9 @@ class KeyMethods:
         is_plain = consistency == _LINEARIZABLE and max_age is None and session is None
         is_plain = is_plain and self._transaction() is None
         if is_plain and not self._hints.tracks_reads and self._operations.shared.tracer is None:
-            from shardkv.client.bulk import get_cached_values  # Imported on first use.
-
             values: dict[Key, bytes | None] = {}
             for begin in range(0, len(wanted), CONCURRENT_KEYS_MAX):
-                wave = wanted[begin : begin + CONCURRENT_KEYS_MAX]
-                missing: Sequence[Key] = wave
-                if (cached_row := self._internals.cached_row) is not None:
-                    found, missing = get_cached_values(cached_row, wave)
-                    values.update(found)
-                    await self._finish_cached_read(timeout)
-                values.update(
-                    zip(
-                        missing,
-                        [row.value for row in await get_rows(self._operations, missing, timeout)],
-                        strict=True,
-                    )
-                )
+                await self._read_wave(wanted[begin : begin + CONCURRENT_KEYS_MAX], values, timeout)
             return values
 
         async def one(key: Key) -> bytes | None:
@@ -419,6 +406,27 @@ class KeyMethods:
         if failure is not None:
             raise failure
         return found
+
+    async def _read_wave(
+        self, keys: Sequence[Any], values: dict[Any, bytes | None], timeout: float | None
+    ) -> None:
+        """Add the keys' values from local memory, then from whole frames, and then one by one."""
+        from shardkv.client import bulk_reads  # Imported on first use.
+
+        engine = self._operations
+        if (cached_row := self._internals.cached_row) is not None:
+            found, keys = bulk_reads.get_cached_values(cached_row, keys)
+            values.update(found)
+            await self._finish_cached_read(timeout)
+        if len(keys) >= bulk_reads.OWN_FRAME_KEYS_MIN and PRIORITY.get() == NORMAL:
+            engine.check_open()
+            seconds, started = positive_seconds(engine.resolve_timeout(timeout)), self._loop.time()
+            rows = await bulk_reads.read_frames(engine, keys, seconds)
+            found, keys = bulk_reads.get_cached_values(rows.get, keys)
+            values.update(found)
+            timeout = seconds_left(self._internals, seconds, self._loop.time() - started)
+        rest = await get_rows(engine, keys, timeout)
+        values.update(zip(keys, [row.value for row in rest], strict=True))
 
     async def put_many[Key: bytes | str](
         self,

@@ -49,6 +49,9 @@ TRANSACTIONS: list[Call] = [
         kv.batch([Put(key, "s")], session=(s := kv.session())) and s.position(0) > (0, 0)
     ),
     lambda kv, key: kv.transact(lambda t: t.put(key, t[key], ttl=60)),
+    lambda kv, key: kv.batch([Put(key, "t"), Put(key, "u", if_version=0)]),
+    lambda kv, key: kv.txn([], [Put(key, "t"), Put(key, "u", if_version=0)]),
+    lambda kv, key: [*kv.get_many([key, "web/none"]).values()],
 ]
 OTHERS: list[Call] = [
     lambda kv, key: kv.txn([Version("forbidden")], [Put(key, "v")]),
@@ -56,6 +59,9 @@ OTHERS: list[Call] = [
     lambda kv, key: kv.transact(lambda t: t["forbidden"]),
     lambda kv, key: round(kv.remaining(key) or 0, -2),
     lambda kv, key: kv.add(key),
+    lambda kv, key: kv.txn([Version("web/none", 0), Version("web/none")]),
+    lambda kv, key: kv.get_many([key, "forbidden", ""]),
+    lambda kv, key: kv.get_many([key], timeout=0),
     lambda kv, key: kv.get(key, consistency="spread"),
     lambda kv, key: kv.put(key, bytes(700_000)) and kv.append(key, bytes(700_000)),
     lambda kv, key: kv.put("forbidden", "v"),
@@ -111,7 +117,7 @@ def test_with_mutual_tls_and_a_limited_user_whose_token_is_replaced(tmp_path: Pa
         protect(cluster, **env)
         token = add_user(cluster, "web", "--write", "web/", **env)
         with shardkv.connect(cluster.endpoints, tls=client, token=token) as kv:
-            compare(kv, PLAIN + WITH_TTL, TRANSACTIONS + OTHERS)
+            compare(kv, PLAIN + WITH_TTL + TRANSACTIONS, OTHERS)
 
             as_ops(cluster, "user", "remove", "web", **env)
             with pytest.raises(Unauthenticated):

@@ -1,12 +1,11 @@
 """The blocking calls of an embedded or shared store, whose point reads first try local memory."""
 
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from shardkv.client.blocking import current_transaction
-from shardkv.client.bulk import get_cached_values
-from shardkv.client.engine.arguments import collection_items, positive_seconds
+from shardkv.client.bulk_reads import get_cached_values
+from shardkv.client.engine.arguments import positive_seconds
 from shardkv.common.types import Row
 from shardkv.store.calling_thread import CallingThread
 
@@ -30,18 +29,15 @@ class SharedCalls(CallingThread):
         self._yield_gil = yield_gil
         self._gets = 0
 
-    def get_many(self, keys: Iterable[Any], **options: Any) -> dict[Any, bytes | None]:
-        wanted = collection_items(keys)
-        ask_node: Callable[..., Awaitable[dict[Any, bytes | None]]] = self._store.get_many
-        is_joined = current_transaction(self._client, is_read=True) is not None
-        if options.keys() - {"timeout"} or self._hints.tracks_reads or is_joined:
-            return self._on_loop(ask_node, wanted, **options)
-        values, missing = get_cached_values(self._cached_row, wanted)
+    def _read_many(
+        self, keys: Sequence[Any], timeout: float | None
+    ) -> tuple[dict[Any, bytes | None], list[Any]]:
+        values, missing = get_cached_values(self._cached_row, keys)
+        self._finish_cached_read(timeout)
         if missing:
-            values.update(self._on_loop(ask_node, missing, **options))
-        else:
-            self._finish_cached_read(options.get("timeout"))
-        return values
+            found, missing = super()._read_many(missing, timeout)
+            values.update(found)
+        return values, missing
 
     def read_row(self, key: bytes) -> Row:
         return self._read(key, None)

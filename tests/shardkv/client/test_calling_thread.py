@@ -111,6 +111,29 @@ def test_single_key_calls_need_no_hand_off_and_one_frame_each(world: World) -> N
     assert len(world.frames) == 10
 
 
+def test_get_many_needs_one_frame_and_no_hand_off(world: World) -> None:
+    kv = world.kv
+    kv.put("k", "a")
+    world.frames.clear()
+    found: list[object] = []
+
+    assert hand_offs(lambda: found.extend(kv.get_many(["absent", b"k"]).items())) == 0
+
+    assert found == [("absent", None), (b"k", b"a")]
+    assert len(world.frames) == 1
+
+
+@pytest.mark.parametrize("count", [2, 3 * leader_link.FRAME_OPERATIONS])
+def test_get_many_follows_a_new_leader(world: World, count: int) -> None:
+    keys = [f"k{number}" for number in range(count)]
+    world.kv.put(keys[-1], "last")
+    world.store.groups[1].leader = world.nodes[1].address
+
+    found = world.kv.get_many(keys)
+
+    assert [*found.items()] == [*dict.fromkeys(keys[:-1]).items(), (keys[-1], b"last")]
+
+
 def test_the_calling_thread_honors_idempotency_key(world: World) -> None:
     kv = world.kv
     for write in (partial(kv.put, "k", "a"), partial(kv.append, "k", "b"), partial(kv.delete, "k")):
