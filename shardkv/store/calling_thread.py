@@ -79,7 +79,7 @@ from shardkv.client.write_plan import (
     to_pending,
     txn_request,
 )
-from shardkv.client.writer import invalidate_written, retry_unique, seconds_left
+from shardkv.client.writer import expects_new_value, invalidate_written, retry_unique, seconds_left
 from shardkv.common.transactions import TxnResult
 from shardkv.common.types import KEEP, Answer, Code, Keep, KeyVersion, Row
 from shardkv.errors import CheckFailed, ShardKVError, UniqueCheckNeeded
@@ -389,7 +389,7 @@ class CallingThread:
             if needs_loop or (request.fences and not all(each.sure for each in request.fences)):
                 return self._on_loop(client.write, request, timeout)
             plan = plan_write(request, routing)
-            if plan.waits_for_replicas or plan.route is _HINTED:
+            if plan.waits_for_replicas or plan.route is _HINTED or expects_new_value(client, plan):
                 return self._on_loop(client.write, request, timeout)
             started = monotonic()
             try:
