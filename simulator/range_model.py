@@ -43,9 +43,9 @@ class KeyRange(NamedTuple):
 
 
 class RangeClaim(NamedTuple):
-    """What a client says that one shard holds in a range."""
+    """What a client says that some shards hold in a range. Only a wide check has several."""
 
-    shard: int
+    shards: tuple[int, ...]
     range: KeyRange
     keys: int
     digest: bytes
@@ -57,7 +57,9 @@ def split_checks(shard: int, checks: Iterable[Check]) -> tuple[list[Check], list
     for check in checks:
         if isinstance(state := check.operand, RangeState):
             where = KeyRange(check.key, state.start, state.end)
-            of_ranges.append(RangeClaim(shard, where, state.keys, state.digest))
+            bits = int.from_bytes(state.shards, "little") or 1 << shard
+            shards = tuple(at for at in range(bits.bit_length()) if bits >> at & 1)
+            of_ranges.append(RangeClaim(shards, where, state.keys, state.digest))
         else:
             of_keys.append(check)
     return of_keys, of_ranges
@@ -111,15 +113,18 @@ class RangeModel:
 
     def is_predictable(self, claim: RangeClaim) -> bool:
         """Return False for entries that the shard may have deleted in part, after a drop."""
-        prefix, stored = claim.range.prefix, self.indexes.stored.get(claim.shard, ())
-        return not prefix.startswith(ENTRY) or find_complete(stored, prefix) is not None
+        prefix, stored = claim.range.prefix, self.indexes.stored
+        return not prefix.startswith(ENTRY) or all(
+            find_complete(stored.get(shard, ()), prefix) is not None for shard in claim.shards
+        )
 
     def find_dropped_index(self, claims: Iterable[RangeClaim]) -> str:
         """Describe a claim about an index that the map does not have, or return ""."""
         for claim in claims:
-            prefix, committed = claim.range.prefix, self.indexes.committed(claim.shard)
-            if prefix.startswith(ENTRY) and find_complete(committed, prefix) is None:
-                return f"the index of {claim} has been dropped"
+            prefix = claim.range.prefix
+            for shard in claim.shards if prefix.startswith(ENTRY) else ():
+                if find_complete(self.indexes.committed(shard), prefix) is None:
+                    return f"the index of {claim} has been dropped"
         return ""
 
     def contents(self, shard: int, where: KeyRange) -> Contents:
@@ -128,7 +133,7 @@ class RangeModel:
     def find_false_claim(self, claims: Iterable[RangeClaim]) -> str:
         """Describe a claim that does not hold in the map, or return "" if all do."""
         for claim in claims:
-            found = self.contents(claim.shard, claim.range)
+            found = sorted(row for at in claim.shards for row in self.contents(at, claim.range))
             if (len(found), _digest(found)) != (claim.keys, claim.digest):
                 return f"{claim} does not match the map, which has {found!r:.400}"
         return ""
@@ -137,7 +142,7 @@ class RangeModel:
         """Describe a key in a range whose shard a whole transaction did not check, or return ""."""
         checked: dict[KeyRange, set[int]] = {}
         for claim in claims:
-            checked.setdefault(claim.range, set()).add(claim.shard)
+            checked.setdefault(claim.range, set()).update(claim.shards)
         for where, shards in checked.items():
             self._index_new_keys()
             for shard in sorted(self._sorted.keys() - shards):
@@ -147,7 +152,12 @@ class RangeModel:
 
     def exceed_limits(self, claims: Iterable[RangeClaim]) -> bool:
         """Return whether ranges hold more than a transaction may list, counting internal rows."""
-        sizes = [len(value) for each in claims for _, value, _ in self.rows(*each[:2])]
+        sizes = [
+            len(value)
+            for each in claims
+            for shard in each.shards
+            for _, value, _ in self.rows(shard, each.range)
+        ]
         return len(sizes) > RANGE_KEYS_MAX or sum(sizes) > RANGE_BYTES_MAX
 
 

@@ -419,6 +419,8 @@ class StoreInvariants:
             self._hash_shard(machine, decoded.shard, rows)
         group.at = place
         group.answers[place] = answer
+        if machine.config_number > before:
+            self.transactions.on_configure(machine.gid)
         # it has left, and rejects requests for the shards it still holds
         if was_named and not machine.is_named:
             for number in range(machine.nshards):

@@ -216,6 +216,7 @@ class TransactionChecker:
             checks, writes = command.checks, command.writes
             self.map.on_prepare(command.id, command.shard, checks, writes, answer, before)
             if answer.code is Code.OK:
+                self._check_served(gid, split_checks(command.shard, checks)[1], what)
                 self.on_step("prepare")
         elif not self._canonical.is_idempotent_retry(
             gid, index, command, answer, changed=before != after
@@ -250,6 +251,7 @@ class TransactionChecker:
                 if state != self._canonical.state_of(key):
                     self._observer.fail("X2", f"{what}: {key!r} does not match the map")
         checks, ranges = _split_checks(command)
+        self._check_served(gid, ranges, what)
         if self.map.is_rejected_by_ranges(ranges, answer, what):
             if before != after:
                 self._observer.fail("X1", f"{what}, but modified a key")
@@ -265,6 +267,16 @@ class TransactionChecker:
             if command.participants:
                 self._observer.probe("transaction over groups")
                 self.on_step("commit")
+
+    def _check_served(self, gid: GroupId, ranges: Sequence[RangeClaim], what: str) -> None:
+        for claim in ranges:
+            if not all(self._canonical.serves(gid, ShardId(shard)) for shard in claim.shards):
+                self._observer.fail("S9", f"{what}, but the group does not serve all of {claim}")
+
+    def on_configure(self, gid: GroupId) -> None:
+        """Record that a group is applying its next configuration."""
+        if self.map.narrow(lambda shard: self._canonical.serves(gid, ShardId(shard))):
+            self._observer.probe("wide part narrowed")
 
     def _lock_holder(self, command: Commit) -> TransactionId | None:
         """Return the transaction whose lock blocks this commit's checks or writes, or None."""

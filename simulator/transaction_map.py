@@ -17,8 +17,8 @@ checked against that:
   range locks all of its keys, present or not, and X4 applies to those locks too. A write also
   changes and locks the old and new entries of its record (`index_model.py`).
 
-The map shares no code with the state machine. It knows nothing of groups or logs, because prepared
-state migrates with its shard.
+The map shares no code with the state machine. Prepared state migrates with its shard, so it knows
+nothing of groups or logs, except that a new configuration divides a part that locks several shards.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -35,7 +35,7 @@ from simulator.commit_checker import (
     detail_count,
     expected_result,
 )
-from simulator.range_model import RangeClaim, RangeModel, split_checks
+from simulator.range_model import KeyRange, RangeClaim, RangeModel, split_checks
 
 PARTS_MAX: Final = 1024
 """The maximum number of prepared transactions per shard."""
@@ -55,10 +55,12 @@ class PreparedPart(NamedTuple):
     since: float
     values: Mapping[bytes, tuple[bytes | None, bytes | None]]
     """The old and the new value of each written key."""
+    locked: tuple[tuple[int, KeyRange], ...] = ()
+    """The ranges that it locks, each with a shard."""
 
     def has_read_lock_on(self, key: bytes, shard: int | None) -> bool:
         return any(check.key == key for check in self.checks) or any(
-            claim.shard == shard and claim.range.covers(key) for claim in self.ranges
+            at == shard and where.covers(key) for at, where in self.locked
         )
 
 
@@ -183,7 +185,7 @@ class TransactionMap:
                 return other
         for claim in ranges:
             for place, held in self.parts.items():
-                is_rival = place.id != id_ and place.shard == claim.shard
+                is_rival = place.id != id_ and place.shard in claim.shards
                 if is_rival and any(map(claim.range.covers, self._write_locks(held))):
                     return place.id
         return None
@@ -230,8 +232,9 @@ class TransactionMap:
         checks, ranges = split_checks(shard, checks)
         other = self.find_conflict(checks, ranges, writes, id_)
         if answer.code is Code.LOCK_CONFLICT:
-            if not writes and any(place[:2] == (id_, shard) for place in self.parts):
-                return  # A keepalive conflicts with its own transaction's part.
+            own = self.parts_of(id_, shard)
+            if own and not (writes and own[0].writes):
+                return  # A keepalive, or a part that arrives after `narrow`, meets its own kind.
             if other is None and sum(each.shard == shard for each in self.parts) < PARTS_MAX:
                 self._fail("X4", f"{what} hit a lock conflict, but none of its keys is locked")
             return
@@ -255,9 +258,26 @@ class TransactionMap:
         values = {key: (rows[key][0], new) for key, new in self._new_values(writes).items()}
         self._arrivals += 1
         smallest = min((each.key for each in (*checks, *writes)), default=b"")
+        locked = tuple((at, claim.range) for claim in ranges for at in claim.shards)
         self.parts[Place(id_, shard, smallest, self._arrivals)] = PreparedPart(
-            tuple(checks), tuple(ranges), tuple(writes), versions, self._now(), values
+            tuple(checks), tuple(ranges), tuple(writes), versions, self._now(), values, locked
         )
+
+    def narrow(self, is_in_group: Callable[[int], bool]) -> bool:
+        """Give each shard of a group its own part for its locks. Return whether any was wide."""
+        wide = [
+            (place, held)
+            for place, held in self.parts.items()
+            if is_in_group(place.shard) and any(at != place.shard for at, _ in held.locked)
+        ]
+        for place, held in wide:
+            self.parts[place] = held._replace(locked=())
+        for place, held in wide:
+            for lock in held.locked:
+                places = self._part_keys(place.id, lock[0]) or [Place(place.id, lock[0], b"", 0)]
+                own = self.parts.get(places[0], PreparedPart((), (), (), {}, held.since, {}))
+                self.parts[places[0]] = own._replace(locked=(*own.locked, lock))
+        return bool(wide)
 
     def on_commit(
         self,

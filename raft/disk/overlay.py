@@ -7,7 +7,16 @@ example, the second of two appends to a key builds on the first (safeguard H07).
 from collections.abc import Iterator, Sequence
 from typing import cast
 
-from raft.disk.range_heads import Range, RangeHead, heads, scan_heads
+from raft.disk.range_heads import (
+    Columns,
+    Range,
+    RangeHead,
+    heads,
+    scan_heads,
+    small_rows,
+    take_rows,
+)
+from raft.disk.stored_rows import stored_rows
 from raft.disk.write_buffer import MISSING, materialize, merge_writes
 from raft.ports import LazyRow, LazyWrite, Reader, Write
 
@@ -39,7 +48,17 @@ class LazyOverlay:
         self, lo: bytes, hi: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the rows with `lo <= key < hi`, as they are at the time of the call."""
-        stored = self._base.range(lo, hi, reverse=reverse)
+        return self._merge(self._base.range(lo, hi, reverse=reverse), lo, hi, reverse)
+
+    def stored_rows(
+        self, lo: bytes, hi: bytes, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Like `range`, but do not read value files. See `raft/disk/stored_rows.py`."""
+        return self._merge(stored_rows(self._base, lo, hi, reverse=reverse), lo, hi, reverse)
+
+    def _merge(
+        self, stored: Iterator[tuple[bytes, bytes]], lo: bytes, hi: bytes, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
         keys = [key for key in self._rows if lo <= key < hi]
         if not keys:
             return stored
@@ -58,6 +77,12 @@ class LazyOverlay:
         if any(lo <= key < hi for lo, hi in ranges for key in self._rows):
             return scan_heads(self, ranges, rows_max, bytes_max, skip)
         return heads(self._base, ranges, rows_max, bytes_max, skip, resolve)
+
+    def small_rows(self, lo: bytes, hi: bytes, rows_max: int, skip: int, reverse: bool) -> Columns:
+        """See `raft/disk/range_heads.py`."""
+        if [key for key in self._rows if lo <= key < hi]:
+            return take_rows(self.range(lo, hi, reverse=reverse), rows_max, skip)
+        return small_rows(self._base, lo, hi, rows_max, skip, reverse)
 
     def writes(self) -> Sequence[LazyWrite]:
         """Return the last write of each key. They form one atomic batch, so order is irrelevant."""

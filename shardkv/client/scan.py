@@ -57,7 +57,7 @@ from shardkv.protocol.list_pages import (
     entries_of,
 )
 from shardkv.protocol.lists import ListEntry, PermanentRow, named_tuples
-from shardkv.protocol.ranges import WHOLE_PREFIX, Descending
+from shardkv.protocol.ranges import Descending
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, ReadRejection
 
 BUFFER_BYTES_MAX: Final = 4 * MIB
@@ -126,6 +126,11 @@ class PageFetcher(GroupCalls):
         await self._run(self._missing, seconds)
         return self._runs
 
+    async def fetch_whole(self, shards: Sequence[ShardId]) -> Sequence[ListEntry] | None:
+        """Return all rows if a single response has them, so that they are from one instant."""
+        runs = await self.fetch(dict.fromkeys(shards), None, len(shards))
+        return runs[0].rows if len(runs) == 1 and not runs[0].cursors else None
+
     def _timeout_error(self) -> ShardKVError:
         if self._age_ms is not None:
             age = self._age_ms / 1000 if self._age_ms < UNKNOWN_AGE_MS else None
@@ -140,7 +145,7 @@ class PageFetcher(GroupCalls):
         # Every group may have keys under every common prefix.
         shards = self._total_shards if bounds.delimiter else len(call.shards)
         rows_max = rows_wanted(self._rows_max, shards, self._total_shards)
-        if self._rows_max is None and bounds == WHOLE_PREFIX and not extra:
+        if self._rows_max is None and not (bounds.reverse or bounds.delimiter or extra):
             rows_max = LIST_ROWS_MAX  # Other kinds of pages cost a replica more per row.
         bytes_max = min(self._page_bytes, bytes_wanted(self._round_size))
         options = PageOptions(

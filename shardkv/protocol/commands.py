@@ -62,6 +62,8 @@ DOWNTIME_FORMAT: Final = 9
 IDLE_NOTE_FORMAT: Final = 9
 REMOVAL_FORMAT: Final = 9
 """A `Prepare` or `Commit` with a `Removal`."""
+WIDE_FORMAT: Final = 9
+"""A `Prepare` or `Commit` with a range check that covers several shards."""
 
 # A cursor is the position of a shard transfer. It is a row key or, after all rows are copied, the
 # number of a change row.
@@ -375,6 +377,8 @@ class RangeState(NamedTuple):
     """The number of keys."""
     digest: bytes
     """The digest of the keys and their versions (`range_checks.digest_of`)."""
+    shards: bytes = b""
+    """For a *wide* check, a bitmap of the shards that it covers (`statemachine/wide_locks.py`)."""
 
 
 class Check(NamedTuple):
@@ -388,7 +392,7 @@ class Check(NamedTuple):
 def operand_bytes(operand: int | bytes | RangeState | None) -> int:
     """Return the number of bytes that a check's operand counts toward the limits."""
     if isinstance(operand, RangeState):
-        return len(operand.start) + len(operand.end or b"") + len(operand.digest)
+        return len(operand.start) + len(operand.end or b"") + len(operand.digest + operand.shards)
     return len(operand) if isinstance(operand, bytes) else 0
 
 

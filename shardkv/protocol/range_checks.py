@@ -45,11 +45,10 @@ def is_covered(key: bytes) -> bool:
     that it has listed instead. The entries of indexes are covered. Only a query's check reads them,
     but any range that spans their keys conflicts with their locks.
     """
-    form = form_of(key)
-    return form is None or form is SIBLING_ROW or key.startswith(ENTRY)
+    return key.startswith(ENTRY) or (form := form_of(key)) is None or form is SIBLING_ROW
 
 
 def digest_of(versions: Iterable[tuple[bytes, int]]) -> bytes:
-    """Return the digest of one shard's keys and versions, in key order. It is empty if they are."""
+    """Return the digest of a check's keys and versions, in key order. It is empty if they are."""
     packed = b"".join([b"%d %d %b" % (version, len(key), key) for key, version in versions])
     return packed and blake2b(packed, digest_size=DIGEST_BYTES).digest()

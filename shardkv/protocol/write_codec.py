@@ -8,11 +8,13 @@
                in format 8: whether it is a piece, ticket, verified
 
     part       [shard, checks, writes]
-    check      [kind, key, operand]; with a ticket also [4, prefix, [start, end, keys, digest]]
+    check      [kind, key, operand]; with a ticket also [4, prefix, [start, end, keys, digest]],
+               to which a wide check adds its shards
     write      [1 put | 2 append | 3 delete | 5 add | 6 remove, key, value, if_version, TTL in ms]
     verified   [the head of a unique index, ...]
 
-A command with a removal has format 9, and only the fields that precede those of format 8.
+A command with a removal has format 9, and only the fields that precede those of format 8. One with
+a wide check has format 9, and the fields of format 8.
 
 Every replica decodes every write, so these decoders accept the common case in one expression, and
 only then look for the specific error. An unknown kind of check or write means that a newer version
@@ -52,6 +54,7 @@ from shardkv.protocol.commands import (
     TRANSACTION_FORMAT,
     TWO_PHASE_FORMAT,
     WHOLE_SECOND_MS,
+    WIDE_FORMAT,
     Addition,
     Batch,
     BatchWrite,
@@ -88,6 +91,7 @@ from shardkv.protocol.fields import (
     uint,
 )
 from shardkv.protocol.files import GUARD
+from shardkv.protocol.wide_checks import WIDE_SEEKS_MAX, shards_in, wide_shards
 
 _new: Final = tuple.__new__  # twice as fast as a NamedTuple's constructor
 _OPS: Final = {int(op): op for op in Op}
@@ -104,10 +108,12 @@ _VERSION: Final = int(CheckKind.VERSION)
 _TTL_MS_MAX: Final = int(TTL_SECONDS_MAX * 1000)
 
 range_bound: Final = blob("bound", KEY_BYTES_MAX + 1)
-_range_state: Final = array(
-    RangeState, range_bound, optional(range_bound), uint("number of keys", 0, RANGE_KEYS_MAX),
+_RANGE_FIELDS: Final = (
+    range_bound, optional(range_bound), uint("number of keys", 0, RANGE_KEYS_MAX),
     blob("digest", 16),
 )  # fmt: skip
+_range_state: Final = array(RangeState, *_RANGE_FIELDS)
+_wide_state: Final = array(RangeState, *_RANGE_FIELDS, blob("shards", SLOTS // 8))
 _verified: Final = list_of("indexes", blob("index", KEY_BYTES_MAX), 0, VERIFIED_INDEXES_MAX)
 _batch_flag: Final = flag("batch flag")
 _piece_flag: Final = flag("piece flag")
@@ -198,7 +204,7 @@ def commit_format(command: Commit) -> int:
     """Return the oldest format that can represent the command."""
     home, _, _, _, parts, participants, digest, ticket, _, _ = command
     if ticket:
-        return TICKET_FORMAT if digest is None else IDEMPOTENT_FORMAT
+        return _ticket_format(parts) if digest is None else IDEMPOTENT_FORMAT
     if not parts:
         return LARGE_FORMAT
     oldest = TWO_PHASE_FORMAT if participants or digest is not None else TRANSACTION_FORMAT
@@ -207,6 +213,11 @@ def commit_format(command: Commit) -> int:
             oldest = max(oldest, TWO_PHASE_FORMAT)
         oldest = _writes_format(writes, oldest)
     return oldest
+
+
+def _ticket_format(parts: Sequence[Participant]) -> int:
+    is_wide = any(wide_shards(part.checks) for part in parts)
+    return WIDE_FORMAT if is_wide else TICKET_FORMAT
 
 
 def _writes_format(writes: Sequence[BatchWrite | Addition], oldest: int) -> int:
@@ -221,7 +232,10 @@ def _writes_format(writes: Sequence[BatchWrite | Addition], oldest: int) -> int:
 
 def commit_fields(command: Commit) -> tuple[Any, ...]:
     shard, session, seq, floor, parts, participants, digest, ticket, verified, is_batch = command
-    rows = [(part.shard, part.checks, part.writes and _write_rows(part.writes)) for part in parts]
+    rows = [
+        (at, checks and _check_rows(checks) if ticket else checks, writes and _write_rows(writes))
+        for at, checks, writes in parts
+    ]
     fields = (shard, session, seq, floor, rows, participants, digest)
     if not ticket:
         return fields
@@ -256,7 +270,8 @@ def decode_commit(fields: list[Any]) -> Commit:
 
 
 def _decode_commit_with_ticket(fields: list[Any]) -> Commit:
-    is_idempotent = fields[0] == IDEMPOTENT_FORMAT
+    version = fields[0]
+    is_idempotent = version == IDEMPOTENT_FORMAT and len(fields) != 11
     home, session, seq, floor, rows, others, key, ticket, verified, *more = command_fields(
         fields, "Commit", 10 if is_idempotent else 9
     )
@@ -279,7 +294,24 @@ def _decode_commit_with_ticket(fields: list[Any]) -> Commit:
     )
     if is_idempotent:
         _check_request(command)
+    else:
+        _check_wide(parts, version)
     return command
+
+
+def _check_wide(parts: Sequence[Participant], version: int) -> None:
+    """Raise `BadCommand` unless the wide checks of a command with a ticket are valid."""
+    seeks = 0
+    for shard, checks, _ in parts:
+        if bitmap := wide_shards(checks):
+            states = [state for _, _, state in checks if type(state) is RangeState and state.shards]
+            if shard not in shards_in(bitmap) or any(each.shards != bitmap for each in states):
+                raise BadCommand("a part's wide checks must cover the same shards, and its own")
+            seeks += len(states) * len(shards_in(bitmap))
+    if seeks > WIDE_SEEKS_MAX:
+        raise BadCommand(f"the wide checks of a command may cover {WIDE_SEEKS_MAX} shards in total")
+    if version != (expected := WIDE_FORMAT if seeks else TICKET_FORMAT):
+        raise BadCommand(f"this transaction must be encoded in format {expected}")
 
 
 def _check_request(command: Commit) -> None:
@@ -311,7 +343,7 @@ def _decode_participants(
 def prepare_format(command: Prepare) -> int:
     """Return the oldest format that can represent the command."""
     if command.ticket:
-        return TICKET_FORMAT
+        return _ticket_format((command.part,))
     if command.is_piece:
         length = check_transaction((command.part,), length_max=TRANSACTION_KEY_BYTES_MAX)
         return OVERSIZE_FORMAT if length > TRANSACTION_BYTES_MAX else LARGE_FORMAT
@@ -322,13 +354,21 @@ def prepare_fields(command: Prepare) -> tuple[Any, ...]:
     shard, session, seq, floor, id_, home_floor, checks, writes, is_piece, ticket, verified = (
         command
     )
-    fields = (shard, session, seq, floor, (*id_, home_floor), checks, _write_rows(writes))
+    fields = (
+        shard,
+        session,
+        seq,
+        floor,
+        (*id_, home_floor),
+        _check_rows(checks),
+        _write_rows(writes),
+    )
     return (*fields, is_piece, ticket, verified) if ticket else fields
 
 
 def decode_prepare(fields: list[Any]) -> Prepare:
     version = fields[0]
-    has_ticket = version == TICKET_FORMAT
+    has_ticket = version == TICKET_FORMAT or (version == WIDE_FORMAT and len(fields) != 9)
     found = command_fields(fields, "Prepare", 10 if has_ticket else 7)
     is_piece, ticket = version in (LARGE_FORMAT, OVERSIZE_FORMAT), 0
     verified: tuple[bytes, ...] = ()
@@ -347,16 +387,32 @@ def decode_prepare(fields: list[Any]) -> Prepare:
     may_be_oversize = is_piece and version != LARGE_FORMAT
     length_max = TRANSACTION_KEY_BYTES_MAX if may_be_oversize else TRANSACTION_BYTES_MAX
     ((_, checks, writes),) = _decode_parts(
-        [[shard, checks, writes]], shard, has_ticket, length_max, version == REMOVAL_FORMAT
+        [[shard, checks, writes]],
+        shard,
+        has_ticket,
+        length_max,
+        version == REMOVAL_FORMAT and not ticket,
     )
     id_ = _new(TransactionId, (home, home_session, home_seq))
     command = _new(
         Prepare,
         (shard, session, seq, floor, id_, home_floor, checks, writes, is_piece, ticket, verified),
     )
-    if version != LARGE_FORMAT and version != prepare_format(command):  # That size is checked.
+    if ticket:
+        _check_wide((command.part,), version)
+        if is_piece and version == WIDE_FORMAT:
+            raise BadCommand("a piece must not have a wide check")
+    elif version != LARGE_FORMAT and version != prepare_format(command):  # That size is checked.
         raise BadCommand(f"this Prepare must be encoded in format {prepare_format(command)}")
     return command
+
+
+def _check_rows(checks: Sequence[Check]) -> list[tuple[Any, ...]]:
+    """Return the checks, without the field that only a wide one has."""
+    return [
+        (kind, key, state[:4] if type(state) is RangeState and not state.shards else state)
+        for kind, key, state in checks
+    ]
 
 
 def _write_rows(writes: Sequence[BatchWrite | Addition]) -> list[tuple[Any, ...]]:
@@ -474,7 +530,9 @@ def _decode_check(number: Any, key: Any, operand: Any, has_ticket: bool) -> Chec
         raise StopReplica(f"unsupported check kind {number}; a newer version wrote this command")
     match kind:
         case CheckKind.RANGE:
-            return Check(kind, octets("prefix", key, KEY_BYTES_MAX), _range_state(operand))
+            is_wide = type(operand) is list and len(operand) == 5 and operand[4]
+            state = _wide_state(operand) if is_wide else _range_state(operand)
+            return Check(kind, octets("prefix", key, KEY_BYTES_MAX), state)
         case CheckKind.VERSION if operand is not None:
             integer("version", operand)
         case CheckKind.VALUE:

@@ -16,6 +16,7 @@ from shardkv.protocol.commands import (
     parts_of,
 )
 from shardkv.protocol.range_checks import span_of
+from shardkv.protocol.wide_checks import shards_in, wide_shards
 
 
 class Access(NamedTuple):
@@ -46,7 +47,9 @@ class Access(NamedTuple):
 def accesses_of(command: Command) -> Iterator[Access]:
     """Yield the checks and writes that name their keys. A range delete, for example, has none."""
     for shard, checks, writes in parts_of(command):
-        yield from (_check(shard, check) for check in checks)
+        for check in checks:
+            covered = shards_in(wide_shards([check])) or (shard,)
+            yield from (_check(each, check) for each in covered)
         yield from (_write(shard, write) for write in writes)
 
 

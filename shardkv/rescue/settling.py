@@ -14,6 +14,7 @@ from shardkv.group.statemachine import rows as layout
 from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.transaction_table import PARTS, decode_part
+from shardkv.group.statemachine.wide_locks import RELEASED
 from shardkv.protocol.commands import Finish, TransactionId
 from shardkv.rescue.replay import Replay
 from shardkv.rescue.report import Reason
@@ -80,7 +81,7 @@ async def _finish_parts(
         for id_ in parts:
             finish = Finish(held.id, id_, id_ in commits)
             answer = replay.machine.apply(Index(0), finish, replay.rows)
-            assert answer in (DONE, LOCKED), answer
+            assert answer in (DONE, RELEASED, LOCKED), answer
             await replay.rows.pause()
 
 

@@ -239,7 +239,13 @@ GUARD_WRITE = store.BatchWrite(
     store.Op.PUT, b"\xff\xffshardkv\xffxg736561742f/0123456789abcdef00ff", b"mark"
 )
 REMOVAL = (store.Removal(store.Op.DELETE, b"key"),)
+WIDE_SEATS = SEATS._replace(operand=SEATS.operand._replace(shards=b"\x0a\x01"))
 FORMAT_9: dict[str, store.Command] = {
+    "Commit of a wide check": store.Commit(
+        ShardId(3), SessionId(8), 5, 4,
+        (store.Participant(ShardId(3), (WIDE_SEATS, NO_KEYS), BOOKING),), ticket=TICKET,
+    ),
+    "Prepare of a wide check": FORMAT_8["Prepare of a range"]._replace(checks=(WIDE_SEATS,)),
     "Raise": store.RaiseFeatureLevel(9),
     "Commit of a write": store.Commit(
         ShardId(3), SessionId(8), 5, 4, (store.Participant(ShardId(3), (), BOOKING),),
@@ -327,6 +333,7 @@ PART = transaction_table.PreparedPart(
     ),
 )
 WITH_RANGES = PART._replace(ranges=((b"seat/", b"seat0"), (b"z", KEYS_END)))
+WIDE_PART = PART._replace(ranges=((b"seat/", b"seat0"),), shards=b"\x0a\x01")
 KEEPING = PART._replace(
     writes=(
         transaction_table.PreparedWrite(
@@ -784,6 +791,10 @@ def _on_disk() -> dict[str, Sample]:
         "disk: part of a transaction": (
             transaction_table.encode_part(PART),
             lambda raw: transaction_table.decode_part(b"", raw), PART
+        ),
+        "disk: wide part": (
+            transaction_table.encode_part(WIDE_PART),
+            lambda raw: transaction_table.decode_part(b"", raw), WIDE_PART
         ),
         "disk: piece of a large transaction": (
             transaction_table.encode_part(PART._replace(is_piece=True)),

@@ -56,8 +56,8 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "H26", "a write is not tracked while another key is locked",
-        Edit(MACHINE, f"{TRACKED}\n            if held.txns.parts:",
-             f"rows if held.txns.parts else {TRACKED}\n            if held.txns.parts:"),
+        Edit(MACHINE, f"{TRACKED}\n            if held.txns.has_locks:",
+             f"rows if held.txns.has_locks else {TRACKED}\n            if held.txns.has_locks:"),
         cases("Mutation"),
     ),
     (

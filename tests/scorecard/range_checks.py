@@ -17,6 +17,7 @@ CLIENT, FUNCTION = "shardkv.client.txn.ranges", "shardkv.client.txn.optimistic"
 MACHINE = "shardkv.group.statemachine."
 TABLE = MACHINE + "transaction_table"
 RANGES = "tests/shardkv/client/txn/test_ranges.py::test_"
+WIDE = "tests/shardkv/group/statemachine/test_wide_checks.py::test_"
 
 
 def load_without_range_locks(patch: pytest.MonkeyPatch) -> None:
@@ -30,8 +31,8 @@ _ROWS = (
     (
         "RC1", "a range is checked only in the shards in which it had keys",
         Edit(
-            CLIENT, "dict.fromkeys(shards_of(self.key, routing, nshards), ",
-            "dict.fromkeys(shards_of(self.key, routing, nshards)[:1], ",
+            CLIENT, "for at, bitmap in bitmaps.items()]",
+            "for at, bitmap in bitmaps.items() if at in seen or at == min(bitmaps)]",
         ),
     ),
     (
@@ -58,7 +59,7 @@ _ROWS = (
     ),
     (
         "RC6", "a range delete passes a locked range",
-        Edit(MACHINE + "range_delete", "bool(txns.parts)", "bool(txns._read_locks)"),
+        Edit(MACHINE + "range_delete", "txns.has_locks", "bool(txns._read_locks)"),
     ),
     (
         "RC7", "a range lock does not move with its shard",
@@ -83,13 +84,28 @@ _TESTED = (
     (
         "RC11", "every shard is checked with the bounds of the first one's ranges",
         RANGES + "each_tagged_range_is_checked_with_its_own_bounds[one group]",
-        Edit(MACHINE + "transactions", "if checks is not last:", "if not last:"),
+        Edit(MACHINE + "range_checks", "if checks is not last:", "if not last:"),
     ),
     (
         "RC12", "a listed key that looks internal is not checked",
         "tests/shardkv/test_internal_keys.py::test_"
         "a_range_check_fails_if_a_key_that_looks_internal_has_changed",
-        Edit(CLIENT, "[*checks.items(), *single]", "[*checks.items()]"),
+        Edit(CLIENT, "return checks + single", "return checks"),
+    ),
+    (
+        "RC13", "a wide part locks only its own shard after a restart",
+        WIDE + "a_wide_part_locks_its_range_in_every_shard_until_it_is_finished[True]",
+        Edit(MACHINE + "ownership", "wide_locks.lock(self.shards, carrier, part)", "pass"),
+    ),
+    (
+        "RC14", "a shard leaves without the lock of a wide part",
+        WIDE + "a_configuration_gives_each_shard_a_part_that_moves_with_it[False]",
+        Edit(MACHINE + "ownership", "wide_locks.narrow_all(self.shards, rows)", "pass"),
+    ),
+    (
+        "RC15", "a wide check misses the earlier writes of its batch",
+        WIDE + "a_replica_with_a_directory_and_one_without_agree_with_a_model[0]",
+        Edit(MACHINE + "key_directory", "sorted(newer)", "()"),
     ),
 )  # fmt: skip
 

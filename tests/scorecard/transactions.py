@@ -198,14 +198,14 @@ class _LockCounts(dict[bytes, int]):
 
 def versions_are_reserved_in_memory(patch: pytest.MonkeyPatch) -> None:
     """A restarted replica assigns the reserved versions again."""
-    prepare_part = two_phase_commit._prepare_part
+    prepare_part = two_phase_commit._add_part
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(HeldShard, "store_versions", lambda *_: None)
             return prepare_part(self, held, command, rows)
 
-    patch.setattr(two_phase_commit, "_prepare_part", broken)
+    patch.setattr(two_phase_commit, "_add_part", broken)
 
 
 def rejection_leaks_versions(patch: pytest.MonkeyPatch) -> None:

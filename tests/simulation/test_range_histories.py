@@ -120,7 +120,7 @@ async def list_and_write(t: Transaction) -> None:
 
 CALLS: dict[str, Callable[[AsyncStore], Awaitable[object]]] = {
     "transact": lambda kv: kv.transact(list_and_write, timeout=3),
-    "snapshot": lambda kv: kv.snapshot(prefix="k/", timeout=3),
+    "snapshot": lambda kv: kv.snapshot(prefix="", timeout=3),
     "txn": lambda kv: kv.txn([Range("k/")], [Put("written", "")], timeout=3),
     "tagged txn": lambda kv: kv.txn([Range("{k}/")], [Put("{k} written", "")], timeout=3),
     "large txn": lambda kv: kv.txn(

@@ -6,8 +6,10 @@ module performs no I/O.
 
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
+from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.client.engine.arguments import check_version, encode_key
 from shardkv.client.selection import select
@@ -20,6 +22,7 @@ from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.internal_keys import RowKind, verdict_on
 from shardkv.protocol.lists import ListEntry
 from shardkv.protocol.range_checks import digest_of, is_covered, span_of
+from shardkv.protocol.wide_checks import bitmap_of, shards_in
 from shardkv.util.text import quoted
 
 ADVICE = "narrow the range, or work through it in several transactions with `limit`"
@@ -63,25 +66,65 @@ class RangeRead(NamedTuple):
         versions = self.versions
         return versions[bisect_left(versions, (lo, 0)) : bisect_left(versions, (hi, 0))]
 
-    def checks_by_shard(self, routing: Routing, nshards: int) -> list[tuple[ShardId, Check]]:
-        """Return a check for every shard that can have a key in the range (R1).
+    def checks_by_shard(
+        self, routing: Routing, nshards: int, carriers: "Carriers | None" = None
+    ) -> list[tuple[ShardId, Check]]:
+        """Return checks that cover every shard that can have a key in the range (R1).
 
         A key that such a check ignores gets one of its own.
+
+        Args:
+            carriers: If given, each group gets one wide check instead of one for each shard.
         """
+        if carriers is None or pinned_shard(routing, self.key) is not None:
+            place, bitmaps = routing, dict.fromkeys(shards_of(self.key, routing, nshards), b"")
+        else:
+            place, bitmaps = carriers.carrier_of, carriers.bitmaps
         seen: dict[ShardId, list[tuple[bytes, int]]] = {}
         single: list[tuple[ShardId, Check]] = []
         for key, version in self.versions:
             if is_covered(key):
-                seen.setdefault(routing(key), []).append((key, version))
+                seen.setdefault(place(key), []).append((key, version))
             else:
                 single.append((routing(key), Check(CheckKind.VERSION, key, version)))
-        checks = dict.fromkeys(shards_of(self.key, routing, nshards), self._check(()))
-        checks.update({shard: self._check(versions) for shard, versions in seen.items()})
-        return [*checks.items(), *single]
+        checks = [(at, self._check(seen.get(at, ()), bitmap)) for at, bitmap in bitmaps.items()]
+        return checks + single
 
-    def _check(self, versions: Sequence[tuple[bytes, int]]) -> Check:
-        state = RangeState(self.start, self.end, len(versions), digest_of(versions))
+    def _check(self, versions: Sequence[tuple[bytes, int]], shards: bytes) -> Check:
+        state = RangeState(self.start, self.end, len(versions), digest_of(versions), shards)
         return Check(CheckKind.RANGE, self.key, state)
+
+
+class Carriers:
+    """The shard that takes each group's wide checks (`statemachine/wide_locks.py`).
+
+    Args:
+        owners: The group of each shard.
+        keys: The transaction's other keys. Their shards have parts anyway, so they are preferred.
+
+    Attributes:
+        bitmaps: The shards that each carrier covers.
+    """
+
+    def __init__(
+        self, routing: Routing, owners: tuple[GroupId, ...], keys: Sequence[bytes]
+    ) -> None:
+        groups = _bitmaps_by_group(owners)
+        by_group = {gid: shards_in(bitmap)[-1] for gid, bitmap in groups.items()}
+        by_group.update({owners[shard]: shard for shard in map(routing, keys)})
+        self._routing, self._owners, self._by_group = routing, owners, by_group
+        self.bitmaps = {shard: groups[gid] for gid, shard in by_group.items()}
+
+    def carrier_of(self, key: bytes) -> ShardId:
+        return self._by_group[self._owners[self._routing(key)]]
+
+
+@lru_cache(maxsize=4)
+def _bitmaps_by_group(owners: tuple[GroupId, ...]) -> Mapping[GroupId, bytes]:
+    groups: dict[GroupId, list[ShardId]] = {}
+    for shard, gid in enumerate(owners):
+        groups.setdefault(gid, []).append(ShardId(shard))
+    return {gid: bitmap_of(shards) for gid, shards in groups.items()}
 
 
 def shards_of(prefix: bytes, routing: Routing, nshards: int) -> Sequence[ShardId]:

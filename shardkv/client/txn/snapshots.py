@@ -24,7 +24,13 @@ from shardkv.client.engine.group_calls import Network
 from shardkv.client.engine.inner_forms import value_row
 from shardkv.client.engine.leaders import LeaderMoved
 from shardkv.client.engine.operations import LOCKED_SECONDS_MAX, LOCKED_SECONDS_MIN
-from shardkv.client.txn.optimistic import RetryPolicy, TransactionStore, transact
+from shardkv.client.selection import select
+from shardkv.client.txn.optimistic import (
+    RetryPolicy,
+    TransactionStore,
+    transact,
+)
+from shardkv.client.txn.ranges import to_range
 from shardkv.common.limits import SNAPSHOT_BYTES_MAX
 from shardkv.common.transactions import Version
 from shardkv.common.types import LOCKED, Row
@@ -45,6 +51,7 @@ from shardkv.protocol.kv import (
     encode_frame,
 )
 
+_new: Final = tuple.__new__  # Twice as fast as a NamedTuple's constructor.
 CALL_SECONDS: Final = 1.0
 CONCURRENT_READS: Final = 32
 CONFLICTS_MAX: Final = 2
@@ -104,18 +111,30 @@ async def _read_locked(
 async def snapshot_range(
     store: TransactionStore, prefix: Any, start: Any, end: Any, timeout: Any
 ) -> dict[bytes, Row]:
-    """Implement `AsyncStore.snapshot` for a range, as a transaction that only lists it.
+    """Implement `AsyncStore.snapshot` for a range.
+
+    One response of one group is a snapshot already. Any other range is listed by a transaction.
 
     The arguments are not validated yet, and narrower types would make the compiled build raise
     `TypeError` instead of `InvalidArgument`.
     """
+    client, read = store._internals, to_range(prefix, start, end)
+    policy, listed = client.retry_policy(timeout), None
+    shards = await client.range_shards(read.key, policy.remaining)
+    if len(set(client.engine.locate(shards).values())) == 1:
+        selection = select(prefix, start, end)
+        listed = await client.lists.read_at_once(selection, shards, policy.remaining)
     try:
-        listed = await transact(
-            store, lambda t: t.list(prefix, start=start, end=end), timeout, reserves_at_once=True
-        )
+        if listed is None:
+            listed = await transact(
+                store,
+                lambda t: t.list(prefix, start=start, end=end),
+                policy.remaining,
+                reserves_at_once=True,
+            )
     except OutcomeUnknown as unknown:  # It writes nothing.
         raise Unavailable(f"the snapshot was not confirmed: {unknown.cause or unknown}") from None
-    return {entry.key: value_row(entry.key, Row(entry.value, entry.version)) for entry in listed}
+    return {key: value_row(key, _new(Row, (value, version))) for key, version, value in listed}
 
 
 async def _read_all(

@@ -38,6 +38,7 @@ from shardkv.group.statemachine.rows import (
     record_shard,
 )
 from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.wide_locks import RELEASED
 from shardkv.protocol.commands import Finish
 from shardkv.protocol.recovery import ShardState
 
@@ -116,7 +117,7 @@ def settle(config: ShardConfig, groups: Mapping[GroupId, Reader]) -> dict[GroupI
         while parts := list(machine.prepared_parts()):  # Each pass finishes one piece of each.
             for shard, id_, _ in parts:
                 answer = machine.apply(Index(0), Finish(shard, id_, id_ in committed), settled[gid])
-                assert answer in (DONE, LOCKED), answer
+                assert answer in (DONE, RELEASED, LOCKED), answer
     return dict(settled)
 
 

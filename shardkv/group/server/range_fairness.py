@@ -10,6 +10,7 @@ from shardctrler.types import ShardId
 from shardkv.common.types import DEFERRED, DONE, LOCKED, Answer, Code
 from shardkv.group.server.reservations import Request, Reservations, key_span
 from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.wide_locks import meets_write_lock
 from shardkv.protocol.commands import (
     Addition,
     Batch,
@@ -75,7 +76,13 @@ class RangeFairness:
         else:
             tables = [shards[command.shard].txns]
         has_ticket = isinstance(command, Commit | Prepare) and command.ticket != 0
+        if has_ticket and self._meets_wide_lock(command, None):
+            return True
         return any(each.range_locks or (has_ticket and each.write_locks) for each in tables)
+
+    def _meets_wide_lock(self, command: Writer, own: TransactionId | None) -> bool:
+        shards = self._machine.shards
+        return any(meets_write_lock(shards, part.checks, own) for part in parts_of(command))
 
     def check(self, command: Writer) -> Answer | None:
         """Return the response that defers a new command, or None if it may be proposed."""
@@ -85,6 +92,7 @@ class RangeFairness:
             self.reservations.remove(request.writes[0])
         own = command.id if isinstance(command, Prepare) else None
         meets_lock = any(self._meets_lock(part, own) for part in parts)
+        meets_lock = meets_lock or self._meets_wide_lock(command, own)
         if self.reservations.admit(request, meets_lock=meets_lock):
             return None
         return deferral_of(command)

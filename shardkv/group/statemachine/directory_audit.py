@@ -5,6 +5,7 @@ from itertools import batched
 from typing import Final
 
 from raft.ports import Reader
+from shardkv.group.statemachine.index_audit import row_hash
 from shardkv.group.statemachine.key_directory import (
     COMPLETE,
     directory_row,
@@ -14,11 +15,11 @@ from shardkv.group.statemachine.key_directory import (
 from shardkv.group.statemachine.rows import DIRECTORY, RECORDS, decode_record, record_shard
 from shardkv.group.statemachine.shard import find_garbage, live_prefixes
 
-SLICE_ROWS: Final = 2048
+SLICE_ROWS: Final = 1024
 
 
 class DirectoryAudit:
-    """The check of one state. Its hashes never leave the process, so Python's own are enough."""
+    """The check of one state."""
 
     def __init__(self, rows: Reader) -> None:
         self._rows: Final = rows
@@ -32,12 +33,12 @@ class DirectoryAudit:
     def add(self, row_key: bytes, row: bytes) -> None:
         """Account for any live row."""
         if is_data_key(row_key):
-            self._balance += hash(directory_row(row_key, row))
+            self._balance += row_hash(*directory_row(row_key, row))
 
     def subtract_directory(self) -> Iterator[int]:
         """Account for the directory's rows, and yield the size of each slice of them in bytes."""
         for rows in batched(self._rows.range(*DIRECTORY), SLICE_ROWS, strict=False):
-            self._balance -= sum(map(hash, rows))
+            self._balance -= sum([row_hash(key, row) for key, row in rows])
             yield sum([len(key) + len(row) for key, row in rows])
 
 

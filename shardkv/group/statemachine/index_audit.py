@@ -43,16 +43,16 @@ class IndexAudit:
             head = head_of(key)
             if head is None or head not in balances:
                 return 0
-            balances[head] -= _hash(key, row)
+            balances[head] -= row_hash(key, row)
             return 1
         indexes = [index for index in self._indexes.covering(key) if index.head in balances]
         entries = self._indexes.entries(indexes, key, row[ROW_OVERHEAD_BYTES:]) if indexes else []
         header = row[:ROW_OVERHEAD_BYTES]
         for index, entry in zip(indexes, entries, strict=False):
-            balances[index.head] += _hash(entry, header + key)
+            balances[index.head] += row_hash(entry, header + key)
             if len(row) > PARSED_ROW_BYTES_MAX:
                 reverse = index.reverse_key(key, self._indexes.tag)
-                balances[index.head] += _hash(reverse, header + entry)
+                balances[index.head] += row_hash(reverse, header + entry)
         return len(indexes)
 
     def damaged(self) -> list[Index]:
@@ -60,5 +60,5 @@ class IndexAudit:
         return [self._indexes.by_head[head] for head, balance in self._balances.items() if balance]
 
 
-def _hash(key: bytes, row: bytes) -> int:
+def row_hash(key: bytes, row: bytes) -> int:
     return int.from_bytes(blake2b(len(key).to_bytes(4) + key + row, digest_size=16).digest())

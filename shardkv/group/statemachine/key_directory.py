@@ -27,9 +27,12 @@ depends on it. `rows.py` has the format.
 
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
+from struct import Struct
 from typing import Final
 
+from raft.disk.range_heads import small_rows
 from raft.disk.stored_rows import resolved, stored_rows
+from raft.disk.write_buffer import merge_writes
 from raft.ports import Reader, Rows, Write
 from shardkv.common.limits import GARBAGE_BYTES_MAX
 from shardkv.group.statemachine.rows import (
@@ -42,6 +45,7 @@ from shardkv.group.statemachine.rows import (
     decode_cursor,
     encode_cursor,
     parse_prefix,
+    row_version,
 )
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.protocol.indexes import ENTRY
@@ -52,6 +56,8 @@ COMPLETE: Final = GENERATIONS[1]
 """The cursor of a finished build."""
 _PREFIX: Final = DIRECTORY[0]
 _ENTRIES: Final = _PREFIX + ENTRY
+_SUMMARY: Final = Struct(f">{ROW_OVERHEAD_BYTES}sI")  # It truncates a row to its header.
+_STEP_ROWS_MIN: Final = 16
 _SHARD_ROWS: Final = GENERATIONS[0][0]
 _DATA: Final = DATA[0]
 _KIND_AT: Final = DATA_KEY_BYTES - 1
@@ -67,7 +73,7 @@ def directory_row(row_key: bytes, row: bytes) -> tuple[bytes, bytes]:
     An entry of an index keeps its value, the key of its record, so that a query need not read it.
     """
     key = _PREFIX + row_key[DATA_KEY_BYTES:]
-    return key, row if key.startswith(_ENTRIES) else row[:ROW_OVERHEAD_BYTES]
+    return key, row if key.startswith(_ENTRIES) else _SUMMARY.pack(row, len(row))
 
 
 def directory_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
@@ -78,16 +84,43 @@ def directory_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
 
 def record_writes(rows: Rows) -> None:
     """Add the changes of the directory to a batch (D1). Repeating this has no further effect."""
-    put = rows.put
+    put, summarize = rows.put, _SUMMARY.pack
     for row_key, row in rows.writes():
         # Every write comes here, so this repeats `is_data_key` and `directory_row` without calls.
         if row_key[0] == _SHARD_ROWS and row_key[_KIND_AT] == _DATA:
             key = _PREFIX + row_key[DATA_KEY_BYTES:]
             if type(row) is bytes:
-                put(key, row if key.startswith(_ENTRIES) else row[:ROW_OVERHEAD_BYTES])
+                put(key, row if key.startswith(_ENTRIES) else summarize(row, len(row)))
             else:
                 assert row is None, "no data row is lazy"
                 rows.delete(key)
+
+
+def read_in_batch(
+    rows: Rows, lo: bytes, hi: bytes, expected: int
+) -> Iterator[tuple[bytes, int, int]]:
+    """Yield each key of a range with its version and row size, while a batch is being applied.
+
+    Args:
+        expected: About how many keys the caller will take.
+    """
+    newer: list[Write] = []
+    for row_key, row in rows.writes():  # The directory gets these only at the end of the batch.
+        if is_data_key(row_key) and lo <= (key := row_key[DATA_KEY_BYTES:]) < hi:
+            newer.append((key, directory_row(row_key, row)[1] if type(row) is bytes else None))
+    stored = _read_in_steps(rows, *directory_range(lo, hi), max(expected, _STEP_ROWS_MIN))
+    for key, listed in merge_writes(stored, sorted(newer), reverse=False):
+        size = len(listed) if key.startswith(ENTRY) else int.from_bytes(listed[ROW_OVERHEAD_BYTES:])
+        yield key, row_version(key, listed), size
+
+
+def _read_in_steps(rows: Reader, lo: bytes, hi: bytes, step: int) -> Iterator[tuple[bytes, bytes]]:
+    while True:
+        keys, listed = small_rows(rows, lo, hi, step, len(_PREFIX))
+        yield from zip(keys, listed, strict=True)
+        if len(keys) < step:
+            return
+        lo = _PREFIX + keys[-1] + b"\0"
 
 
 def obsolete_rows(

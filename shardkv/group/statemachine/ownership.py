@@ -62,7 +62,7 @@ from shardkv.common.limits import (
     SLOTS,
 )
 from shardkv.common.types import DONE, NO_TRANSFER, Answer, Code
-from shardkv.group.statemachine import chunks, epochs, transitions
+from shardkv.group.statemachine import chunks, epochs, transitions, wide_locks
 from shardkv.group.statemachine.change_log import LATEST_BYTES_MAX
 from shardkv.group.statemachine.idempotency import IDEMPOTENCY_KEYS_MAX
 from shardkv.group.statemachine.indexes import IndexingRows
@@ -326,6 +326,7 @@ class OwnedShards:
 
         if not self._matches_history(config):
             return _BAD_COMMAND
+        wide_locks.narrow_all(self.shards, rows)
         if self._changes_uuid(config):
             self._skip_all_lost_ids(config.number, rows)
         for shard, owner in enumerate(config.shards):
@@ -605,6 +606,8 @@ class OwnedShards:
             self.shards[shard] = held
             self._refresh_shard(held, rows)
             held.check_versions_row(rows)
+        for carrier, part in wide_locks.wide_parts(self.shards, rows):
+            wide_locks.lock(self.shards, carrier, part)
         self._update_is_named()
         self._split_change_budget()
         alive = [prefix for held in self.shards for prefix in live_prefixes(held.id, held.record)]

@@ -102,7 +102,7 @@ def _plan_step(held: HeldShard, command: DeleteRange, rows: Reader, level: int) 
     examined = highest = 0
     bytes_left = command.keys_max * BYTES_PER_KEY
     is_blocked = resume is not None
-    has_locks = bool(txns.parts)
+    has_locks = txns.has_locks
     if lo < (end := min(hi, base + HIDDEN)):
         # If none of these rows is special, the loop below would delete them all, at twice the cost.
         # It then only continues behind them.

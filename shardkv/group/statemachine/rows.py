@@ -6,8 +6,8 @@ key (below group and install number)      value
 `c`                                       the group's feature level, the encoded configuration
 `j`                                       format, the row key at which the build of the key
                                           directory continues (`key_directory.py`)
-`k` key                                   a *directory row*: the format and the version of the key's
-                                          data row; for an entry of an index, the whole row
+`k` key                                   a *directory row*: the format, version and u32 size of the
+                                          key's data row; for an entry of an index, that row
 `r` u16 shard                             the `ShardRecord`: phase, numbers, transfer progress
 `s` u16 shard, u64 generation, `b` ...    the results of each session's batches (`batches.py`)
 `s` u16 shard, u64 generation, `d` key    client data: format, u64 version, the value

@@ -162,7 +162,7 @@ class HeldShard:
 
     def is_locked(self, rows: Reader, key: bytes) -> bool:
         """Return whether a lock keeps a key from being deleted."""
-        return bool(self.txns.parts) and self.has_conflict(rows, (), (BatchWrite(Op.DELETE, key),))
+        return self.txns.has_locks and self.has_conflict(rows, (), (BatchWrite(Op.DELETE, key),))
 
     def lock_entries(self, rows: Reader) -> None:
         """Derive the locks on entries from all prepared parts (I2 in `indexes.py`)."""
@@ -257,7 +257,7 @@ class HeldShard:
 
     def update_fast_paths(self) -> None:
         """Recompute the fast-path flags."""
-        self.can_fast_write = self.serves and self.changes is None and not self.txns.parts
+        self.can_fast_write = self.serves and self.changes is None and not self.txns.has_locks
         self.can_fast_read = self.serves and self.is_named and not self.txns.write_locks
 
     def refresh(self, rows: Reader, number: ConfigNumber) -> bool:

@@ -291,8 +291,8 @@ class StoreMachine(OwnedShards):
 
         Invariant (S4, S9): apart from the steps of its migration, a command changes a shard only
         while it is served here, and only through `track_changes`. This method ensures that for its
-        handlers, except for the two that check it themselves: `commit` may span several shards, and
-        `_raise_versions` also applies to a shard that awaits its configuration.
+        handlers, except for those that do so themselves: `commit` and `prepare` may span several
+        shards, and `_raise_versions` also applies to a shard that awaits its configuration.
         """
         if isinstance(command, Commit):
             return two_phase_commit.commit(self, held, command, rows)
@@ -304,6 +304,8 @@ class StoreMachine(OwnedShards):
             return DONE
         if not held.serves:
             return self.not_served(held)
+        if isinstance(command, Prepare):
+            return two_phase_commit.prepare(self, held, command, rows)
         rows = self.track_changes(held, rows)
         match command:
             case Batch():
@@ -315,8 +317,6 @@ class StoreMachine(OwnedShards):
             case TrackKeys():
                 held.history.track(rows, command.prefixes, held.highest_deleted)
                 return DONE
-            case Prepare():
-                return two_phase_commit.prepare(self, held, command, rows)
             case Finish():
                 return two_phase_commit.finish(self, held, command, rows)
             case ResolveOutcome():
@@ -361,7 +361,7 @@ class StoreMachine(OwnedShards):
             if not held.serves:
                 return self.not_served(held)
             rows = self.track_changes(held, rows)
-            if held.txns.parts:
+            if held.txns.has_locks:
                 locked = held.has_conflict(rows, (), (BatchWrite(op, key, value),))
         identity = command if len(key) + len(value) <= LAZY_DIGEST_BYTES_MAX else command.digest
         outcome = held.sessions.check(rows, session, seq, floor, identity)

@@ -10,7 +10,8 @@ slot, so that deleted rows do not build up a long range of tombstones:
                  checked keys, and [operation, key, value, version, ttl, due] for each write. The
                  format is 2 for a piece, which requires feature level 6, and otherwise 1. A part
                  that locks ranges has format 3, which requires level 8 and adds whether it is a
-                 piece, and [lo, hi or nil] for each range
+                 piece, and [lo, hi or nil] for each range. A wide part has format 4, which requires
+                 level 9 and also adds the bitmap of its shards
 `o` u16 slot     a commit record: format, transaction ID, the participant shards
 ===============  ===================================================================================
 """
@@ -38,7 +39,8 @@ _SLOT: Final = Struct(">H")
 _FORMAT: Final = 1
 _PIECE_FORMAT: Final = 2
 _RANGES_FORMAT: Final = 3
-_PART_FIELDS: Final = ((_FORMAT, 4), (_PIECE_FORMAT, 4), (_RANGES_FORMAT, 6))
+_WIDE_FORMAT: Final = 4
+_PART_FIELDS: Final = ((_FORMAT, 4), (_PIECE_FORMAT, 4), (_RANGES_FORMAT, 6), (_WIDE_FORMAT, 7))
 _COMMIT_RECORD_FIELDS: Final = ((_FORMAT, 2),)
 _RANGE: Final = CheckKind.RANGE
 CACHED_BYTES_MAX: Final = 1024
@@ -78,6 +80,8 @@ class PreparedPart(NamedTuple):
     is_piece: bool = False
     ranges: tuple[Span, ...] = ()
     """The ranges that it has checked."""
+    shards: bytes = b""
+    """If it is wide, the bitmap of the shards in which it locks them (`wide_locks.py`)."""
 
     def encode(self) -> bytes:
         return encode_part(self)
@@ -152,6 +156,11 @@ class TransactionTable:
 
     # Locks
 
+    @property
+    def has_locks(self) -> bool:
+        """Whether anything is locked, by a part of this shard or by a wide part of another."""
+        return bool(self.parts or self.range_locks)
+
     def is_locked(self, key: bytes) -> bool:
         """Return whether the key is locked, so that a write to it must wait."""
         return key in self.write_locks or key in self._read_locks or self.is_range_locked(key)
@@ -190,7 +199,7 @@ class TransactionTable:
         Args:
             own: The transaction's ID, if the shard may hold other pieces of it.
         """
-        if not self.parts:
+        if not (self.parts or self.range_locks):
             return False
         written, checked = self.write_locks, self._read_locks
         return bool(
@@ -360,16 +369,18 @@ def encode_part(part: PreparedPart) -> bytes:
     if not part.ranges:
         return msgpack.packb((_PIECE_FORMAT if part.is_piece else _FORMAT, *part[:4]))
     ranges = [(lo, None if hi == KEYS_END else hi) for lo, hi in part.ranges]
+    if part.shards:
+        return msgpack.packb((_WIDE_FORMAT, *part[:5], ranges, part.shards))
     return msgpack.packb((_RANGES_FORMAT, *part[:5], ranges))
 
 
 def decode_part(key: bytes, row: bytes) -> PreparedPart:
     version, id_, home_floor, checked, writes, *more = unpack_fields(key, row, _PART_FIELDS)
     prepared = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
-    is_piece, bounds = more or (version == _PIECE_FORMAT, ())
+    is_piece, bounds, *shards = more or (version == _PIECE_FORMAT, ())
     ranges = tuple([(lo, KEYS_END if hi is None else hi) for lo, hi in bounds])
     return PreparedPart(
-        _decode_id(id_), home_floor, tuple(checked), tuple(prepared), is_piece, ranges
+        _decode_id(id_), home_floor, tuple(checked), tuple(prepared), is_piece, ranges, *shards
     )
 
 

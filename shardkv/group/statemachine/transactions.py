@@ -28,7 +28,6 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 from raft.disk.overlay import Overlay
-from raft.disk.range_heads import Range
 from raft.ports import Reader, Rows
 from shardkv.common.limits import INTEGER_MAX
 from shardkv.common.types import ABSENT, Answer, Code
@@ -47,7 +46,6 @@ from shardkv.protocol.commands import (
     NO_STAMP,
     Addition,
     BatchWrite,
-    Check,
     CheckKind,
     Commit,
     Op,
@@ -56,7 +54,6 @@ from shardkv.protocol.commands import (
     Removal,
 )
 from shardkv.protocol.integers import parse_integer
-from shardkv.protocol.range_checks import Span, checked_spans
 
 _VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
 _OK: Final = Code.OK
@@ -242,41 +239,25 @@ def _add(machine: OwnedShards, held: HeldShard, addition: Addition, rows: Rows) 
     return Answer(code, (*versions, abs(total), int(total < 0)))
 
 
-def failed_check(machine: OwnedShards, parts: Sequence[Participant], rows: Reader) -> Answer | None:
+def failed_check(machine: OwnedShards, parts: Sequence[Participant], rows: Rows) -> Answer | None:
     """Return the rejection for the first check that fails, or None if all hold.
 
     A check's position counts the checks of all earlier parts.
     """
-    at = range_at = 0
+    at = 0
     ranges: RangeChecker | None = None
     for shard, checks, _ in parts:
         for kind, key, operand in checks:
             if isinstance(operand, RangeState):
-                ranges = ranges or RangeChecker(rows, _checked_rows(machine, parts))
-                code = ranges.check(range_at, operand)
-                if code is not _OK:
+                ranges = ranges or RangeChecker(machine, rows, parts)
+                if (code := ranges.check(key, operand)) is not _OK:
                     return Answer(code, (at, 0) if code is Code.CHECK_FAILED else ())
-                range_at += 1
             else:
                 row_key = machine.shards[shard].data_prefix + key
                 if (version := _failing_version(rows, row_key, kind, operand)) is not None:
                     return Answer(Code.CHECK_FAILED, (at, version))
             at += 1
     return None
-
-
-def _checked_rows(machine: OwnedShards, parts: Sequence[Participant]) -> list[Range]:
-    """Return the row keys that bound each range check."""
-    found: list[Range] = []
-    last: Sequence[Check] = ()
-    spans: Sequence[Span] = ()
-    for shard, checks, _ in parts:
-        if checks is not last:  # The shards without keys share their checks (`write_codec.py`).
-            last, spans = checks, checked_spans(checks)
-        base = machine.shards[shard].data_prefix
-        for lo, hi in spans:
-            found.append((base + lo, base + hi))
-    return found
 
 
 def _failing_version(

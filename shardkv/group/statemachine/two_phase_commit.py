@@ -57,8 +57,9 @@ READ (key was checked)     allowed    waits          allowed              reject
 WRITE (write is pending)   waits      waits          rejected             rejected
 =========================  =========  =============  ===================  ===================
 
-A checked range has a READ lock on all of its keys, present or not (`range_checks.py`). A
-write also locks the entries of its key (`indexes.py`).
+A checked range has a READ lock on all of its keys, present or not (`range_checks.py`), and a
+part can hold it for all shards of its group (`wide_locks.py`). A write also locks the entries of
+its key (`indexes.py`).
 
 A transaction within one group is a `Commit` without participants (`transactions.py`).
 `transaction_table.py` stores the prepared parts, locks and commit records.
@@ -72,7 +73,7 @@ from raft.host.sessions import RecordedResult, SequenceCheck
 from raft.ports import Rows
 from shardctrler.machine import SESSIONS_SKIPPED
 from shardkv.common.types import DONE, LOCKED, Answer, Code, SessionId
-from shardkv.group.statemachine import execution, index_builds, transactions
+from shardkv.group.statemachine import execution, index_builds, transactions, wide_locks
 from shardkv.group.statemachine.old_rules import TTL_AT_FINISH_LEVEL
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
@@ -101,6 +102,7 @@ from shardkv.protocol.commands import (
 )
 from shardkv.protocol.files import GUARD
 from shardkv.protocol.range_checks import checked_spans
+from shardkv.protocol.wide_checks import wide_shards
 
 _LOCK_CONFLICT: Final = Answer(Code.LOCK_CONFLICT)
 _OK: Final = Code.OK  # looking up an enum member takes 60 ns
@@ -127,7 +129,9 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
     for part in command.parts:
         if part.shard >= machine.nshards or not machine.shards[part.shard].serves:
             return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
-    if _has_lock_conflict(machine, command.parts, rows):
+        if command.ticket and (elsewhere := wide_locks.check_local(machine.shards, part.checks)):
+            return elsewhere
+    if _has_lock_conflict(machine, command, rows):
         if not participants:
             return LOCKED
         answer = _LOCK_CONFLICT
@@ -149,11 +153,13 @@ def commit(machine: OwnedShards, home: HeldShard, command: Commit, rows: Rows) -
     return answer
 
 
-def _has_lock_conflict(machine: OwnedShards, parts: Sequence[Participant], rows: Rows) -> bool:
+def _has_lock_conflict(machine: OwnedShards, command: Commit, rows: Rows) -> bool:
     shards = machine.shards
-    for shard, checks, writes in parts:
+    for shard, checks, writes in command.parts:
         held = shards[shard]
-        if held.txns.parts and held.has_conflict(rows, checks, writes):
+        if not held.can_fast_write and held.has_conflict(rows, checks, writes):
+            return True
+        if command.ticket and wide_locks.meets_write_lock(shards, checks, None):
             return True
     return False
 
@@ -273,29 +279,40 @@ def prepare(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows)
     id_ = command.id
     if id_.home >= machine.nshards or id_.seq >= command.home_floor + machine.window:
         return Answer(Code.BAD_COMMAND)  # the home shard could never resolve it
-    identity = PreparedId(command.id)
-    if (earlier := execution.earlier_result(machine, held, command, identity, rows)) is not None:
+    identity, tracked = PreparedId(command.id), machine.track_changes(held, rows)
+    if (earlier := execution.earlier_result(machine, held, command, identity, tracked)) is not None:
         return earlier
     if _predates_recovery(held, command.session, rows):
         return Answer(Code.SESSION_EXPIRED)
-    answer = _prepare_part(machine, held, command, rows)
-    execution.record_result(held, command, identity, answer, rows)
+    answer = _reject_part(machine, held, command, rows) or _add_part(
+        machine, held, command, tracked
+    )
+    execution.record_result(held, command, identity, answer, tracked)
     return answer
 
 
-def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
-    """Validate and store a prepared part. The result's details are as for a `Commit`."""
-    txns = held.txns
-    id_ = command.id
-    writes = command.writes
-    is_piece = command.is_piece
-    if not txns.can_add_part(id_, is_piece) or held.has_conflict(rows, command.checks, writes, id_):
+def _reject_part(
+    machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows
+) -> Answer | None:
+    """Return why a part cannot be prepared, whatever its writes would do. This writes nothing."""
+    id_, checks, writes = command.id, command.checks, command.writes
+    if (elsewhere := wide_locks.check_local(machine.shards, checks)) is not None:
+        return elsewhere
+    if (
+        not held.txns.can_add_part(id_, command.is_piece)
+        or held.has_conflict(rows, checks, writes, id_)
+        or wide_locks.meets_write_lock(machine.shards, checks, id_)
+    ):
         return _LOCK_CONFLICT
     rejection = transactions.failed_check(machine, (command.part,), rows)
     if rejection is None and command.ticket:
-        rejection = index_builds.check_index_writes(machine, held, writes, rows)
-    if rejection is not None:
-        return rejection
+        return index_builds.check_index_writes(machine, held, writes, rows)
+    return rejection
+
+
+def _add_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows: Rows) -> Answer:
+    """Try the writes and store a prepared part. The result's details are as for a `Commit`."""
+    txns, writes = held.txns, command.writes
     highest = held.highest, held.highest_deleted
     details: list[int] = []
     prepared: list[PreparedWrite] = []
@@ -319,8 +336,11 @@ def _prepare_part(machine: OwnedShards, held: HeldShard, command: Prepare, rows:
         held.store_versions(rows)
     checked = tuple(sorted({key for kind, key, _ in command.checks if kind is not _RANGE}))
     ranges = tuple(checked_spans(command.checks)) if command.ticket else ()
-    part = PreparedPart(id_, command.home_floor, checked, tuple(prepared), is_piece, ranges)
+    locked = command.is_piece, ranges, wide_shards(command.checks) if ranges else b""
+    part = PreparedPart(command.id, command.home_floor, checked, tuple(prepared), *locked)
     txns.add_part(rows, part)
+    if part.shards:
+        wide_locks.lock(machine.shards, held, part)
     if held.indexes.prefixes:
         txns.lock_entries(part, held.indexes.affected_entries(rows, part.writes))  # I2
     held.update_fast_paths()
@@ -360,6 +380,9 @@ def finish(machine: OwnedShards, held: HeldShard, command: Finish, rows: Rows) -
                     _apply_prepared_write(held, write, rows, machine.level)
         if part.is_piece and command.id in held.txns.parts:
             return LOCKED  # the sender repeats the command for the next piece
+        if part.shards:
+            wide_locks.unlock(machine.shards, held, part)
+            return wide_locks.RELEASED
     return DONE
 
 

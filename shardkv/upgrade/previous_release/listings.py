@@ -26,6 +26,7 @@ from shardkv.group.server.read_service import ReadService
 from shardkv.group.server.service import decode_or_refuse
 from shardkv.protocol.causal_tokens import NO_POSITION
 from shardkv.protocol.fields import array, as_tuple, list_of
+from shardkv.protocol.indexes import ENTRY
 from shardkv.protocol.kv import FORMAT, message, pack, unpack
 from shardkv.protocol.list_pages import (
     LIST,
@@ -141,6 +142,8 @@ class _TranslatingTransport:
             if error.code != "UNIMPLEMENTED":
                 raise
         request = decode_list(body)
+        if request.extra is Extra.COUNT and request.prefix.startswith(ENTRY):
+            raise Refused("UNAVAILABLE", "a node of 0.9.0 cannot count the entries of an index")
         older = annotate(_METHODS[request.extra], method.priority, method.deadline)
         reply = await self._transport.call(to, older, _encode_request(request), timeout=timeout)
         return _translate_reply(request.extra, reply)

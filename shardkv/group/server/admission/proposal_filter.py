@@ -23,6 +23,7 @@ from shardkv.group.server.admission.lost_writes import LossGate
 from shardkv.group.server.range_fairness import RangeFairness, Writer, deferral_of
 from shardkv.group.statemachine.old_rules import USER_KEYS_LEVEL, level_needed
 from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.group.statemachine.wide_locks import check_local
 from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.protocol.commands import (
     Addition,
@@ -156,6 +157,10 @@ class ProposalFilter:
             for part in command.parts[1:]:
                 if not self._machine.serves(part.shard):
                     return Answer(Code.SHARD_NOT_LOCAL, (part.shard,))
+        if isinstance(command, Commit | Prepare) and command.ticket:
+            for _, checks, _ in parts_of(command):
+                if (elsewhere := check_local(self._machine.shards, checks)) is not None:
+                    return elsewhere
         if self.losses.holds_back(command):
             return deferral_of(command)
         if self.fairness.is_relevant(command):

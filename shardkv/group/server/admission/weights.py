@@ -31,6 +31,7 @@ from shardkv.protocol.commands import (
     unlocks_keys,
 )
 from shardkv.protocol.kv import FailureReason, Proposal, Result
+from shardkv.protocol.wide_checks import shards_in
 
 IN_FLIGHT_WEIGHT_MAX: Final = 1024 * 1024
 """The weight of 16 full entries, behind which any other write may have to wait."""
@@ -58,6 +59,7 @@ def checked_rows(command: ClientRequest) -> tuple[int, int]:
         for _, _, state in checks:
             if isinstance(state, RangeState):
                 keys += state.keys
+                seeks += len(shards_in(state.shards)[1:])  # A replica may have no directory.
     return seeks, keys
 
 

@@ -5,57 +5,24 @@ from random import Random
 
 import pytest
 
-from raft.disk.overlay import Overlay
-from shardkv.group.server.directory_keeper import FIRST_STEP_ROWS, DirectoryKeeper
+from shardkv.group.server.directory_keeper import FIRST_STEP_ROWS
 from shardkv.group.statemachine.digests import DirectoryMismatch, digests
 from shardkv.group.statemachine.rows import DERIVED, DIRECTORY, RowDamaged, after_prefix
-from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Batch, Chunk, Mutation, OpenSession, RaiseFeatureLevel
 from tests.support import migration_model
-from tests.support.memory_rows import MemoryRows
+from tests.support.kept_replica import KeptReplica
 from tests.support.seeds import some
 from tests.support.stores import S0, A, configures, delete, put
 
 
-class Replica:
-    """A state machine with the keeper of its directory, driven as a Raft replica drives them."""
-
-    def __init__(self, gid=A):
-        self.gid, self.rows, self.index, self.has_disk_space = gid, MemoryRows(), 0, True
-        self.restart()
-
-    def restart(self):
-        self.machine = StoreMachine(self.gid, 4)
-        self.keeper = DirectoryKeeper(self.machine, lambda: self.has_disk_space)
-        self.machine.reload(self.rows)
-        self.keeper.reload(self.rows)
-
-    def apply(self, *entries):
-        """Apply several entries, each a sequence of commands, as one batch."""
-        overlay = Overlay(self.rows)
-        for commands in entries:
-            self.index += 1
-            for command in commands:
-                self.machine.apply(self.index, command, overlay)
-        self.keeper.after_batch(overlay)
-        self.rows.write(overlay.writes())
-
-    def work(self, rows_max):
-        writes = self.keeper.background_writes(self.rows, rows_max)
-        self.rows.write(writes)
-        return bool(writes)
-
-    def finish_work(self):
-        while self.work(100):
-            pass
-
+class Replica(KeptReplica):
     def directory(self):
         return [(key[1:], row) for key, row in self.rows.range(*DIRECTORY)]
 
     def scanned(self):
-        """Return each live key with its row's format and version."""
+        """Return each live key with its row's format, version and size."""
         return sorted(
-            (key[12:], row[:9])
+            (key[12:], row[:9] + len(row).to_bytes(4))
             for held in self.machine.shards
             if held.record.generation
             for key, row in self.rows.range(held.data_prefix, after_prefix(held.data_prefix))

@@ -489,7 +489,7 @@ def parts_have_no_change_rows(patch: pytest.MonkeyPatch) -> None:
 
 def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
     """A replica that restarts would reuse the reserved versions for other values."""
-    keep = two_phase_commit._prepare_part
+    keep = two_phase_commit._add_part
 
     def broken(self: StoreMachine, held: HeldShard, command: Prepare, rows: Any) -> Answer:
         before = rows.get(held.versions_key)
@@ -498,7 +498,7 @@ def reserved_versions_are_not_stored(patch: pytest.MonkeyPatch) -> None:
             rows.put(held.versions_key, before)
         return answer
 
-    patch.setattr(two_phase_commit, "_prepare_part", broken)
+    patch.setattr(two_phase_commit, "_add_part", broken)
 
 
 @pytest.mark.parametrize(
