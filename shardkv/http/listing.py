@@ -15,7 +15,16 @@ from shardkv.common.limits import INTEGER_MAX, PAGE_ROWS_MAX
 from shardkv.errors import ShardKVError
 from shardkv.http.context import SESSION, RequestContext
 from shardkv.http.problems import BadRequest, Problem, internal_error, problem_of
-from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_line, json_reply, row_document
+from shardkv.http.replies import (
+    NDJSON,
+    Reply,
+    StreamingReply,
+    encode_json,
+    encoded_field,
+    encoded_json_reply,
+    json_line,
+    json_reply,
+)
 from shardkv.http.requests import (
     JSON,
     decode_text,
@@ -27,7 +36,7 @@ from shardkv.http.requests import (
 )
 from shardkv.protocol.lists import ListEntry
 
-_PIECE_BYTES: Final = 16 * 1024
+_PIECE_BYTES: Final = 64 * 1024
 """Lines are buffered until they reach this size, and then sent together."""
 
 
@@ -57,7 +66,8 @@ async def list_(request: RequestContext) -> Reply | StreamingReply:
     )
 
     def encode() -> Reply:
-        return json_reply({"keys": [_entry_json(row) for row in page.rows], "token": page.token})
+        keys = ",".join(map(_entry_json, page.rows)).encode()
+        return encoded_json_reply(b'{"keys":[%b],"token":%b}' % (keys, encode_json(page.token)))
 
     return await request.state.encoding.run(encode, Caller(request.client))
 
@@ -87,7 +97,7 @@ async def _iter_lines(
     try:
         row = first
         while row is not None:
-            line = json_line(_entry_json(row))
+            line = f"{_entry_json(row)}\n".encode()
             lines.append(line)
             count, size = count + 1, size + len(line)
             if size >= _PIECE_BYTES:
@@ -104,9 +114,14 @@ async def _iter_lines(
     yield b"".join(lines)
 
 
-def _entry_json(row: ListEntry) -> dict[str, Any]:
-    """Like `row_document`, but mark common prefixes. Outside listings, version 0 means absent."""
-    document = row_document(row)
-    if row.is_prefix:
-        document["is_prefix"] = True
-    return document
+def _entry_json(row: ListEntry) -> str:
+    """Encode `row_document`, and mark common prefixes. Outside listings, version 0 means absent.
+
+    A JSON encoder takes three times as long for each row.
+    """
+    key, version, value = row
+    if value is not None:
+        rest = f",{encoded_field('value', value)}"
+    else:
+        rest = ',"is_prefix":true' if row.is_prefix else ""
+    return f'{{{encoded_field("key", key)},"version":{version}{rest}}}'

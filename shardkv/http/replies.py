@@ -75,7 +75,11 @@ def problem_reply(problem: Problem) -> Reply:
 
 
 def json_reply(document: object, status: int = 200, headers: Headers = ()) -> Reply:
-    return Reply(status, _ENCODER.encode(document).encode(), (*_JSON_HEADERS, *headers))
+    return encoded_json_reply(encode_json(document), status, headers)
+
+
+def encoded_json_reply(body: bytes, status: int = 200, headers: Headers = ()) -> Reply:
+    return Reply(status, body, (*_JSON_HEADERS, *headers))
 
 
 def event_stream_retry_reply(refusal: Reply) -> Reply:
@@ -204,3 +208,11 @@ def bytes_field(name: str, data: bytes) -> dict[str, str]:
         return {name: data.decode()}
     except UnicodeDecodeError:
         return {f"{name}_base64": b64encode(data).decode()}
+
+
+def encoded_field(name: str, data: bytes) -> str:
+    """Return `bytes_field` as JSON text, without braces."""
+    try:
+        return f'"{name}":{_quoted(data.decode())}'
+    except UnicodeDecodeError:
+        return f'"{name}_base64":"{b64encode(data).decode()}"'
