@@ -30,7 +30,9 @@ from labrpc.limits import CLIENT
 from labrpc.system.clocks import monotonic_with_suspend
 from labrpc.system.support import IS_CLIENT_ONLY, needs_wsl
 from labrpc.transport import Address
+from raft.types import GroupId
 from shardctrler.client import ControllerClient
+from shardctrler.types import CONTROLLER
 from shardkv.client import simulation_hooks
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.internals import internals_of
@@ -403,7 +405,9 @@ async def connected(
     transport = found.transport
     closing.push_async_callback(transport.close)
     rng = SystemRandom()  # File IDs must be unpredictable: knowing one is enough to read the file.
-    controller = ControllerClient(transport, [Address(address) for address in addresses], rng)
+    leaders = {GroupId(gid): address for gid, address in found.leaders}
+    seeds = [Address(address) for address in addresses]
+    controller = ControllerClient(transport, seeds, rng, leader=leaders.pop(CONTROLLER, None))
     closing.push_async_callback(controller.close)
     kv = store_factory(tracer_provider, make)(
         transport,
@@ -418,6 +422,7 @@ async def connected(
     )
     closing.push_async_callback(internals_of(kv).stop)
     internals_of(kv).engine.shared.endpoints = endpoints
+    internals_of(kv).engine.shared.leaders.known.update(leaders)
     if store is not None:
         _use_shared_store(kv, store, found, is_traced=tracer_provider is not None)
     try:
@@ -494,4 +499,4 @@ async def _log_in(
         except BaseException:
             await transport.close()
             raise
-    return Connection(found.cluster, transport, new_transport)
+    return Connection(found.cluster, transport, new_transport, found.leaders)

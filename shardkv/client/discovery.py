@@ -46,6 +46,8 @@ class Connection(NamedTuple):
     cluster: bytes
     transport: Transport
     new_transport: Callable[[], Transport]
+    leaders: tuple[tuple[int, Address], ...] = ()
+    """See `ClusterInfo.leaders`. Each wrong guess of a leader would cost a connection."""
 
 
 def check_not_simulated() -> None:
@@ -137,7 +139,7 @@ def _only_cluster(addresses: Sequence[str], found: Mapping[str, ClusterInfo]) ->
             f"not the cluster of {addresses.source}; stop that cluster and start this one, or "
             "specify the endpoints to use that cluster"
         )
-    return answer
+    return answer._replace(leaders=tuple([one for info in found.values() for one in info.leaders]))
 
 
 def _describe_failure(error: RpcError) -> str:

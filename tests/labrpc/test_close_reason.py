@@ -40,7 +40,7 @@ async def write_upgrade_marker(stream: Stream, proxy: Wire) -> None:
         close_unnoticed(proxy)
         return DirectConnection()
 
-    stream.upgrade_when(connect)
+    stream.upgrade_when(connect, 0)
     await stream.for_each(pytest.fail)
 
 

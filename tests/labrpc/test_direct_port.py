@@ -13,6 +13,7 @@ import pytest
 
 from labrpc.errors import AddressInUse
 from labrpc.grpc import addresses
+from labrpc.grpc.client.client import EXCHANGE, UPGRADE_AT_CALL
 from labrpc.grpc.direct import direct_port
 from labrpc.grpc.direct.direct import KEY_BYTES, DirectConnectFailed, DirectConnection, connect
 from labrpc.grpc.direct.direct_port import DirectOffer, DirectPort
@@ -140,17 +141,34 @@ def test_connections_over_the_direct_limit_fall_back_to_grpc(go: Run, taken: lis
         async with server(limits=PortLimits(connections_max=1), echo=echo) as peer, client() as me:
             peer.listen(got.append)
             assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
+            await until(lambda: taken)
             assert me.channel(peer.address).send(b"frame")
             await until(lambda: got)
             assert len(taken) == 1
 
         # A closed connection frees its slot.
         async with server(limits=PortLimits(connections_max=1), echo=echo) as peer:
-            for _ in range(2):
+            for count in (2, 3):
                 async with client() as me:
                     assert await me.call(peer.address, "echo", b"abc", timeout=5) == b"abc"
+                    await until(lambda count=count: len(taken) == count)
                 await until(lambda: peer.server.wire.direct.has_capacity)
             assert len(taken) == 3
+
+    go(scenario())
+
+
+def test_a_stream_dials_no_direct_connection_for_its_first_calls(
+    go: Run, taken: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("labrpc.grpc.transport.EXCHANGE", EXCHANGE._replace(upgrade_delay=3600))
+
+    async def scenario() -> None:
+        async with server(echo=echo) as peer, client() as me:
+            for _ in range(UPGRADE_AT_CALL):
+                assert not taken
+                await me.call(peer.address, "echo", b"", timeout=5)
+            await until(lambda: taken)
 
     go(scenario())
 
@@ -178,6 +196,7 @@ def test_wildcard_bind_accepts_ipv4_and_ipv6(
             for host in (HOST, "[::1]"):
                 to = Address(f"{host}:{number}")
                 assert await me.call(to, "echo", b"abc", timeout=5) == b"abc"
+            await until(lambda: len(taken) == 2)
         await peer.close()
 
     go(scenario())

@@ -40,8 +40,11 @@ EXCHANGE: Final = StreamKind(
     "/labrpc.v1.Calls/Exchange",
     lambda hello: wire.Requests(hello=hello).SerializeToString(),
     lambda message: wire.Answers.FromString(message).hello,
+    upgrade_delay=0.02,
 )
 
+UPGRADE_AT_CALL: Final = 3
+"""A client that only fetches the configuration and one key opens no direct connection."""
 _DEADLINE_SECONDS_MAX: Final = float((2**32 - 1) // 1000)
 _TRANSFER_INTERVALS_MAX: Final = 20  # enough for the largest message at 64 KiB/s
 _ENVELOPE_BYTES: Final = 32  # approximate overhead of a request besides its method and body
@@ -113,6 +116,8 @@ class CallStream:
         )
         loop = asyncio.get_running_loop()
         self.call_count += 1
+        if self.call_count == UPGRADE_AT_CALL and self._stream is not None:
+            self._stream.upgrade_now()
         if self._connects_first and self._stream is None:
             opened = self._opening = self._opening or loop.create_future()
             self._task = self._task or loop.create_task(self._run())

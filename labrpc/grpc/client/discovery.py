@@ -30,6 +30,8 @@ class ClusterInfo(NamedTuple):
     """The cluster's password salt, or empty if it has no users."""
     is_protected: bool = False
     """Whether the cluster requires authentication for every operation."""
+    leaders: tuple[tuple[int, Address], ...] = ()
+    """Groups with the address at which their leader responded, if the node shows its status."""
 
 
 async def fetch_cluster_info(
@@ -69,4 +71,5 @@ async def fetch_cluster_info(
                     "node's client port"
                 )
             raise Refused(code, details) from None
-    return ClusterInfo(reply.cluster, reply.salt, reply.protected)
+    leaders = tuple([(group.gid, address) for group in reply.groups if group.role == "leader"])
+    return ClusterInfo(reply.cluster, reply.salt, reply.protected, leaders)

@@ -1,5 +1,6 @@
 """The frames of HTTP/2 (RFC 9113), as far as a gRPC client needs them."""
 
+from functools import lru_cache
 from struct import Struct
 from typing import Final
 
@@ -47,6 +48,7 @@ CLIENT_START: Final = (
 """The first bytes that a client sends on a connection."""
 
 
+@lru_cache
 def request_headers(address: str, method: str, *, is_tls: bool) -> bytes:
     """Encode the headers of a call. They never enter the server's HPACK table, so need no state."""
     fields = {

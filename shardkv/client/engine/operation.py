@@ -518,7 +518,7 @@ class ShardSessions[E]:
             self._finished_waiters = 0
         self.cancel_unneeded_open()
 
-    def cancel_unneeded_open(self) -> None:
+    def cancel_unneeded_open(self, _: object = None) -> None:
         """Cancel the request for another session if no write waits for it."""
         if not self.waiting and self.opening is not None:
             self.opening.future.cancel()

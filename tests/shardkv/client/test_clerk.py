@@ -4,6 +4,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from itertools import count
 from random import Random
 from typing import Any
 
@@ -455,6 +456,60 @@ def test_open_session_is_not_retried_without_waiting_writes(fate: Fate) -> None:
         assert await clerk.put(KEY, b"w") == 1
 
     with_clerk(scenario)
+
+
+def shards_opened(store: FakeStore) -> list[list[int]]:
+    """Return the shards of each frame that opens sessions."""
+    commands = [
+        [each.command for each in frame.operations if isinstance(each, Proposal)]
+        for _, frame in store.frames
+    ]
+    opened = [[c.shard for c in each if isinstance(c, OpenSession)] for each in commands]
+    return [sorted(shards) for shards in opened if shards]
+
+
+def key_in(store: FakeStore, shard: int) -> bytes:
+    return next(key for number in count() if store.routing(key := b"%d" % number) == shard)
+
+
+def test_third_new_shard_opens_the_sessions_of_its_whole_group_in_one_frame() -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
+        for shard in range(8):
+            await clerk.put(key_in(store, shard), b"v")
+
+        assert shards_opened(store) == [[0], [1], [2, 4, 6], [3, 5, 7]]
+
+    with_clerk(scenario, FakeStore(nshards=8))
+
+
+def test_one_burst_of_writes_opens_no_session_in_other_shards() -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
+        keys = [key_in(store, shard) for shard in range(3)] * (3 * SESSION_WINDOW)
+        await asyncio.gather(*[clerk.put(key, b"v") for key in keys])
+
+        assert {shard for frame in shards_opened(store) for shard in frame} == {0, 1, 2}
+
+    with_clerk(scenario, FakeStore(nshards=8))
+
+
+@pytest.mark.parametrize("fate", [Fate.REQUEST_LOST, Fate.REPLY_LOST, Fate.BUSY])
+def test_sessions_opened_in_advance_are_not_retried_without_waiting_writes(fate: Fate) -> None:
+    async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
+        for shard in range(2):
+            await clerk.put(key_in(store, shard), b"v")
+        store.fates.extend([fate] * 100)
+        with pytest.raises(Unavailable):
+            await clerk.put(key_in(store, 2), b"v", timeout=0.5)
+        await asyncio.sleep(2.0)  # let in-flight frames return
+        frames = len(store.frames)
+
+        await asyncio.sleep(60.0)
+
+        assert len(store.frames) == frames
+        store.fates.clear()
+        await clerk.put(key_in(store, 4), b"w")
+
+    with_clerk(scenario, FakeStore(nshards=8))
 
 
 def test_session_opened_for_cancelled_write_is_reused() -> None:

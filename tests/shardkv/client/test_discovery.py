@@ -21,6 +21,7 @@ from labrpc.transport import Address
 from shardkv import aio
 from shardkv.client import discovery
 from shardkv.client.discovery import ClusterMismatch, find_cluster
+from shardkv.client.internals import internals_of
 from shardkv.errors import InvalidArgument, ShardKVError, Unavailable
 from shardkv.settings.tls import TlsFiles
 from tests.support.ports import free_port
@@ -33,14 +34,15 @@ DEAD = f"127.0.0.1:{free_port()}"
 class Speaks:
     """A node that only reports its cluster ID."""
 
-    def __init__(self, cluster: bytes) -> None:
+    def __init__(self, cluster: bytes, *groups: kv.GroupStatus) -> None:
         self._cluster = cluster
+        self._groups = groups
 
     async def authorize(self, method: str, asking: object) -> "Speaks":
         return self
 
     async def status(self, request: kv.StatusRequest, timeout: float) -> kv.StatusReply:
-        return kv.StatusReply(cluster=self._cluster)
+        return kv.StatusReply(cluster=self._cluster, groups=self._groups)
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[NoReturn]]:
         async def never(*_: object) -> NoReturn:
@@ -50,13 +52,31 @@ class Speaks:
 
 
 @asynccontextmanager
-async def node_of(cluster: bytes) -> AsyncIterator[Address]:
+async def node_of(cluster: bytes, *groups: kv.GroupStatus) -> AsyncIterator[Address]:
     transport = GrpcTransport(cluster, "n", address=Address("127.0.0.1:0"))
-    transport.serve_kv(Speaks(cluster))
+    transport.serve_kv(Speaks(cluster, *groups))
     try:
         yield await transport.start()
     finally:
         await transport.close()
+
+
+@pytest.mark.slow
+def test_a_new_client_knows_the_leaders_among_its_endpoints() -> None:
+    def roles(*names: str) -> list[kv.GroupStatus]:
+        return [kv.GroupStatus(gid=gid, role=name) for gid, name in enumerate(names)]
+
+    async def scenario() -> None:
+        async with (
+            node_of(ONE, *roles("follower", "leader")) as first,
+            node_of(ONE, *roles("leader", "follower")) as second,
+            shardkv.aio.connect([first, second]) as store,
+        ):
+            shared = internals_of(store).engine.shared
+
+            assert (shared.view.controller.leader, shared.leaders.known) == (second, {1: first})
+
+    run_steadily(scenario())
 
 
 @pytest.mark.slow
