@@ -29,10 +29,6 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from labrpc.limits import CLIENT
 from labrpc.system.clocks import monotonic_with_suspend
 from labrpc.system.support import IS_CLIENT_ONLY, needs_wsl
-from labrpc.transport import Address
-from raft.types import GroupId
-from shardctrler.client import ControllerClient
-from shardctrler.types import CONTROLLER
 from shardkv.client import simulation_hooks
 from shardkv.client.engine.arguments import positive_seconds
 from shardkv.client.internals import internals_of
@@ -402,15 +398,12 @@ async def connected(
         found = connector.stand_in(book)
     else:
         found = await log_in()
-    transport = found.transport
-    closing.push_async_callback(transport.close)
+    closing.push_async_callback(found.transport.close)
     rng = SystemRandom()  # File IDs must be unpredictable: knowing one is enough to read the file.
-    leaders = {GroupId(gid): address for gid, address in found.leaders}
-    seeds = [Address(address) for address in addresses]
-    controller = ControllerClient(transport, seeds, rng, leader=leaders.pop(CONTROLLER, None))
+    controller = found.controller_client(addresses, rng)
     closing.push_async_callback(controller.close)
     kv = store_factory(tracer_provider, make)(
-        transport,
+        found.transport,
         controller,
         rng=rng,
         timeout=timeout,
@@ -422,7 +415,7 @@ async def connected(
     )
     closing.push_async_callback(internals_of(kv).stop)
     internals_of(kv).engine.shared.endpoints = endpoints
-    internals_of(kv).engine.shared.leaders.known.update(leaders)
+    internals_of(kv).engine.shared.leaders.known.update(found.leaders_of_store())
     if store is not None:
         _use_shared_store(kv, store, found, is_traced=tracer_provider is not None)
     try:

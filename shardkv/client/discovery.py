@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from random import Random
 from typing import Final, NamedTuple
 
 from labrpc.errors import Refused, RpcError, Unreachable
@@ -9,6 +10,9 @@ from labrpc.grpc.client.discovery import ClusterInfo, ConnectionDropped, fetch_c
 from labrpc.grpc.tls import Tls
 from labrpc.transport import Address, Transport
 from raft.host.background import cancel_and_wait
+from raft.types import GroupId
+from shardctrler.client import ControllerClient
+from shardctrler.types import CONTROLLER
 from shardkv.client.simulation_hooks import CHILD_VARIABLE
 from shardkv.errors import InvalidArgument, ShardKVError, no_node_reachable_error
 from shardkv.settings.endpoints import RecordedEndpoints
@@ -48,6 +52,13 @@ class Connection(NamedTuple):
     new_transport: Callable[[], Transport]
     leaders: tuple[tuple[int, Address], ...] = ()
     """See `ClusterInfo.leaders`. Each wrong guess of a leader would cost a connection."""
+
+    def controller_client(self, addresses: Sequence[str], rng: Random) -> ControllerClient:
+        leader = dict(self.leaders).get(CONTROLLER)
+        return ControllerClient(self.transport, [*map(Address, addresses)], rng, leader=leader)
+
+    def leaders_of_store(self) -> dict[GroupId, Address]:
+        return {GroupId(gid): address for gid, address in self.leaders if gid != CONTROLLER}
 
 
 def check_not_simulated() -> None:
