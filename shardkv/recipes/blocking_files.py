@@ -1,19 +1,23 @@
 """Blocking access to files of any size, through standard Python file objects.
 
 `file_writer.py` describes the guarantees and the protocol. This module buffers reads and writes to
-reduce round trips to the loop's thread.
+reduce round trips to the loop's thread. Outside locks and transactions, a small file needs none.
 """
 
 import io
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from threading import get_ident
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, overload
 
 from shardkv.client.blocking import BlockingWrapper, LoopCaller, blocking, blocking_iterator
+from shardkv.client.engine.arguments import encode_key
+from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.client.txn.joined import refuse_in_transaction
+from shardkv.common.transactions import TxnResult
+from shardkv.common.types import Put, Row
 from shardkv.errors import ShardKVError
 from shardkv.protocol.files import CHUNK_BYTES
 from shardkv.recipes import files
@@ -33,14 +37,26 @@ class HasFiles(Protocol):
     def files(self) -> files.Files: ...
 
 
+class DirectCalls(Protocol):
+    """The calls that a client can make on the calling thread."""
+
+    def read_row(self, key: bytes, timeout: float | None, /) -> Row: ...
+    def txn(self, checks: tuple[()], writes: list[Put], /, *, timeout: float) -> TxnResult: ...
+
+
 class Files:
     """The interface for files of any size, available as `Store.files` and `HeldLock.files`.
 
     Files share the key space with plain values, and each file is written and replaced atomically.
     """
 
-    def __init__(self, owner: BlockingWrapper[HasFiles]) -> None:
+    def __init__(
+        self,
+        owner: BlockingWrapper[HasFiles],
+        calling_thread: Callable[[], DirectCalls | None] = lambda: None,
+    ) -> None:
         self._owner = owner
+        self._calling_thread = calling_thread
 
     @property
     def _wrapped(self) -> files.Files:
@@ -71,11 +87,26 @@ class Files:
         if_version: int | None = None,
         timeout: float | None = None,
     ) -> Any:
+        if if_version is None and (calls := self._unscoped_calls()) is not None:
+            name, seconds = encode_key(key), files.STEP_SECONDS if timeout is None else timeout
+            if mode in ("rb", "r"):
+                reader = self._wrapped._new_reader(name, calls.read_row(name, seconds), seconds)
+                return FileReader(reader, self._on_loop)
+            if mode in ("wb", "w"):
+                writer = self._wrapped._new_writer(name, None, seconds)
+                return FileWriter(
+                    writer,
+                    self._on_loop,
+                    lambda: calls if self._unscoped_calls() is calls else None,
+                )
         opening: Any = self._wrapped.open(key, mode, if_version=if_version, timeout=timeout)
         file = self._on_loop(lambda: opening)
         if isinstance(file, files.FileWriter):
             return FileWriter(file, self._on_loop)
         return FileReader(file, self._on_loop)
+
+    def _unscoped_calls(self) -> DirectCalls | None:
+        return None if caller_scopes() else self._calling_thread()
 
     open.__doc__ = files.Files.open.__doc__
     stat = blocking(files.Files.stat)
@@ -127,12 +158,17 @@ class _Source(io.RawIOBase):
 
     def readinto(self, buffer: "WriteableBuffer") -> int:
         target = memoryview(buffer).cast("B")
-        data = self._on_loop(self._file.read_some, len(target))
+        data = self._read_some(len(target), prefetch=0)
         target[: len(data)] = data
         return len(data)
 
     def readall(self) -> bytes:
-        data: bytes = self._on_loop(self._file.read)
+        size = self._file.size
+        return b"".join(iter(lambda: self._read_some(size, prefetch=size), b""))
+
+    def _read_some(self, size: int, prefetch: int) -> bytes | memoryview:
+        while (data := self._file.read_verified(size)) is None:
+            self._file.verify(*self._on_loop(self._file.fetch, prefetch))
         return data
 
     def seek(self, offset: int, whence: int = 0) -> int:
@@ -154,8 +190,14 @@ class FileWriter(io.BufferedIOBase):
     previous content of the key.
     """
 
-    def __init__(self, file: files.FileWriter, on_loop: LoopCaller) -> None:
+    def __init__(
+        self,
+        file: files.FileWriter,
+        on_loop: LoopCaller,
+        calling_thread: Callable[[], DirectCalls | None] = lambda: None,
+    ) -> None:
         super().__init__()
+        self._calling_thread = calling_thread  # It returns None after a fork, and in a scope.
         self._file = file
         self._on_loop = on_loop
         self._buffer = bytearray()
@@ -240,14 +282,22 @@ class FileWriter(io.BufferedIOBase):
             reraise_unwritten()
         self._refuse_in_transaction()
         try:
-            if self._buffer:
-                self._send_buffer()
-            self.version = self._on_loop(self._file.close)
+            calls = self._calling_thread()
+            if calls is not None and (put := self._file.close_unsent(self._buffer)) is not None:
+                self.version = calls.txn((), [put], timeout=self._file._seconds).versions[0]
+            else:
+                self.version = self._on_loop(self._write_rest_and_close)
         except BaseException:
             self._file.drop()
             raise
         finally:
             super().close()
+
+    async def _write_rest_and_close(self) -> int:
+        data, self._buffer = self._buffer, bytearray()
+        if data:
+            await self._file.write(data)
+        return await self._file.close()
 
     def discard(self) -> None:
         """Close the file without publishing any of its content."""

@@ -68,11 +68,12 @@ class FileReader:
         self.size = info.size
         self.ahead_max = IN_FLIGHT_MAX
         self._store = store
-        self._loop = asyncio.get_running_loop()
+        self._loop = store._internals.loop
         self._head = head
         self._seconds = seconds
         self._position = 0
-        self._chunks: dict[int, asyncio.Task[bytes]] = {}  # Fetched or in flight.
+        self._verified = (0, head.inline or b"")  # The offset and data of the latest chunk.
+        self._chunks: dict[int, asyncio.Task[bytes]] = {}  # Fetched or in flight, and unverified.
         self._next = 0  # The chunk after the one requested last.
         self._ahead = 0  # Read-ahead window, which grows while reads are sequential.
         self._checked_at = self._loop.time()
@@ -138,19 +139,35 @@ class FileReader:
         Args:
             whole: Whether the caller will read all `size` bytes, so that they can be prefetched.
         """
+        while (data := self.read_verified(size)) is None:
+            self.verify(*await self.fetch(size if whole else 0))
+        return data
+
+    # The steps of `read_some`. A blocking reader runs only `fetch` on the event loop, so that it
+    # computes one chunk's checksum while the loop receives the next ones.
+
+    def read_verified(self, size: int) -> bytes | memoryview | None:
+        """Read up to `size` bytes, or return None if their chunk has to be fetched first."""
         if self._closed:
             raise InvalidArgument("the file is closed")
-        begin, end = self._position, min(self.size, self._position + size)
-        if begin >= end:
+        if size <= 0 or self._position >= self.size:
             return b""
-        if self._head.inline is not None:
-            self._position = end
-            return self._head.inline[begin:end]
-        number, offset = divmod(begin, self._head.chunk_bytes)
-        data = await self._chunk(number, -(-end // self._head.chunk_bytes) if whole else 0)
-        part = memoryview(data)[offset : offset + end - begin]
-        self._position = begin + len(part)
+        begin, data = self._verified
+        if not 0 <= (offset := self._position - begin) < len(data):
+            return None
+        part = memoryview(data)[offset : offset + size]
+        self._position += len(part)
         return data if len(part) == len(data) else part
+
+    async def fetch(self, needed: int) -> tuple[int, bytes]:
+        """Return the current chunk's number and stored value, and prefetch `needed` bytes."""
+        number, chunk_bytes = self._position // self._head.chunk_bytes, self._head.chunk_bytes
+        return number, await self._chunk(number, -(-(self._position + needed) // chunk_bytes))
+
+    def verify(self, number: int, value: bytes) -> None:
+        """Make a fetched chunk readable. Raise `FileDamaged` if it is corrupt."""
+        data = decode_chunk(chunk_key(self._head.id, number), value, self._head.length(number))
+        self._verified = number * self._head.chunk_bytes, data
 
     async def close(self) -> None:
         """Close the file and cancel any read-ahead."""
@@ -162,6 +179,9 @@ class FileReader:
 
     def drop(self) -> None:
         """Close the file from any thread, without waiting."""
+        if self._head.inline is not None:  # It has no tasks, so the loop need not wake up.
+            self._closed = True
+            return
         with contextlib.suppress(RuntimeError):  # The loop is closed, so nothing is running.
             self._loop.call_soon_threadsafe(self._drop)
 
@@ -194,11 +214,12 @@ class FileReader:
             self._renewing = start_background_task(
                 self._renew(), "chunk renewal failed; the old content of an open file may expire"
             )
+        task = self._chunks[number]
         try:
-            return await wait_shielded(self._chunks[number])
-        except ShardKVError:
-            self._chunks.pop(number, None)  # Do not cache the failure.
-            raise
+            return await wait_shielded(task)
+        finally:
+            if task.done():  # A retry after a failure or a wrong checksum must fetch it again.
+                self._chunks.pop(number, None)
 
     async def _fetch(self, number: int) -> bytes:
         key, store = chunk_key(self._head.id, number), self._store
@@ -210,7 +231,7 @@ class FileReader:
         if value is None:
             value = (await store._internals.read_row(key, self._seconds)).value
         if value is not None:
-            return decode_chunk(key, value, self._head.length(number))
+            return value
         if await self._is_current():
             raise FileDamaged(f"chunk {number} of {self._head.chunks} is missing")
         raise FileReplaced(self.info.key)

@@ -224,7 +224,7 @@ class FileWriter:
         self._store = store
         self._wall_ms = wall_ms
         self._fenced = fenced
-        self._loop = asyncio.get_running_loop()
+        self._loop = store._internals.loop
         self._fences = fences_of(self._store._internals)  # The file may be closed after the block.
         self._if_version = wanted
         self._seconds = seconds
@@ -308,9 +308,7 @@ class FileWriter:
                 reraise_unwritten()
             self._check_open()
             if not self._versions and len(self._buffer) <= INLINE_BYTES_MAX:
-                data = bytes(self._buffer)
-                self._digest.add(digest_of(data))
-                return await self._put_inline(self._head(data))
+                return await self._put_inline(self._inline_head(bytes(self._buffer)))
             if self._buffer:
                 await self._send_chunk()
             while self._in_flight:
@@ -318,6 +316,18 @@ class FileWriter:
             return await self._publish()
         finally:
             await self.discard()
+
+    def close_unsent(self, content: bytes | bytearray) -> Put | None:
+        """Close the file and return the put that publishes `content`, if that is all it takes.
+
+        Otherwise return None and change nothing. Any thread may call this.
+        """
+        is_conditional = self._if_version is not None or self._fences
+        if self.size or len(content) > INLINE_BYTES_MAX or is_conditional:
+            return None
+        self._check_open()
+        self._closed, self.size = True, len(content)
+        return Put(self.key, InnerForm(self._inline_head(bytes(content)).encode()))
 
     async def discard(self) -> None:
         """Abandon the file unless it is already closed. Chunks that were uploaded expire."""
@@ -350,6 +360,10 @@ class FileWriter:
     def _head(self, inline: bytes | None = None) -> Head:
         wall = self._wall_ms()
         return Head(self._id, self.size, CHUNK_BYTES, self._digest.value, wall, inline)
+
+    def _inline_head(self, content: bytes) -> Head:
+        self._digest.add(digest_of(content))
+        return self._head(content)
 
     # Step w1
 

@@ -17,7 +17,7 @@ from typing import (
 
 from shardkv.client.engine.arguments import check_version, encode_key
 from shardkv.client.txn.joined import refuse_in_transaction
-from shardkv.common.types import KeyVersion
+from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import (
     FileExists,
     InvalidArgument,
@@ -135,8 +135,11 @@ class Files:
         )
 
     async def _open_reader(self, key: bytes, seconds: float) -> "FileReader":
-        info, head = await self._read_head(key, seconds)
-        return FileReader(self._store, info, head, seconds)
+        row = await self._store._internals.read_in_scope(key, seconds)
+        return self._new_reader(key, row, seconds)
+
+    def _new_reader(self, key: bytes, row: Row, seconds: float) -> "FileReader":
+        return FileReader(self._store, *_parse_head(key, row), seconds)
 
     async def _open_writer(
         self, key: bytes, expected: KeyVersion | None, seconds: float
@@ -144,6 +147,9 @@ class Files:
         refuse_in_transaction(self._store._internals, WRITING)
         if expected == 0 and (await self._store._internals.read_row(key, seconds)).version:
             raise FileExists(key)  # Fail now rather than after the whole upload.
+        return self._new_writer(key, expected, seconds)
+
+    def _new_writer(self, key: bytes, expected: KeyVersion | None, seconds: float) -> "FileWriter":
         file = f"{self._rng.getrandbits(128):032x}"
         return FileWriter(self._store, key, file, expected, seconds, self._wall_ms, self._fenced)
 
@@ -154,7 +160,8 @@ class Files:
             NoSuchFile: The key does not exist.
             NotAFile: The key holds a plain value.
         """
-        return (await self._read_head(encode_key(key), timeout))[0]
+        name = encode_key(key)
+        return _parse_head(name, await self._store._internals.read_in_scope(name, timeout))[0]
 
     async def list(
         self,
@@ -187,7 +194,7 @@ class Files:
         """
         name = encode_key(key)
         for _ in self._store._internals.retry_policy(timeout).attempts():
-            info, _ = await self._read_head(name, timeout)
+            info = await self.stat(name, timeout=timeout)
             try:
                 with self._fenced():
                     await self._store.delete(name, if_version=info.version, timeout=timeout)
@@ -210,18 +217,18 @@ class Files:
         )
         return None if row.value is None else decode_idempotency_record(row.value)
 
-    async def _read_head(self, key: bytes, seconds: float | None) -> tuple[FileInfo, Head]:
-        row = await self._store._internals.read_in_scope(key, seconds)
-        if row.value is None:
-            raise NoSuchFile(key)
-        if not is_head(row.value):
-            raise NotAFile(key)
-        head = decode_head(row.value)
-        return _file_info(key, head, row.version), head
-
     async def names(self, key: bytes, file: str, seconds: float | None) -> bool:
         """Return whether the head at `key` references this file ID, for the garbage collector."""
         return references_file(await self._store._internals.read_row(key, seconds), file)
+
+
+def _parse_head(key: bytes, row: Row) -> tuple[FileInfo, Head]:
+    if row.value is None:
+        raise NoSuchFile(key)
+    if not is_head(row.value):
+        raise NotAFile(key)
+    head = decode_head(row.value)
+    return _file_info(key, head, row.version), head
 
 
 def _file_info(key: bytes, head: Head, version: int) -> FileInfo:

@@ -474,7 +474,7 @@ class Store:
         """The interface for files of any size, as in `kv.files.open("video/a.mp4", "wb")`."""
         from shardkv.recipes.blocking_files import Files  # Imported on first use.
 
-        return Files(self)
+        return Files(self, self._calling_thread)
 
     @_blocking_form_of(AsyncStore.lease)
     def lease(self, ttl: float | timedelta = LEASE_SECONDS) -> "Lease":

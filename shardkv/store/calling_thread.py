@@ -232,10 +232,10 @@ class CallingThread:
             return self._on_loop(read_any_row, self._store, key, seconds)
         return self._read(key, seconds)
 
-    def read_row(self, key: bytes) -> Row:
+    def read_row(self, key: bytes, timeout: float | None = None) -> Row:
         pending = Pending(self._unsent, key)
         pending.read_session = ReadSession(self._cluster)  # See `ClientInternals.read_row`.
-        row: Row = self._run(self._engine, pending, None)
+        row: Row = self._run(self._engine, pending, timeout)
         return row
 
     def get_many(self, keys: Iterable[Any], **options: Any) -> dict[Any, bytes | None]:

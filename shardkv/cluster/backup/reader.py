@@ -1,5 +1,6 @@
 """Read a backup's keys as an export reads a store's, without a cluster (`export --from`)."""
 
+import asyncio
 import heapq
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack
@@ -109,6 +110,10 @@ class BackupReader:
     def _internals(self) -> Self:
         """This reader, which also implements the internal reads of a client."""
         return self
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
 
     def _shard(self, key: bytes) -> _Shard:
         return self._shards[self._shard_of(key)]

@@ -39,8 +39,8 @@ class SharedCalls(CallingThread):
             values.update(found)
         return values, missing
 
-    def read_row(self, key: bytes) -> Row:
-        return self._read(key, None)
+    def read_row(self, key: bytes, timeout: float | None = None) -> Row:
+        return self._read(key, timeout)
 
     def _read(self, key: bytes, timeout: float | None) -> Row:
         row = self._cached_row(key)

@@ -44,6 +44,18 @@ def kv(tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
         yield store
 
 
+def test_small_file_is_opened_read_and_closed_without_the_event_loop(
+    kv: shardkv.Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(type(kv.files), "_on_loop", None)
+
+    with kv.files.open("small", "wb") as out:
+        out.write(b"content")
+
+    with kv.files.open("small") as file:
+        assert (file.read(3), file.read(), file.info.version) == (b"con", b"tent", out.version)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("size", SIZES)
 def test_file_round_trips_with_seek_and_partial_reads(kv: shardkv.Store, size: int) -> None:
