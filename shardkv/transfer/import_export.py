@@ -87,15 +87,29 @@ class Importer:
     async def write(self, rows: Iterable[Record | FilePart]) -> None:
         """Write some rows and files, except the rows that the writer defers."""
         rest = iter(rows)
-        while True:
-            batch, part = await asyncio.to_thread(_next_batch, rest)
-            if not batch and part is None:
-                return
+        batch, part = await asyncio.to_thread(_next_batch, rest)
+        while batch or part is not None:
             with prioritized(BULK):
+                if part is None:
+                    batch, part = await self._write_and_read_ahead(batch, rest)
+                    continue
                 if batch:
                     await self._write_batch(batch)
-                if part is not None:
-                    await self._write_file(part, rest)
+                await self._write_file(part, rest)
+            batch, part = await asyncio.to_thread(_next_batch, rest)
+
+    async def _write_and_read_ahead(
+        self, batch: Sequence[Record], rest: Iterator[Record | FilePart]
+    ) -> tuple[list[Record], FilePart | None]:
+        """Write a batch, and return the next one, which is parsed while the store works."""
+        reading = asyncio.ensure_future(asyncio.to_thread(_next_batch, rest))
+        try:
+            await self._write_batch(batch)
+        except BaseException:
+            # The caller closes the file next, so the thread must have left it.
+            await asyncio.gather(reading, return_exceptions=True)
+            raise
+        return await reading
 
     async def _write_batch(self, batch: Sequence[Record]) -> None:
         await asyncio.sleep(self._pause)

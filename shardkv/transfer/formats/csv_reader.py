@@ -35,6 +35,7 @@ SAMPLE_ROWS: Final = 20
 _SEPARATOR_LINE: Final = re.compile(r'"?sep=([^"\r\n])"?[,;\t]*[\r\n]*', re.IGNORECASE)
 _JOINED_ROWS: Final = re.compile(r"[\r\n][^\t\r\n]+\t|\t[^\r\n]*[\r\n][^\t\r\n]")
 """Tab-separated files often have no quoting, so two stray quotes can join rows into one cell."""
+_new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 
 
 class _Row(NamedTuple):
@@ -103,7 +104,7 @@ class CsvReader:
                 for cells in reader:
                     next_line = self._first_line + reader.line_num
                     if any(cells) and (len(cells) > 1 or cells[0].strip()):
-                        yield _Row(line, cells, next_line)
+                        yield _new(_Row, (line, cells, next_line))
                     line = next_line
             except csv.Error as error:
                 raise MalformedFile(
@@ -200,7 +201,7 @@ class CsvReader:
                 "empty cell",
                 line,
             )
-        if any(cells[width:]):
+        if len(cells) > width and any(cells[width:]):
             raise MalformedFile(
                 f"expected {width} columns but found {len(cells)}; quote cells that contain "
                 f"{quoted(separator)}",
@@ -213,29 +214,30 @@ class CsvReader:
             raise MalformedFile("the header is repeated; remove this line", line)
         if unused and (lost := [names[at] or str(at + 1) for at in unused if cells[at]]):
             raise UnusedFields(lost, line, options.spell)
-        escaped = () if escaped_at is None else cells[escaped_at].split()
-
-        def content(name: str, column: int) -> bytes:
-            if name not in escaped:
-                if (
-                    escaped_at
-                    and self._is_unterminated
-                    and csv_escapes.may_be_escaped(cells[column])
-                ):
-                    raise MalformedFile("the export is truncated: it lacks its last line break")
-                return cells[column].encode()
-            try:
-                return csv_escapes.unescape(cells[column])
-            except ValueError:
-                raise MalformedFile(f"the {name} is not valid base64", line) from None
-
         if value_at is None:
             fields = dict(zip(names, cells, strict=False))
             value = json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
+        elif escaped_at is None:
+            value = cells[value_at].encode()
         else:
-            value = content("value", value_at)
+            value = self._exported("value", cells[value_at], cells[escaped_at], line)
         ttl = None if ttl_at is None else parse_ttl(cells[ttl_at], line)
-        return Record(line, content("key", key_at), value, ttl)
+        if escaped_at is None:
+            key = cells[key_at].encode()
+        else:
+            key = self._exported("key", cells[key_at], cells[escaped_at], line)
+        return _new(Record, (line, key, value, ttl))
+
+    def _exported(self, name: str, cell: str, escaped: str, line: int) -> bytes:
+        """Decode a cell of an export, whose cell `escaped` names the row's escaped ones."""
+        if name not in escaped.split():
+            if self._is_unterminated and csv_escapes.may_be_escaped(cell):
+                raise MalformedFile("the export is truncated: it lacks its last line break")
+            return cell.encode()
+        try:
+            return csv_escapes.unescape(cell)
+        except ValueError:
+            raise MalformedFile(f"the {name} is not valid base64", line) from None
 
 
 def _parse_separator(chosen: str) -> str:
