@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, pairwise, starmap
+from operator import lt
 from struct import Struct
 from typing import Final
 
@@ -83,13 +84,14 @@ def encode_chunks(
     size = before = 0
     digest = _NO_DIGEST
     for key, value in rows:
-        if pack and size + len(key) - skip + len(value) > bytes_max:
+        row_bytes = len(key) - skip + len(value)
+        size += row_bytes
+        if size > bytes_max and pack:
             body = msgpack.packb(pack)
             yield _encode_chunk(last, before, body)
             before, digest = before + len(pack) // 2, _digest(digest, body)
-            pack, size = [], 0
+            pack, size = [], row_bytes
         pack += (key[skip:], value)
-        size += len(key) - skip + len(value)
     body = msgpack.packb(pack)
     end = _CHUNK_END.pack(before + len(pack) // 2, _digest(digest, body))
     yield _encode_chunk(last, before, body, end)
@@ -169,16 +171,20 @@ class StagedSnapshot:
                 f"chunk is out of order: it starts after {before} rows, but {self._rows} were "
                 "received"
             )
-        rows = self._parse_rows(body)
-        count, digest = self._rows + len(rows), _digest(self._digest, body)
+        fields = _unpack_body(body)
+        keys = fields[::2]
+        ordered = keys if self._last_key is None else [self._last_key, *keys]
+        if not all(starmap(lt, pairwise(ordered))):
+            raise BadChunk("chunk keys are not in ascending order")
+        count, digest = self._rows + len(keys), _digest(self._digest, body)
         if final and end != _CHUNK_END.pack(count, digest):
             raise BadChunk(
                 f"received {count} rows, but the final chunk has a different count or digest"
             )
-        if rows:
+        if keys:
             prefix = self._prefix
-            self._disk.write([(prefix + key, value) for key, value in rows])
-            self._last_key = rows[-1][0]
+            self._disk.write(list(zip([prefix + key for key in keys], fields[1::2], strict=True)))
+            self._last_key = keys[-1]
         self._rows = count
         self._digest = digest
         self.complete = final
@@ -196,16 +202,6 @@ class StagedSnapshot:
         if not self._is_finished:
             self._is_finished = True
             self._abort(self)
-
-    def _parse_rows(self, body: bytes) -> list[tuple[bytes, bytes]]:
-        fields = _unpack_body(body)
-        keys = fields[::2]
-        last = self._last_key
-        for key in keys:
-            if last is not None and key <= last:
-                raise BadChunk("chunk keys are not in ascending order")
-            last = key
-        return list(zip(keys, fields[1::2], strict=True))
 
 
 def _split_chunk(chunk: bytes) -> tuple[EntryId, int, bytes, bytes]:
@@ -228,11 +224,7 @@ def _unpack_body(body: bytes) -> list[bytes]:
         fields = msgpack.unpackb(body, use_list=True)
     except (ValueError, msgpack.UnpackException) as error:
         raise BadChunk(f"chunk is not valid msgpack: {type(error).__name__}") from error
-    if (
-        not isinstance(fields, list)
-        or len(fields) % 2
-        or any(type(field) is not bytes for field in fields)
-    ):
+    if not isinstance(fields, list) or len(fields) % 2 or set(map(type, fields)) - {bytes}:
         raise BadChunk("chunk is not a list of alternating keys and values")
     return fields
 

@@ -1,8 +1,7 @@
-"""`shardkv backup` and `shardkv restore`: online backup, and restore to a new cluster."""
+"""`shardkv backup`: take an online backup, and examine backups."""
 
 import asyncio
 import os
-import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -11,38 +10,31 @@ import click
 
 from raft import file_checks
 from raft.host.background import cancel_and_wait
-from raft.types import GroupId
 from shardctrler.types import CONTROLLER
 from shardkv.cli.backup_settings import fetch_settings, report_omissions
 from shardkv.cli.connection import connect_cluster
 from shardkv.cli.failures import Exit, refused
-from shardkv.cli.nodes import base_port_option
 from shardkv.cli.options import single_option
-from shardkv.cli.output import note, print_json
+from shardkv.cli.output import note
 from shardkv.cli.request import (
     BoundedInt,
     PathType,
     Request,
     Seconds,
     cluster_options,
-    json_option,
     print_result,
     run,
 )
-from shardkv.cluster.admin.cluster_init import NODES_MAX, REPLICAS_MAX
 from shardkv.cluster.backup import files, retention
+from shardkv.cluster.backup.cluster import BUSY_MIB_PER_SECOND
 from shardkv.cluster.backup.completion import report_completion
 from shardkv.cluster.backup.create import BackupCreator
-from shardkv.cluster.backup.history.catalog import EVERY_SECONDS_MAX
-from shardkv.cluster.backup.history.times import EXAMPLES, format_time
-from shardkv.cluster.backup.manifest import Manifest
+from shardkv.cluster.backup.history.times import EVERY_SECONDS_MAX, EXAMPLES, format_time
+from shardkv.cluster.backup.manifest import STAGGERED, Manifest
 from shardkv.cluster.backup.snapshot_file import settle_files
 from shardkv.common.limits import MIB
-from shardkv.settings.backup_settings import validate_settings
 from shardkv.util.rate_limit import RateLimit
 
-RATE_DEFAULT: Final = 24
-"""Default read rate in MiB/s. At this rate, 1 GB takes 43 seconds."""
 NICENESS: Final = 5
 """Niceness increment, so that a backup on a cluster machine does not take CPU from the nodes."""
 RATE_MAX: Final = 10_000
@@ -53,11 +45,6 @@ EVERY_DEFAULT: Final = 10.0
 KEEP_DAYS_MAX: Final = 36_500
 ACTIONS: Final = {"verify": ("DIR",), "list": ("DIR",), "extract": ("DIR", "NEW_DIR")}
 """The arguments of each action."""
-STAGGERED: Final = (
-    "not a point-in-time snapshot: the groups were captured one after another, so the data may "
-    "contain a write and miss an earlier one to another group"
-)
-"""The description of a stored backup whose manifest says so. New backups are always one instant."""
 
 
 @click.command(
@@ -76,11 +63,11 @@ Examples:
 @click.argument("words", nargs=-1, required=True, metavar="[verify|list|extract] DIR [NEW_DIR]")
 @click.option(
     "--rate",
+    "mib_per_second",
     type=BoundedInt(1, RATE_MAX),
-    default=RATE_DEFAULT,
-    show_default=True,
     metavar="MIB",
-    help="Maximum read rate in MiB/s, across all groups.",
+    help="Maximum read rate in MiB/s, across all groups.  "
+    f"[default: {BUSY_MIB_PER_SECOND} from nodes that have clients, and no limit from idle ones]",
 )
 @click.option(
     "--wait",
@@ -119,7 +106,7 @@ Examples:
 def backup(
     request: Request,
     words: tuple[str, ...],
-    rate: int,
+    mib_per_second: int | None,
     wait: float,
     keep: int | None,
     follow: bool,
@@ -171,6 +158,7 @@ def backup(
     if every is not None and every < 1:
         raise click.UsageError("--every must be at least 1 second")
     directory = PathType().convert(places[-1], None, None)
+    rate = None if mib_per_second is None else RateLimit(mib_per_second * MIB)
     if not form:
         return _back_up_once(request, directory, rate, wait, keep)
     if action == "verify" and not _is_history(places[0]):
@@ -238,7 +226,7 @@ def _list_backups(request: Request, directory: Path) -> None:
 
 
 def _back_up_once(
-    request: Request, directory: Path, rate: int, wait: float, keep: int | None
+    request: Request, directory: Path, rate: RateLimit | None, wait: float, keep: int | None
 ) -> int:
     if keep is None:
         writer = files.BackupWriter(directory.absolute())
@@ -255,14 +243,18 @@ def _back_up_once(
 
 
 async def _take_backup(
-    request: Request, writer: files.BackupWriter, rate: int, wait: float, keep: int | None
+    request: Request,
+    writer: files.BackupWriter,
+    rate: RateLimit | None,
+    wait: float,
+    keep: int | None,
 ) -> tuple[Manifest, retention.PruneResult | None, bool]:
     async with connect_cluster(request, "backup") as conn:
         conn.require_backup_permission()
         settings = await fetch_settings(conn)
         is_partial = await report_omissions(conn, settings)
         os.nice(NICENESS)
-        creator = BackupCreator(conn.transport, conn.controller, RateLimit(rate * MIB), note)
+        creator = BackupCreator(conn.transport, conn.controller, rate, note)
         watch = asyncio.get_running_loop().create_task(_report_bytes_read(creator))
         try:
             cut = await creator.read_cut(writer, settle_seconds=wait)
@@ -348,100 +340,3 @@ def _print_summary(
     if pruned is not None:
         lines += [f"pruned {name}" for name in pruned.removed]
     print_result(request, details, lines)
-
-
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv restore ./backup-1 --data ./new
-  shardkv restore ./backup-1 --data ./new --nodes 5 --base-port 7600
-  shardkv restore ./backup-1 --data ./new --names kv-0,kv-1,kv-2
-  shardkv up --data ./new
-"""
-)
-@click.argument("directory", type=PathType(), metavar="DIR")
-@click.option(
-    "--data",
-    type=PathType(),
-    required=True,
-    help="Data directory of the new cluster; must be new or empty.",
-)
-@click.option(
-    "--nodes",
-    type=BoundedInt(1, NODES_MAX),
-    help="Number of nodes. [default: as in the old cluster]",
-)
-@click.option(
-    "--names",
-    metavar="NAME,...",
-    help="Node names, such as pod names. [default: the old nodes' names, or n1, n2, ... if "
-    "they were numbered that way or --nodes adds more]",
-)
-@click.option(
-    "--replicas",
-    type=BoundedInt(1, REPLICAS_MAX),
-    help="Replication factor (voters per group). [default: as in the old cluster, or "
-    "--nodes if that is smaller]",
-)
-@base_port_option
-@json_option
-def restore(
-    directory: Path,
-    data: Path,
-    nodes: int | None,
-    names: str | None,
-    replicas: int | None,
-    base_port: int | None,
-    as_json: bool,
-) -> int:
-    """Restore the backup in DIR to a new cluster, which you then start with `shardkv up`.
-
-    The whole backup is verified before anything is written. The new cluster has its own ID, so it
-    and the old cluster reject each other's nodes and clients.
-
-    The new cluster keeps the replication factor and the settings that the old cluster's guarantees
-    depended on, such as hinted_handoff_prefixes. To run it in containers or on several machines,
-    copy each node's directory there and start `shardkv auto` as usual. The exit status is 6 if this
-    version does not know one of those settings.
-    """
-    from shardkv.cluster.backup.restore import RestoreOptions, restore_to
-
-    retention.check_single_backup(directory)
-    manifest = files.read_manifest(directory)
-    restored = restore_to(
-        directory,
-        data.absolute(),
-        RestoreOptions(
-            nodes=nodes,
-            names=None if names is None else tuple(names.split(",")),
-            replicas=replicas,
-            base_port=base_port,
-        ),
-        note,
-    )
-    note(f"restored {manifest.keys} keys of cluster {manifest.cluster}, from {manifest.made}")
-    if not manifest.is_one_instant:
-        note(f"warning: {STAGGERED}. Unique indexes are suspended; see `shardkv indexes`")
-    for line in retention.unrelated_warnings(directory, manifest):
-        note(line)
-    gids = sorted(GroupId(gid) for gid in restored.groups)
-    if as_json:
-        print_json(
-            {
-                "cluster": restored.cluster,
-                "nodes": list(restored.nodes),
-                "groups": gids,
-                "keys": manifest.keys,
-                "exact": manifest.is_one_instant,
-            }
-        )
-    else:
-        sys.stdout.write(
-            f"cluster {restored.cluster}: {len(restored.nodes)} nodes, {len(gids)} groups, "
-            f"in {data}\n"
-        )
-    click.echo(f"node directories: {', '.join(restored.nodes)}", err=True)
-    click.echo("for separate machines, see docs/disaster-recovery.md#i-lost-the-cluster", err=True)
-    click.echo(f"start it with: shardkv up --data {data}", err=True)
-    saved = manifest.settings or {}
-    return Exit.DONE if saved.keys() <= validate_settings(saved).keys() else Exit.PARTIAL

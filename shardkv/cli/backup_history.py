@@ -30,7 +30,6 @@ from shardkv.cluster.backup import files
 from shardkv.cluster.backup.cluster import ClusterAccess
 from shardkv.cluster.backup.history import catalog, errors, replay
 from shardkv.cluster.backup.history.catalog import (
-    EVERY_SECONDS_MAX,
     GAP_SECONDS,
     Point,
     Series,
@@ -41,12 +40,11 @@ from shardkv.cluster.backup.history.remote import RemoteTarget
 from shardkv.cluster.backup.history.segments import SERIES_NAME, RangeDelete
 from shardkv.cluster.backup.history.series_writer import SLOW_SECONDS, Environment, with_deadline
 from shardkv.cluster.backup.history.targets import LocalTarget, Target
-from shardkv.cluster.backup.history.times import format_time, parse_time
+from shardkv.cluster.backup.history.times import EVERY_SECONDS_MAX, format_time, parse_time
 from shardkv.cluster.backup.manifest import NAME as MANIFEST
 from shardkv.cluster.backup.manifest import Manifest
 from shardkv.cluster.backup.retention import check_single_backup, is_url
 from shardkv.cluster.backup.rows import BackupDamaged
-from shardkv.common.limits import MIB
 from shardkv.util.rate_limit import RateLimit
 from shardkv.util.text import quoted, shown_path, text_fields
 
@@ -56,7 +54,9 @@ STOP_SECONDS: Final = 20.0
 _POINT_ID: Final = re.compile(rf"{SERIES_NAME.pattern}/\d\S*", re.ASCII)
 
 
-def follow(request: Request, place: str, rate: int, every: float, keep_days: int | None) -> None:
+def follow(
+    request: Request, place: str, rate: RateLimit | None, every: float, keep_days: int | None
+) -> None:
     """Run `backup --follow` until SIGINT or SIGTERM, and then make a last point."""
 
     async def work() -> int:
@@ -88,7 +88,9 @@ def follow(request: Request, place: str, rate: int, every: float, keep_days: int
     note(f"stopped; the last point is {format_time(run(work()))}")
 
 
-def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | None) -> int:
+def upload(
+    request: Request, url: str, rate: RateLimit | None, wait: float, keep_days: int | None
+) -> int:
     """Run `backup URL`, which writes a series with a single point."""
 
     async def work() -> tuple[str, int, int | None, bool]:
@@ -105,7 +107,7 @@ def upload(request: Request, url: str, rate: int, wait: float, keep_days: int | 
 
 @contextlib.asynccontextmanager
 async def _started(
-    request: Request, place: str, rate: int, every: float | None, keep_days: int | None
+    request: Request, place: str, rate: RateLimit | None, every: float | None, keep_days: int | None
 ) -> AsyncIterator[tuple[Follower, bool]]:
     """Start a backup that makes a point `every` so many seconds, or once if that is None.
 
@@ -125,7 +127,7 @@ async def _started(
         settings = partial(fetch_settings, conn, cache(note))  # Each warning appears once.
         is_partial = await report_omissions(conn, await settings())
         env = Environment(
-            cluster=ClusterAccess(conn.transport, conn.controller, RateLimit(rate * MIB)),
+            cluster=ClusterAccess(conn.transport, conn.controller, rate),
             cluster_id=conn.cluster.hex(),
             target=target,
             offload=offload,

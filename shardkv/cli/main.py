@@ -109,7 +109,7 @@ COMMANDS: Final = {
         "shardkv.cli.backup:backup",
         "Back up a cluster once or continuously, or check backups.",
     ),
-    "restore": ("shardkv.cli.backup:restore", "Restore a backup to a new cluster."),
+    "restore": ("shardkv.cli.restore:restore", "Restore a backup to a new cluster."),
     "rescue": ("shardkv.cli.rescue:rescue", "Copy the readable keys out of a damaged store."),
     "user": ("shardkv.cli.users:user", "Manage users and their permissions."),
     "access": ("shardkv.cli.users:access", "Enable or disable authentication."),

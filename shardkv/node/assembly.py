@@ -150,7 +150,9 @@ class GroupServices:
         files = ChunkOwners(lambda: internals_of(self._get_store()).engine)
         self.authorizing = AuthorizingService(self.service, self.reads, owners, files)
         self.controller: ControllerServer | None = None
-        self.backups = BackupService(host, self, lambda: self.feed.view, rng)
+        self.backups = BackupService(
+            host, self, lambda: self.feed.view, lambda: self.service.throttle.is_busy, rng
+        )
         self.recovery = RecoveryService(host, self, self.client, self.feed, host.boot)
         self._controller_rsm: ReplicatedStateMachine | None = None
         self.groups: dict[GroupId, _Group] = {}

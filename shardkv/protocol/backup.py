@@ -9,6 +9,7 @@
 - `NextChunk` -> the bytes of a chunk, in the format that a follower receives
   (`raft/disk/state_snapshots.py`).
 - `CloseSnapshot` -> `Empty`. The node releases the snapshot.
+- `Empty` -> `NodeLoad`. The node reports whether it has clients, which a backup must spare.
 - `ReadLog` -> a msgpack array of the replica's applied index and a *page*, which is an encoded
   array of `[index, term, kind, data]`. `OUT_OF_RANGE` means that the entries are gone.
 - `RetainLogs` -> `Empty`. The node delays compaction, within its own limits.
@@ -28,6 +29,7 @@ RELEASE: Final = "backup.release"
 OPEN: Final = "backup.open"
 NEXT: Final = "backup.next"
 CLOSE: Final = "backup.close"
+LOAD: Final = "backup.load"
 SETTINGS: Final = "backup.settings"
 DONE: Final = "backup.done"
 LOG: Final = "backup.log"
@@ -128,6 +130,10 @@ class CloseSnapshot(NamedTuple):
     """Request to release a snapshot."""
 
     stream: int
+
+
+class NodeLoad(NamedTuple):
+    is_busy: int  # 1 if the node has recently served or replicated client operations
 
 
 class ReadLog(NamedTuple):

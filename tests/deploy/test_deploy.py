@@ -20,7 +20,7 @@ from shardkv.cli.main import COMMANDS
 from shardkv.cli.nodes import auto
 from shardkv.cli.redis import redis
 from shardkv.client import credentials
-from shardkv.cluster.backup.history.catalog import EVERY_SECONDS_MAX
+from shardkv.cluster.backup.history.times import EVERY_SECONDS_MAX
 from shardkv.http.login import LOGIN_SECONDS
 from shardkv.process.auto import with_default_addresses
 from shardkv.redis.flow_control import ALL_AHEAD_BYTES_MAX

@@ -11,17 +11,20 @@ from raft.types import EntryId, GroupId, Index, Term
 from shardctrler.client import ControllerClient
 from shardctrler.types import View
 from shardkv.cluster.admin.operator import Operator
-from shardkv.diagnosis.ask_nodes import call_node
+from shardkv.common.limits import MIB
+from shardkv.diagnosis.ask_nodes import call_node, try_call
 from shardkv.diagnosis.survey import STATUS_SECONDS
 from shardkv.protocol import admin
 from shardkv.protocol.admin import BadAdmin, ReplicaStatus, Statuses
 from shardkv.protocol.backup import (
     CLOSE,
+    LOAD,
     NEXT,
     OPEN,
     CloseSnapshot,
     NamedGroup,
     NextChunk,
+    NodeLoad,
     SnapshotOpened,
 )
 from shardkv.util.rate_limit import RateLimit
@@ -33,6 +36,10 @@ CLOSE_SECONDS: Final = 1.0
 KEEPALIVE_SECONDS: Final = 20.0
 KEEPALIVES_MAX: Final = 30
 """A target that takes longer than these for one write loses the snapshot."""
+BUSY_MIB_PER_SECOND: Final = 24
+"""The default limit on reads from nodes that have clients. At this rate, 1 GB takes 43 seconds."""
+LOAD_SECONDS: Final = 0.1
+"""How long a node's report of its load stays valid."""
 
 
 class TryAgain(Exception):
@@ -88,13 +95,18 @@ class ClusterAccess:
     """The calls that all kinds of backup make.
 
     Args:
-        rate: The limit on the bytes of snapshots that are read per second.
+        rate: The limit on the bytes of snapshots that are read per second. With None, only reads
+            from nodes that have clients are limited, to `BUSY_MIB_PER_SECOND` in total.
     """
 
-    def __init__(self, transport: Transport, controller: ControllerClient, rate: RateLimit) -> None:
+    def __init__(
+        self, transport: Transport, controller: ControllerClient, rate: RateLimit | None
+    ) -> None:
         self.transport = transport
         self._controller = controller
-        self._rate = rate
+        self._rate = rate or RateLimit(BUSY_MIB_PER_SECOND * MIB)
+        self._limits_idle_nodes = rate is not None
+        self._loads: dict[Address, tuple[float, bool]] = {}  # when a node was asked; if it was busy
 
     async def survey(self) -> Survey:
         """Ask the controller and all nodes. Raise `ShardCtrlerError` without the controller."""
@@ -141,11 +153,20 @@ class ClusterAccess:
                 chunk = await self.transport.call(source.to, NEXT, body, timeout=CALL_SECONDS)
             keepalive = asyncio.ensure_future(self._keep_pinned(source.to, body))
             try:
-                await self._rate.acquire(len(chunk))
+                if self._limits_idle_nodes or await self._is_busy(source.to):
+                    await self._rate.acquire(len(chunk))
                 yield chunk
             finally:
                 keepalive.cancel()
             number += 1
+
+    async def _is_busy(self, node: Address) -> bool:
+        """Return whether a node has clients. One that does not say, such as 0.9.0, has them."""
+        clock = asyncio.get_running_loop().time
+        if node not in self._loads or clock() - self._loads[node][0] > LOAD_SECONDS:
+            load = await try_call(self.transport, node, LOAD, NodeLoad, seconds=CALL_SECONDS)
+            self._loads[node] = clock(), load is None or bool(load.is_busy)
+        return self._loads[node][1]
 
     async def _keep_pinned(self, to: Address, last_request: bytes) -> None:
         """Repeat a request while the caller is busy, so that the node keeps the snapshot."""

@@ -26,6 +26,11 @@ _MAGIC: Final = b"shardkv-backup"
 _NUMBER_MAX: Final = 2**63 - 1
 _HEX_32: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 _HEX_64: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
+STAGGERED: Final = (
+    "not a point-in-time snapshot: the groups were captured one after another, so the data may "
+    "contain a write and miss an earlier one to another group"
+)
+"""The description of a stored backup whose manifest says so. New backups are always one instant."""
 
 
 class UnknownBackupFormat(BackupDamaged):

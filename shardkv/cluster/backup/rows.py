@@ -5,6 +5,7 @@ checksum, and the last has the row count and a digest of all rows. A missing, du
 chunk is therefore detected even if the file's hash matches the manifest.
 """
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final, NamedTuple, cast
 
@@ -55,7 +56,6 @@ from shardkv.group.statemachine.rows import (
 from shardkv.group.statemachine.transaction_table import PARTS
 from shardkv.protocol.indexes import INDEX_ROWS, prefix_of
 
-_PREFIX_BYTES: Final = len(generation_prefix(ShardId(0), Generation(0)))
 _CONTROLLER_CONFIGS: Final = (b"c", b"d")
 _SESSION_KEY_BYTES: Final = 8
 
@@ -133,12 +133,15 @@ class RowReader:
 
     def write(self, batch: Sequence[Write]) -> None:
         """Record the rows of one chunk. `StagedSnapshot` calls this after verifying them."""
+        self._rows += len(batch)
+        if self.gid:
+            at = 0
+            while at < len(batch):
+                at = self._store_rows(batch, at)
+            return
         for key, row in batch:
             assert row is not None
-            self._rows += 1
-            if self.gid:
-                self._store_row(key, row)
-            elif _CONTROLLER_CONFIGS[0] <= key < _CONTROLLER_CONFIGS[1]:
+            if _CONTROLLER_CONFIGS[0] <= key < _CONTROLLER_CONFIGS[1]:
                 self._config = decode_config(row)  # The keys ascend, so the newest comes last.
             elif key == b"a":
                 self._access = decode_access(row)
@@ -153,7 +156,10 @@ class RowReader:
             elif key[:1] == b"s" and len(key) == 1 + _SESSION_KEY_BYTES and any(key[1:]):
                 self._sessions += 1
 
-    def _store_row(self, key: bytes, row: bytes) -> None:
+    def _store_rows(self, batch: Sequence[Write], at: int) -> int:
+        """Record the row at a position, or a run of like rows. Return the position after them."""
+        key, row = batch[at]
+        assert row is not None
         if key == CONFIG_KEY:
             self._config = decode_config(decode_config_row(row))
         elif RECORDS[0] <= key < RECORDS[1]:
@@ -163,15 +169,24 @@ class RowReader:
                 self._live_generations[record_shard(key)] = record.generation
         elif GENERATIONS[0] <= key < GENERATIONS[1]:
             shard, generation = parse_prefix(key)
-            if self._live_generations.get(shard) != generation:
-                return  # The row is awaiting garbage collection.
-            kind, rest = key[_PREFIX_BYTES : _PREFIX_BYTES + 1], key[_PREFIX_BYTES + 1 :]
-            if kind == DATA:
-                self._keys += not _is_index_row(rest)
-            elif kind == SESSIONS and any(rest):
-                self._sessions += 1
-            elif kind == PARTS:
-                self._prepared += 1
+            head = key[:DATA_KEY_BYTES]
+            if len(head) == DATA_KEY_BYTES:
+                end = bisect_left(batch, (after_prefix(head),), at)
+                if self._live_generations.get(shard) == generation:  # Others await collection.
+                    self._count_run(head, batch[at:end])
+                return end
+        return at + 1
+
+    def _count_run(self, head: bytes, run: Sequence[Write]) -> None:
+        """Count rows whose keys start with `head`, which names a generation and a kind of row."""
+        kind = head[-1:]
+        if kind == DATA:
+            hidden = run[bisect_left(run, (head + INDEX_ROWS,)) :]
+            self._keys += len(run) - sum(_is_index_row(key[len(head) :]) for key, _ in hidden)
+        elif kind == SESSIONS:
+            self._sessions += sum(any(key[len(head) :]) for key, _ in run)
+        elif kind == PARTS:
+            self._prepared += len(run)
 
 
 def count_keys(rows: Reader) -> int:

@@ -34,6 +34,7 @@ from shardkv.protocol.backup import (
     CHUNK_BYTES_MAX,
     CLOSE,
     HOLD,
+    LOAD,
     LOG,
     NEXT,
     OPEN,
@@ -47,6 +48,7 @@ from shardkv.protocol.backup import (
     MakePoint,
     NamedGroup,
     NextChunk,
+    NodeLoad,
     PointMade,
     ReadLog,
     ReleaseGroups,
@@ -92,15 +94,22 @@ class BackupService:
 
     Args:
         view: Returns the controller's state as this node knows it, if it does.
+        is_busy: Returns whether the node has recently handled client operations.
         rng: The source of stream IDs, which are random so that they do not repeat after a restart.
     """
 
     def __init__(
-        self, host: Host, groups: Groups, view: Callable[[], View | None], rng: Random
+        self,
+        host: Host,
+        groups: Groups,
+        view: Callable[[], View | None],
+        is_busy: Callable[[], bool],
+        rng: Random,
     ) -> None:
         self._host = host
         self._groups = groups
         self._view = view
+        self._is_busy = is_busy
         self._rng = rng
         self._making_point = asyncio.Lock()  # One point's release would end another's hold.
         self._streams: dict[int, _Stream] = {}
@@ -119,6 +128,7 @@ class BackupService:
         transport.serve(OPEN, rpc_handler(NamedGroup, self._handle_open))
         transport.serve(NEXT, rpc_handler(NextChunk, self._handle_next_chunk))
         transport.serve(CLOSE, rpc_handler(CloseSnapshot, self._handle_close))
+        transport.serve(LOAD, rpc_handler(Empty, self._handle_load))
         transport.serve(LOG, rpc_handler(ReadLog, self._handle_read_log))
         transport.serve(RETAIN, rpc_handler(RetainLogs, self._handle_retain))
 
@@ -210,6 +220,9 @@ class BackupService:
     async def _handle_close(self, request: CloseSnapshot) -> Empty:
         self._release_stream(request.stream)
         return Empty()
+
+    async def _handle_load(self, _: Empty) -> NodeLoad:
+        return NodeLoad(int(self._is_busy()))
 
     async def _handle_read_log(self, request: ReadLog) -> bytes:
         """Return applied entries, which are committed and thus the same on every replica."""

@@ -50,6 +50,7 @@ admin.troubles         OPERATE  early
 backup.close           BACKUP
 backup.done            BACKUP   audited
 backup.hold            BACKUP
+backup.load            BACKUP
 backup.log             BACKUP
 backup.next            BACKUP
 backup.open            BACKUP   audited

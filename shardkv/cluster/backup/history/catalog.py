@@ -18,12 +18,10 @@ from shardkv.cluster.backup.history import segments
 from shardkv.cluster.backup.history.segments import SERIES_NAME, Header, RangeDelete, SegmentName
 from shardkv.cluster.backup.history.series_writer import decode_page, range_deletes
 from shardkv.cluster.backup.history.targets import Archived, LocalTarget, Target
-from shardkv.cluster.backup.history.times import format_time, parse_compact
+from shardkv.cluster.backup.history.times import EVERY_SECONDS_MAX, format_time, parse_compact
 from shardkv.cluster.backup.rows import BackupDamaged
 from shardkv.errors import ShardKVError
 
-EVERY_SECONDS_MAX: Final = 300.0
-"""The longest interval between points. Two points that are this close to a time compete for it."""
 GAP_SECONDS: Final = 20.0
 """A point that is overdue by more than this, or by 5 s more than the interval, leaves a gap."""
 _FirstSteps = dict[int, tuple[int, tuple[int, int]]]  # by shard: the group, and (term, index)

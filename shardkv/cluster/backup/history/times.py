@@ -23,6 +23,8 @@ _ABSOLUTE: Final = re.compile(
     re.ASCII | re.IGNORECASE,
 )
 _OFFSET: Final = re.compile(r"([-+])(\d\d?)(?::?(00|30|45))?(?: (?![AP]M)[A-Z]+)?", re.ASCII)
+EVERY_SECONDS_MAX: Final = 300.0
+"""The longest interval between points. Two points that are this close to a time compete for it."""
 EXAMPLES: Final = (
     "2027-03-01T14:03:01Z, '2027-03-01 15:03 +01:00', '15:03 Europe/Berlin', "
     "'yesterday 14:03 local' or '10 minutes ago'"
