@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from shardkv.common.types import Answer, Code
-from shardkv.protocol.commands import Addition, Check, Mutation, Op, TransactionId
+from shardkv.protocol.commands import Addition, Check, Mutation, Op, Removal, TransactionId
 from simulator.commit_checker import (
     REJECTIONS,
     State,
@@ -424,5 +424,5 @@ def versions_of(writes: Sequence[Write], details: Sequence[int]) -> Iterator[tup
     """Yield the version that each write gives its key. The last write to a key wins."""
     at = 0
     for write in writes:
-        yield write.key, details[at]
+        yield write.key, 0 if isinstance(write, Removal) else details[at]
         at += detail_count(write)

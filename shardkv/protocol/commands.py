@@ -291,9 +291,9 @@ class BatchWrite(NamedTuple):
 class Removal(BatchWrite):
     """A delete that reports whether its key existed.
 
-    Only a transaction without a ticket or an idempotency key may contain one, and never a piece.
-    Its result has two details. The first is the version of its tombstone, or 0 if the key is not
-    tracked (`statemachine/key_history.py`). The second is 1 if the key existed, and otherwise 0.
+    Only a transaction without a ticket or an idempotency key may contain one. Its result has two
+    details. The first is the version of its tombstone, or 0 if the key is not tracked
+    (`statemachine/key_history.py`). The second is 1 if the key existed, and otherwise 0.
     """
 
     __slots__ = ()
@@ -919,8 +919,8 @@ def shards_needing_clock(command: ClientRequest) -> list[ShardId]:
     return [shard for shard, _, writes in parts_of(command) if _sets_ttl(writes)]
 
 
-def keys_keeping_ttl(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
-    """Return the shard and key of each write in a command that keeps the key's expiration time."""
+def keys_to_expire_first(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
+    """Return the shard and key of each write that keeps its key's TTL, or reports the key."""
     if isinstance(command, Mutation):
         return [(command.shard, command.key)] if command.op is Op.APPEND else []
     if isinstance(command, Batch):
@@ -929,7 +929,7 @@ def keys_keeping_ttl(command: ClientRequest) -> list[tuple[ShardId, bytes]]:
         (shard, write.key)
         for shard, _, writes in parts_of(command)
         for write in writes
-        if write.ttl_ms == KEEP_TTL_MS
+        if write.ttl_ms == KEEP_TTL_MS or type(write) is Removal
     ]
 
 

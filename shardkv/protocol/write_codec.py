@@ -13,8 +13,8 @@
     write      [1 put | 2 append | 3 delete | 5 add | 6 remove, key, value, if_version, TTL in ms]
     verified   [the head of a unique index, ...]
 
-A command with a removal has format 9, and only the fields that precede those of format 8. One with
-a wide check has format 9, and the fields of format 8.
+A command with a removal has format 9, and neither a ticket nor the fields after it. One with a wide
+check has format 9, and the fields of format 8.
 
 Every replica decodes every write, so these decoders accept the common case in one expression, and
 only then look for the specific error. An unknown kind of check or write means that a newer version
@@ -344,10 +344,11 @@ def prepare_format(command: Prepare) -> int:
     """Return the oldest format that can represent the command."""
     if command.ticket:
         return _ticket_format((command.part,))
-    if command.is_piece:
+    oldest = _writes_format(command.writes, TWO_PHASE_FORMAT)
+    if command.is_piece and oldest != REMOVAL_FORMAT:
         length = check_transaction((command.part,), length_max=TRANSACTION_KEY_BYTES_MAX)
         return OVERSIZE_FORMAT if length > TRANSACTION_BYTES_MAX else LARGE_FORMAT
-    return _writes_format(command.writes, TWO_PHASE_FORMAT)
+    return oldest
 
 
 def prepare_fields(command: Prepare) -> tuple[Any, ...]:
@@ -363,18 +364,22 @@ def prepare_fields(command: Prepare) -> tuple[Any, ...]:
         _check_rows(checks),
         _write_rows(writes),
     )
-    return (*fields, is_piece, ticket, verified) if ticket else fields
+    if ticket:
+        return (*fields, is_piece, ticket, verified)
+    return (*fields, is_piece) if Removal in map(type, writes) else fields
 
 
 def decode_prepare(fields: list[Any]) -> Prepare:
     version = fields[0]
-    has_ticket = version == TICKET_FORMAT or (version == WIDE_FORMAT and len(fields) != 9)
-    found = command_fields(fields, "Prepare", 10 if has_ticket else 7)
+    has_ticket = version == TICKET_FORMAT or (version == WIDE_FORMAT and len(fields) != 10)
+    may_remove = version == REMOVAL_FORMAT and not has_ticket
+    found = command_fields(fields, "Prepare", 10 if has_ticket else 8 if may_remove else 7)
     is_piece, ticket = version in (LARGE_FORMAT, OVERSIZE_FORMAT), 0
     verified: tuple[bytes, ...] = ()
     if has_ticket:
         verified = _verified(found.pop())
         ticket = integer("ticket", found.pop(), 1)
+    if has_ticket or may_remove:
         is_piece = _piece_flag(found.pop())
     shard, session, seq, floor, txn, checks, writes = found
     if type(txn) is not list or len(txn) != 4:
@@ -387,11 +392,7 @@ def decode_prepare(fields: list[Any]) -> Prepare:
     may_be_oversize = is_piece and version != LARGE_FORMAT
     length_max = TRANSACTION_KEY_BYTES_MAX if may_be_oversize else TRANSACTION_BYTES_MAX
     ((_, checks, writes),) = _decode_parts(
-        [[shard, checks, writes]],
-        shard,
-        has_ticket,
-        length_max,
-        version == REMOVAL_FORMAT and not ticket,
+        [[shard, checks, writes]], shard, has_ticket, length_max, may_remove
     )
     id_ = _new(TransactionId, (home, home_session, home_seq))
     command = _new(

@@ -27,6 +27,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import compress
 from typing import Final
 
 from shardkv.common.limits import LARGE_TRANSACTION_OPERATIONS_MAX, TRANSACTION_OPERATIONS_MAX
@@ -61,6 +62,7 @@ from shardkv.redis.store_client import (
     to_bytes,
     wait_for_turn,
 )
+from shardkv.redis.transaction import extra_seconds
 from shardkv.redis.value_cache import ValueCache
 from shardkv.redis.writer_block import WriterBlock
 
@@ -136,6 +138,8 @@ class CommandExecutor:
         retry_policy, started = retry_policy or self.new_retry_policy(), self._time()
         if not watched and await self._set_strings(calls, retry_policy):
             return [OK] * len(calls)
+        if not watched and (counts := await self._delete_keys(calls, retry_policy)):
+            return counts
         cached = {} if watched else self._cached_head(calls)
         writers = WriterBlock(self._kv)
         seen = dict(cached)
@@ -403,6 +407,31 @@ class CommandExecutor:
             self.backoff.record_commit((), self._time())
             self.on_commit([*puts])
         return bool(puts)
+
+    async def _delete_keys(self, calls: Sequence[Call], retry_policy: RetryPolicy) -> list[Reply]:
+        """Commit the commands and return their replies if all are `DEL`s, which need no rows."""
+        if not all(call.name in ("del", "unlink") for call in calls):
+            return []
+        deleted_by: dict[bytes, int] = {}  # The first command that names each key.
+        try:
+            for at, call in enumerate(calls):
+                for key in call.args:
+                    deleted_by.setdefault(store_key(key, call.db), at)
+        except ErrorReply:  # The command reports the error when it runs.
+            return []
+        names, client = [*deleted_by], internals_of(self._kv)
+        needs_rows = len(names) < 2 or any(name in self.cache.large for name in names)
+        if needs_rows or not await client.can_remove(retry_policy.remaining):
+            return []
+        retry_policy.allow_extra(extra_seconds(len(names)))
+        counts = [0] * len(calls)
+        deleted = [*compress(names, await client.remove_together(names, retry_policy.remaining))]
+        for name in deleted:
+            counts[deleted_by[name]] += 1
+            self.cache.pop(name)
+        self.backoff.record_commit((), self._time())
+        self.on_commit(deleted)
+        return [*counts]
 
     def _cached_head(self, calls: Sequence[Call]) -> dict[bytes, ReadRow]:
         """Take the cached head of a large collection, if the commands only read its elements.

@@ -186,7 +186,7 @@ class CompoundMethods(ListingMethods):
         Returns:
             A dictionary that maps each key to whether it existed.
         """
-        from shardkv.client.bulk import REMOVED, learn_level  # Imported on first use.
+        from shardkv.client.bulk import REMOVED  # Imported on first use.
 
         def alone(key: bytes, _: object, *, timeout: float | None, **__: object) -> Awaitable[bool]:
             from shardkv.client.range_delete import delete_and_report
@@ -196,7 +196,7 @@ class CompoundMethods(ListingMethods):
         names = {key: encode_key(key) for key in collection_items(keys)}
         distinct = dict.fromkeys(names.values())
         if distinct and self._transaction() is None:
-            await learn_level(self._internals, timeout)
+            await self._internals.can_remove(timeout)
         rows = zip(distinct, repeat(REMOVED), repeat(None))
         outcomes = await self._put_each(rows, session, timeout, alone)
         if errors := [each for each in outcomes if isinstance(each, ShardKVError)]:

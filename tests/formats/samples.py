@@ -265,8 +265,8 @@ FORMAT_9: dict[str, store.Command] = {
     "Commit with a removal": store.Commit(
         ShardId(3), SessionId(8), 5, 4, (store.Participant(ShardId(3), (), REMOVAL),)
     ),
-    "Prepare with a removal": store.Prepare(
-        ShardId(1), SessionId(2), 6, 5, LARGE_ID, 4, (), REMOVAL
+    "piece with a removal": store.Prepare(
+        ShardId(1), SessionId(2), 6, 5, LARGE_ID, 4, (), REMOVAL, is_piece=True
     ),
 }  # fmt: skip
 TO_KEEP = hinted_handoff.HintedRequest(hinted_handoff.HintedOp.PUT, b"cart/7", b"tea", 6000)

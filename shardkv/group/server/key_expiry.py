@@ -58,7 +58,7 @@ from shardkv.protocol.commands import (
     ExpireKeys,
     Finish,
     WithShardTimes,
-    keys_keeping_ttl,
+    keys_to_expire_first,
     shards_needing_clock,
 )
 from shardkv.protocol.kv import Proposal, TtlResult, TtlRow
@@ -357,13 +357,14 @@ class KeyExpirer:
     # TTL queries
 
     def may_be_due(self, proposals: Sequence[Proposal]) -> list[tuple[ShardId, bytes]]:
-        """Return the keys whose TTL these commands would keep, and which may have to expire first.
+        """Return the keys that may have to expire before these commands are applied.
 
-        Otherwise, such a write would disappear together with the value that it should replace.
+        Otherwise, a write that keeps a TTL would disappear together with the value that it should
+        replace, and a removal would report a key whose TTL has elapsed.
         """
         if not self._clocks:
             return []
-        keys = [key for proposal in proposals for key in keys_keeping_ttl(proposal.command)]
+        keys = [key for proposal in proposals for key in keys_to_expire_first(proposal.command)]
         return [(shard, key) for shard, key in keys if self._may_have_due_keys(shard)]
 
     def _may_have_due_keys(self, shard: ShardId) -> bool:

@@ -60,6 +60,7 @@ MALFORMED = {
     "format 9 without a removal": (changed(REMOVING, 6, [[9, [], [WRITE]]]), BadCommand),
     "a removal in format 4": (changed(REMOVING, 0, 4), StopReplica),
     "a removal with a ticket": (changed(PREPARE, 8, [REMOVAL]), StopReplica),
+    "a removal without a piece flag": ([9, *PREPARE[1:7], [], [REMOVAL]], BadCommand),
     "a removal with a key": (changed(REMOVING, 8, [b"t" * 16]), BadCommand),
     "a removal with a value": (
         changed(REMOVING, 6, [[9, [], [changed(REMOVAL, 2, b"v")]]]),

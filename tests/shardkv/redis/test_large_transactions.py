@@ -33,6 +33,23 @@ async def test_set_many_watch_and_del_take_more_than_one_command_of_keys(world: 
     assert await client.ask(["DEL", *KEYS, "absent"]) == 600
 
 
+@pytest.mark.slow
+@gateway_test
+async def test_del_counts_its_keys_without_reading_them(world: World) -> None:
+    client, cluster = world.client(), world.cluster
+    servers = [server for gid in cluster.gids for server in cluster.servers(gid)]
+    await client.ask(mset(KEYS, "v"))
+    await asyncio.sleep(10)
+    await client.ask("SET brief v PX 1")
+    await asyncio.sleep(0.002)
+    before = sum(server.operation_count for server in servers)
+
+    assert await client.ask(["DEL", *KEYS, KEYS[0], "absent", "brief"]) == len(KEYS)
+
+    assert sum(server.operation_count for server in servers) - before < len(KEYS) // 2
+    assert await client.ask(["EXISTS", *KEYS]) == 0
+
+
 @gateway_test
 async def test_a_read_only_multi_gets_a_snapshot_of_keys_that_keep_changing(world: World) -> None:
     reader, writer = world.client(), world.client(1)
