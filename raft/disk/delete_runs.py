@@ -92,10 +92,12 @@ class DeleteRuns:
             if value is not None:
                 continue
             if run is None or key[:RUN_PREFIX_BYTES] != prefix:
-                prefix = key[:RUN_PREFIX_BYTES]
+                before, prefix = prefix, key[:RUN_PREFIX_BYTES]
                 run = self._runs.pop(prefix, None)
                 if run is None:
                     if len(self._runs) >= RUNS_MAX:
+                        if prefix != before:  # It takes two adjacent deletes to evict a run.
+                            continue
                         ended.append(self._evict())
                     run = DeleteRun(self._size)
                 self._runs[prefix] = run

@@ -280,6 +280,7 @@ def encode_catalog(indexes: Sequence[Index]) -> bytes:
     return data
 
 
+@lru_cache(maxsize=64)  # Every shard has a copy.
 def decode_catalog(prefix: bytes, value: bytes | None) -> tuple[Index, ...]:
     """Return the indexes in a catalog's row. Raise `InvalidArgument` if it is malformed."""
     if value is None:

@@ -636,18 +636,17 @@ class KeyMethods:
 
         session, rest = check_session(session, self._cluster), iter(rows)
         outcomes: list[KeyVersion | ShardKVError] = []
-        rejection = None
+        wave = None
         await self._internals.wait_for_watches(None, timeout)
         while True:
             taken = islice(rest, CONCURRENT_KEYS_MAX)
-            wave = Wave(self._internals, put or self.put, taken, session, rejection)
+            wave = Wave(self._internals, put or self.put, taken, session, wave)
             if not wave.outcomes:
                 return outcomes
             is_bulk = timeout is None and (wave.is_large or bool(outcomes))
             with prioritized(BULK if is_bulk else PRIORITY.get()):
                 await wave.run(timeout)
             outcomes += wave.outcomes
-            rejection = wave.rejection
 
 
 async def for_each_key[Key: bytes | str, T](

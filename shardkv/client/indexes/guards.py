@@ -7,11 +7,13 @@ from typing import Final
 
 from shardkv.client.engine.row_reads import get_rows
 from shardkv.client.indexes.catalogs import IndexClient
-from shardkv.common.types import Row
+from shardkv.common.types import ABSENT, Row
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op
 from shardkv.protocol.indexes import GUARD, GUARD_BYTES_MAX, Index, with_kind
 
 FINGERPRINT_BYTES: Final = 2
+SAMPLE_GUARDS: Final = 64
+"""If this many guards are read together and none exists, the index is probably empty."""
 _VERSION: Final = CheckKind.VERSION  # An enum lookup takes 60 ns.
 _PUT: Final = Op.PUT
 _new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
@@ -48,6 +50,36 @@ async def read_guards(
 ) -> dict[bytes, Row]:
     distinct = [*dict.fromkeys(keys)]
     return dict(zip(distinct, await get_rows(client.engine, distinct, timeout), strict=True))
+
+
+class KnownGuards:
+    """The guards that a call has read or written, so that it need not read them again.
+
+    Any guess is safe, because a verified transaction checks the versions of its guards (U2), and a
+    guard that has its version at the commit also had it before the lookups (U3).
+
+    Attributes:
+        is_contended: Whether a check has failed, after which every attempt reads its guards.
+    """
+
+    def __init__(self) -> None:
+        self.is_contended = False
+        self._rows: dict[bytes, Row] = {}
+        self._is_sparse = False  # Whether the others are assumed to be absent, as in a new index.
+
+    def unknown(self, keys: list[bytes]) -> list[bytes]:
+        """Return those of some guards that must be read."""
+        if self.is_contended:
+            return keys
+        return [] if self._is_sparse else [key for key in keys if key not in self._rows]
+
+    def add(self, rows: Mapping[bytes, Row]) -> None:
+        if len(rows) >= SAMPLE_GUARDS and not any(row.version for row in rows.values()):
+            self._is_sparse = True
+        self._rows.update(rows)
+
+    def rows(self, keys: Iterable[bytes]) -> dict[bytes, Row]:
+        return {key: self._rows.get(key, ABSENT) for key in keys}
 
 
 def guard_updates(

@@ -40,10 +40,16 @@ from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.row_reads import get_rows
 from shardkv.client.indexes.catalogs import Catalog, IndexClient, list_rows, read_catalog
-from shardkv.client.indexes.guards import guard_of, guard_updates, may_contain, read_guards
+from shardkv.client.indexes.guards import (
+    KnownGuards,
+    guard_of,
+    guard_updates,
+    may_contain,
+    read_guards,
+)
 from shardkv.client.txn.transaction import Write
 from shardkv.client.write_plan import Shape, WriteRequest, Written
-from shardkv.common.types import Row
+from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import (
     CheckFailed,
     NoIndex,
@@ -113,16 +119,23 @@ class UniqueWriter:
 
     Args:
         seconds: The time for all attempts.
+        guards: What the earlier writes of a bulk load know.
     """
 
-    def __init__(self, client: IndexClient, request: WriteRequest, seconds: float) -> None:
+    def __init__(
+        self,
+        client: IndexClient,
+        request: WriteRequest,
+        seconds: float,
+        guards: KnownGuards | None = None,
+    ) -> None:
         self._client = client
         self._request = request
         self._writes = request.writes
         self._policy = client.retry_policy(seconds)
         self._catalogs: dict[bytes, Catalog] = {}
         self._examples: dict[bytes, bytes] = {}  # A rejected key of each prefix.
-        self._guards: dict[bytes, Row] = {}  # Those that were read for the first attempt.
+        self._guards = guards or KnownGuards()
 
     async def predict_rejection(self, prefix: bytes) -> UniqueCheckNeeded | None:
         """Return the rejection that a single put would get, if its guards show a new value (U6).
@@ -136,10 +149,10 @@ class UniqueWriter:
         claims = _claims_of(documents, [index for index in catalog.indexes if index.is_unique])
         keys, seconds = [claim.guard for claim in claims], self._seconds * PREDICTION_SHARE
         try:
-            self._guards = await read_guards(self._client, keys, seconds)
+            self._guards.add(await read_guards(self._client, keys, seconds))
         except Unavailable, PermissionDenied:  # A put that keeps its values needs no guard.
             return None
-        is_new = len(_doubtful(claims, self._guards)) < len(claims)
+        is_new = len(_doubtful(claims, self._guards.rows(keys))) < len(claims)
         return UniqueCheckNeeded(len(prefix)) if is_new else None
 
     async def transact(self, rejection: UniqueCheckNeeded) -> Written:
@@ -252,9 +265,9 @@ class UniqueWriter:
         if violations and await self._reload_catalogs():
             return await self._verify(is_atomic=is_atomic)
         claims = _claims_of({k: v for k, v in documents.items() if k not in violations}, indexes)
-        guards, self._guards = self._guards, {}
-        unread = [each.guard for each in claims if each.guard not in guards]
-        guards |= await read_guards(self._client, unread, self._seconds)
+        keys = [claim.guard for claim in claims]
+        self._guards.add(await read_guards(self._client, self._guards.unknown(keys), self._seconds))
+        guards = self._guards.rows(keys)
         holders = await self._look_up(_doubtful(claims, guards))  # U3
         positions = {write.key: at for at, write in enumerate(self._writes)}
         taken: dict[tuple[Index, bytes], bytes] = {}  # By the records that are accepted so far.
@@ -327,7 +340,10 @@ class UniqueWriter:
         except CheckFailed as error:
             if error.check < len(checks):
                 raise
+            self._guards.is_contended = True
             return None
+        written = zip(found.writes, done.versions[len(writes) :], strict=True)
+        self._guards.add({each.key: Row(each.value, KeyVersion(new)) for each, new in written})
         return Written(done.versions[: len(writes)], done.numbers[: len(writes)])
 
     async def _check_conditions(self) -> None:
@@ -382,6 +398,12 @@ def _claims_of(
         and key.startswith(index.prefix)
         and not has_null(terms := index.terms(document))
     ]
+
+
+def lane_of(index: Index, value: bytes, lanes: int) -> int:
+    """Return a number below `lanes` that is the same for all records that need the same guard."""
+    document = parse(value)
+    return 0 if document is None else guard_of(index, index.terms(document))[0][-1] % lanes
 
 
 def _doubtful(claims: Sequence[_Claim], guards: Mapping[bytes, Row]) -> list[_Claim]:

@@ -41,7 +41,7 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.protocol.commands import Addition, Op
 from shardkv.protocol.index_fields import MISFIT, starts_like_an_object
-from shardkv.protocol.index_terms import parse
+from shardkv.protocol.index_terms import END, parse
 from shardkv.protocol.indexes import (
     CATALOG,
     Index,
@@ -57,6 +57,7 @@ from shardkv.protocol.internal_keys import form_of
 PARSED_ROW_BYTES_MAX: Final = 2 * KIB
 """A record with a larger row has reverse rows. This is part of the stored format."""
 CHECKED_BYTES_MAX: Final = 512 * KIB
+_LATER_MISFIT: Final = END + MISFIT
 _DELETE: Final = Op.DELETE  # An enum lookup takes 60 ns.
 
 
@@ -74,8 +75,10 @@ class KeyWrite(Protocol):
 def first_unfit(indexes: Sequence[Index], entries: Sequence[bytes], value: bytes) -> Index | None:
     """Return one of some indexes that cannot hold a value, given its entries in them (I9)."""
     for at, entry in enumerate(entries):
-        if MISFIT in entry and has_misfit(indexes[at].terms_in(entry)):
-            return indexes[at]
+        index = indexes[at]
+        is_suspect = entry.startswith(MISFIT, len(index.head)) or _LATER_MISFIT in entry
+        if is_suspect and has_misfit(index.terms_in(entry)):
+            return index
     return indexes[0] if not entries and starts_like_an_object(value) else None
 
 

@@ -19,12 +19,12 @@ like the first two, but never let a duplicate in, even if the build finds one.
 A drop removes the index from the catalog, and steps then delete its rows. All progress is stored in
 the shards, so the next call continues whatever a crashed client has left.
 
-**Pacing.** Steps have bulk priority. Each blocks a replica for a few milliseconds, and only one
-full step is in flight, so other requests run between them. The first step in each shard is small
+**Pacing.** Steps have bulk priority. Each blocks a replica for a few milliseconds, and only two
+full steps are in flight, so other requests run between them. The first step in each shard is small
 and many run at once, so that an index of a few records is ready quickly.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from labrpc.calls import BULK
@@ -68,6 +68,8 @@ if TYPE_CHECKING:
 
 FIRST_STEP_KEYS: Final = 16
 CONCURRENT_SHARDS: Final = 16
+CONCURRENT_STEPS: Final = 2
+"""One step is replicated and synced while the replicas apply the other."""
 
 
 class _Copies(NamedTuple):
@@ -367,11 +369,21 @@ class PrefixIndexes:
             for begin in range(0, len(shards), CONCURRENT_SHARDS):
                 wave = shards[begin : begin + CONCURRENT_SHARDS]
                 first = await gather_all([self._step(each, id_, FIRST_STEP_KEYS) for each in wave])
-                for shard, (examined, is_done) in zip(wave, first, strict=True):
-                    while examined and not is_done:
-                        examined, is_done = await self._step(shard, id_, INDEX_STEP_KEYS_MAX)
-                    if not is_done:
-                        return False
+                rest = zip(wave, first, strict=True)
+                workers = [self._finish_shards(rest, id_) for _ in range(CONCURRENT_STEPS)]
+                if not all(await gather_all(workers)):
+                    return False
+        return True
+
+    async def _finish_shards(
+        self, shards: Iterator[tuple[ShardId, tuple[int, int]]], id_: bytes
+    ) -> bool:
+        """Continue shards after their first steps, until one has a misfit."""
+        for shard, (examined, is_done) in shards:
+            while examined and not is_done:
+                examined, is_done = await self._step(shard, id_, INDEX_STEP_KEYS_MAX)
+            if not is_done:
+                return False
         return True
 
     async def _step(self, shard: ShardId, id_: bytes, keys_max: int) -> tuple[int, int]:

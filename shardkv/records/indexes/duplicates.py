@@ -6,8 +6,10 @@ its unique value keeps its entry, so one pass over the entries sees all that rem
 
 import asyncio
 from collections.abc import Mapping
+from itertools import batched
 from typing import Final
 
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.indexes.catalogs import IndexClient, list_rows, transact_with_indexes
 from shardkv.client.indexes.guards import (
     guard_of,
@@ -22,6 +24,7 @@ from shardkv.protocol.commands import Check, CheckKind
 from shardkv.protocol.indexes import Index, has_null
 
 GUARDS_AT_ONCE: Final = TRANSACTION_OPERATIONS_MAX // 2
+CONCURRENT_FILLS: Final = 2
 
 
 async def verify(
@@ -46,9 +49,14 @@ async def verify(
     # In the order of their shards, most transactions need one command, and their seeks are close.
     routing = await client.engine.routing(timeout)
     keys = sorted(sorted(fingerprints), key=routing)
-    for begin in range(0, len(keys), GUARDS_AT_ONCE):
-        wanted = {key: fingerprints[key] for key in keys[begin : begin + GUARDS_AT_ONCE]}
-        await _fill_guards(client, wanted, timeout)
+    chunks = batched(keys, GUARDS_AT_ONCE, strict=False)
+
+    async def fill() -> None:
+        for chunk in chunks:
+            wanted = {key: fingerprints[key] for key in chunk}
+            await _fill_guards(client, wanted, timeout)
+
+    await gather_all([fill() for _ in range(CONCURRENT_FILLS)])
     return None
 
 

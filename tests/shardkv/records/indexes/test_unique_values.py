@@ -271,3 +271,19 @@ async def test_a_put_that_expects_a_new_value_succeeds_after_the_index_is_droppe
         await kv.put("user/eve", user("ada@x"))
 
         assert await kv.view("user/").count() == 2
+
+
+@pytest.mark.slow
+@in_virtual_time
+async def test_a_load_finds_a_duplicate_whose_guard_it_has_assumed_to_be_absent():
+    async with one_node(1, 1) as node:
+        users = node.kv.view("user/")
+        await users.create_index("email", unique=True)
+        await users.put("ada", {"email": "ada@x"})
+        loaded = {f"{number:04}": {"email": f"{number}@x"} for number in range(1100)}
+
+        with pytest.raises(UniqueViolation) as caught:
+            await users.put_many(loaded | {"eve": {"email": "ada@x"}, "bob": {"email": "7@x"}})
+
+        assert (caught.value.key, caught.value.holder) == (b"user/eve", b"user/ada")
+        assert await users.count() == 1 + len(loaded)
