@@ -25,6 +25,13 @@ from typing import ClassVar, Final
 
 from raft.types import Index, Member
 
+REJOIN_ADVICE: Final = (
+    "This node can no longer vote safely. Move its whole directory aside and add it again under "
+    "the same name: restart `shardkv auto` or `shardkv up`, or run `shardkv init --data DIR --node "
+    "NAME --join ADDRESS` before `shardkv node`. The other nodes re-create each replica under a "
+    "new ID; `shardkv status` says if they cannot. If there is no other node, restore a backup."
+)
+
 # These two reasons are also codes: nodes send them as they are, and compare them as a whole.
 LOST_DATA: Final = "it lost acknowledged log entries, as when an old copy of its disk is restored"
 """The stop reason of a fenced replica (rule 5 in `raft/host/replica.py`)."""

@@ -4,7 +4,6 @@ import errno
 import os
 import stat
 import sys
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -30,6 +29,8 @@ def private_file(data: bytes) -> Iterator[str]:
             stream.flush()
             yield str(_DESCRIPTORS / str(stream.fileno()))
         return
+    import tempfile  # It imports every compression library, and most clients never need it.
+
     with tempfile.TemporaryDirectory(prefix="shardkv-") as directory:
         file = Path(directory, "private")
         file.touch(mode=0o600)
@@ -45,8 +46,15 @@ def _memory_file() -> IO[bytes] | None:
         with suppress(OSError):
             return os.fdopen(os.memfd_create("shardkv"), "wb")
     with suppress(OSError):
-        return tempfile.TemporaryFile(dir=_SHARED_MEMORY)
+        return unnamed_file(_SHARED_MEMORY)
     return None
+
+
+def unnamed_file(directory: Path) -> IO[bytes]:
+    """Create a file in a directory, which is deleted when it is closed."""
+    import tempfile  # See `private_file`.
+
+    return tempfile.TemporaryFile(dir=directory)
 
 
 def allocate(descriptor: int, size: int) -> None:
@@ -78,7 +86,7 @@ def inode_usage(path: Path) -> tuple[int, int]:
         volume = os.statvfs(path)
         # Some file systems report 0 or -1 free inodes to mean "unknown".
         if volume.f_files and not volume.f_favail:
-            with suppress(OSError), tempfile.TemporaryFile(dir=path):
+            with suppress(OSError), unnamed_file(path):
                 return 0, 0
         if 0 <= volume.f_favail <= volume.f_files:
             return volume.f_favail, volume.f_files

@@ -22,8 +22,7 @@ from typing import Final, NoReturn
 from labrpc.system.descriptors import close_now
 from labrpc.system.locks import unlock as unlock_file
 from labrpc.system.resources import lower_native_thread_priority, open_file_limit
-from raft.disk.records import REJOIN_ADVICE
-from raft.errors import OutOfFiles, StorageFailed
+from raft.errors import REJOIN_ADVICE, OutOfFiles, StorageFailed
 
 EXIT_STATUS: Final = StorageFailed.exit_status
 EXIT_MESSAGE_SECONDS: Final = 1.0

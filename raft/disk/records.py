@@ -36,6 +36,7 @@ import msgpack
 
 from raft.checksum import crc32
 from raft.core.codec import decode_membership, encode_membership
+from raft.errors import REJOIN_ADVICE as REJOIN_ADVICE
 from raft.errors import BadMessage, DataUnusable
 from raft.types import (
     Entry,
@@ -81,12 +82,6 @@ DROPPED_RANGE: Final = b"g"
 APPLICATION: Final = b"k"
 """The key prefix for application data that must be synced. This package never reads it."""
 
-REJOIN_ADVICE: Final = (
-    "This node can no longer vote safely. Move its whole directory aside and add it again under "
-    "the same name: restart `shardkv auto` or `shardkv up`, or run `shardkv init --data DIR --node "
-    "NAME --join ADDRESS` before `shardkv node`. The other nodes re-create each replica under a "
-    "new ID; `shardkv status` says if they cannot. If there is no other node, restore a backup."
-)
 UPGRADE_ADVICE: Final = "Start the newer version that wrote it."
 
 _U64: Final = Struct(">Q")

@@ -279,8 +279,9 @@ class SessionTable:
         Args:
             seen: The number of sessions up to and including `after`.
         """
-        found = rows.range(self._key(after + 1), self._key(2**64 - 1))
-        for key, row in islice(found, max(0, self.count(rows) - seen)):
+        if (left := self.count(rows) - seen) <= 0:
+            return
+        for key, row in islice(rows.range(self._key(after + 1), self._key(2**64 - 1)), left):
             yield _NUMBER.unpack(key[len(self.prefix) :])[0], _decode_session(key, row).last
 
     def last_seq(self, rows: Reader, session: int) -> int | None:

@@ -3,12 +3,11 @@
 import os
 import re
 import shlex
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from labrpc.system.files import describe_user
+from labrpc.system.files import describe_user, unnamed_file
 from raft import file_checks
 from shardkv.datadir import LOG_DATABASE
 from shardkv.errors import DataUnusable
@@ -109,7 +108,7 @@ def check_owner_keeps_access(store: Path) -> None:
     owner = database.stat().st_uid
     if owner == 0:
         return
-    with tempfile.TemporaryFile(dir=database) as probe:
+    with unnamed_file(database) as probe:
         if os.fstat(probe.fileno()).st_uid == owner:  # Some mounts give every file one owner.
             return
     raise DataUnusable(

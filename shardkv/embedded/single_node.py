@@ -80,7 +80,7 @@ DISK_COMPACTION: Final = CompactionConfig(
     log_bytes_max=2 * 1024 * 1024, log_entries_max=2_000, keep_entries=0
 )
 """Bounds the log that `open` verifies and replays after a crash."""
-CLOSED_LOG_BYTES_MAX: Final = 64 * 1024
+CLOSED_LOG_BYTES_MAX: Final = 8 * 1024
 """`close` truncates a longer log. Replaying a shorter one is cheaper than the flush."""
 CHECKPOINT_SECONDS: Final = 5.0
 BOOTSTRAP_SECONDS: Final = 30.0

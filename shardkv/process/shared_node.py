@@ -25,7 +25,6 @@ from shardkv.embedded.shared.server import serving
 from shardkv.embedded.single_node import GROUP, EmbeddedNode, open_node
 from shardkv.process import logs
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
-from shardkv.settings import yaml_file  # noqa: F401 - the store's owner may be unable to import it
 
 log = logging.getLogger("shardkv.shared")
 
@@ -61,6 +60,8 @@ def _become_owner() -> None:
     if os.geteuid() == owner.st_uid:
         return
     # The owner may be unable to read root's Python.
+    from shardkv.settings import yaml_file  # noqa: F401
+
     for encoding in "utf-8-sig utf-16 utf-16-le utf-16-be utf-32 utf-32-le utf-32-be".split():  # noqa: SIM905
         codecs.lookup(encoding)
     try:

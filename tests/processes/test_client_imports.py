@@ -34,6 +34,7 @@ END = "print('', *sys.modules, sep='\\n')"
 
 UNWANTED = (
     *("grpc", "ruamel", "rich", "difflib", "statistics", "importlib.resources"),
+    *("shutil", "tempfile"),
     *("plyvel", "plyvel_next"),
     *("raft.core", "raft.disk", "labrpc.grpc.server.server", "labrpc.grpc.server.kv"),
     *("shardkv.node", "shardkv.group.server", "shardkv.group.statemachine", "shardkv.redis"),
@@ -74,7 +75,7 @@ def test_an_embedded_get_loads_only_what_it_needs(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_shared_get_loads_only_what_it_needs(tmp_path: Path) -> None:
-    needed = ("raft.core", "raft.disk", "shardkv.node")  # These packages hold its locks and client.
+    needed = ("raft.disk", "shardkv.node")  # These packages hold its locks and client.
     unwanted = [*(name for name in UNWANTED if name not in needed), "raft.disk.leveldb"]
 
     with shardkv.open(tmp_path, shared=True):

@@ -36,14 +36,17 @@ _KEPT_VARIABLES: Final = (
 )
 """The variables that Python may need to start and to spell paths. The node gets no others."""
 _BOOTSTRAP: Final = """\
-import os, sys  # the node of a shared shardkv store
+import gc, os, sys  # the node of a shared shardkv store
 if os.fork():
     os._exit(0)
 os.setsid()
 sys.path[:] = sys.argv[3:]
 from labrpc.system.descriptors import close_inherited
 close_inherited(above=3)
+gc.disable()  # Collections would take a sixth of the import's time, and free nothing.
 from shardkv.process.shared_node import main
+gc.freeze()
+gc.enable()
 main(sys.argv[1], int(sys.argv[2]) or None)
 """
 

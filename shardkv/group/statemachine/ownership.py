@@ -43,6 +43,7 @@ Each shard's record, the configuration and the highest versions are also cached 
 caches are derived from the rows alone (`reload`) and are updated together with them.
 """
 
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from raft.disk.stored_rows import stored_rows
@@ -145,7 +146,7 @@ class OwnedShards:
         """The number of chunks that this object has staged. It is not replicated state."""
         self.parts_prepared = 0
         """The number of transaction parts prepared here since the process started."""
-        self._clear()
+        self._clear({})
 
     @property
     def uuid(self) -> GroupUuid | None:
@@ -166,12 +167,13 @@ class OwnedShards:
         self._uuid = uuid
         self._update_is_named()
 
-    def _clear(self) -> None:
+    def _clear(self, records: Mapping[ShardId, ShardRecord]) -> None:
         self.config: ShardConfig | None = None
         self.level = LEVEL_MIN
         """The feature level: the newest command format accepted. It never decreases."""
         self.is_named = True  # whether the configuration names this group's UUID
-        self.shards = [self._new_shard(ShardId(s), ABSENT_RECORD) for s in range(self.nshards)]
+        shards = [ShardId(number) for number in range(self.nshards)]
+        self.shards = [self._new_shard(s, records.get(s, ABSENT_RECORD)) for s in shards]
         self.stored: dict[ShardId, None] = {}
         """The shards of which the group has a live copy, in any phase."""
         self.has_directory = False
@@ -589,7 +591,8 @@ class OwnedShards:
             RowDamaged: A row has an unknown format or is malformed.
             StopReplica: The rows were written for a different number of shards.
         """
-        self._clear()
+        records = {record_shard(key): decode_record(key, row) for key, row in rows.range(*RECORDS)}
+        self._clear(records)
         data = rows.get(CONFIG_KEY)
         if data is not None:
             self.config = decode_config(decode_config_row(data))
@@ -599,11 +602,9 @@ class OwnedShards:
                     f"the replica's data has {len(self.config.shards)} shards, but this node "
                     f"expects {self.nshards}"
                 )
-        for key, data in rows.range(*RECORDS):
-            shard = record_shard(key)
+        for shard in records:
             assert shard < self.nshards, (shard, self.nshards)
-            held = self._new_shard(shard, decode_record(key, data))
-            self.shards[shard] = held
+            held = self.shards[shard]
             self._refresh_shard(held, rows)
             held.check_versions_row(rows)
         for carrier, part in wide_locks.wide_parts(self.shards, rows):
