@@ -50,8 +50,9 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
     ),
     (
         "H25", "the version of an expired key is not tracked during a move",
-        Edit(TTL_COMMANDS, "record_deleted_version(version, rows)",
-             "record_deleted_version(version, getattr(rows, '_rows', rows))"),
+        Edit(TTL_COMMANDS, "execution.delete(held, key, version, rows)",
+             "held.record_deleted_version(version, getattr(rows, '_rows', rows)); "
+             "execution.delete(held, key, version, rows)"),
         cases("ExpireKeys"),
     ),
     (

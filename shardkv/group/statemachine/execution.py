@@ -86,7 +86,7 @@ def write(
     if if_version is not None and if_version != version:
         return Answer(Code.VERSION_MISMATCH, (version,))
     if op is _DELETE:
-        delete(held, user_key, version, rows, stamp)
+        delete(held, user_key, None if row is None else version, rows, stamp)
         return _DELETED
     keeps_ttl = False
     if op is _APPEND and row is not None:
@@ -118,10 +118,10 @@ def write(
 
 
 def delete(
-    held: HeldShard, key: bytes, version: int, rows: Rows, stamp: WriteStamp = NO_STAMP
+    held: HeldShard, key: bytes, version: int | None, rows: Rows, stamp: WriteStamp = NO_STAMP
 ) -> None:
-    """Delete a key that has this version, or 0 if it is absent."""
-    if version:
+    """Delete a key that has this version, or None if it is absent. In a rescue, it may be 0."""
+    if version is not None:
         held.record_deleted_version(version, rows)
         rows.delete(held.data_prefix + key)
     if held.history.tracks_any:
@@ -132,7 +132,7 @@ def remove(held: HeldShard, key: bytes, rows: Rows) -> tuple[int, int]:
     """Execute a `Removal`, and return the details of its result."""
     row_key, issued = held.data_prefix + key, held.highest
     row = rows.get(row_key)
-    delete(held, key, 0 if row is None else row_version(row_key, row), rows)
+    delete(held, key, None if row is None else row_version(row_key, row), rows)
     return 0 if held.highest == issued else held.highest, int(row is not None)
 
 
