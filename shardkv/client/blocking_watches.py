@@ -33,6 +33,8 @@ class Watch(Iterator[Change]):
 
     def __next__(self) -> Change:
         """Wait for the next change. Iteration stops when any thread closes the watch or store."""
+        for fetched in self._batch.changes:
+            return fetched
         try:
             change = self.next()
         except Closed as error:
@@ -68,10 +70,12 @@ class Watch(Iterator[Change]):
         There is no await between taking a batch and saving it.
         """
         if self._fetched[0] == after:
-            first = await self._watch.next(timeout)
-            if first is None:
-                return after, ()
-            self._fetched = after + 1, (first, *self._watch.ready(watches.CHANGES_PER_FETCH - 1))
+            changes = self._watch.ready(watches.CHANGES_PER_FETCH) if timeout is None else ()
+            if not changes:
+                if (first := await self._watch.next(timeout)) is None:
+                    return after, ()
+                changes = (first, *self._watch.ready(watches.CHANGES_PER_FETCH - 1))
+            self._fetched = after + 1, changes
         return self._fetched
 
     def close(self) -> None:

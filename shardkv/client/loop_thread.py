@@ -34,7 +34,6 @@ from raft.host.background import cancel_and_wait, start_background_task
 from shardkv.client import simulation_hooks
 from shardkv.client.blocking import Cleanup
 from shardkv.client.engine.operation import consume_exception
-from shardkv.client.event_loops import ClientLoop, SocketlessLoop
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks
@@ -55,6 +54,7 @@ DROP_SECONDS: Final = 2.0
 holds a lock that closing needs, such as that of a logging handler.
 """
 _POLL_SECONDS: Final = 0.001
+CHAIN_SECONDS: Final = 0.0005
 OWN_THREAD_MESSAGE: Final = (
     "cannot wait for the store on one of its own threads, where the garbage collector may run "
     "`__del__` methods and end generators: nothing was done. Make this call outside of a finalizer "
@@ -225,6 +225,41 @@ class Inbox:
         abandon()
 
 
+class SocketlessLoop(asyncio.BaseEventLoop):
+    """An event loop that waits on a lock instead of a selector, for an embedded store.
+
+    A put takes a dozen callbacks, each of which schedules the next. A selector would make a system
+    call, and give up the GIL, before each of them. This loop runs them in the same order, but looks
+    at its timers only when no callback is ready, or after `CHAIN_SECONDS`.
+    """
+
+    time = staticmethod(clock.monotonic)
+    _ready: deque[asyncio.Handle]
+    _stopping: bool
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._selector = self
+        self._no_wake_up = threading.Lock()  # Released while a wake-up is pending.
+
+    def _run_once(self) -> None:
+        super()._run_once()  # type: ignore[misc]
+        ready, until = self._ready, self.time() + CHAIN_SECONDS
+        while ready and not self._stopping and self.time() < until:
+            if not (handle := ready.popleft())._cancelled:
+                handle._run()
+
+    def select(self, timeout: float | None) -> None:
+        self._no_wake_up.acquire(timeout=-1 if timeout is None else timeout)
+
+    def _write_to_self(self) -> None:
+        with contextlib.suppress(RuntimeError):  # A wake-up is already pending.
+            self._no_wake_up.release()
+
+    def _process_events(self, events: None) -> None:
+        """Do nothing, because `select` reports no events."""
+
+
 class LoopThread(threading.Thread):
     """A thread that creates, runs and closes an event loop.
 
@@ -236,7 +271,7 @@ class LoopThread(threading.Thread):
 
     def __init__(self, new_loop: Callable[[], asyncio.AbstractEventLoop] | None = None) -> None:
         super().__init__(name="shardkv", daemon=True)
-        self._new_loop = new_loop or ClientLoop
+        self._new_loop = new_loop or clock.new_event_loop
         # Guards the next two fields and the decisions based on them.
         self._startup_lock = threading.Lock()
         self._is_wanted = True

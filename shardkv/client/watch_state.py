@@ -44,6 +44,7 @@ from shardkv.protocol.lists import ListEntry
 KEYS_MAX: Final = 1_000_000
 """Maximum number of keys that a watch tracks. Each takes about 100 bytes plus the key itself."""
 GONE: Final = KeyVersion(0)
+_new: Final = tuple.__new__  # Half the cost of a NamedTuple's constructor.
 
 
 class Stage(Enum):
@@ -192,7 +193,7 @@ class WatchState:
             state.position = position
 
     def record_row(self, row: ListEntry) -> Change | None:
-        """Record a key's state from the leader, a read or the first listing.
+        """Record a key's state from the leader or a read.
 
         Returns:
             The change to report, or None if this version is already known.
@@ -247,12 +248,24 @@ class WatchState:
         for shard in shards:
             self._shards[shard].listing = {}
 
-    def record_listed(self, row: ListEntry) -> None:
-        """Record a listed row. `end_list` detects changes, unless rows are reported directly."""
-        self._list_left -= 1
+    def record_listed(self, rows: Sequence[ListEntry], *, reports: bool = False) -> list[Change]:
+        """Record listed rows. `end_list` detects changes, unless the rows are reported directly.
+
+        Returns:
+            With `reports`, the changes that `record_row` would return.
+        """
+        self._list_left -= len(rows)
         if self._list_left < 0:
             raise too_many_keys_error(self._keys_max)
-        self._shards[self._shard_of(row.key)].listing[row.key] = row.version
+        shards, shard_of = self._shards, self._shard_of
+        changes: list[Change] = []
+        for key, version, value in rows:
+            state = shards[shard_of(key)]
+            state.listing[key] = version
+            if reports and state.known.get(key) != version:
+                self._set_version(state, key, version)
+                changes.append(_new(Change, (key, value, version)))
+        return changes
 
     def end_list(self, shards: Iterable[ShardId]) -> tuple[list[Change], list[bytes]]:
         """Finish a listing, and return the deletions and the keys that must be read.

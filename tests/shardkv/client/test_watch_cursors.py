@@ -47,8 +47,7 @@ def new_watch(*, existing: bool = False) -> WatchState:
 
 def list_keys(watch: WatchState, *rows: ListEntry) -> tuple[list[Change], list[bytes]]:
     watch.begin_list(BOTH)
-    for each in rows:
-        watch.record_listed(each)
+    watch.record_listed(rows)
     return watch.end_list(BOTH)
 
 
@@ -134,10 +133,22 @@ def test_a_second_list_reports_each_difference_once() -> None:
     assert list_keys(watch, *now)[0] == []
 
 
+def test_a_restarted_list_reports_only_the_rows_that_are_new() -> None:
+    watch = following()
+    watch.begin_list(BOTH)
+    watch.record_listed([row(b"same", 1), row(b"newer", 2)], reports=True)
+    watch.begin_list(BOTH)
+
+    changes = watch.record_listed([row(b"same", 1), row(b"newer", 3)], reports=True)
+
+    assert [(change.key, change.version) for change in changes] == [(b"newer", 3)]
+    assert watch.end_list(BOTH) == ([], [])
+
+
 def test_a_restarted_list_discards_the_rows_of_the_failed_attempt() -> None:
     watch = following(row(b"key", 1))
     watch.begin_list(BOTH)
-    watch.record_listed(row(b"key", 1))
+    watch.record_listed([row(b"key", 1)])
 
     assert list_keys(watch) == ([Change(b"key", None, GONE)], [])
 

@@ -152,7 +152,7 @@ class World:
             self.some_writes()
             for key, version in sorted(self.rows[-1].items()):
                 if key in page:
-                    self.watch.record_listed(ListEntry(key, KeyVersion(version)))
+                    self.watch.record_listed([ListEntry(key, KeyVersion(version))])
         gone, differ = self.watch.end_list([S])
         for change in gone:
             self.deliver(change)
