@@ -418,8 +418,7 @@ class CallingThread:
         else:
             engine = self._transactions = self._transactions or self._on_loop(self._new_engine)
             started = monotonic()
-            is_simple = not (pending.ranges or pending.is_large or pending.needs_format_9)
-            if not is_simple or engine.is_known_cross_group(pending):
+            if not engine.plan_single_command(pending):
                 return self._on_loop(self._client.send_write, request, timeout)
             try:
                 written = Written(*self._run(engine, pending, timeout))

@@ -51,6 +51,7 @@ TRANSACTIONS: list[Call] = [
     lambda kv, key: kv.transact(lambda t: t.put(key, t[key], ttl=60)),
     lambda kv, key: kv.batch([Put(key, "t"), Put(key, "u", if_version=0)]),
     lambda kv, key: kv.txn([], [Put(key, "t"), Put(key, "u", if_version=0)]),
+    lambda kv, key: kv.transact(lambda t: t.put(key, str(len(t.list(key))))),
     lambda kv, key: [*kv.get_many([key, "web/none"]).values()],
 ]
 OTHERS: list[Call] = [
