@@ -84,7 +84,7 @@ class _OwnNode:
 
 
 class EmbeddedCalls(SharedCalls):
-    """The single-key calls of a blocking embedded store. Create it on the store's event loop."""
+    """The calls of a blocking embedded store. Create it on the store's event loop."""
 
     def __init__(self, running: "RunningStore[AsyncStore]") -> None:
         store = running.client

@@ -86,11 +86,11 @@ MAY_USE_LEASE = re.compile(
 REVIEWED_READS = {
     # A user's get, in each interface.
     "store/keys.py": 4, "store/async_store.py": 1, "store/blocking_store.py": 3,
-    "store/calling_thread.py": 5, "cli/keys.py": 1,
+    "store/calling_thread.py": 6, "cli/keys.py": 1,
     "http/keys.py": 3, "grpc_api/service.py": 1, "node/local_reads.py": 2,
     "frontend/authorized_store.py": 1, "cli/bench.py": 2, "cli/demo.py": 2,
     "records/async_view.py": 6, "records/blocking_view.py": 2,
-    "recipes/cache.py": 2, "client/bulk.py": 1, "embedded/shared/calls.py": 1,
+    "recipes/cache.py": 2, "client/bulk.py": 1, "client/bulk_reads.py": 1,
     "client/engine/row_reads.py": 4,
     # A user's get, whose version is checked by any write that depends on it.
     "client/txn/optimistic.py": 1, "client/blocking.py": 3, "client/siblings.py": 1,
