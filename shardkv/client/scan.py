@@ -245,12 +245,12 @@ def rows_wanted(rows_max: int | None, shards: int, total_shards: int) -> int:
     """Return how many rows to request from a group that has `shards` of `total_shards`.
 
     This is the group's expected share plus 3 standard deviations. If it has more matching rows, it
-    is queried again.
+    is queried again. A full page of `list_page` needs one more row, to show whether it is the last.
     """
     if rows_max is None:
         return PAGE_ROWS_MAX
     share = rows_max * shards / total_shards
-    return max(1, min(rows_max, math.ceil(share + 3 * math.sqrt(share)), PAGE_ROWS_MAX))
+    return max(1, min(rows_max, math.ceil(share + 3 * math.sqrt(share)), PAGE_ROWS_MAX + 1))
 
 
 def bytes_wanted(groups: int) -> int:

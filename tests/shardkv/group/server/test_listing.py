@@ -178,7 +178,7 @@ def test_server_caps_page_rows_and_bytes() -> None:
         pytest.param(50, 64, 64, 50, id="the only group gives all"),
         pytest.param(100, 16, 64, 40, id="one of four: its share and a margin"),
         pytest.param(1, 1, 64, 1, id="one at least"),
-        pytest.param(10**6, 64, 64, PAGE_ROWS_MAX, id="no more than a page"),
+        pytest.param(10**6, 64, 64, PAGE_ROWS_MAX + 1, id="a page and the row after it"),
         pytest.param(None, 1, 64, PAGE_ROWS_MAX, id="all that there are: whole pages"),
     ],
 )
