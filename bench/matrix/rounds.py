@@ -9,8 +9,11 @@ from bench.matrix.job import Job, with_prerequisites
 from bench.matrix.sides import Side
 from bench.measuring import median
 
-LONG_CALL_SECONDS: Final = 2.0
-"""If a side's warm-up takes longer, the warm-up is the job's only round."""
+JOB_SECONDS: Final = 1.0
+"""Slow calls get fewer rounds, which end once a side has been timed for this long.
+
+A warm-up that takes longer is the only round. Options for longer rounds raise this limit.
+"""
 IDLE_POLL_SECONDS: Final = 0.05
 IDLE_CORES: Final = 0.2
 IDLE_WAIT_SECONDS_MAX: Final = 5.0
@@ -76,12 +79,7 @@ def _on_all(sides: Sequence[Side], method: str, *arguments: object) -> list[Any]
 def _measure_job(job: Job, units: dict[Side, float], peer: Side, timing: Timing) -> dict[str, Cell]:
     _wait_until_idle(units)
     memory = {side: side.megabytes() for side in units}
-    rounds = [{side: _round(side, job, timing.seconds) for side in units}]
-    if not job.once and all(one.seconds < LONG_CALL_SECONDS for one in rounds[0].values()):
-        rounds = [
-            {side: _round(side, job, timing.seconds) for side in units}
-            for _ in range(timing.rounds)
-        ]
+    rounds = _rounds(job, list(units), timing)
 
     def cell(side: Side) -> Cell:
         own, scale = [one[side] for one in rounds], 1e6 / units[side]
@@ -95,6 +93,23 @@ def _measure_job(job: Job, units: dict[Side, float], peer: Side, timing: Timing)
         )
 
     return {side.name: cell(side) for side in units}
+
+
+def _rounds(job: Job, sides: Sequence[Side], timing: Timing) -> list[dict[Side, Round]]:
+    def take_turns() -> dict[Side, Round]:
+        return {side: _round(side, job, timing.seconds) for side in sides}
+
+    def is_enough(rounds: Sequence[dict[Side, Round]]) -> bool:
+        limit = max(JOB_SECONDS, 1.5 * timing.rounds * timing.seconds)
+        return any(sum(one[side].seconds for one in rounds) > limit for side in sides)
+
+    warm_up = [take_turns()]
+    if job.once or is_enough(warm_up):
+        return warm_up
+    rounds = [take_turns()]
+    while len(rounds) < timing.rounds and not is_enough(rounds):
+        rounds.append(take_turns())
+    return rounds
 
 
 def _per_call(one: Round) -> float:

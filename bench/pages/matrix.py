@@ -51,7 +51,8 @@ def matrix(found: Found) -> Section:
     )
     yield (
         "The stores take turns at each job, for a warm-up and three rounds of 0.2 s, and figures "
-        f"are medians. Values total at most {DATA_BYTES_MAX / 1e6:.0f} MB. Records, queues and "
+        "are medians. Slow calls get fewer rounds, and one that exceeds 1 s is timed only once. "
+        f"Values total at most {DATA_BYTES_MAX / 1e6:.0f} MB. Records, queues and "
         f"collections have at most {BULK_KEYS_MAX:,} entries, as do imports and bulk deletes, "
         "however large the store is. Records are padded to the value size, but take at least 100 "
         "bytes. The large file has 1 KiB for each such entry.\n"
