@@ -7,7 +7,7 @@ Record formats are defined by the callers, not by the adapters.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, Protocol, runtime_checkable
 
 from raft.types import Entry, Index
@@ -155,8 +155,8 @@ class Rows(Reader, Protocol):
 
     def delete(self, key: bytes) -> None: ...
 
-    def writes(self) -> Sequence[LazyWrite]:
-        """Return the puts and deletes, to be stored as one atomic batch."""
+    def writes(self) -> Collection[LazyWrite]:
+        """Return a view of the puts and deletes, which will be stored as one atomic batch."""
         ...
 
 

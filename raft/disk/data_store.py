@@ -156,7 +156,7 @@ class ReplicaData:
     # Writing
 
     def commit(
-        self, rows: Sequence[LazyWrite], applied: EntryId, membership: Membership | None
+        self, rows: Collection[LazyWrite], applied: EntryId, membership: Membership | None
     ) -> None:
         """Write the rows, applied index and membership in one atomic batch.
 

@@ -80,7 +80,7 @@ from raft.disk.leveldb_rows import (
 )
 from raft.disk.leveldb_space import DatabaseParts, DatabaseSpace
 from raft.disk.leveldb_views import IteratorView, OpenViews, ViewParts
-from raft.disk.leveldb_writers import BufferedWriter, SyncedWriter, WriterParts
+from raft.disk.leveldb_writers import RANGE_ROWS, BufferedWriter, SyncedWriter, WriterParts
 from raft.disk.process import (
     OnFailure,
     abort_process,
@@ -100,6 +100,8 @@ GROWTH_BYTES: Final = MIB
 DIRECTORY_POLL_SECONDS: Final = 0.1
 UNWRITTEN_ROWS_MAX: Final = 256
 """With more rows in the write buffer, a scan is left to the event loop, which can submit them."""
+SCANNED_ROWS_MAX: Final = 8192
+"""The same once scans have checked this many buffered rows, which costs as much as submitting."""
 _TABLE_SIZE: Final = re.compile(rb"\n (\d+):(\d+)\[")  # in the property `leveldb.sstables`
 
 
@@ -403,9 +405,11 @@ class LevelDB:
 
         `_shared_call` protects each step as `_shared_get` does a get. No step runs Python code.
         """
-        if self._buffer.unwritten_rows > UNWRITTEN_ROWS_MAX:
+        buffer = self._buffer
+        is_overdue = buffer.scanned > SCANNED_ROWS_MAX and len(buffer) > RANGE_ROWS
+        if is_overdue or buffer.unwritten_rows > UNWRITTEN_ROWS_MAX:
             raise Unavailable("too many rows are buffered")
-        started, writes = thread_time(), self._buffer.writes_in(lo, hi)
+        started, writes = thread_time(), buffer.writes_in(lo, hi)
         wanted = rows_max + len(writes)  # Each write may delete a row.
         try:
             rows = rows_in_bulk(self._db, self._call, lo, hi, wanted, reverse)

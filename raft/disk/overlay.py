@@ -4,7 +4,7 @@ Each command sees the writes of all earlier commands, including those in the sam
 example, the second of two appends to a key builds on the first (safeguard H07).
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import cast
 
 from raft.disk.range_heads import (
@@ -84,9 +84,9 @@ class LazyOverlay:
             return take_rows(self.range(lo, hi, reverse=reverse), rows_max, skip)
         return small_rows(self._base, lo, hi, rows_max, skip, reverse)
 
-    def writes(self) -> Sequence[LazyWrite]:
-        """Return the last write of each key. They form one atomic batch, so order is irrelevant."""
-        return list(self._rows.items())
+    def writes(self) -> Collection[LazyWrite]:
+        """Return a view of the last write of each key. They form one batch, in any order."""
+        return self._rows.items()
 
 
 class Overlay(LazyOverlay):

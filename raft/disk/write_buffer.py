@@ -76,7 +76,7 @@ class Batch:
 class WriteBuffer:
     """The buffered rows, and the frozen batches that are being written to the database."""
 
-    __slots__ = ("_rows", "batches", "bytes")
+    __slots__ = ("_rows", "batches", "bytes", "scanned")
 
     def __init__(self) -> None:
         self._rows: dict[bytes, bytes | LazyRow | None] = {}
@@ -84,6 +84,8 @@ class WriteBuffer:
         """The frozen batches, newest first."""
         self.bytes = 0
         """The size of the buffered keys and values."""
+        self.scanned = 0
+        """How many buffered rows `writes_in` has checked since the last `freeze`."""
 
     def __len__(self) -> int:
         """Return the number of buffered rows, excluding frozen batches."""
@@ -124,6 +126,7 @@ class WriteBuffer:
     def writes_in(self, lo: bytes, hi: bytes) -> list[Write]:
         """Return a new sorted list of the writes with `lo <= key < hi`. Thread-safe."""
         rows = self._rows  # Another thread must read this before the batches that it may join.
+        self.scanned += len(rows)
         buffered = [(key, materialize(rows[key])) for key in list(rows) if lo <= key < hi]
         found = writes_in_batches(self.batches, lo, hi) if self.batches else {}
         found.update(buffered)
@@ -144,7 +147,7 @@ class WriteBuffer:
         batch = Batch(self._rows)
         self.batches = (batch, *self.batches)
         self._rows = {}
-        self.bytes = 0
+        self.bytes = self.scanned = 0
         return batch
 
     def drop_batch(self, batch: Batch) -> None:

@@ -48,6 +48,11 @@ class Query[V](BaseQuery[V]):
         found = [item async for item in self.items(limit=1, timeout=timeout)]
         return found[0] if found else None
 
+    async def count(self, *, timeout: float | None = None) -> int:
+        """Return the number of matching records, as the blocking query does."""
+        counted = await self._count_entries(timeout)
+        return sum([1 async for _ in self.keys(timeout=timeout)]) if counted is None else counted
+
     def items(
         self, *, limit: int | None = None, timeout: float | None = None
     ) -> AsyncIterator[tuple[str, V]]:

@@ -67,6 +67,15 @@ class Query[V](BaseQuery[V]):
         """Return the first key with its record, or None if no record matches."""
         return next(self.items(limit=1, timeout=timeout), None)
 
+    def count(self, *, timeout: float | None = None) -> int:
+        """Return the number of matching records. The servers count them in the index.
+
+        Outside a transaction, a record whose indexed fields change meanwhile may be counted under
+        its old values, its new values, both or neither.
+        """
+        counted = run_inline(self._count_entries, timeout)
+        return sum(1 for _ in self.keys(timeout=timeout)) if counted is None else counted
+
     def items(
         self, *, limit: int | None = None, timeout: float | None = None
     ) -> Iterator[tuple[str, V]]:

@@ -62,7 +62,7 @@ class InlineStore:
 
     put, remaining, expire, persist = map(_awaitable, ("put", "remaining", "expire", "persist"))
     get_many, put_many, delete_many = map(_awaitable, ("get_many", "put_many", "delete_many"))
-    list_page, delete_prefix = map(_awaitable, ("list_page", "delete_prefix"))
+    list_page, count, delete_prefix = map(_awaitable, ("list_page", "count", "delete_prefix"))
 
     def list(self, prefix: bytes, **options: Any) -> "InlineRows":
         return InlineRows(self.blocking.list(prefix, **options))

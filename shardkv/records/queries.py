@@ -99,6 +99,12 @@ class BaseQuery[V]:
             lambda cursor: cursor.start(limit, transaction), transaction, timeout
         )
 
+    async def _count_entries(self, timeout: float | None) -> int | None:
+        """Let the servers count the matches. Return None if the client has to see each of them."""
+        if self._transaction is not None:
+            return None
+        return await self._with_cursor(Cursor.count, None, timeout)
+
     async def _with_cursor[T](
         self,
         read: "Callable[[Cursor[V]], Awaitable[T]]",
@@ -168,6 +174,18 @@ class Cursor[V]:
             for objection in found.objections_to(entry.key):
                 await self.look_for(objection)
         return ViewPage(tuple(map(self.item, page.rows)), page.token)
+
+    async def count(self) -> int | None:
+        if self._may_disagree:
+            return None
+        found = self.plan
+        start, other = found.start, found.incomparable
+        if other and other.start == start:  # A listing would have met these entries first.
+            await self.look_for(other)
+            start = other.end
+        return await self._store.count(
+            found.prefix, start=start, end=found.end, timeout=self._timeout
+        )
 
     async def start(self, limit: int | None, transaction: Transaction | None) -> Self:
         """Begin an iteration. Its first entry is read now, which shows that the index exists."""

@@ -15,7 +15,7 @@ safe. It relies on an in-memory index that may be discarded at any time, which o
 be sent again. Replicas therefore need not agree on that index.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from raft.ports import LazyRow, LazyWrite, Reader, Rows
@@ -114,7 +114,7 @@ class ChangeTrackingRows:
         self._rows.delete(key)
         self._log.record_change(key, self._rows)
 
-    def writes(self) -> Sequence[LazyWrite]:
+    def writes(self) -> Collection[LazyWrite]:
         return self._rows.writes()
 
 

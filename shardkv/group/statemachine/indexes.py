@@ -24,7 +24,7 @@ To find an old entry, a shard parses the old value. A large record has a reverse
 Otherwise, one short command that deletes hundreds of them would stall every replica for seconds.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, Protocol
 
 from raft.disk.range_heads import Range, RangeHead, heads
@@ -304,5 +304,5 @@ class IndexingRows:
             self._indexes.update(self._rows, key[DATA_KEY_BYTES:], None)
         self._rows.delete(key)
 
-    def writes(self) -> Sequence[LazyWrite]:
+    def writes(self) -> Collection[LazyWrite]:
         return self._rows.writes()

@@ -85,15 +85,18 @@ def directory_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes]:
 def record_writes(rows: Rows) -> None:
     """Add the changes of the directory to a batch (D1). Repeating this has no further effect."""
     put, summarize = rows.put, _SUMMARY.pack
-    for row_key, row in rows.writes():
-        # Every write comes here, so this repeats `is_data_key` and `directory_row` without calls.
-        if row_key[0] == _SHARD_ROWS and row_key[_KIND_AT] == _DATA:
-            key = _PREFIX + row_key[DATA_KEY_BYTES:]
-            if type(row) is bytes:
-                put(key, row if key.startswith(_ENTRIES) else summarize(row, len(row)))
-            else:
-                assert row is None, "no data row is lazy"
-                rows.delete(key)
+    # Every write comes here, so this repeats `is_data_key` and `directory_row` without calls.
+    written = {
+        _PREFIX + row_key[DATA_KEY_BYTES:]: row
+        for row_key, row in rows.writes()
+        if row_key[0] == _SHARD_ROWS and row_key[_KIND_AT] == _DATA
+    }
+    for key, row in written.items():
+        if type(row) is bytes:
+            put(key, row if key.startswith(_ENTRIES) else summarize(row, len(row)))
+        else:
+            assert row is None, "no data row is lazy"
+            rows.delete(key)
 
 
 def read_in_batch(

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from raft.disk.leveldb import DATA_OPTIONS, LevelDB
+from raft.disk.leveldb import DATA_OPTIONS, SCANNED_ROWS_MAX, LevelDB
 from raft.disk.write_buffer import LAZY_ROW_BYTES, MISSING, WriteBuffer
 
 
@@ -96,6 +96,23 @@ def test_a_page_merges_all_pending_batches_and_encodes_only_its_own_rows(
         assert [[*head.rows] for head in heads] == first
         assert sum(row.made for row in lazy) < len(lazy) / 5
         disk._buffer.batches = ()  # The writer thread never got them.
+        await disk.close()
+
+    asyncio.run(main())
+
+
+def test_scans_stop_checking_the_same_buffered_rows(tmp_path: Path) -> None:
+    async def main() -> None:
+        disk = LevelDB.create(tmp_path, DATA_OPTIONS)
+        disk.write([(b"last", b"")])  # A scan that reaches the end always submits the buffer.
+        await disk.flush()
+        disk.write([(b"%03d" % number, b"v") for number in range(200)])
+
+        for _ in range(SCANNED_ROWS_MAX // 200 + 2):
+            assert len(disk.buffered.buffer) == 200
+            assert disk.small_rows(b"007", b"009", 9, 0, False) == ([b"007", b"008"], [b"v"] * 2)
+
+        assert len(disk.buffered.buffer) == 0
         await disk.close()
 
     asyncio.run(main())

@@ -265,8 +265,10 @@ def test_reading_the_prefix_allows_queries_and_writing_it_allows_changes(tmp_pat
         before = await index_rows(matrix)
         for view in (whole, reader):
             assert await collect(view.where(email="taken").keys()) == ["withheld"]
+            assert await view.where(email="taken").count() == 1
             assert [index.state for index in await view.indexes()] == ["ready"]
-        for call in (part.where(email="own").first, part.where(other=1).first, part.indexes):
+        own = part.where(email="own")
+        for call in (own.first, own.count, part.where(other=1).first, part.indexes):
             with pytest.raises(PermissionDenied, match=f"{EXPLANATION} read all keys.*b/"):
                 await call()
         for view in (reader, part):

@@ -112,6 +112,7 @@ def test_queries_return_the_matching_records_in_order(store, prefix, seed):
             assert list(query.values()) == [record for _, record in expected]
             assert query.first() == next(iter(expected), None)
             assert bool(query) == bool(expected)
+            assert query.count() == len(expected)
             pages = [query.list_page(limit=2)]
             while pages[-1].token is not None:
                 pages.append(query.list_page(limit=2, token=pages[-1].token))
@@ -136,6 +137,7 @@ def test_a_query_in_a_transaction_sees_its_writes(store, prefix, seed):
             for limit in (None, 1, 2):
                 query, expected = model.query(view.within(t))
                 assert list(query.items(limit=limit)) == expected[:limit]
+                assert query.count() == len(expected)
 
     store.transact(function)
 
@@ -156,8 +158,23 @@ def test_a_comparison_of_text_with_a_number_raises_as_in_python(store, stored, b
         view.where(**{f"x__{name}": bound}).order_by(order).first()
     with pytest.raises(shardkv.InvalidArgument, match="text with a number"):
         view.where().order_by(order).first()
+    with pytest.raises(shardkv.InvalidArgument, match="text with a number"):
+        view.where(**{f"x__{name}": bound}).count()
 
     assert view.drop_index("x")
+
+
+def test_a_count_raises_once_another_client_has_dropped_the_index(tmp_path):
+    with shardkv.open(tmp_path, shared=True) as one, shardkv.open(tmp_path, shared=True) as other:
+        view = one.view("dropped/")
+        view.create_index("x")
+        view.update({str(number): {"x": number % 2} for number in range(5000)})
+        assert view.where(x=1).count() == 2500
+
+        other.view("dropped/").drop_index("x")
+
+        with pytest.raises(shardkv.NoIndex):
+            view.where(x=1).count()
 
 
 @pytest.mark.parametrize("seed", range(60))

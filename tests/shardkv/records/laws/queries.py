@@ -71,6 +71,12 @@ async def read_first(query, limit):
     return [found[0]] if found else []
 
 
+async def read_counted(query, limit):
+    count, keys = await done(query.count()), await done(query.keys())
+    assert count == len(keys), f"counted {count} of {keys}"
+    return keys
+
+
 async def read_pages(query, limit):
     keys, token = [], None
     while True:
@@ -84,6 +90,7 @@ READERS = {
     "items": (read_items, [None, None, 1, 2]),
     "keys": (read_keys, [None, None, 2]),
     "first": (read_first, [1]),
+    "count": (read_counted, [None]),
     "pages": (read_pages, [None]),
 }
 """Functions that return a query's keys, each with the limits that it can have."""
