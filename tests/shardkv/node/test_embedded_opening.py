@@ -233,7 +233,8 @@ def test_background_check_reads_every_row_in_bounded_steps(
     monkeypatch.setattr(leveldb.LevelDB, "written_rows", recorded)
     run_steadily(scenario())
 
-    assert len({key for step in steps for key in step if b"key " in key}) == 4000
+    # Each key has a data row and a directory row.
+    assert len({key for step in steps for key in step if b"key " in key}) == 2 * 4000
     assert max(map(len, steps)) <= background_check.STEP_ROWS + 1
 
 
