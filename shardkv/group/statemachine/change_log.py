@@ -15,7 +15,7 @@ safe. It relies on an in-memory index that may be discarded at any time, which o
 be sent again. Replicas therefore need not agree on that index.
 """
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from raft.ports import LazyRow, LazyWrite, Reader, Rows
