@@ -4,7 +4,6 @@ import asyncio
 import contextvars
 import threading
 import time
-from functools import partial
 from typing import Any, Final
 
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
@@ -14,15 +13,9 @@ EVENTS_PER_TURN_MAX: Final = 256
 TURN_SECONDS_MAX: Final = 0.05
 """The same limit for a process that gets little CPU time."""
 _EVENTS_PER_CLOCK_READING: Final = 16
-DEFERRED_SECONDS_MAX: Final = 0.002
-"""How long the event of a `Deferrable` tag may wait for another event to wake the loop."""
 
 _TIMEOUT: Final = cygrpc.CompletionType.queue_timeout
 _SHUTDOWN: Final = cygrpc.CompletionType.queue_shutdown
-
-
-class Deferrable(partial[None]):
-    """A tag whose callback only cleans up, so its event need not wake an idle loop at once."""
 
 
 class CompletionQueue:
@@ -51,12 +44,9 @@ class CompletionQueue:
 
     def _wait(self) -> None:
         while not self._closed.done():
-            deferred, event = None, self.core.poll(None)
-            if type(event.tag) is Deferrable:
-                deferred, event = event, self.core.poll(time.time() + DEFERRED_SECONDS_MAX)
             try:
                 self._loop.call_soon_threadsafe(
-                    self._dispatch, event, deferred, context=self._context
+                    self._dispatch, self.core.poll(None), context=self._context
                 )
             except RuntimeError:
                 if self._loop.is_closed():
@@ -71,10 +61,8 @@ class CompletionQueue:
         else:
             self._dispatch(event)
 
-    def _dispatch(self, event: Any, deferred: Any = None) -> None:
+    def _dispatch(self, event: Any) -> None:
         until = time.monotonic() + TURN_SECONDS_MAX
-        if deferred is not None:
-            self._loop.call_soon(deferred.tag, deferred)
         try:
             for remaining in range(EVENTS_PER_TURN_MAX - 1, -1, -1):
                 kind = event.completion_type

@@ -12,7 +12,6 @@ import grpc.aio
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
 
 from labrpc.grpc.direct.direct import MessageCallback
-from labrpc.grpc.server.completion_queue import Deferrable
 from labrpc.grpc.server.in_flight import internal_error
 
 Metadata = Sequence[tuple[str, str | bytes]]
@@ -307,7 +306,7 @@ class ServerCall:
             completed.set_exception(ConnectionResetError("the client has disconnected"))
 
     def _submit(self, operations: list[Any], callback: Callable[[Any], None] | None) -> None:
-        tag = (Deferrable if callback is None else partial)(self._on_event, callback)
+        tag = partial(self._on_event, callback)
         if error := self._open_call().start_server_batch(operations, tag):
             raise RuntimeError(f"gRPC rejected a batch of operations with call error {error}")
         self._pending += 1
