@@ -65,7 +65,7 @@ def test_ttl_change_times_out_if_the_key_is_always_overwritten(
 
 
 @pytest.mark.slow
-def test_delete_many_times_out_if_the_key_is_always_created_and_deleted(
+def test_delete_many_below_level_9_times_out_if_the_key_is_always_created_and_deleted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> None:
@@ -80,6 +80,7 @@ def test_delete_many_times_out_if_the_key_is_always_created_and_deleted(
                 await other.delete("k")
                 return await txn(*arguments, **options)
 
+            monkeypatch.setattr(kv._operations.shared.view, "has_level", lambda _: False)
             monkeypatch.setattr(kv, "delete", after_a_put)
             monkeypatch.setattr(kv, "txn", after_a_delete)
             async with times_out("kept being created and deleted"):
@@ -122,7 +123,7 @@ def test_file_delete_times_out_if_the_file_is_always_replaced(
             delete = kv.delete
 
             async def replace() -> None:
-                async with Files(other, lambda: 0, other.rng).open("f", "wb") as file:
+                async with Files(other, lambda: 0, other._internals.rng).open("f", "wb") as file:
                     await file.write(b"v")
 
             async def after_a_replacement(*arguments: Any, **options: Any) -> Any:
