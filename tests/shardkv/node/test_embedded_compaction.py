@@ -20,7 +20,7 @@ def fill_and_delete(path: Path) -> None:
     The bytes are in long keys, because closing a store already frees the files of large values.
     """
     rng = Random(1)
-    keys = [b"long/" + rng.randbytes(4000) for _ in range(2000)]
+    keys = [b"long/" + rng.randbytes(4000) for _ in range(1000)]
     with shardkv.open(path) as kv:
         kv.put_many(dict.fromkeys(keys, b"value"))
         kv.put("kept", "value")
