@@ -13,7 +13,7 @@ are at feature level 5. `store-7` is at level 6 and has applied range deletes.
 databases. `store-10` is at level 8, has applied range checks, and has indexes in every state.
 `store-11` is at level 9, and has applied commits of format 9. `store-12` is at the same level,
 and has catalogs of format 2 and rejected misfits. `store-13` has raised versions, leases and
-downtime.
+downtime. `store-14` has a key directory, and has applied wide range checks and removals.
 """
 
 import asyncio
@@ -28,6 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from shardkv.client.txn.optimistic import Transaction
 from shardkv.common.transactions import Add, Range, Version
 from shardkv.common.types import KEEP, Append, Delete, Put
 from shardkv.embedded.single_node import open_store
@@ -37,7 +38,7 @@ from tests.formats.samples import samples
 
 HERE = Path(__file__).parent
 SHARDS = 4
-NUMBER = 13
+NUMBER = 14
 """The format number of the directory that the current version writes."""
 YEARS = 9 * 365 * 86_400.0
 INDEXED = ("ready", "building", "dropped")
@@ -98,6 +99,12 @@ async def fill(clerk: AsyncStore, name: str) -> dict[str, tuple[str, int]]:
     await clerk.txn([seen, Range(f"{name}/none/")], [Put(ranged[5], "after a range check")])
     with suppress(CheckFailed):
         await clerk.txn([seen], [Put(ranged[6], "after a phantom")])
+    await clerk.delete_many([ranged[0], ranged[3], ranged[9]])
+
+    async def count_range(t: Transaction) -> None:
+        t.put(ranged[4], str(len(await t.list(f"{name}/range/"))))
+
+    await clerk.transact(count_range)
     documents = [f"{name}/document/{number}" for number in range(100)]
     for keys in (documents, documents, documents[10:]):  # The first batch only sets the marker.
         await asyncio.gather(*(clerk.put(key, key * 200) for key in keys))
