@@ -52,6 +52,8 @@ class RowLoader:
         self._timer: asyncio.TimerHandle | None = None
         self._operations = 0
         self._start_pass()
+        if not any(held.highest for held in server.machine.shards):
+            self._shard = server.machine.nshards  # Writes will add every row of a new store.
 
     def _start_pass(self) -> None:
         self._losses = self._table.losses

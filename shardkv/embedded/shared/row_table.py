@@ -91,7 +91,8 @@ class TableWriter:
         self._memory = memory
         self._words = memoryview(memory).cast("I")  # An aligned word is stored in one step.
         self._times = memoryview(memory).cast("d")
-        self._buckets = len(memory) // _BYTES_PER_BUCKET
+        # With an even number, the CRCs of similar keys would crowd into some of the buckets.
+        self._buckets = len(memory) // _BYTES_PER_BUCKET | 1
         self._ring_at = _INDEX_AT + self._buckets * _BUCKET_BYTES
         self.capacity = len(memory) - self._ring_at
         self.losses = 0

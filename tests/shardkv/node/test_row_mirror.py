@@ -141,6 +141,9 @@ def test_written_keys_need_no_miss() -> None:
             assert {key: table.reader.get(key) for key in KEYS} == {
                 key: (b"value", version) for key, version in versions.items()
             }
+            await get_rows(node.store._internals.engine, 2 * KEYS, None)
+            assert table.mirror._loader._pages == row_loader.PAGES_PER_MISS * len(KEYS), "unspent"
+            assert table.mirror._loader._timer is None
 
     run_steadily(main())
 
