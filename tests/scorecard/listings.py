@@ -36,7 +36,9 @@ _ROWS = (
         Edit(DIRECTORY, "rows.delete(key)", "pass"),
     ),
     (
-        "KD2", "collecting garbage removes the directory row of a live key", MODEL,
+        "KD2", "collecting garbage removes the directory row of a live key",
+        "tests/shardkv/group/server/test_key_directory.py"
+        "::test_the_garbage_of_a_shard_that_has_returned_leaves_its_live_keys_listed",
         Edit(DIRECTORY, "not _exists(rows, held.data_prefix + key)", "True"),
     ),
     (

@@ -8,11 +8,21 @@ import pytest
 from shardkv.group.server.directory_keeper import FIRST_STEP_ROWS
 from shardkv.group.statemachine.digests import DirectoryMismatch, digests
 from shardkv.group.statemachine.rows import DERIVED, DIRECTORY, RowDamaged, after_prefix
-from shardkv.protocol.commands import Batch, Chunk, Mutation, OpenSession, RaiseFeatureLevel
+from shardkv.protocol.commands import (
+    Batch,
+    Chunk,
+    Drop,
+    Freeze,
+    Install,
+    Mutation,
+    OpenSession,
+    RaiseFeatureLevel,
+)
+from shardkv.protocol.migration import PullRequest
 from tests.support import migration_model
 from tests.support.kept_replica import KeptReplica
 from tests.support.seeds import some
-from tests.support.stores import S0, A, configures, delete, put
+from tests.support.stores import S0, A, B, configures, delete, put
 
 
 class Replica(KeptReplica):
@@ -98,6 +108,29 @@ def test_a_small_group_gets_its_directory_with_its_feature_level():
     assert replica.machine.is_directory_exact
     assert replica.directory() == replica.scanned()
     assert len(replica.directory()) == 9
+
+
+def test_the_garbage_of_a_shard_that_has_returned_leaves_its_live_keys_listed():
+    replica, other = replica_with_keys(3), Replica(B)
+    start, away, back = configures([A] * 4, [B, A, A, A], [A] * 4)
+    replica.apply([RaiseFeatureLevel(9), away])
+    other.apply([start, RaiseFeatureLevel(9), away])
+
+    move(replica, other, 2)
+    other.apply([delete(1, 4, b"key00002", floor=4), back])
+    replica.apply([back])
+    move(other, replica, 3)
+    replica.finish_work()
+
+    assert [key for key, _ in replica.directory()] == [b"key00001", b"key00003"]
+
+
+def move(source, destination, number):
+    transfer = source.machine.record(S0).transfer_id
+    source.apply([Freeze(S0, number, transfer)])
+    pulled = source.machine.pull(source.rows, PullRequest(source.gid, S0, number, cursor=b""))
+    destination.apply([pulled.chunk, Install(S0, number, transfer, 0)])
+    source.apply([Drop(S0, number)])
 
 
 def test_a_build_takes_bounded_steps_and_continues_after_each_crash():
