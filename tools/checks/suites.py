@@ -115,7 +115,7 @@ NIGHTLY: Final = (
     Suite("simulations", _release_tests(_SHARE_FILES, _SIMULATION), 26),
     Suite("restarts", _release_tests(_SHARE_FILES, _RESTARTS), 8),
     Suite("labs", _release_tests(_LABS), 6),
-    Suite("bench-harness", _release_tests("-n 0", _BENCH), 3),
+    Suite("bench-harness", _release_tests("-n 0", _BENCH), 5),
     Suite(
         "rest",
         _release_tests("tests/", without=(_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH)),
