@@ -47,6 +47,8 @@ SEEK_SECONDS: Final = 1e-5
 ROW_SECONDS: Final = 2e-6
 BYTE_SECONDS: Final = 1e-9
 """A scan is *slow* if it takes more CPU time than this for itself and each seek, row and byte."""
+LEVELS: Final = 7
+"""The number of levels in LevelDB."""
 
 
 class CompactionDeferred(RaftError):
@@ -168,6 +170,16 @@ class DatabaseSpace:
             await self.flush_in_background()
         while parts.large.is_removing:  # noqa: ASYNC110 - the thread does not notify the loop
             await asyncio.sleep(UNLINK_POLL_SECONDS)
+
+    async def has_obsolete_tables(self) -> bool:
+        """Return whether the directory has tables that LevelDB no longer uses. See `flush`."""
+
+        def count_files() -> int:
+            names = [b"leveldb.num-files-at-level%d" % level for level in range(LEVELS)]
+            used = sum([int(self._parts.db.get_property(name) or 0) for name in names])
+            return len(file_checks.entries(self._parts.path, ".ldb")) - used
+
+        return await self._in_background(count_files) > 0
 
     async def flush_in_background(self) -> None:
         """Flush the memtable, but not on the writer thread, where that would delay the fsyncs."""

@@ -206,7 +206,9 @@ class Compactor:
             deferred = ""
             if space.dead_file_bytes and not self._should_postpone():
                 deferred = await self._rewrite_files(name, requested=False)
-            if policy.should_flush(self._clock(), space.obsolete_bytes):
+            if policy.should_flush(self._clock(), space.obsolete_bytes) or (
+                policy.is_quiet and await space.has_obsolete_tables()
+            ):
                 await space.flush()
                 policy.record_flush(self._clock())
             postpone = self._should_postpone() or self._is_behind()

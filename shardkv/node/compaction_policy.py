@@ -44,7 +44,7 @@ class CompactionPolicy:
 
     def __init__(self) -> None:
         self._written = 0
-        self._quiet = False
+        self.is_quiet = False
         self._flushed_written = 0
         self._flushed_at = -inf
         self._changed = True  # an earlier process may have left dead space
@@ -59,15 +59,15 @@ class CompactionPolicy:
 
     def observe(self, written: int) -> None:
         """Record the total number of bytes written to the database."""
-        self._quiet = written - self._written < QUIET_BYTES
+        self.is_quiet = written - self._written < QUIET_BYTES
         self._changed = self._changed or written != self._written
         self._written = written
 
     def should_flush(self, now: float, obsolete_bytes: int) -> bool:
         """Return whether a flush would free enough space in the WAL or in large-value files."""
         if obsolete_bytes >= OBSOLETE_BYTES_MIN:
-            return self._quiet or now >= self._flushed_at + OBSOLETE_SECONDS
-        return self._quiet and self._written - self._flushed_written >= WAL_BYTES_MIN
+            return self.is_quiet or now >= self._flushed_at + OBSOLETE_SECONDS
+        return self.is_quiet and self._written - self._flushed_written >= WAL_BYTES_MIN
 
     def record_flush(self, now: float) -> None:
         """Record a flush. It may have moved dead rows from the WAL into a table."""

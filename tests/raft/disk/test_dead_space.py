@@ -166,6 +166,25 @@ def test_compaction_waits_for_snapshots_and_free_space(
     asyncio.run(main())
 
 
+def test_tables_that_an_iterator_kept_during_a_compaction_are_noticed(tmp_path: Path) -> None:
+    async def main() -> None:
+        disk = await filled(tmp_path)
+        rows = disk.range(b"d", b"e")
+        next(rows)
+        disk.write([(key_of(n), None) for n in range(ROWS)])
+        await disk.flush()
+        await compact(disk)
+        del rows
+
+        assert await disk.space.has_obsolete_tables()
+        await disk.space.flush()
+        assert not await disk.space.has_obsolete_tables()
+        assert sum(table.stat().st_size for table in tables_in(tmp_path)) < 100_000
+        await disk.close()
+
+    asyncio.run(main())
+
+
 def test_obsolete_large_values_and_the_old_wal_are_deleted(tmp_path: Path) -> None:
     async def main() -> None:
         await LevelDB.create(tmp_path).close()

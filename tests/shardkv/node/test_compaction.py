@@ -31,7 +31,7 @@ class ModelSpace:
     """A database of 100 pieces, each of which takes a second to compact."""
 
     def __init__(self) -> None:
-        self.written = self.obsolete_bytes = 0
+        self.written = self.obsolete_bytes = self.obsolete_tables = 0
         self.sizes, self.dead = [PIECE] * 100, [0] * 100
         self.flushes = self.surveys = self.trims = 0
         self.compacted: list[int] = []
@@ -67,9 +67,12 @@ class ModelSpace:
 
     async def discard_old_wal(self) -> None: ...
 
+    async def has_obsolete_tables(self) -> bool:
+        return self.obsolete_tables > 0
+
     async def flush(self) -> None:
         self.flushes += 1
-        self.obsolete_bytes = 0
+        self.obsolete_bytes = self.obsolete_tables = 0
 
     async def choose_files(self, *, everything: bool) -> deque[int]:
         return deque([MIB] * (self.dead_file_bytes // MIB))
@@ -136,6 +139,16 @@ async def test_an_idle_store_is_surveyed_once_and_never_rewritten(
 ) -> None:
     await asyncio.sleep(HOUR)
     assert (space.surveys, space.flushes, space.compacted) == (1, 0, [])
+
+
+@scenario
+async def test_an_idle_store_deletes_the_tables_that_a_reader_has_released(
+    space: ModelSpace, _: Compactor
+) -> None:
+    await asyncio.sleep(HOUR)
+    space.obsolete_tables = 9
+    await asyncio.sleep(MINUTE)
+    assert (space.flushes, space.obsolete_tables) == (1, 0)
 
 
 @scenario
