@@ -27,7 +27,7 @@ from shardkv.redis.data.replies import OK, REPLY_BYTES_MAX, ErrorReply, Reply
 from shardkv.redis.data.rows import DATABASES, LISTINGS, ReadRow, store_key
 from shardkv.redis.data.values import decode_value, type_of
 from shardkv.redis.segment_gc import can_list, sweep
-from shardkv.redis.store_client import PointReads, StoreClient, for_each_key, internals_of
+from shardkv.redis.store_client import PointReads, StoreClient, for_each_key, internals_of, select
 
 CURSORS_MAX: Final = 65_536
 CURSORS_BYTES_MAX: Final = 4 * MIB
@@ -46,6 +46,8 @@ OTHER_DATABASES: Final = b"\0\x01"
 OTHER_DATABASES_END: Final = b"\0%c" % (DATABASES - 1) + b"\xff" * (KEY_BYTES_MAX - 2)
 INTERNAL: Final = b"\0\xff"
 INTERNAL_END: Final = INTERNAL + b"\xff" * (KEY_BYTES_MAX - 2)
+DATABASE_0: Final = ((None, OTHER_DATABASES), (b"\0%c" % DATABASES, INTERNAL), (b"\1", None))
+"""The ranges of keys outside those two."""
 
 
 class KeyspaceScanner:
@@ -157,7 +159,11 @@ class KeyspaceScanner:
         return found
 
     async def dbsize(self, db: int, args: Sequence[bytes]) -> Reply:
-        return sum([len(names) async for names in self.iter_keys(db)])
+        count, total = internals_of(self._kv).count_where, 0
+        for bounds in [(None, None)] if db else DATABASE_0:
+            selection = select(store_key(b"", db), *bounds)
+            total += await count(selection, lambda name: not is_segment_key(name), None)
+        return total
 
     async def randomkey(self, db: int, args: Sequence[bytes]) -> Reply:
         """Return one of the 1,000 keys that follow a random position."""

@@ -12,6 +12,8 @@ from shardkv.client.engine.operations import Operations
 from shardkv.client.internals import internals_of as internals_of
 from shardkv.client.listing import ListPage
 from shardkv.client.point_reads import PointReads as PointReads
+from shardkv.client.selection import Selection
+from shardkv.client.selection import select as select
 from shardkv.client.stores import ExportInternals as ExportInternals
 from shardkv.client.txn.key_queues import KeyQueues
 from shardkv.client.txn.optimistic import RetryPolicy as RetryPolicy
@@ -45,6 +47,9 @@ class StoreInternals(Protocol):
     async def remove_together(
         self, keys: Sequence[bytes], timeout: float
     ) -> Sequence[int | None]: ...
+    async def count_where(
+        self, selection: Selection, is_counted: Callable[[bytes], bool], timeout: float | None
+    ) -> int: ...
     def list_stored(self, prefix: bytes, *, limit: int = ...) -> AsyncIterator[ListEntry]: ...
     def start_get(self, key: bytes) -> Future[TtlRow]: ...
     def start_get_ttl(self, key: bytes) -> Future[TtlResult]: ...

@@ -33,6 +33,8 @@ PAGE_ROWS: Final = 512
 PAGE_BYTES: Final = 512 * KIB
 BUSY_PAUSE_SECONDS: Final = 0.001
 """The pause between two pages while the node has requests, each of which takes several turns."""
+WRITE_PAUSE_SECONDS: Final = 0.02
+"""The same while it has writes. Unlike gets, they gain nothing from the pages that delay them."""
 _RECORD_OVERHEAD_BYTES: Final = 16
 
 
@@ -50,7 +52,7 @@ class RowLoader:
         self._server = server
         self._table = table
         self._timer: asyncio.TimerHandle | None = None
-        self._operations = 0
+        self._operations = self._applied = 0
         self._start_pass()
         if not any(held.highest for held in server.machine.shards):
             self._shard = server.machine.nshards  # Writes will add every row of a new store.
@@ -84,10 +86,12 @@ class RowLoader:
 
     def _schedule(self) -> None:
         if self._pages > 0 and not self._has_ended:
-            server = self._server
-            is_busy = server.operation_count != self._operations or server.rsm.pending > 0
-            self._operations = server.operation_count
-            delay = BUSY_PAUSE_SECONDS if is_busy else 0.0
+            server, delay = self._server, 0.0
+            if server.replica.applied != self._applied or server.rsm.pending:
+                delay = WRITE_PAUSE_SECONDS
+            elif server.operation_count != self._operations:
+                delay = BUSY_PAUSE_SECONDS
+            self._operations, self._applied = server.operation_count, server.replica.applied
             self._timer = asyncio.get_running_loop().call_later(delay, self._step)
 
     def _step(self) -> None:

@@ -184,3 +184,25 @@ def test_an_unfamiliar_row_empties_the_table(row_key: bytes) -> None:
             assert not any(map(table.reader.get, KEYS))
 
     run_steadily(main())
+
+
+def test_loading_gives_way_to_writes(monkeypatch) -> None:
+    monkeypatch.setattr(row_loader, "WRITE_PAUSE_SECONDS", 3600)
+
+    async def main() -> None:
+        async with open_node(None, shards=2, timeout=60) as node:
+            await node.store.put_many(dict.fromkeys(KEYS, b"value"))
+            loader = Checked(node.assembly.groups[GROUP].server).mirror._loader
+            loop, pauses = asyncio.get_running_loop(), []
+            loader._pages = 1
+            for is_writing in (True, False):
+                if is_writing:
+                    await node.store.put("key", "value")
+                now = loop.time()
+                loader._schedule()
+                pauses.append(loader._timer.when() - now)
+                loader.pause()
+
+            assert pauses[0] > 1800 > pauses[1]
+
+    run_steadily(main())
