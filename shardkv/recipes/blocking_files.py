@@ -167,8 +167,8 @@ class _Source(io.RawIOBase):
         return b"".join(iter(lambda: self._read_some(size, prefetch=size), b""))
 
     def _read_some(self, size: int, prefetch: int) -> bytes | memoryview:
-        while (data := self._file.read_verified(size)) is None:
-            self._file.verify(*self._on_loop(self._file.fetch, prefetch))
+        while (data := self._file._read_verified(size)) is None:
+            self._file._verify(*self._on_loop(self._file._fetch_current, prefetch))
         return data
 
     def seek(self, offset: int, whence: int = 0) -> int:
@@ -283,7 +283,7 @@ class FileWriter(io.BufferedIOBase):
         self._refuse_in_transaction()
         try:
             calls = self._calling_thread()
-            if calls is not None and (put := self._file.close_unsent(self._buffer)) is not None:
+            if calls is not None and (put := self._file._close_unsent(self._buffer)) is not None:
                 self.version = calls.txn((), [put], timeout=self._file._seconds).versions[0]
             else:
                 self.version = self._on_loop(self._write_rest_and_close)

@@ -139,14 +139,14 @@ class FileReader:
         Args:
             whole: Whether the caller will read all `size` bytes, so that they can be prefetched.
         """
-        while (data := self.read_verified(size)) is None:
-            self.verify(*await self.fetch(size if whole else 0))
+        while (data := self._read_verified(size)) is None:
+            self._verify(*await self._fetch_current(size if whole else 0))
         return data
 
-    # The steps of `read_some`. A blocking reader runs only `fetch` on the event loop, so that it
+    # The steps of `read_some`. A blocking reader only fetches on the event loop, so that it
     # computes one chunk's checksum while the loop receives the next ones.
 
-    def read_verified(self, size: int) -> bytes | memoryview | None:
+    def _read_verified(self, size: int) -> bytes | memoryview | None:
         """Read up to `size` bytes, or return None if their chunk has to be fetched first."""
         if self._closed:
             raise InvalidArgument("the file is closed")
@@ -159,12 +159,12 @@ class FileReader:
         self._position += len(part)
         return data if len(part) == len(data) else part
 
-    async def fetch(self, needed: int) -> tuple[int, bytes]:
+    async def _fetch_current(self, needed: int) -> tuple[int, bytes]:
         """Return the current chunk's number and stored value, and prefetch `needed` bytes."""
         number, chunk_bytes = self._position // self._head.chunk_bytes, self._head.chunk_bytes
         return number, await self._chunk(number, -(-(self._position + needed) // chunk_bytes))
 
-    def verify(self, number: int, value: bytes) -> None:
+    def _verify(self, number: int, value: bytes) -> None:
         """Make a fetched chunk readable. Raise `FileDamaged` if it is corrupt."""
         data = decode_chunk(chunk_key(self._head.id, number), value, self._head.length(number))
         self._verified = number * self._head.chunk_bytes, data

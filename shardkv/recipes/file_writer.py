@@ -317,7 +317,7 @@ class FileWriter:
         finally:
             await self.discard()
 
-    def close_unsent(self, content: bytes | bytearray) -> Put | None:
+    def _close_unsent(self, content: bytes | bytearray) -> Put | None:
         """Close the file and return the put that publishes `content`, if that is all it takes.
 
         Otherwise return None and change nothing. Any thread may call this.

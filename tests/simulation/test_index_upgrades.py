@@ -10,7 +10,7 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from shardkv import NoIndex, NotIndexable, Put, Unavailable, UniqueViolation
 from shardkv.client.indexes.catalogs import list_rows
-from shardkv.client.internals import internals_of
+from shardkv.client.internals import ClientInternals, internals_of
 from shardkv.protocol.indexes import CATALOG, DEFINITIONS_LEVEL, ENTRY, decode_catalog
 from shardkv.records.indexes import builds
 from simulator.cluster import SimCluster
@@ -117,11 +117,16 @@ async def test_shards_reject_misfits_only_from_level_9_on(groups):
             await write()
 
 
-@pytest.mark.parametrize("pause", [0.0, 0.011])
 @in_virtual_time
-async def test_values_stay_unique_and_queries_work_throughout_a_replacement(pause, monkeypatch):
-    monkeypatch.setattr(builds, "FIRST_STEP_KEYS", 1)
-    monkeypatch.setattr(builds, "INDEX_STEP_KEYS_MAX", 1)
+async def test_values_stay_unique_and_queries_work_throughout_a_replacement(monkeypatch):
+    run_step = ClientInternals.run_index_step
+
+    async def run_step_slowly(*arguments):
+        await asyncio.sleep(0.05)
+        return await run_step(*arguments)
+
+    monkeypatch.setattr(ClientInternals, "run_index_step", run_step_slowly)
+    monkeypatch.setattr(builds, "FIRST_STEP_KEYS", 4)
     async with one_node(1, 2, 2) as node:
         users = await with_old_index(node.kv)
         other = node.cluster.client()[0].view("user/", User)
@@ -136,10 +141,9 @@ async def test_values_stay_unique_and_queries_work_throughout_a_replacement(paus
                 assert (await other.where(email=f"{taken}@x").first())[0] == f"u{taken}"
             if is_last:
                 break
-            await asyncio.sleep(pause)
         await replacing
 
-        assert ("ready", "enforced" if pause else "building") in seen
+        assert {("ready", "building"), ("ready", "enforced")} <= seen
         assert await defined(node.kv) == [True]
         assert len(await rows_of(node.kv, ENTRY)) == await users.count()
 

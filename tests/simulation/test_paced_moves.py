@@ -230,6 +230,7 @@ def test_a_busy_node_deletes_a_moved_shard_in_small_batches(
         return has_deleted
 
     monkeypatch.setattr(Replica, "collect_garbage", recorded)
+    monkeypatch.setattr("simulator.directory_checker.REBUILD_PROBABILITY", 0)  # It adds batches.
 
     async def scenario(world: World) -> None:
         await world.start([OLD, OLD], keys=10)

@@ -50,6 +50,9 @@ def test_below_level_8_a_range_or_an_index_has_no_effect(
         kv, _ = await cluster.join_all()
         await kv.put("seat/000", "")
         for name, call in CALLS.items():
+            if name == "snapshot" and groups == 1:  # One response of one group needs no check.
+                assert [*await call(kv)] == [b"seat/000"]
+                continue
             with pytest.raises(Unavailable, match=r"feature level.*shardkv status") as caught:
                 await call(kv)
             assert "may have been applied" not in str(caught.value), name

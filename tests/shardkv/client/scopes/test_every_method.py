@@ -61,7 +61,7 @@ ACCEPTED = (WRITES - REFUSED) | names(
     " files",
     view="get get_many contains count keys items values scan where __getitem__ __contains__ __len__"
     " __iter__ __aiter__ __reversed__",
-    query="first items keys values __iter__ __aiter__",
+    query="first count items keys values __iter__ __aiter__",
     files="stat list",
     cache="get",
 )
