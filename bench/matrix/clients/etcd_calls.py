@@ -65,7 +65,7 @@ class EtcdCalls:
 
 
 def batch_size(value: bytes) -> int:
-    """Return how many puts of such a value fit in a transaction, with room for their keys."""
+    """Return how many puts of such a value fit in a transaction, including their keys."""
     return min(OPERATIONS_MAX, REQUEST_BYTES_MAX // (len(value) + 100))
 
 
