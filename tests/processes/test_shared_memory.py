@@ -25,6 +25,7 @@ from shardkv import Put
 from shardkv.client.internals import internals_of
 from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.datadir.shared_files import NodeInfo
+from shardkv.embedded.shared import row_client
 from shardkv.store.calling_thread import CallingThread
 from tests.support.platforms import needs_linux
 from tests.support.processes import is_running, wait_for
@@ -80,6 +81,28 @@ def read(kv: shardkv.Store, board: memoryview) -> None:
             assert seen >= floor
         board[HITS] += is_cached(kv, KEYS[0])
         time.sleep(0.001)
+
+
+def test_new_client_reads_from_memory_at_once(store: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(row_client, "OPEN_SECONDS", 60.0)  # The machine may be overloaded.
+    with share(store) as kv:
+        kv.put("key", "value")
+        warm(kv, "key")
+        with share(store) as new:
+            assert is_cached(new, "key")
+
+
+def test_paused_node_does_not_keep_a_client_from_opening(store: Path) -> None:
+    with share(store) as kv:
+        kv.put("key", "value")
+        pid = NodeInfo.read(store).pid
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            new = share(store)
+        finally:
+            os.kill(pid, signal.SIGCONT)
+        with new:
+            assert new.get("key") == b"value"
 
 
 @pytest.mark.gate

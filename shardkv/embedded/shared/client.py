@@ -97,15 +97,16 @@ class SharedStore:
             async with self._time_limit(timeout):
                 info = await self._wait_for_info()
             store_path.check_shards(self.directory, self._shards, info.shards)
+            self._cluster = info.cluster
+            self._read_shared_memory()
+            await self.rows.fetch_table()
         except BaseException as error:
             self.detach()
             if isinstance(error, OSError):
                 raise DataUnusable(self._describe_error(error)) from error
             raise
         self._may_create = False
-        self._cluster = info.cluster
         cluster = bytes.fromhex(info.cluster)
-        self._read_shared_memory()
         return cluster, partial(GrpcTransport, cluster, sender, open_socket=self._open_socket)
 
     async def connection(self, sender: str, timeout: float = TIMEOUT_SECONDS) -> Connection:

@@ -1,7 +1,8 @@
 """Map the row table of a shared store's node, and that of each node that follows it.
 
-A get never waits for this. If it finds no table with a current lease, it goes to the node, and the
-event loop asks for the table in the background.
+A new client maps the table while it opens, so a program that only reads may never need a connection
+to the node. A get never waits for a table. If it finds none with a current lease, it goes to the
+node, and the event loop asks for the table in the background.
 """
 
 import asyncio
@@ -26,6 +27,8 @@ log = logging.getLogger("shardkv.shared")
 
 REQUEST_SECONDS: Final = 0.25
 """The minimum interval between two requests for the table."""
+OPEN_SECONDS: Final = 0.05
+"""How long a new client waits for the table. One that arrives later is still used."""
 
 
 class RowClient:
@@ -42,6 +45,7 @@ class RowClient:
         self._path = Path()
         self._cluster = b""
         self._request: socket.socket | None = None
+        self._request_ended = asyncio.Event()
         self._requested_at = -inf
 
     def start(self, path: Path, cluster: bytes) -> None:
@@ -49,6 +53,15 @@ class RowClient:
         self._path, self._cluster = path, cluster
         self._loop = asyncio.get_running_loop()
         _started.add(self)
+
+    async def fetch_table(self) -> None:
+        """Ask for the table, and wait briefly for it. Call this after `start`."""
+        self._send_request()
+        if self._request is not None:
+            self._request_ended.clear()
+            with suppress(TimeoutError):  # The node is busy or paused.
+                async with asyncio.timeout(OPEN_SECONDS):
+                    await self._request_ended.wait()
 
     def stop(self) -> None:
         self._end_request()
@@ -95,6 +108,7 @@ class RowClient:
             if self._loop is not None:
                 self._loop.remove_reader(request.fileno())
             request.close()
+            self._request_ended.set()
 
 
 _started: Final[WeakSet[RowClient]] = WeakSet()
