@@ -8,6 +8,8 @@ from typing import Any, Final
 
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # private, so it has no stubs
 
+from labrpc.system.threads import remove_timer_slack
+
 EVENTS_PER_TURN_MAX: Final = 256
 """Events handled before the loop runs its other callbacks, such as Raft's heartbeats."""
 TURN_SECONDS_MAX: Final = 0.05
@@ -35,6 +37,9 @@ class CompletionQueue:
         self._closed: asyncio.Future[None] = self._loop.create_future()
         self._thread = threading.Thread(target=self._wait, name="grpc-events", daemon=True)
         self._thread.start()
+        # While another port's thread waits on its queue, gRPC polls an empty one by waiting for
+        # zero seconds. Timer slack would make that a real sleep, several times for each call.
+        remove_timer_slack()
 
     async def close(self) -> None:
         """Deliver the events of all operations that were started, and stop the thread."""
