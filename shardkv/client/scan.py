@@ -56,7 +56,7 @@ from shardkv.protocol.list_pages import (
     encode_list,
     entries_of,
 )
-from shardkv.protocol.lists import ListEntry, PermanentRow, named_tuples
+from shardkv.protocol.lists import ListEntry, PermanentRow
 from shardkv.protocol.ranges import Descending
 from shardkv.protocol.reads import UNKNOWN_AGE_MS, ReadFailureReason, ReadRejection
 
@@ -145,7 +145,8 @@ class PageFetcher(GroupCalls):
         # Every group may have keys under every common prefix.
         shards = self._total_shards if bounds.delimiter else len(call.shards)
         rows_max = rows_wanted(self._rows_max, shards, self._total_shards)
-        if self._rows_max is None and not (bounds.reverse or bounds.delimiter or extra):
+        is_plain = not (bounds.reverse or bounds.delimiter or extra is Extra.COUNT)
+        if self._rows_max is None and is_plain:
             rows_max = LIST_ROWS_MAX  # Other kinds of pages cost a replica more per row.
         bytes_max = min(self._page_bytes, bytes_wanted(self._round_size))
         options = PageOptions(
@@ -234,11 +235,11 @@ class PageFetcher(GroupCalls):
         return RetryAction.RETRY_NOW
 
     def _rows_of(self, reply: ListReply) -> list[ListEntry]:
-        rows = entries_of(reply)
-        if self._options.extra is not Extra.TTLS:
+        kind = PermanentRow if self._options.extra is Extra.TTLS else ListEntry
+        rows = entries_of(reply, kind)
+        if not (with_ttl := set(reply.with_ttl)):
             return list(rows)
-        with_ttl, permanent = set(reply.with_ttl), named_tuples(PermanentRow, rows)
-        return [rows[at] if at in with_ttl else row for at, row in enumerate(permanent)]
+        return [ListEntry(*row) if at in with_ttl else row for at, row in enumerate(rows)]
 
 
 def rows_wanted(rows_max: int | None, shards: int, total_shards: int) -> int:

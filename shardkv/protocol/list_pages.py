@@ -191,9 +191,9 @@ class ListReply(NamedTuple):
     cursor: bytes | None = None
 
 
-def entries_of(page: ListReply) -> tuple[ListEntry, ...]:
+def entries_of(page: ListReply, kind: type[ListEntry] = ListEntry) -> tuple[ListEntry, ...]:
     values = repeat(None) if page.values is None else page.values
-    return named_tuples(ListEntry, zip(page.keys, page.versions, values, strict=False))
+    return named_tuples(kind, zip(page.keys, page.versions, values, strict=False))
 
 
 def page_of(entries: Sequence[ListEntry], has_values: bool = True) -> ListReply:

@@ -9,7 +9,7 @@ from typing import Final
 
 from raft.disk.range_heads import Range, heads, small_rows
 from raft.errors import RaftError
-from shardkv.common.limits import PAGE_BYTES_MAX
+from shardkv.common.limits import PAGE_BYTES_MAX, PAGE_ROWS_MAX
 from shardkv.common.types import LOCKED, Answer
 from shardkv.group.server.directory_pages import KEY_OFFSET, listable_range, read_directory_page
 from shardkv.group.server.group import GroupServer
@@ -81,9 +81,12 @@ def read_page(server: GroupServer, request: ListRequest) -> ListReply:
     if request.extra is Extra.COUNT:
         return count_keys(server, request)
     reader = server.replica.store.reader
+    needs_ttls = request.extra is Extra.TTLS and _may_have_ttls(server, request)
+    if needs_ttls and request.options.rows_max > PAGE_ROWS_MAX:  # Each row costs a lookup.
+        request = request._replace(options=request.options._replace(rows_max=PAGE_ROWS_MAX))
     page = read_directory_page(server, request, reader) or scan_page(server, request)
-    if request.extra is Extra.TTLS:
-        page = page._replace(with_ttl=_rows_with_ttl(server, request, page))
+    if needs_ttls:
+        page = page._replace(with_ttl=_rows_with_ttl(server, page))
     if request.positions or set(map(type, page.parts)) != {ShardPage}:
         return page
     return page._replace(is_leader=server.rsm.is_leader, parts=())
@@ -208,12 +211,14 @@ def _truncate_spans(spans: Sequence[Range], end: bytes, reverse: bool) -> Sequen
     return [(lo, max(lo, min(hi, lo[:DATA_KEY_BYTES] + end))) for lo, hi in spans]
 
 
-def _rows_with_ttl(server: GroupServer, request: ListRequest, page: ListReply) -> list[int]:
+def _may_have_ttls(server: GroupServer, request: ListRequest) -> bool:
+    tables = map(server.machine.ttl_table, request.options.shards)
+    return any(ttls is None or ttls.next_check != NEVER for ttls in tables)
+
+
+def _rows_with_ttl(server: GroupServer, page: ListReply) -> list[int]:
     """Return the positions of the rows that may have a TTL."""
     machine, reader = server.machine, server.replica.store.reader
-    tables = map(machine.ttl_table, request.options.shards)
-    if all(ttls is not None and ttls.next_check == NEVER for ttls in tables):
-        return []  # This saves hashing each key to its shard.
     return [
         at
         for at, key in enumerate(page.keys)

@@ -157,11 +157,11 @@ def check_format(name: str) -> str:
 def json_line(key: bytes, value: bytes, more: str) -> bytes:
     """Return a compact JSON object with a key, a value and `more`, which starts with a comma."""
     try:
-        members = f'"key":{quote(key.decode())},"value":{quote(value.decode())}'
+        return f'{{"key":{quote(key.decode())},"value":{quote(value.decode())}{more}}}\n'.encode()
     except UnicodeDecodeError:
         fields = text_fields("key", key) | text_fields("value", value)
         members = json.dumps(fields, separators=(",", ":"))[1:-1]
-    return f"{{{members}{more}}}\n".encode()
+        return f"{{{members}{more}}}\n".encode()
 
 
 def _base64(data: bytes) -> str:
