@@ -409,7 +409,7 @@ class LevelDB:
         is_overdue = buffer.scanned > SCANNED_ROWS_MAX and len(buffer) > RANGE_ROWS
         if is_overdue or buffer.unwritten_rows > UNWRITTEN_ROWS_MAX:
             raise Unavailable("too many rows are buffered")
-        started, writes = thread_time(), buffer.writes_in(lo, hi)
+        started, writes = thread_time(), [*buffer.writes_in(lo, hi, reverse)]
         wanted = rows_max + len(writes)  # Each write may delete a row.
         try:
             rows = rows_in_bulk(self._db, self._call, lo, hi, wanted, reverse)
@@ -418,8 +418,7 @@ class LevelDB:
         if rows is None:
             raise Unavailable("the scan has reached the end of the database")
         self.space.record_rows(started, lo, hi, rows, len(rows) < wanted, reverse)
-        newer = writes[::-1] if reverse else writes
-        merged = merge_writes(iter(rows), newer, reverse) if newer else rows
+        merged = merge_writes(iter(rows), writes, reverse) if writes else rows
         keys, values = take_rows(merged, rows_max, skip)
         if max(values, default=b"") >= REFERENCE_PREFIX:
             raise Unavailable("a value may be in a file")
@@ -451,13 +450,11 @@ class LevelDB:
         self, lo: bytes, hi: bytes, large: LargeValues | None, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
         self.buffered.prepare_scan()
-        writes = self._buffer.writes_in(lo, hi)
+        writes = self._buffer.writes_in(lo, hi, reverse)
         rows = rows_between(self._db, lo, hi, reverse=reverse, fail=self._fail_read, large=large)
         if self.space.on_slow_scan is not None:
             rows = self.space.time_seek(rows, lo, hi, reverse)
-        if not writes:
-            return rows
-        return merge_writes(rows, writes[::-1] if reverse else writes, reverse)
+        return merge_writes(rows, writes, reverse) if writes else rows
 
     def heads(
         self,

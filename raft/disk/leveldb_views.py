@@ -173,7 +173,7 @@ class IteratorView:
         return rows[0][1] if rows else None
 
     def range(self, lo: bytes, hi: bytes, *, reverse: bool = False) -> Iterator[Row]:
-        writes = sorted(writes_in_batches(self._batches, lo, hi).items(), reverse=reverse)
+        writes = writes_in_batches(self._batches, lo, hi, reverse)
         rows = self._scan(lo, hi, reverse)
         return merge_writes(rows, writes, reverse) if writes else rows
 

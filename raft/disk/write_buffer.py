@@ -18,7 +18,9 @@ encoding for the database happens on its writer thread.
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from heapq import merge
+from itertools import chain, groupby
+from operator import itemgetter
 from typing import Final, cast
 
 from raft.ports import LazyRow, LazyWrite, Write
@@ -30,6 +32,8 @@ SCANS_BEFORE_SORT: Final = 8
 most batches are written before then.
 """
 MISSING: Final = bytes(bytearray(b"missing"))  # a sentinel, compared by identity
+_KEY: Final = itemgetter(0)
+_GROUP: Final = itemgetter(1)
 
 
 class Batch:
@@ -47,10 +51,6 @@ class Batch:
 
     def __len__(self) -> int:
         return len(self._rows)
-
-    def get(self, key: bytes) -> bytes | None:
-        """Return the value, None if the key is deleted, or `MISSING` if it is not in the batch."""
-        return materialize(self._rows.get(key, MISSING))
 
     def items(self) -> Iterator[tuple[bytes, bytes | None]]:
         for key, value in self._rows.items():
@@ -123,14 +123,13 @@ class WriteBuffer:
             value = find_in_batches(self.batches, key)
         return value if type(value) is bytes else materialize(value)
 
-    def writes_in(self, lo: bytes, hi: bytes) -> list[Write]:
-        """Return a new sorted list of the writes with `lo <= key < hi`. Thread-safe."""
+    def writes_in(self, lo: bytes, hi: bytes, reverse: bool = False) -> Iterable[Write]:
+        """Return the current writes of a range, like `writes_in_batches`. Thread-safe."""
         rows = self._rows  # Another thread must read this before the batches that it may join.
         self.scanned += len(rows)
         buffered = [(key, materialize(rows[key])) for key in list(rows) if lo <= key < hi]
-        found = writes_in_batches(self.batches, lo, hi) if self.batches else {}
-        found.update(buffered)
-        return [(key, found[key]) for key in sorted(found)]
+        buffered.sort(key=_KEY, reverse=reverse)
+        return writes_in_batches(self.batches, lo, hi, reverse, buffered)
 
     def layers_in(self, lo: bytes, hi: bytes) -> list[tuple[Batch, list[bytes]]]:
         """Return the batches with keys in a range, and those keys, from oldest to newest.
@@ -166,18 +165,30 @@ def materialize(value: bytes | LazyRow | None) -> bytes | None:
 def find_in_batches(batches: Sequence[Batch], key: bytes) -> bytes | None:
     """Like `WriteBuffer.get`, for batches ordered newest first."""
     for batch in batches:
-        value = batch.get(key)
-        if value is not MISSING:
-            return value
+        if key in batch._rows:  # Under load, most lookups pass many batches, so avoid calls.
+            return materialize(batch._rows[key])
     return MISSING
 
 
-def writes_in_batches(batches: Sequence[Batch], lo: bytes, hi: bytes) -> dict[bytes, bytes | None]:
-    """Return the rows with `lo <= key < hi` in batches ordered newest first."""
-    found: dict[bytes, bytes | None] = {}
-    for batch in reversed(batches):
-        found.update(batch.writes(batch.keys_in(lo, hi)))
-    return found
+def writes_in_batches(
+    batches: Sequence[Batch], lo: bytes, hi: bytes, reverse: bool, newer: Sequence[Write] = ()
+) -> Iterable[Write]:
+    """Return the newest write of each key with `lo <= key < hi`, sorted, or `()` if there is none.
+
+    The merge is lazy, because most scans stop after a few rows, however many are waiting.
+
+    Args:
+        batches: Ordered newest first.
+        newer: Writes that take precedence, in the order of the result.
+    """
+    layers: list[Iterable[Write]] = [newer] if newer else []
+    for batch in batches:
+        if keys := batch.keys_in(lo, hi):
+            layers.append(batch.writes(reversed(keys) if reverse else keys))
+    if len(layers) < 2:
+        return layers[0] if layers else ()
+    merged = merge(*layers, key=_KEY, reverse=reverse)  # It is stable, so the newest comes first.
+    return map(next, map(_GROUP, groupby(merged, _KEY)))
 
 
 def merge_writes(

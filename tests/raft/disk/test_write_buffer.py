@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from raft.disk.leveldb import DATA_OPTIONS, SCANNED_ROWS_MAX, LevelDB
-from raft.disk.write_buffer import LAZY_ROW_BYTES, MISSING, WriteBuffer
+from raft.disk.write_buffer import LAZY_ROW_BYTES, MISSING, WriteBuffer, find_in_batches
 
 
 def test_byte_count_covers_latest_unfrozen_values() -> None:
@@ -49,10 +49,10 @@ def test_late_row_is_encoded_only_when_read() -> None:
     assert batch is not None and (old.made, new.made) == (0, 0)
     buffer.put([(b"c", new)])  # type: ignore[list-item]
 
-    assert buffer.get(b"a") == buffer.get(b"c") == batch.get(b"a") == b"new"
-    assert buffer.writes_in(b"a", b"d") == [(b"a", b"new"), (b"b", b"other"), (b"c", b"new")]
+    assert buffer.get(b"a") == buffer.get(b"c") == find_in_batches([batch], b"a") == b"new"
+    assert [*buffer.writes_in(b"a", b"d")] == [(b"a", b"new"), (b"b", b"other"), (b"c", b"new")]
     assert list(batch.items()) == [(b"a", b"new"), (b"b", b"other")]
-    assert batch.get(b"z") is MISSING and old.made == 0
+    assert find_in_batches([batch], b"z") is MISSING and old.made == 0
 
 
 def test_forget_drops_only_the_given_batch() -> None:
@@ -66,13 +66,13 @@ def test_forget_drops_only_the_given_batch() -> None:
     buffer.drop_batch(first)
 
     assert buffer.get(b"a") == b"new" and buffer.get(b"b") is MISSING
-    assert buffer.writes_in(b"", b"z") == [(b"a", b"new")]
+    assert [*buffer.writes_in(b"", b"z")] == [(b"a", b"new")]
     buffer.drop_batch(second)
     assert buffer.get(b"a") is MISSING and buffer.batches == ()
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_page_merges_all_pending_batches_and_encodes_only_its_own_rows(
+def test_pages_and_scans_merge_all_pending_batches_and_encode_only_their_own_rows(
     tmp_path: Path, seed: int
 ) -> None:
     async def main() -> None:
@@ -94,7 +94,11 @@ def test_a_page_merges_all_pending_batches_and_encodes_only_its_own_rows(
         live = sorted((key, value) for key, value in expected.items() if value)
         first = [[row for row in live if row[0].startswith(b"%d" % n)][:5] for n in range(2)]
         assert [[*head.rows] for head in heads] == first
+        forward, backward = disk.range(b"0", b"2"), disk.range(b"0", b"2", reverse=True)
+        assert (next(forward), next(backward)) == (live[0], live[-1])
         assert sum(row.made for row in lazy) < len(lazy) / 5
+        disk.write([(key, None) for key, _ in live[::7]])  # It must not affect open scans.
+        assert ([*forward], [*backward]) == (live[1:], live[-2::-1])
         disk._buffer.batches = ()  # The writer thread never got them.
         await disk.close()
 
