@@ -8,6 +8,9 @@ import pytest
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv import aio
+from shardkv.common.limits import PAGE_ROWS_MAX
+from shardkv.group.server import listing
+from shardkv.protocol.list_pages import LIST_ROWS_MAX
 from shardkv.protocol.lists import ListEntry, PermanentRow
 from shardkv.transfer.row_export import with_ttls
 from simulator.cluster import SimCluster
@@ -26,6 +29,26 @@ def test_keys_with_a_ttl_are_identified() -> None:
             assert len(rows) == 1200
 
     asyncio.run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ttl", "rows"), [(None, LIST_ROWS_MAX), (60, PAGE_ROWS_MAX)])
+def test_a_page_is_smaller_only_if_its_rows_need_lookups(ttl, rows, monkeypatch) -> None:
+    scan_page, sizes = listing.scan_page, []
+
+    def measured(server, request):
+        page = scan_page(server, request)
+        sizes.append(len(page.keys))
+        return page
+
+    async def main() -> None:
+        async with aio.open(":memory:") as kv:
+            await kv.put_many({f"{number:04}": "v" for number in range(2500)}, ttl=ttl)
+            assert len([row async for row in kv._internals.list_for_export(b"")]) == 2500
+
+    monkeypatch.setattr(listing, "scan_page", measured)
+    asyncio.run(main())
+    assert max(sizes) == rows
 
 
 def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -> None:
