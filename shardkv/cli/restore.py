@@ -14,6 +14,7 @@ from shardkv.cluster.admin.cluster_init import NODES_MAX, REPLICAS_MAX
 from shardkv.cluster.backup import files, retention
 from shardkv.cluster.backup.manifest import STAGGERED
 from shardkv.cluster.backup.restore import RestoreOptions, restore_to
+from shardkv.node.promotion import GROUP, NODE
 from shardkv.settings.backup_settings import validate_settings
 
 
@@ -105,8 +106,13 @@ def restore(
             f"cluster {restored.cluster}: {len(restored.nodes)} nodes, {len(gids)} groups, "
             f"in {data}\n"
         )
-    click.echo(f"node directories: {', '.join(restored.nodes)}", err=True)
-    click.echo("for separate machines, see docs/disaster-recovery.md#i-lost-the-cluster", err=True)
-    click.echo(f"start it with: shardkv up --data {data}", err=True)
+    advice = (
+        f"node directories: {', '.join(restored.nodes)}\n"
+        "for separate machines, see docs/disaster-recovery.md#i-lost-the-cluster\n"
+        f"start it with: shardkv up --data {data}"
+    )
+    if [*restored.nodes] == [NODE] and gids == [GROUP]:
+        advice = f"open the embedded store with: shardkv.open({str(data / NODE)!r})"
+    click.echo(advice, err=True)
     saved = manifest.settings or {}
     return Exit.DONE if saved.keys() <= validate_settings(saved).keys() else Exit.PARTIAL

@@ -318,7 +318,8 @@ def test_commands_work_on_a_directory(store: Path, tmp_path: Path) -> None:
         shutil.rmtree(other / "data")
         cli("get", "a", "--endpoints", other, status=4)
         assert json.loads(cli("backup", tmp_path / "backup", "--json"))["keys"] == 2
-        cli("restore", tmp_path / "backup", "--data", tmp_path / "restored")
+        said = commands.run("restore", f"{tmp_path}/backup", "--data", f"{tmp_path}/restored").err
+        assert said.endswith(f"shardkv.open('{tmp_path}/restored/embedded')\n")
 
     with share(tmp_path / "restored/embedded") as restored:
         assert restored.get_row("app/key") == (b"value", version)
