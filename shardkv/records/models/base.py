@@ -90,6 +90,9 @@ class ModelCodec(ABC):
     @abstractmethod
     def variants(self, shape: Any) -> Iterator[Variant]: ...
 
+    @abstractmethod
+    def accepts_none(self, shape: Any) -> bool: ...
+
     def dumps(self, value: Any, /) -> bytes:
         data = None
         try:
@@ -110,10 +113,10 @@ class ModelCodec(ABC):
         def reads_back(merged: bytes) -> bool:
             return unless_rejected(lambda: self._check(value, merged)) is not None
 
-        return self._unknown_members.keep(stored, old, data, value, reads_back)
+        return self.unknown_members.keep(stored, old, data, value, reads_back)
 
     @cached_property
-    def _unknown_members(self) -> "UnknownMembers":
+    def unknown_members(self) -> "UnknownMembers":
         with fork_safe():  # Imported on first use.
             from shardkv.records.models.unknown_members import UnknownMembers
 

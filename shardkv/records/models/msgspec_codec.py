@@ -105,6 +105,12 @@ class MsgspecCodec(ModelCodec):
             case _:
                 yield Variant(_CLASSES.get(type(shape), list))
 
+    def accepts_none(self, shape: Any) -> bool:
+        if isinstance(shape, inspect.Metadata | inspect.UnionType):
+            return any(map(self.accepts_none, _children(shape)))
+        is_literal = None in getattr(shape, "values", ())
+        return is_literal or isinstance(shape, inspect.NoneType | inspect.AnyType)
+
 
 def _member(owner: Any, field: inspect.Field) -> Member:
     config = getattr(owner.cls, "__struct_config__", None)

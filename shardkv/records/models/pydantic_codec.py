@@ -121,6 +121,12 @@ class PydanticCodec(ModelCodec):
         elif kind not in ("none", "missing-sentinel"):
             yield Variant(_CLASSES.get(kind))
 
+    def accepts_none(self, shape: _Shape) -> bool:
+        schema = shape.schema
+        if schema["type"] in ("none", "nullable", "any") or None in schema.get("expected", ()):
+            return True
+        return any(self.accepts_none(_Shape(each)) for each in self._inner(schema))
+
     def _inner(self, schema: Any) -> list[Any]:
         """Return the nodes that a node wraps or chooses from."""
         match schema:

@@ -78,6 +78,16 @@ class UnknownMembers:
         merged = merge({name for name in names if reads_back(merge({name}))})
         return merged if reads_back(merged) else data
 
+    def check_none(self, data: bytes, value: Any) -> None:
+        """Raise `ValueChanged` if the JSON that a value was read from has an unknown member."""
+        if (found := self._find(Raw(data), value)) is not None:
+            error = ValueChanged("is not a field of the model, and would be lost")
+            while not found.level.unknown:
+                name, found = next(iter(found.below.items()))
+                error.path.append(name)
+            error.path.append(found.names[0])
+            raise error
+
     def _find(self, text: Raw, value: Any) -> _Found | None:
         if (level := self._open(text, value := unwrapped(value))) is None:
             return None
