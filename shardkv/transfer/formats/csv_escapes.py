@@ -68,3 +68,11 @@ def unescape(cell: str) -> bytes:
     if cell.startswith("'"):
         return _ADDED_APOSTROPHE.sub("", cell[1:]).encode()
     return cell.encode()
+
+
+def unescape_cells(cells: dict[str, str]) -> list[str]:
+    """Remove a row's cell `escaped`, restore the cells that it names, and return their names."""
+    listed = f" {cells.pop('escaped')} "
+    names = [name for name in cells if f" {name} " in listed]
+    cells.update({name: unescape(cells[name]).decode() for name in names})
+    return names

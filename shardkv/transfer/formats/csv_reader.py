@@ -6,13 +6,14 @@ so an unquoted separator or a truncated row is an error and never changes a valu
 """
 
 import csv
-import json
 import os
 import re
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import islice
 from typing import BinaryIO, Final, NamedTuple
+
+import msgspec
 
 from shardkv.errors import InvalidArgument
 from shardkv.transfer.formats import csv_escapes
@@ -44,7 +45,7 @@ class _Row(NamedTuple):
     next_line: int
 
 
-class _Columns(NamedTuple):
+class Columns(NamedTuple):
     names: list[str]
     """The cells of the header, if there is one."""
     width: int
@@ -55,6 +56,7 @@ class _Columns(NamedTuple):
     escaped: int | None
     unused: list[int]
     """The columns that must be empty, because no option allows dropping them."""
+    line: int
 
 
 class CsvReader:
@@ -81,10 +83,10 @@ class CsvReader:
             self._separator = declared[1] if declared else self._find_separator()
         with closing(self._rows(self._separator)) as rows:
             sample = [*islice(rows, SAMPLE_ROWS)]
-        self._columns = self._read_header(sample) if sample else None
+        self.columns = self._read_header(sample) if sample else None
 
     def __iter__(self) -> Iterator[Record]:
-        if (columns := self._columns) is not None:
+        if (columns := self.columns) is not None:
             with closing(self._rows(self._separator)) as rows:
                 for line, cells, _ in rows:
                     yield self._record(line, cells, columns)
@@ -140,11 +142,11 @@ class CsvReader:
         """Return the first row with the names of the columns that the options select."""
         wanted = _field_names(self._options) or {"key", "value"}
         for row in sample if self._options.header is not False else ():
-            if len(row.cells) > 1 and wanted <= set(map(_normalize_name, row.cells)):
+            if len(row.cells) > 1 and wanted <= set(map(normalize_name, row.cells)):
                 return row
         return None
 
-    def _read_header(self, sample: Sequence[_Row]) -> _Columns:
+    def _read_header(self, sample: Sequence[_Row]) -> Columns:
         """Select the columns, and move `_first_line` past any title and header."""
         options, spell = self._options, self._options.spell
         named = self._named_header(sample)
@@ -171,7 +173,8 @@ class CsvReader:
                 "or the number of lines above it",
                 title.line,
             )
-        if not (named or _field_names(options)) and options.header is None:
+        needs_header = _field_names(options) or options.value_field == WHOLE_RECORD
+        if not (named or needs_header) and options.header is None:
             raise MalformedFile(
                 f"cannot tell whether {format_names(first.cells)} is a header or data; "
                 f"pass {spell('header', True)} or {spell('header', False)}, and "
@@ -184,8 +187,8 @@ class CsvReader:
             self._skips_spaces = all(cell.startswith(" ") for cell in first.cells[1:])
         return _select_columns(first, options)
 
-    def _record(self, line: int, cells: list[str], columns: _Columns) -> Record:
-        names, width, key_at, value_at, ttl_at, escaped_at, unused = columns
+    def _record(self, line: int, cells: list[str], columns: Columns) -> Record:
+        names, width, key_at, value_at, ttl_at, escaped_at, unused, _ = columns
         options, separator = self._options, self._separator
         if separator == "\t" and options.quotes is None and any(map(_JOINED_ROWS.search, cells)):
             raise MalformedFile(
@@ -208,15 +211,14 @@ class CsvReader:
                 line,
             )
         may_be_header = names and names[0].casefold() in cells[0].casefold()  # This is cheaper.
-        if may_be_header and [*map(_normalize_name, cells[: len(names)])] == [
-            *map(_normalize_name, names)
+        if may_be_header and [*map(normalize_name, cells[: len(names)])] == [
+            *map(normalize_name, names)
         ]:
             raise MalformedFile("the header is repeated; remove this line", line)
         if unused and (lost := [names[at] or str(at + 1) for at in unused if cells[at]]):
             raise UnusedFields(lost, line, options.spell)
         if value_at is None:
-            fields = dict(zip(names, cells, strict=False))
-            value = json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
+            value = msgspec.json.encode(dict(zip(names, cells, strict=False)))
         elif escaped_at is None:
             value = cells[value_at].encode()
         else:
@@ -250,7 +252,7 @@ def _parse_separator(chosen: str) -> str:
     return separator
 
 
-def _normalize_name(name: str) -> str:
+def normalize_name(name: str) -> str:
     return name.lstrip(BOM).strip().strip('"').casefold()
 
 
@@ -261,7 +263,7 @@ def _is_number(field: str) -> bool:
 def _field_names(options: ImportOptions) -> set[str]:
     """Return the columns that the options select by name."""
     fields = filter(None, (options.key_field, options.value_field, options.ttl_field))
-    return {_normalize_name(each) for each in fields if not _is_number(each)} - {WHOLE_RECORD}
+    return {normalize_name(each) for each in fields if not _is_number(each)} - {WHOLE_RECORD}
 
 
 def _filled(row: _Row) -> int:
@@ -273,14 +275,14 @@ def _extent(row: _Row) -> int:
     return max((at for at, cell in enumerate(row.cells, 1) if cell.strip()), default=0)
 
 
-def _select_columns(first: _Row, options: ImportOptions) -> _Columns:
+def _select_columns(first: _Row, options: ImportOptions) -> Columns:
     has_header = options.header is not False
     cells = first.cells[: max(2, _extent(first))]
     width = len(cells if has_header or not options.selects_fields else first.cells)
-    names = [_normalize_name(cell) for cell in cells] if has_header else []
+    names = [normalize_name(cell) for cell in cells] if has_header else []
 
     def find(field: str | None, default: str | None) -> int | None:
-        name = default if field is None else _normalize_name(field)
+        name = default if field is None else normalize_name(field)
         if name is not None and name in names:
             if names.count(name) > 1:
                 reason = f"several columns are named {quoted(name)}; select one by its number"
@@ -318,6 +320,7 @@ def _select_columns(first: _Row, options: ImportOptions) -> _Columns:
     ttl = find(options.ttl_field, "ttl" if has_ttl else None)
     is_escaped = is_export and (key, value) == (names.index("key"), names.index("value"))
     escaped = names.index("escaped") if is_escaped else None
-    unused = [at for at in range(width) if at not in (key, value, ttl, escaped)]
+    used = range(width) if options.value_field else (key, value, ttl, escaped)
+    unused = [at for at in range(width) if at not in used]
     header = [cell.strip() for cell in cells] if has_header else []
-    return _Columns(header, width, key, value, ttl, escaped, [] if options.value_field else unused)
+    return Columns(header, width, key, value, ttl, escaped, unused, first.line)

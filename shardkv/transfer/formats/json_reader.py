@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Raw
 
 from shardkv.common.limits import KIB
-from shardkv.transfer.formats.encoding import open_text, read_lines
+from shardkv.transfer.formats.encoding import RECORD_CHARACTERS_MAX, open_text, read_lines
 from shardkv.transfer.formats.rows import (
     WHOLE_RECORD,
     ImportOptions,
@@ -31,11 +31,14 @@ from shardkv.util.text_files import BOM
 
 _RECORD_FIELDS_MAX: Final = 32
 """A lone object with more members maps keys to values, even if `key` and `value` are among them."""
+_WINDOW_CHARACTERS: Final = 64 * KIB
 _KEY_FIELDS: Final = frozenset({"key", "key_base64"})
 _VALUE_FIELDS: Final = frozenset({"value", "value_base64"})
 _EXPORTED_FIELDS: Final = _KEY_FIELDS | _VALUE_FIELDS | {"ttl", "version"}
 _POSITION: Final = re.compile(r"JSON is malformed: (.*) \(byte ([0-9]+)\)")
 _BEFORE_RECORD: Final = re.compile(rb"[\s,\[]*+")
+_ARRAY_START: Final = re.compile(rb"\s*+\[\s*+")
+_AFTER_ELEMENT: Final = re.compile(rb",\s*+")
 _BEFORE_MEMBER: Final = re.compile(rb'[\s,{]*+"(?:[^"\\]++|\\.)*+"\s*:\s*')
 _ETCD_HEADER: Final = re.compile(rb'{[^{]*"cluster_id"[^{]*}')
 _ETCD_FIELDS: Final = frozenset({"header", "kvs", "count", "more"})
@@ -50,6 +53,7 @@ class _Name(str):
 
 
 _split: Final = msgspec.json.Decoder(Raw).decode_lines
+_whole: Final = msgspec.json.Decoder(Raw).decode
 _elements: Final = msgspec.json.Decoder(list[Raw]).decode
 _members: Final = msgspec.json.Decoder(dict[_Name, Raw], dec_hook=type.__call__).decode
 _string: Final = msgspec.json.Decoder(str).decode
@@ -77,7 +81,7 @@ class JsonReader:
         with open_text(self._file, options) as text:
             is_lines = _starts_with_a_line(text)
             text.seek(0)
-            yield from self._read_lines(text) if is_lines else self._read_document(_mapped(text))
+            yield from self._read_lines(text) if is_lines else self._read_array(text)
         if options.ttl_field is not None and not self._has_ttl_field:
             raise MalformedFile(f"no record has the field {quoted(options.ttl_field)}")
 
@@ -85,6 +89,24 @@ class JsonReader:
         for line, content in enumerate(read_lines(text), 1):
             for record in _values(content.lstrip(BOM).rstrip().encode(), line):
                 yield self._record(record, line)
+
+    def _read_array(self, text: TextIO) -> Iterator[Record]:
+        """Stream the elements of an array. Leave any other or invalid JSON to `_read_document`."""
+        data, at, line, count = b"", 0, 1, 0
+        while len(data) - at < RECORD_CHARACTERS_MAX:
+            before = (_AFTER_ELEMENT if count else _ARRAY_START).match(data, at)
+            if before and (end := _end_of_value(data, start := before.end())):
+                line += data.count(b"\n", at, start)
+                yield self._record(Raw(data[start:end]), line)
+                at, line, count = end, line + data.count(b"\n", start, end), count + 1
+            elif (before or not data[at:].strip()) and (more := text.read(_WINDOW_CHARACTERS)):
+                data, at = data[at:] + more.encode(), 0
+            else:
+                break
+        rest = data[at:] + text.read(64 * KIB).encode()
+        if not count or rest.strip() != b"]" or text.read(1):
+            text.seek(0)
+            yield from islice(self._read_document(_mapped(text)), count, None)
 
     def _read_document(self, data: mmap.mmap) -> Iterator[Record]:
         records, start = _values(data, 1), 0
@@ -190,6 +212,16 @@ def _starts_with_a_line(text: TextIO) -> bool:
     except msgspec.DecodeError, RecursionError:
         return False  # Reading the file as a document reports any error.
     return any(lines)
+
+
+def _end_of_value(data: bytes, start: int) -> int | None:
+    """Return the offset of what follows a valid value, which msgspec reports only as an error."""
+    try:
+        _whole(memoryview(data)[start:])
+    except (msgspec.DecodeError, RecursionError) as error:
+        if (found := _POSITION.fullmatch(str(error))) and found[1] == "trailing characters":
+            return start + int(found[2]) - 1
+    return None
 
 
 def _mapped(text: TextIO) -> mmap.mmap:

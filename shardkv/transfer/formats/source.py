@@ -23,13 +23,7 @@ from shardkv.transfer.formats.csv_reader import CsvReader
 from shardkv.transfer.formats.encoding import open_text
 from shardkv.transfer.formats.json_reader import JsonReader
 from shardkv.transfer.formats.omissions import is_internal, is_plain
-from shardkv.transfer.formats.rows import (
-    ImportOptions,
-    MalformedFile,
-    OptionSyntax,
-    Record,
-    UnknownFormat,
-)
+from shardkv.transfer.formats.rows import ImportOptions, MalformedFile, Record, UnknownFormat
 from shardkv.transfer.formats.writers import FORMAT_OF_SUFFIX, check_format
 from shardkv.util.text import quoted
 
@@ -84,14 +78,11 @@ class Source:
             exported_prefix, self.indexes = native.read_header(file)
             self.keeps_segments = not prefix and exported_prefix.startswith(b"{")
             return
-        self._read = _open_reader(file, PurePath(name).suffix.lower(), options).__iter__
-        if not options.keep_last:
-            _check_distinct(keys, options.spell)
-        elif options.if_absent:
+        self._read = open_reader(file, name, options).__iter__
+        if options.keep_last and options.if_absent:
             both = f"{options.spell('keep_last', True)} and {options.spell('if_absent', True)}"
             raise InvalidArgument(f"{both} contradict each other; remove one")
-        else:
-            deque(keys, maxlen=0)
+        check_distinct(keys, options)
 
     def __iter__(self) -> Iterator[Record | native.FilePart]:
         return (row for row in self._read() if row.key)
@@ -120,8 +111,8 @@ class Source:
                 yield key, line
 
 
-def _check_distinct(keys: Iterable[tuple[bytes, int]], spell: OptionSyntax) -> None:
-    """Raise `MalformedFile` at the first key that equals an earlier one. Each has its line.
+def check_distinct(keys: Iterable[tuple[bytes, int]], options: ImportOptions) -> None:
+    """Consume keys with their lines. Without `keep_last`, raise `MalformedFile` at a duplicate.
 
     The keys go into an anonymous SQLite database, which spills to a temporary file when it outgrows
     its cache of a few megabytes.
@@ -129,6 +120,9 @@ def _check_distinct(keys: Iterable[tuple[bytes, int]], spell: OptionSyntax) -> N
     Raises:
         OSError: The temporary file cannot be written.
     """
+    if options.keep_last:
+        deque(keys, maxlen=0)
+        return
     last = b"", 0
     with closing(sqlite3.connect("")) as database:
         try:
@@ -139,7 +133,7 @@ def _check_distinct(keys: Iterable[tuple[bytes, int]], spell: OptionSyntax) -> N
             (first,) = database.execute("SELECT line FROM seen WHERE key = ?", (key,)).fetchone()
             raise MalformedFile(
                 f"the key {quoted(key)} is a duplicate of the one on line {first}; remove one, or "
-                f"pass {spell('keep_last', True)} to store the last row for each key",
+                f"pass {options.spell('keep_last', True)} to store the last row for each key",
                 line,
             ) from None
         except sqlite3.OperationalError as error:
@@ -177,7 +171,8 @@ def _survey_row(
     return False
 
 
-def _open_reader(file: BinaryIO, suffix: str, options: ImportOptions) -> Iterable[Record]:
+def open_reader(file: BinaryIO, name: str, options: ImportOptions) -> Iterable[Record]:
+    suffix = PurePath(name).suffix.lower()
     named = "csv" if suffix == ".tsv" else FORMAT_OF_SUFFIX.get(suffix)
     kind = named if options.format is None else check_format(options.format)
     is_table = options.describes_table

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from shardkv.common.limits import KEY_BYTES_MAX, MIB, VALUE_BYTES_MAX
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.files import HEAD, is_head
+from shardkv.transfer.formats import json_reader
 from shardkv.transfer.formats.rows import ImportOptions, MalformedFile
 from shardkv.transfer.formats.source import Source
 from shardkv.transfer.formats.writers import WRITERS
@@ -303,6 +304,17 @@ def test_a_truncated_json_line_is_reported_by_its_own_number(cut: str, rest: str
     with pytest.raises(MalformedFile) as caught:
         read(f'{{"key":"a","value":"1"}}\n{cut}\n{rest}', "rows.jsonl")
     assert caught.value.line == 2
+
+
+@pytest.mark.parametrize("window", [1, 7, 64])
+def test_an_array_is_streamed_wherever_its_pieces_end(window: int, monkeypatch) -> None:
+    monkeypatch.setattr(json_reader, "_WINDOW_CHARACTERS", window)
+    monkeypatch.setattr(json_reader, "_mapped", None)
+    text = ' [\n{"key": "é",\n "value": [{"a": "},{"}]} ,\n\n {"key": "b", "value": 12}\n] \n'
+
+    rows = [*Source(io.BytesIO(text.encode()), "rows.json", b"", ImportOptions())]
+
+    assert rows == [(2, "é".encode(), b'[{"a":"},{"}]', None), (5, b"b", b"12", None)]
 
 
 def test_json_values_keep_their_spelling() -> None:
