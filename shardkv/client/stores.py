@@ -9,12 +9,13 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Iterable,
     Iterator,
     Mapping,
     Sequence,
 )
 from datetime import timedelta
-from typing import TYPE_CHECKING, Protocol, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, Protocol, TypedDict, Unpack
 
 from shardctrler.types import ShardId
 from shardkv.client import blocking
@@ -23,6 +24,7 @@ from shardkv.client.internals import ClientInternals
 from shardkv.client.listing import ListPage
 from shardkv.client.txn.optimistic import Transaction, TransactionStore
 from shardkv.common.types import Keep, KeyVersion, Row, RowWithTtl
+from shardkv.errors import ShardKVError
 from shardkv.protocol.lists import ListEntry
 
 if TYPE_CHECKING:
@@ -121,6 +123,9 @@ class ViewStore(KeyStore, Protocol):
         self, values: Mapping[bytes, bytes], *, ttl: Ttl, timeout: Timeout
     ) -> object: ...
     async def delete_many(self, keys: Keys, *, timeout: Timeout) -> dict[bytes, bool]: ...
+    async def _put_each(
+        self, rows: Iterable[tuple[Any, Any, Any]], *, timeout: Timeout
+    ) -> Sequence[KeyVersion | ShardKVError]: ...
     async def delete_prefix(self, prefix: bytes) -> int: ...
     async def count(
         self, prefix: bytes, *, start: bytes | None = ..., end: bytes | None = ..., timeout: Timeout

@@ -12,15 +12,16 @@ from shardkv.client.txn.joined import refuse_older_iterator
 from shardkv.client.txn.optimistic import BufferedWrites, Transaction, check_own_transaction
 from shardkv.client.txn.read_write_set import next_moment
 from shardkv.common.limits import PAGE_ROWS_MAX
-from shardkv.common.types import KEEP
-from shardkv.errors import InvalidArgument, VersionMismatch
+from shardkv.common.types import KEEP, KeyVersion
+from shardkv.errors import VersionMismatch
 from shardkv.protocol.lists import ListEntry
+from shardkv.records import rewrites
+from shardkv.records.cursor import Cursor
 from shardkv.records.inline import joined, on_loop
-from shardkv.records.queries import BaseQuery, Cursor
-from shardkv.records.results import IndexInfo, ViewChange, ViewPage
+from shardkv.records.queries import BaseQuery
+from shardkv.records.results import IndexInfo, ViewChange, ViewPage, ViewRow
 from shardkv.records.schema import MISSING, Schema, WriteTtl, or_default
 from shardkv.util.lazy_import import fork_safe
-from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.client.stores import ViewStore
@@ -50,8 +51,21 @@ class Query[V](BaseQuery[V]):
 
     async def count(self, *, timeout: float | None = None) -> int:
         """Return the number of matching records, as the blocking query does."""
-        counted = await self._count_entries(timeout)
-        return sum([1 async for _ in self.keys(timeout=timeout)]) if counted is None else counted
+        return await self._count(timeout)
+
+    async def delete(self, *, timeout: float | None = None) -> int:
+        """Delete the matching records and return their number, as the blocking query does."""
+        return await self._delete(timeout)
+
+    async def claim(
+        self,
+        function: Callable[[V], V | Awaitable[V]],
+        limit: int = 1,
+        *,
+        timeout: float | None = None,
+    ) -> list[tuple[str, V]]:
+        """Replace the first matching records and return them, as the blocking query does."""
+        return await self._claim(function, limit, timeout)
 
     def items(
         self, *, limit: int | None = None, timeout: float | None = None
@@ -82,19 +96,9 @@ class Query[V](BaseQuery[V]):
     ) -> AsyncIterator[T]:
         refuse_older_iterator(self._store._internals, created)
         cursor = await self._open(limit, timeout)
-
-        async def checked(entry: ListEntry) -> T:
-            for objection in cursor.plan.objections_to(entry.key):
-                await cursor.look_for(objection)
-            return convert(cursor, entry)
-
-        for entry in cursor.received:
-            yield await checked(entry)
-        is_exact, checks_entries = cursor.plan.is_exact, cursor.plan.checks_entries
-        for rows in cursor.listings:
-            async for entry in rows:
-                if is_exact or cursor.is_new(entry):
-                    yield await checked(entry) if checks_entries else convert(cursor, entry)
+        while entries := await cursor.more():
+            for entry in entries:
+                yield convert(cursor, entry)
 
 
 class View[V]:
@@ -137,17 +141,56 @@ class View[V]:
         row = await self._store._internals.read_in_scope(self._schema.key(key), timeout)
         return row.value is not None
 
-    async def put(
-        self, key: str, value: V, *, ttl: WriteTtl = ..., timeout: float | None = None
-    ) -> None:
-        """Set the value of a key. `ttl` defaults to the view's TTL, and None writes without one."""
+    async def get_row(self, key: str, *, timeout: float | None = None) -> ViewRow[V]:
+        """Return the value of a key with its version, or None and 0 if the key does not exist."""
         stored = self._schema.key(key)
-        data = self._schema.encode(stored, value, joined(self._store, is_read=False))
-        await self._store.put(stored, data, ttl=self._schema.ttl(ttl), timeout=timeout)
+        data, version = await self._store.get_row(stored, timeout=timeout)
+        return ViewRow(None if data is None else self._schema.decode(stored, data), version)
 
-    async def delete(self, key: str, *, timeout: float | None = None) -> bool:
-        """Delete a key without decoding its value, and return whether it existed."""
-        return any((await self.delete_many([key], timeout=timeout)).values())
+    async def put(
+        self,
+        key: str,
+        value: V,
+        *,
+        ttl: WriteTtl = ...,
+        if_version: int | None = None,
+        timeout: float | None = None,
+    ) -> KeyVersion:
+        """Set the value of a key, and return its new version.
+
+        Args:
+            key: The key to write.
+            value: The new value.
+            ttl: The key's new TTL, which defaults to the view's. None writes without one.
+            if_version: Write only if the key has this version or, for 0, does not exist. Such a
+                write keeps the stored members that the model does not know.
+            timeout: The timeout in seconds.
+
+        Raises:
+            VersionMismatch: The key has another version than `if_version`. Nothing was written.
+        """
+        store, schema, stored = self._store, self._schema, self._schema.key(key)
+        if if_version and schema.model_name:
+            old = await store.get_row(stored, timeout=timeout)
+            data = schema.encode_over(stored, value, old.value)
+        else:
+            data = schema.encode(stored, value, joined(store, is_read=False))
+        return await store.put(
+            stored, data, ttl=schema.ttl(ttl), if_version=if_version, timeout=timeout
+        )
+
+    async def delete(
+        self, key: str, *, if_version: int | None = None, timeout: float | None = None
+    ) -> bool:
+        """Delete a key without decoding its value, and return whether it existed.
+
+        Raises:
+            VersionMismatch: The key has another version than `if_version`, and was not deleted.
+        """
+        if if_version is None:
+            return any((await self.delete_many([key], timeout=timeout)).values())
+        await self._store.delete(self._schema.key(key), if_version=if_version, timeout=timeout)
+        return if_version != 0
 
     async def remaining(self, key: str, *, timeout: float | None = None) -> float | None:
         """Return the remaining TTL in seconds, or None if the key has no TTL or does not exist."""
@@ -169,12 +212,8 @@ class View[V]:
         self, key: str, value: V, *, ttl: WriteTtl = ..., timeout: float | None = None
     ) -> bool:
         """Atomically create a key unless it exists, and return whether this call created it."""
-        stored = self._schema.key(key)
-        data = self._schema.encode(stored, value)
         try:
-            await self._store.put(
-                stored, data, ttl=self._schema.ttl(ttl), if_version=0, timeout=timeout
-            )
+            await self.put(key, value, ttl=ttl, if_version=0, timeout=timeout)
         except VersionMismatch:
             return False
         return True
@@ -253,13 +292,7 @@ class View[V]:
             found: V = await keys.get(key, MISSING)
             # The default is copied, because the function may change it in place and then run again.
             old = deepcopy(or_default(key, found, default)) if found is MISSING else found
-            result = function(old)
-            new: V = await result if isinstance(result, Awaitable) else result
-            if new is None and old is not None:  # The function forgot to return its result.
-                raise InvalidArgument(
-                    f"the function passed to modify() returned None for key {quoted(key)}; return "
-                    "the new value, or use put() to store None"
-                )
+            new = await rewrites.replacement(function, key, old, "modify")
             keys.put(key, new, ttl=KEEP if ttl is ... and found is not MISSING else ttl)
             return new
 
@@ -324,9 +357,10 @@ class View[V]:
     def where(self, /, **conditions: object) -> Query[V]:
         """Return the records whose fields match, as a query that reads them when it is used.
 
-        A condition is `field=value` or, for one field, `field__gt`, `__gte`, `__lt`, `__lte` or
-        `__startswith`. Write `address__city` for a nested field. The query needs an index that
-        starts with the equal fields and continues with the compared one, or it raises `NoIndex`.
+        A condition is `field=value`, `field__in=values` or, for one field, `field__gt`, `__gte`,
+        `__lt`, `__lte` or `__startswith`. Write `address__city` for a nested field. The query needs
+        an index that starts with the equal fields and continues with the compared one, or it raises
+        `NoIndex`.
         """
         return Query(self._store, self._schema, conditions)
 
@@ -361,6 +395,32 @@ class View[V]:
         """Delete many keys concurrently, but not atomically, and return whether each existed."""
         existed = await self._store.delete_many(self._schema.keys(keys), timeout=timeout)
         return {self._schema.name(stored): existed[stored] for stored in existed}
+
+    async def migrate(
+        self,
+        function: Callable[[Any], V | Awaitable[V | None] | None],
+        progress: Callable[[int], object] | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> int:
+        """Rewrite the stored records for a new model, and return how many were changed.
+
+        Each record is replaced atomically and keeps its TTL. Other clients may write meanwhile, and
+        none of their updates is lost. After an error or a crash, call it again.
+
+        Args:
+            function: Gets a record as it is stored, as a `dict` of JSON values, and returns the new
+                record. It must return None for one that needs no change, such as one that an
+                earlier call has rewritten. It runs again if another client writes the record first.
+            progress: Called with the number of records examined so far.
+            timeout: The timeout for each batch of records, in seconds.
+
+        Raises:
+            MigrationError: The function raised an exception for the record that the error names.
+                That record is unchanged. `EncodeError`, `NotIndexable` and `UniqueViolation` stop
+                the migration in the same way.
+        """
+        return await rewrites.migrate(self._store, self._schema, function, progress, timeout)
 
     async def clear(self) -> None:
         """Delete all keys of the view with `Store.delete_prefix`, which is not atomic."""

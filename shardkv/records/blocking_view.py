@@ -1,6 +1,6 @@
 """The blocking client's typed view of a prefix, and its queries.
 
-It runs the methods of `async_view.View` on the calling thread (`inline.py`). Only `get`, `put` and
+It runs the methods of `async_view.View` on the calling thread (`inline.py`). Only `get` and
 the iterators call the store directly, because a coroutine for each key would slow them down.
 """
 
@@ -16,9 +16,9 @@ from collections.abc import (
 from contextlib import suppress
 from itertools import chain, islice
 from types import MethodType
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, overload
 
-from shardkv.client.blocking import LoopCaller, Transaction, blocking, current_transaction
+from shardkv.client.blocking import LoopCaller, Transaction, blocking
 from shardkv.client.txn.joined import refuse_older_iterator
 from shardkv.client.txn.optimistic import check_own_transaction
 from shardkv.client.txn.read_write_set import next_moment
@@ -26,8 +26,9 @@ from shardkv.common.limits import PAGE_ROWS_MAX
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.lists import ListEntry
 from shardkv.records import async_view
-from shardkv.records.inline import InlineRows, InlineStore, InlineTransaction, run_inline
-from shardkv.records.queries import BaseQuery, Cursor
+from shardkv.records.cursor import Cursor
+from shardkv.records.inline import InlineStore, InlineTransaction, run_inline
+from shardkv.records.queries import BaseQuery
 from shardkv.records.results import ViewChange, ViewPage
 from shardkv.records.schema import MISSING, Schema, WriteTtl, or_default
 
@@ -68,13 +69,42 @@ class Query[V](BaseQuery[V]):
         return next(self.items(limit=1, timeout=timeout), None)
 
     def count(self, *, timeout: float | None = None) -> int:
-        """Return the number of matching records. The servers count them in the index.
+        """Return the number of matching records.
 
-        Outside a transaction, a record whose indexed fields change meanwhile may be counted under
-        its old values, its new values, both or neither.
+        The servers count them in the index, unless the query has a filter or is in a transaction. A
+        record whose indexed fields change meanwhile may then be counted under its old values, its
+        new values, both or neither.
         """
-        counted = run_inline(self._count_entries, timeout)
-        return sum(1 for _ in self.keys(timeout=timeout)) if counted is None else counted
+        return run_inline(self._count, timeout)
+
+    def delete(self, *, timeout: float | None = None) -> int:
+        """Delete the matching records, and return their number.
+
+        A record is deleted only if it still matches at that moment. Outside a transaction, there is
+        no limit on their number, and they are not deleted atomically. If the call fails midway, the
+        error's `deleted` says how many are gone.
+        """
+        return run_inline(self._delete, timeout)
+
+    def claim(
+        self, function: Callable[[V], V], limit: int = 1, *, timeout: float | None = None
+    ) -> list[tuple[str, V]]:
+        """Replace the first matching records with `function(record)`, and return the new ones.
+
+        Each record is replaced atomically and keeps its TTL. If the new record no longer matches,
+        no other caller claims it too. A record that another client writes first is skipped. While
+        that happens, each caller picks among the first few matches, so the order is approximate.
+
+        Args:
+            function: Returns the new record. It may also run for records that are then skipped, so
+                it must have no side effects. If it raises an exception, nothing is written.
+            limit: The maximum number of records, up to 1,000.
+            timeout: The timeout for each request, in seconds.
+
+        Returns:
+            The keys with their new records. The list is empty if nothing is left to claim.
+        """
+        return run_inline(self._claim, function, limit, timeout)
 
     def items(
         self, *, limit: int | None = None, timeout: float | None = None
@@ -112,21 +142,13 @@ class Query[V](BaseQuery[V]):
         cursor = run_inline(self._open, limit, timeout)
 
         def entries(created: int) -> Iterator[ListEntry]:
-            if cursor.listings:
+            if cursor.transaction is None:
                 refuse_older_iterator(self._store._internals, created)
-            yield from cursor.received
-            for rows in cursor.listings:
-                listed = cast(InlineRows, rows).blocking
-                yield from listed if cursor.plan.is_exact else filter(cursor.is_new, listed)
-
-        def checked(entry: ListEntry) -> T:
-            for objection in cursor.plan.objections_to(entry.key):
-                run_inline(cursor.look_for, objection)
-            return convert(cursor, entry)
+            while found := run_inline(cursor.more):
+                yield from found
 
         # Unlike a generator, a map continues after a `DecodeError`.
-        converted = checked if cursor.plan.checks_entries else MethodType(convert, cursor)
-        return map(converted, entries(next_moment()))
+        return map(MethodType(convert, cursor), entries(next_moment()))
 
 
 class View[V](MutableMapping[str, V]):
@@ -193,13 +215,8 @@ class View[V](MutableMapping[str, V]):
         data = self._store.get(stored, timeout=timeout)
         return default if data is None else self._schema.decode(stored, data)
 
-    def put(self, key: str, value: V, *, ttl: WriteTtl = ..., timeout: float | None = None) -> None:
-        """Set the value of a key, like `view[key] = value`. `ttl=None` writes without a TTL."""
-        stored = self._schema.key(key)
-        transaction = current_transaction(self._store._wrapped._internals, is_read=False)
-        data = self._schema.encode(stored, value, transaction)
-        self._store.put(stored, data, ttl=self._schema.ttl(ttl), timeout=timeout)
-
+    put = blocking(async_view.View.put)
+    get_row = blocking(async_view.View.get_row)
     delete = blocking(async_view.View.delete)
     remaining = blocking(async_view.View.remaining)
     expire = blocking(async_view.View.expire)
@@ -274,6 +291,7 @@ class View[V](MutableMapping[str, V]):
     get_many = blocking(async_view.View.get_many)
     put_many = blocking(async_view.View.put_many)
     delete_many = blocking(async_view.View.delete_many)
+    migrate = blocking(async_view.View.migrate)
     clear = blocking(async_view.View.clear)
     list_page = blocking(async_view.View.list_page)
 

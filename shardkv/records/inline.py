@@ -9,18 +9,21 @@ Shared code may await only the store, a transaction and `on_loop`. It must not u
 generator, which an event loop of the calling thread would close when it shuts down.
 """
 
-from collections.abc import Awaitable, Callable, Iterator
-from typing import TYPE_CHECKING, Any, Self, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from shardkv.client import blocking
 from shardkv.client.txn.optimistic import BufferedWrites, Transaction, current_transaction
 from shardkv.client.txn.read_write_set import ReadWriteSet
+from shardkv.common.limits import PAGE_BYTES_MAX
 from shardkv.errors import InvalidArgument
 from shardkv.protocol.lists import ListEntry
 
 if TYPE_CHECKING:
     from shardkv.client.internals import ClientInternals
     from shardkv.client.stores import BlockingViewStore, ViewStore
+
+TAKEN_ROWS_MAX: Final = 1_000
 
 
 def run_inline[**P, T](
@@ -63,6 +66,11 @@ class InlineStore:
     put, remaining, expire, persist = map(_awaitable, ("put", "remaining", "expire", "persist"))
     get_many, put_many, delete_many = map(_awaitable, ("get_many", "put_many", "delete_many"))
     list_page, count, delete_prefix = map(_awaitable, ("list_page", "count", "delete_prefix"))
+    get_row, delete = map(_awaitable, ("get_row", "delete"))
+
+    async def _put_each(self, rows: Iterable[Any], *, timeout: float | None) -> Sequence[Any]:
+        store = self.blocking
+        return store._on_loop(lambda: store._wrapped._put_each(rows, timeout=timeout))
 
     def list(self, prefix: bytes, **options: Any) -> "InlineRows":
         return InlineRows(self.blocking.list(prefix, **options))
@@ -97,15 +105,39 @@ class InlineRows:
     """A blocking listing with the interface of the asyncio one."""
 
     def __init__(self, rows: Iterator[ListEntry]) -> None:
-        self.blocking = rows
+        self._rows = rows
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> ListEntry:
-        for row in self.blocking:
+        for row in self._rows:
             return row
         raise StopAsyncIteration
+
+
+async def take(rows: AsyncIterator[ListEntry]) -> tuple[list[ListEntry], bool]:
+    """Return about a page of a listing, and whether the listing has ended."""
+    found, size = [], 0
+    async for row in rows:
+        found.append(row)
+        size += len(row.value or b"")
+        if size >= PAGE_BYTES_MAX or len(found) == TAKEN_ROWS_MAX:
+            return found, False
+    return found, True
+
+
+def check_function[Function](function: Function, call: str) -> Function:
+    if not callable(function):
+        raise InvalidArgument(f"{call}() needs a function, not {function!r:.40}")
+    return function
+
+
+async def result_of[T](function: Callable[[Any], T | Awaitable[T]], argument: object) -> T:
+    """Call a function of the program, which may be a coroutine function."""
+    result: Any = function(argument)
+    found: T = await result if hasattr(result, "__await__") else result
+    return found
 
 
 def _blocking_store(store: object) -> "BlockingViewStore | None":

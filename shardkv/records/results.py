@@ -1,8 +1,20 @@
-"""The pages, watch events and descriptions that the blocking and the asyncio view return."""
+"""The rows, pages, watch events and descriptions that the blocking and the asyncio view return."""
 
 from typing import NamedTuple
 
 from shardkv.common.types import KeyVersion
+
+
+class ViewRow[V](NamedTuple):
+    """A value with its version, returned by `View.get_row`.
+
+    Attributes:
+        value: The decoded value, or None if the key does not exist.
+        version: The version to pass as `if_version`, which is 0 if the key does not exist.
+    """
+
+    value: V | None
+    version: KeyVersion
 
 
 class ViewPage[V](NamedTuple):

@@ -1,5 +1,6 @@
 """The mapping between a view's keys and values and the stored ones. This module performs no I/O."""
 
+import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import timedelta
 from types import EllipsisType, ModuleType
@@ -179,9 +180,14 @@ class Schema[V]:
         """Encode a value. If a transaction has read its record, keep what the model ignores."""
         model = self._model_codec
         row = transaction.notes.lookup(stored) if model and transaction is not None else None
+        return self.encode_over(stored, value, None if row is None else row.value)
+
+    def encode_over(self, stored: bytes, value: V, old: bytes | None) -> bytes:
+        """Encode a value, and keep the members of an old record that the model ignores."""
+        model = self._model_codec
         try:
-            if model and row is not None and row.value is not None:
-                data = model.dumps_over(value, row.value)
+            if model and old is not None:
+                data = model.dumps_over(value, old)
             elif model:
                 data = model.dumps(value)
             else:
@@ -201,6 +207,16 @@ class Schema[V]:
         return {
             (stored := self.key(key)): self.encode(stored, given[key], transaction) for key in given
         }
+
+    def decode_untyped(self, stored: bytes, data: bytes) -> Any:
+        """Decode a value without the model, even in an encoding that no model or index accepts."""
+        check_readable(stored, data)
+        if self._model is None and self._codec_name != "json":
+            return self.decode(stored, data)
+        try:
+            return json.loads(data)
+        except (ValueError, RecursionError) as error:
+            raise DecodeError(stored, error) from error
 
     def decode(self, stored: bytes, data: bytes) -> V:
         try:

@@ -193,7 +193,7 @@ async def arguments_for(kv, call, directory):
     value = RECORD if is_view else "8"
 
     async def function(argument):
-        if is_view:
+        if call.subject in ("view", "query"):
             return RECORD
         argument[key] = (await done(argument.get("d/plain")) or b"") + b"!"
         return None

@@ -1,4 +1,4 @@
-"""Turns the conditions of a query into a range of one index's entries. This performs no I/O.
+"""Turns the conditions of a query into ranges of one index's entries. This performs no I/O.
 
 A query within a transaction is a checked listing of those entries (`EntryListing`). Labels such as
 I7 refer to the rules in `statemachine/indexes.py`.
@@ -6,15 +6,17 @@ I7 refer to the rules in `statemachine/indexes.py`.
 
 import json
 from collections.abc import Mapping, Sequence
+from itertools import product
+from math import prod
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from shardkv.client.indexes.catalogs import Catalog
 from shardkv.client.selection import select
 from shardkv.client.txn.ranges import RangeListing, RangeRead
 from shardkv.client.txn.read_write_set import Attempt
-from shardkv.common.types import Row
+from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import InvalidArgument, NoIndex, NotIndexable
-from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, Kind, term_for
+from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, Field, Kind, term_for
 from shardkv.protocol.index_terms import (
     END,
     FALSE,
@@ -29,19 +31,14 @@ from shardkv.protocol.index_terms import (
 from shardkv.protocol.indexes import Index, IndexState, join_record, split_record
 from shardkv.protocol.internal_keys import form_of
 from shardkv.protocol.lists import ListEntry
+from shardkv.records.indexes.conditions import FOREIGN_OPERATORS, Conditions, unknown_operator
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.records.fields import ViewField
-    from shardkv.records.schema import Schema
 
-OPERATORS: Final = ("gt", "gte", "lt", "lte", "startswith")
-_COMPARISONS: Final = f"the comparisons are {', '.join(f'__{each}' for each in OPERATORS)}"
-_FOREIGN_OPERATORS: Final = frozenset(
-    {"eq", "ne", "not", "ge", "le", "in", "nin", "between", "range", "isnull", "exists"}
-    | {"exact", "iexact", "contains", "icontains", "istartswith", "endswith", "like", "regex"}
-)
-"""Operators of other libraries. In plain JSON, they look like the names of nested fields."""
+RANGES_MAX: Final = 10_000
+"""The limit on the combinations of values that `__in` allows, each of which needs a listing."""
 _INCOMPARABLE: Final[Mapping[Kind, str]] = {
     Kind.ANY: "text with a number",
     Kind.DATETIME: "a naive time with an aware one",
@@ -59,88 +56,6 @@ _ANY_TAG = b"{}"
 """An entry of the transaction's own write is never sent, and its tag does not affect its order."""
 
 
-class Conditions(NamedTuple):
-    """What a query asks for.
-
-    Attributes:
-        fields: Every field that it names, by stored name.
-        equal: The JSON value that each of some fields must have.
-        ordered: The field that has a range or decides the order, if any.
-        bounds: The operators and JSON values that limit that field.
-        is_sorted: Whether `order_by` has asked for the order of that field.
-    """
-
-    fields: Mapping[str, "ViewField"]
-    equal: Mapping[str, object]
-    ordered: str | None = None
-    bounds: tuple[tuple[str, object], ...] = ()
-    is_sorted: bool = False
-    reverse: bool = False
-
-    def ordered_by(self, schema: "Schema[Any]", order: object) -> "Conditions":
-        """Apply the argument of `order_by`."""
-        if type(order) is not str or not order.removeprefix("-"):
-            raise InvalidArgument(f'order_by takes a field, such as "age" or "-age", not {order!r}')
-        field = schema.field(order.removeprefix("-"))
-        changed = self._replace(reverse=order.startswith("-"))
-        if field.name in self.equal:
-            return changed
-        return changed._with_ordered(field)._replace(is_sorted=True)
-
-    def _with_ordered(self, field: "ViewField") -> "Conditions":
-        if self.ordered not in (None, field.name):
-            raise InvalidArgument(
-                f"only one field can have a range or decide the order, but {quoted(self.ordered)} "
-                f"and {quoted(field.name)} do"
-            )
-        if not field.values.has_order:
-            raise InvalidArgument(
-                f"{quoted(field.name)} can only be compared for equality, because Python does not "
-                "order its values like their stored form"
-            )
-        return self._replace(fields={**self.fields, field.name: field}, ordered=field.name)
-
-    def _within(self, field: "ViewField", operator: str, value: object) -> "Conditions":
-        if field.name in self.equal:
-            raise InvalidArgument(f"{quoted(field.name)} cannot have both a value and a range")
-        if value is None:
-            raise InvalidArgument(
-                f"{operator} cannot compare with None; use field=None to find nulls"
-            )
-        changed = self._with_ordered(field)
-        bound = value if operator == "startswith" else field.values.to_json(value, is_bound=True)
-        return changed._replace(bounds=(*self.bounds, (operator, bound)))
-
-
-def to_conditions(schema: "Schema[Any]", given: Mapping[str, object]) -> Conditions:
-    """Validate the arguments of `where`."""
-    fields: dict[str, ViewField] = {}
-    equal: dict[str, object] = {}
-    comparisons: list[tuple[ViewField, str, object]] = []
-    for name, value in given.items():
-        path, _, operator = name.rpartition("__")
-        if path and operator in OPERATORS:
-            comparisons.append((schema.field(path), operator, value))
-            continue
-        try:
-            field = schema.field(name)
-        except InvalidArgument as error:
-            if not path:
-                raise
-            raise InvalidArgument(f"{error} ({_unknown_operator(operator)})") from None
-        if field.name in equal:
-            raise InvalidArgument(f"{quoted(field.name)} has two values")
-        fields[field.name], equal[field.name] = field, field.values.to_json(value)
-    conditions = Conditions(fields, equal)
-    for comparison in comparisons:
-        conditions = conditions._within(*comparison)
-    return conditions
-
-
-def _unknown_operator(name: str) -> str:
-    return f"{quoted('__' + name)} is not an operator; {_COMPARISONS}"
-
-
 class Objection(NamedTuple):
     """A range of entries that must be empty, or else the query cannot give Python's result."""
 
@@ -151,7 +66,7 @@ class Objection(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The entries that answer a query, as the arguments of a listing.
+    """A range of entries that answers a query, or one combination of the values of its `__in`.
 
     Attributes:
         fields: The first fields of the index, as the view reads them.
@@ -182,6 +97,11 @@ class Plan(NamedTuple):
         return {"start": self.start, "end": self.end, "reverse": self.reverse, "values": True}
 
     @property
+    def order(self) -> list[bool]:
+        """What a page token must share with its query, apart from the prefix."""
+        return [self.reverse, self.is_sorted]
+
+    @property
     def objections(self) -> Sequence[Objection]:
         """The ranges to check before the query, except one that its own listing starts with."""
         found = self.incomparable
@@ -191,6 +111,20 @@ class Plan(NamedTuple):
     def checks_entries(self) -> bool:
         """Whether `objections_to` may object to an entry."""
         return self.is_sorted or self.incomparable is not None
+
+    def entry_of(self, key: bytes, value: bytes) -> ListEntry | None:
+        """Return the entry that a listing would have for a record, if that is in the range."""
+        if (document := parse(value)) is None:
+            return None
+        entry = self.chosen.entry(key, document, _ANY_TAG)
+        low, high = self.start or self.prefix, self.end or _after(self.prefix)
+        if other := self.incomparable:  # The range may start with these.
+            low = other.end if low == other.start else low
+        return (
+            ListEntry(entry, KeyVersion(0), join_record(key, value))
+            if low <= entry < high
+            else None
+        )
 
     def check_unsent(self, objection: Objection) -> None:
         """Raise `InvalidArgument` if one of a transaction's own writes is in a range."""
@@ -226,8 +160,11 @@ class Plan(NamedTuple):
         return [*found, Objection(*before, reason), Objection(*after, reason)]
 
 
-def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> Plan:
+def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> list[Plan]:
     """Choose the shortest index that starts with the equal fields and then has the ordered one.
+
+    Returns:
+        At least one range. Their entries follow each other or, if they are sorted, interleave.
 
     Raises:
         NoIndex: No such index is ready, and reads these fields as the view does.
@@ -244,26 +181,77 @@ def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> Pla
     ]
     fitting.sort(key=lambda each: (not each.definitions, len(each.fields), each.fields))
     for index in fitting:
-        if index.state is IndexState.READY and (found := _plan_with(index, conditions)):
+        if index.state is IndexState.READY and (found := _plans_with(index, conditions)):
             return found
     raise _no_index(prefix, conditions, fitting)
 
 
-def _plan_with(index: Index, conditions: Conditions) -> Plan | None:
-    """Return None if the index could lack a record that matches."""
+def _plans_with(index: Index, conditions: Conditions) -> list[Plan]:
+    """Return no range if the index could lack a record that matches."""
     fields = [conditions.fields[name] for name in index.fields[: len(conditions.fields)]]
     own = tuple([field.definition for field in fields])
+    choices: list[list[bytes]] = []
+    order = 0
+    for at, (field, definition) in enumerate(zip(fields, index.definitions or own, strict=False)):
+        if not field.has_the_terms_of(definition.kind):
+            return []
+        if field.name in conditions.equal:
+            choices.append(_terms(field.name, definition.kind, conditions.equal[field.name]))
+            if field.name == conditions.order and len(choices[at]) > 1:
+                _check_sortable(field, definition.kind, choices[order := at])
+    if (count := prod(map(len, choices))) > RANGES_MAX:
+        raise InvalidArgument(
+            f"__in is limited to {RANGES_MAX} values or combinations of them, not {count}"
+        )
+    combinations = [*product(*choices)]
+    if count > 1:
+        combinations.sort(key=lambda terms: (terms[order], terms), reverse=conditions.reverse)
+    found = []
+    for terms in combinations:
+        if (each := _plan_with(index, fields, own, conditions, terms)) is None:
+            return []
+        found.append(each)
+    # Without any value, an empty range still shows whether the index exists.
+    nothing = index.head, index.head + NULL, index.head + NULL
+    return found or [Plan(index, fields, True, *nothing, False, False, True, None, (), [])]
+
+
+def _terms(name: str, kind: Kind, choices: Sequence[Sequence[object]]) -> list[bytes]:
+    """Return the distinct terms that all of a field's conditions allow."""
+    terms = {_term(name, kind, value) for value in choices[0]}
+    for values in choices[1:]:
+        terms &= {_term(name, kind, value) for value in values}
+    return [*terms]
+
+
+def _check_sortable(field: "ViewField", kind: Kind, terms: Sequence[bytes]) -> None:
+    """Raise `InvalidArgument` unless Python orders the values of an `__in` like their terms."""
+    types = {term[:1] for term in terms}
+    is_mixed = kind in _INCOMPARABLE and types >= {NUMBER, TEXT}
+    is_hashed = any(before_hash(term[len(TEXT) : -len(END)]) for term in terms)
+    if is_mixed or is_hashed or not field.values.has_order:
+        raise InvalidArgument(
+            f"the index cannot order these values of {quoted(field.name)}; sort the records in "
+            "Python instead"
+        )
+
+
+def _plan_with(
+    index: Index,
+    fields: Sequence["ViewField"],
+    own: tuple[Field, ...],
+    conditions: Conditions,
+    terms: Sequence[bytes],
+) -> Plan | None:
+    """Return the range in which the equal fields have these terms, or None as above."""
     head, start, end = index.head, b"", MISFIT
     objection: Objection | None = None
     missing = []
     # An index without definitions is used only once its entries have been compared with ours.
-    for field, definition in zip(fields, index.definitions or own, strict=False):
+    for at, (field, definition) in enumerate(zip(fields, index.definitions or own, strict=False)):
         kind, nulls = definition.kind, head + NULL
-        if not field.has_the_terms_of(kind):
-            return None
-        if field.name in conditions.equal:
-            term = _term(field.name, kind, conditions.equal[field.name])
-            head, low, high = head + term, term, _after(term)
+        if at < len(terms):
+            head, low, high = head + terms[at], terms[at], _after(terms[at])
         else:
             for operator, value in conditions.bounds:
                 low, high = _range(field.name, kind, operator, value)
@@ -342,8 +330,8 @@ def _no_index(prefix: bytes, conditions: Conditions, unusable: Sequence[Index]) 
         if index.state is IndexState.READY:
             advice = f"use that model or, if this one is newer, {advice}"
     for path, _, last in [name.rpartition(".") for name in conditions.equal]:
-        if path and last in _FOREIGN_OPERATORS and not unusable:
-            advice = _unknown_operator(last)
+        if path and last in FOREIGN_OPERATORS and not unusable:
+            advice = unknown_operator(last)
     names = ", ".join(conditions.fields)
     return NoIndex(f"cannot query {quoted(prefix)} by {names}, because {reason}; {advice}")
 
@@ -356,10 +344,18 @@ def _advice(fields: Sequence[str], is_unique: bool) -> str:
 
 
 class EntryListing(RangeListing):
-    """The entries that a query would find if the transaction's writes were already applied."""
+    """The entries that a query would find if the transaction's writes were already applied.
+
+    Args:
+        after: The last entry of the previous listing.
+    """
 
     def __init__(
-        self, plan: Plan, limit: int | None, written: Mapping[bytes, bytes | None]
+        self,
+        plan: Plan,
+        after: bytes | None,
+        limit: int | None,
+        written: Mapping[bytes, bytes | None],
     ) -> None:
         index = plan.chosen
         self._records = {key for key in written if key.startswith(index.prefix)}
@@ -375,7 +371,10 @@ class EntryListing(RangeListing):
         plan.unsent.extend(own)
         for objection in plan.objections:
             plan.check_unsent(objection)
-        selection = select(plan.prefix, plan.start, plan.end)
+        start, end = plan.start, plan.end
+        if after is not None:
+            start, end = (start, after) if plan.reverse else (after + b"\0", end)
+        selection = select(plan.prefix, start, end)
         read = RangeRead(selection.scope, selection.bounds.start, selection.bounds.end)
         super().__init__(read, plan.reverse, limit, own)
 

@@ -235,7 +235,7 @@ def test_each_spelling_of_a_field_works_in_both_places(kv):
 
 @pytest.mark.parametrize("codec", ["json", make_dataclass("Job", [("state", str)])])
 def test_an_unknown_operator_is_named(kv, codec):
-    with pytest.raises(InvalidArgument, match="'__ne' is not an operator; the comparisons are"):
+    with pytest.raises(InvalidArgument, match="'__ne' is not an operator; use one of"):
         keys(kv.view("job/", codec).where(state__ne="done"))
     with pytest.raises(InvalidArgument) as raised:
         keys(kv.view("job/", codec).where(**{"a\nb": 1}))
@@ -307,7 +307,7 @@ class Derived:
 def test_a_record_whose_value_a_shard_cannot_know_must_be_rewritten(kv, model):
     users, old = kv.view("user/", model), json.dumps({"mail": "a@example.org"})
     kv.put("user/a", old)
-    with pytest.raises(NotIndexable, match=r"'user/a'.*view\.modify"):
+    with pytest.raises(NotIndexable, match=r"'user/a'.*view\.migrate"):
         users.create_index("email", unique=True)
     assert users.indexes() == []
     user = users.modify("a", lambda record: record)

@@ -41,7 +41,8 @@ WRITES = names(
     store="put put_many append add delete delete_many delete_prefix delete_range batch txn merge"
     " transact expire persist import_file",
     view="put put_many put_if_absent setdefault pop popitem modify update delete delete_many clear"
-    " expire persist create_index drop_index __setitem__ __delitem__",
+    " expire persist create_index drop_index migrate __setitem__ __delitem__",
+    query="delete claim",
     files="open delete",
     writer="close",
     cache="put delete",
@@ -51,7 +52,7 @@ WRITES = names(
 REFUSED = names(
     store="list_page remaining get_with_ttl holder copies with_copies usage export_file import_file"
     " delete_prefix delete_range renew wait_for_replicas watch cache lock",
-    view="clear list_page remaining watch create_index drop_index indexes",
+    view="clear list_page remaining watch create_index drop_index indexes migrate",
     writer="write close",
     lease="put delete",
 )
@@ -59,8 +60,8 @@ REFUSED_OPTIONS = ("idempotency_key", "delimiter", "mode")
 ACCEPTED = (WRITES - REFUSED) | names(
     store="get get_row get_many __contains__ list count snapshot session view shards_of hot compact"
     " files",
-    view="get get_many contains count keys items values scan where __getitem__ __contains__ __len__"
-    " __iter__ __aiter__ __reversed__",
+    view="get get_row get_many contains count keys items values scan where __getitem__ __contains__"
+    " __len__ __iter__ __aiter__ __reversed__",
     query="first count items keys values __iter__ __aiter__",
     files="stat list",
     cache="get",

@@ -33,6 +33,8 @@ class Operator:
     """Takes a field's value and the operand."""
     operands: Callable = lambda values: values
     """Makes a strategy for the operand from one for the field's values."""
+    like: str = ""
+    """The operator whose entry in `supports` also stands for this one."""
 
 
 def comparison(holds):
@@ -46,38 +48,50 @@ def prefixes(values):
     return st.builds(shorten, values, st.sampled_from([None, 0, 1, 2, 13, 256]))
 
 
+def equals(value, operand):
+    value, operand = contents(value), contents(operand)
+    if (type(value) is str) != (type(operand) is str):
+        value, operand = stored_text(value), stored_text(operand)
+    return value == operand
+
+
 OPERATORS = {
-    "eq": Operator(operator.eq),
+    "eq": Operator(equals),
+    "in": Operator(
+        lambda value, operand: any(equals(value, each) for each in operand),
+        lambda values: st.lists(values, max_size=3),
+        like="eq",
+    ),
     "gt": Operator(comparison(operator.gt)),
     "gte": Operator(comparison(operator.ge)),
     "lt": Operator(comparison(operator.lt)),
     "lte": Operator(comparison(operator.le)),
     "startswith": Operator(comparison(str.startswith), prefixes),
 }
-LAST_CONDITIONS = ((), *((name,) for name in OPERATORS), ("gte", "lt"), ("gt", "lte"))
+LAST_CONDITIONS = ((), *((name,) for name in OPERATORS), ("gte", "lt"), ("gt", "lte"), ("in", "in"))
 """The operators that a query can apply to the field that follows its equal fields."""
 
 
-async def read_items(query, limit):
+async def read_items(query, limit, view):
     return [key for key, _ in await done(query.items(limit=limit))]
 
 
-async def read_keys(query, limit):
+async def read_keys(query, limit, view):
     return await done(query.keys(limit=limit))
 
 
-async def read_first(query, limit):
+async def read_first(query, limit, view):
     found = await done(query.first())
     return [found[0]] if found else []
 
 
-async def read_counted(query, limit):
+async def read_counted(query, limit, view):
     count, keys = await done(query.count()), await done(query.keys())
     assert count == len(keys), f"counted {count} of {keys}"
     return keys
 
 
-async def read_pages(query, limit):
+async def read_pages(query, limit, view):
     keys, token = [], None
     while True:
         page = await done(query.list_page(limit=2, token=token))
@@ -86,12 +100,26 @@ async def read_pages(query, limit):
             return keys
 
 
+async def read_deleted(query, limit, view):
+    before, keys = set(await done(view.keys())), await done(query.keys())
+    count = await done(query.delete())
+    gone = before - set(await done(view.keys()))
+    assert (count, gone) == (len(keys), set(keys)), f"deleted {count}: {gone}, not {keys}"
+    return keys
+
+
+async def read_claimed(query, limit, view):
+    return [key for key, _ in await done(query.claim(lambda record: record, limit=limit))]
+
+
 READERS = {
     "items": (read_items, [None, None, 1, 2]),
     "keys": (read_keys, [None, None, 2]),
     "first": (read_first, [1]),
     "count": (read_counted, [None]),
     "pages": (read_pages, [None]),
+    "delete": (read_deleted, [None]),
+    "claim": (read_claimed, [1, 2]),
 }
 """Functions that return a query's keys, each with the limits that it can have."""
 
@@ -112,12 +140,12 @@ class Condition:
 
     @property
     def is_wrong(self):
-        return any(self.operand is wrong for wrong in self.field.type.wrong)
+        operands = self.operand if self.operator == "in" else [self.operand]
+        return any(each is wrong for each in operands for wrong in self.field.type.wrong)
 
     def holds(self, record):
-        value, operand = contents(self.field.of(record)), contents(self.operand)
-        if self.operator == "eq" and (type(value) is str) != (type(operand) is str):
-            value, operand = stored_text(value), stored_text(operand)
+        value = contents(self.field.of(record))
+        operand = self.operand if self.operator == "in" else contents(self.operand)
         return OPERATORS[self.operator].holds(value, operand)
 
 
@@ -143,18 +171,32 @@ class Query:
     reader: str
     limit: int | None
     spelling: Spelling
+    is_chained: bool
+    """Whether each condition has a call of `where`, after that of `order_by`."""
+    excluded: Condition | None
+    """The records that a call of `filter` rejects."""
 
     async def run(self, view, model):
         """Return the keys that the store finds."""
-        arguments = {}
+        calls = [{}]
         for each in self.conditions:
             suffix = "" if each.operator == "eq" else f"__{each.operator}"
+            name = self.spelling(model, each.field) + suffix
+            if self.is_chained or name in calls[-1]:
+                calls.append({})
             operand = msgspec.to_builtins(each.operand) if each.is_given_as_text else each.operand
-            arguments[self.spelling(model, each.field) + suffix] = operand
-        query = view.where(**arguments)
+            calls[-1][name] = operand
+        query = view.where(**calls[0])
         if self.order:
             query = query.order_by("-" * self.is_descending + self.spelling(model, self.order))
-        return await READERS[self.reader][0](query, self.limit)
+        if self.excluded:
+            query = query.filter(self.passes)
+        for arguments in calls[1:]:
+            query = query.where(**arguments)
+        return await READERS[self.reader][0](query, self.limit, view)
+
+    def passes(self, record):
+        return not (self.excluded and self.excluded.holds(record))
 
     def check(self, found, records):
         """Assert that `found` has the keys that Python selects from the decoded records."""
@@ -163,7 +205,7 @@ class Query:
             matches = [
                 key
                 for key, record in records.items()
-                if all(each.holds(record) for each in self.conditions)
+                if all(each.holds(record) for each in self.conditions) and self.passes(record)
             ]
             ranks = {key: self._rank(records[key]) for key in matches}
             nulls = [key for key in matches if not ranks[key] and not self.is_descending]
@@ -186,14 +228,15 @@ class Query:
 
 @st.composite
 def conditions(draw, field, name, seen, ordinary):
-    values = [value for value in (*seen, *field.values) if value is not None or name == "eq"]
+    like = OPERATORS[name].like or name
+    values = [value for value in (*seen, *field.values) if value is not None or like == "eq"]
     if not ordinary and draw(one_in(4)):
         unusual = (*field.type.wrong * 4, *field.type.odd, *STRANGERS)
         # The stored text of a value stands for that value, so Python's `==` does not apply to it.
         values = [v for v in unusual if not (field.type.is_found_by_text and isinstance(v, str))]
         return Condition(field, name, draw(OPERATORS[name].operands(st.sampled_from(values))))
     operand = draw(OPERATORS[name].operands(st.sampled_from(values)))
-    as_text = field.type.is_found_by_text and name in field.type.supports and draw(one_in(5))
+    as_text = field.type.is_found_by_text and like in field.type.supports and draw(one_in(5))
     return Condition(field, name, operand, as_text)
 
 
@@ -210,14 +253,18 @@ def queries(draw, index, written, ordinary):
         return draw(conditions(field, name, [v for v in seen if v in field.values], ordinary))
 
     def is_allowed(*names):
-        return not ordinary or last.type.supports.issuperset(names)
+        needed = [OPERATORS[name].like or name if name in OPERATORS else name for name in names]
+        return not ordinary or last.type.supports.issuperset(needed)
 
     *equal, last = index[: draw(st.integers(1, len(index)))]
     names = draw(st.sampled_from([names for names in LAST_CONDITIONS if is_allowed(*names)]))
-    is_ordered = "eq" not in names and is_allowed("order_by") and (not names or draw(st.booleans()))
+    may_order = "eq" not in names and not (ordinary and "in" in names) and is_allowed("order_by")
+    is_ordered = may_order and (not names or draw(st.booleans()))
     if not names and not is_ordered:
         names = ("eq",)
-    drawn = [condition(field, "eq") for field in equal] + [condition(last, name) for name in names]
+    drawn = [condition(field, draw(st.sampled_from(["eq", "in"]))) for field in equal]
+    drawn += [condition(last, name) for name in names]
+    excluded = Condition(last, "eq", draw(st.sampled_from(last.values)))
     reader = draw(st.sampled_from(list(READERS)))
     return Query(
         tuple(drawn),
@@ -226,4 +273,6 @@ def queries(draw, index, written, ordinary):
         reader,
         draw(st.sampled_from(READERS[reader][1])),
         draw(spellings),
+        draw(one_in(3)),
+        excluded if draw(one_in(4)) else None,
     )

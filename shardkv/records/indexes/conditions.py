@@ -1,0 +1,124 @@
+"""The conditions of a query, validated against the view's model. This performs no I/O."""
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from shardkv.errors import InvalidArgument
+from shardkv.util.text import quoted
+
+if TYPE_CHECKING:
+    from shardkv.records.fields import ViewField
+    from shardkv.records.schema import Schema
+
+OPERATORS: Final = ("in", "gt", "gte", "lt", "lte", "startswith")
+FOREIGN_OPERATORS: Final = frozenset(
+    {"eq", "ne", "not", "ge", "le", "nin", "between", "range", "isnull", "exists"}
+    | {"exact", "iexact", "contains", "icontains", "istartswith", "endswith", "like", "regex"}
+)
+"""Operators of other libraries. In plain JSON, they look like the names of nested fields."""
+
+
+class Conditions(NamedTuple):
+    """What a query asks for.
+
+    Attributes:
+        fields: Every field that it names, by stored name.
+        equal: For each of some fields, lists of JSON values. Its value must be in all of the lists.
+        ordered: The field that is not among these, and has a range or decides the order, if any.
+        bounds: The operators and JSON values that limit that field.
+        order: The field that `order_by` has named, if any.
+    """
+
+    fields: Mapping[str, "ViewField"]
+    equal: Mapping[str, tuple[list[object], ...]]
+    ordered: str | None = None
+    bounds: tuple[tuple[str, object], ...] = ()
+    order: str | None = None
+    reverse: bool = False
+
+    @property
+    def is_sorted(self) -> bool:
+        """Whether the field that follows the equal ones decides the order of all results."""
+        return self.order is not None and self.order == self.ordered
+
+    def narrowed(self, schema: "Schema[Any]", given: Mapping[str, object]) -> "Conditions":
+        """Apply the arguments of `where`."""
+        fields, equal = {**self.fields}, {**self.equal}
+        comparisons: list[tuple[ViewField, str, object]] = []
+        for name, value in given.items():
+            field, operator = _parse(schema, name)
+            if operator not in ("", "in"):
+                comparisons.append((field, operator, value))
+                continue
+            values = _values(name, value) if operator else [value]
+            fields[field.name] = field
+            equal[field.name] = (*equal.get(field.name, ()), [*map(field.values.to_json, values)])
+        ordered = None if self.ordered in equal else self.ordered
+        if self.bounds and ordered is None:
+            raise _value_and_range(str(self.ordered))
+        conditions = Conditions(fields, equal, ordered, self.bounds, self.order, self.reverse)
+        for comparison in comparisons:
+            conditions = conditions._within(*comparison)
+        return conditions
+
+    def ordered_by(self, schema: "Schema[Any]", order: object) -> "Conditions":
+        """Apply the argument of `order_by`."""
+        if type(order) is not str or not order.removeprefix("-"):
+            raise InvalidArgument(f'order_by takes a field, such as "age" or "-age", not {order!r}')
+        field = schema.field(order.removeprefix("-"))
+        changed = self._replace(order=field.name, reverse=order.startswith("-"))
+        return changed if field.name in self.equal else changed._with_ordered(field)
+
+    def _with_ordered(self, field: "ViewField") -> "Conditions":
+        if self.ordered not in (None, field.name):
+            raise InvalidArgument(
+                f"only one field can have a range or decide the order, but {quoted(self.ordered)} "
+                f"and {quoted(field.name)} do; check the other one with query.filter(function)"
+            )
+        if not field.values.has_order:
+            raise InvalidArgument(
+                f"{quoted(field.name)} can only be compared for equality, because Python does not "
+                "order its values like their stored form"
+            )
+        return self._replace(fields={**self.fields, field.name: field}, ordered=field.name)
+
+    def _within(self, field: "ViewField", operator: str, value: object) -> "Conditions":
+        if field.name in self.equal:
+            raise _value_and_range(field.name)
+        if value is None:
+            raise InvalidArgument(
+                f"{operator} cannot compare with None; use field=None to find nulls"
+            )
+        changed = self._with_ordered(field)
+        bound = value if operator == "startswith" else field.values.to_json(value, is_bound=True)
+        return changed._replace(bounds=(*self.bounds, (operator, bound)))
+
+
+def _parse(schema: "Schema[Any]", name: str) -> tuple["ViewField", str]:
+    """Return the field and the operator of a condition. That of equality is empty."""
+    path, _, operator = name.rpartition("__")
+    if path and operator in OPERATORS:
+        return schema.field(path), operator
+    try:
+        return schema.field(name), ""
+    except InvalidArgument as error:
+        if not path:
+            raise
+        raise InvalidArgument(f"{error} ({unknown_operator(operator)})") from None
+
+
+def _values(name: str, given: object) -> Iterable[object]:
+    if isinstance(given, str | bytes) or not isinstance(given, Iterable):
+        raise InvalidArgument(f"{name} needs a list of values, not a single {type(given).__name__}")
+    return given
+
+
+def _value_and_range(name: str) -> InvalidArgument:
+    return InvalidArgument(f"{quoted(name)} cannot have both a value and a range")
+
+
+def unknown_operator(name: str) -> str:
+    known = ", ".join([f"__{each}" for each in OPERATORS])
+    return (
+        f"{quoted('__' + name)} is not an operator; use one of {known}, or query.filter(function)"
+    )
