@@ -89,17 +89,17 @@ REVIEWED_READS = {
     "store/calling_thread.py": 6, "cli/keys.py": 1,
     "http/keys.py": 3, "grpc_api/service.py": 1, "node/local_reads.py": 2,
     "frontend/authorized_store.py": 1, "cli/bench.py": 2, "cli/demo.py": 2,
-    "records/async_view.py": 6, "records/blocking_view.py": 2,
+    "records/async_view.py": 8, "records/blocking_view.py": 3,
     "recipes/cache.py": 2, "client/bulk.py": 1, "client/bulk_reads.py": 1,
     "client/engine/row_reads.py": 4,
     # A user's get, whose version is checked by any write that depends on it.
     "client/txn/optimistic.py": 1, "client/blocking.py": 3, "client/siblings.py": 1,
-    "client/indexes/guards.py": 1,
+    "client/indexes/guards.py": 1, "records/rewrites.py": 1,
     # Gets in a session or with others in their frame, and a probe that ignores the value.
     "client/internals.py": 1, "client/txn/snapshots.py": 1, "diagnosis/shard_availability.py": 1,
     "client/indexes/unique.py": 2,  # The version of an appended record is checked too.
     # Not reads.
-    "errors.py": 1, "redis/data/stream.py": 3, "protocol/kv.py": 1,
+    "errors.py": 1, "records/results.py": 1, "redis/data/stream.py": 3, "protocol/kv.py": 1,
     "client/engine/read_session.py": 1, "client/engine/operations.py": 1,
     "client/engine/arguments.py": 1, "client/scope.py": 1, "client/write_plan.py": 1,
 }  # fmt: skip

@@ -310,7 +310,8 @@ def test_a_record_whose_value_a_shard_cannot_know_must_be_rewritten(kv, model):
     with pytest.raises(NotIndexable, match=r"'user/a'.*view\.migrate"):
         users.create_index("email", unique=True)
     assert users.indexes() == []
-    user = users.modify("a", lambda record: record)
+    assert users.migrate(lambda stored: users["a"]) == 1
+    user = users["a"]
     users.create_index("email", unique=True)
     assert keys(users.where(email=user.email)) == "a"
     with pytest.raises(UniqueViolation):
