@@ -78,6 +78,12 @@ class _Rewriter:
 async def _write_each(
     store: "ViewStore", writes: Sequence[BatchWrite], timeout: float | None
 ) -> Sequence[int | ShardKVError]:
+    if len(writes) == 1 and writes[0].op is Op.PUT:  # A blocking client needs no event loop then.
+        _, key, value, version, _ = writes[0]
+        try:
+            return [await store.put(key, value, ttl=KEEP, if_version=version, timeout=timeout)]
+        except ShardKVError as error:
+            return [error]
     rows = [(write.key, write, None) for write in writes]
     return await store._put_each(rows, timeout=timeout) if rows else ()
 
