@@ -46,6 +46,7 @@ nav:
       - embedded.md
       - views.md
       - records.md
+      - example-service.md
       - app-testing.md
       - data-model.md
       - transactions.md

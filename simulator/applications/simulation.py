@@ -19,6 +19,7 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import VirtualLoop
 from shardkv import Store, aio
 from shardkv.client import simulation_hooks
+from shardkv.errors import Unavailable
 from shardkv.store.async_store import TIMEOUT_SECONDS, TIMEOUT_SECONDS_MAX
 from simulator.applications.clients import Guard, SimulatedStore, connected
 from simulator.applications.faults import FAULTS_MAX, Faults, Plan
@@ -115,8 +116,8 @@ class Simulation:
     def eventually[T](self, check: Callable[[], T], *, timeout: float = 60.0) -> T:
         """Call `check` until it passes, and return its result.
 
-        It fails if it raises `AssertionError` or returns a false value. A function that only
-        asserts may return None, but a lambda may not.
+        It fails if it raises `AssertionError`, returns a false value, or finds the cluster
+        `Unavailable`. A function that only asserts may return None, but a lambda may not.
 
         Args:
             timeout: The limit in simulated seconds, in addition to the faults' duration.
@@ -131,7 +132,7 @@ class Simulation:
                 if (result is None and not is_lambda) or _is_true(result):
                     return result
                 raise AssertionError(f"the check returned {result!r}")
-            except AssertionError as error:
+            except (AssertionError, Unavailable) as error:
                 waited = clock() - began
                 if waited > timeout + self._faults.seconds:
                     error.add_note(f"eventually gave up after {waited:.0f} simulated seconds")

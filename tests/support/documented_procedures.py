@@ -28,6 +28,7 @@ PAGES = (
     "embedded.md",
     "views.md",
     "records.md",
+    "example-service.md",
     "data-model.md",
     "transactions.md",
     "ttl.md",
@@ -116,6 +117,8 @@ class Reader:
                 self.need(flag.removeprefix("needs="))
                 self.cluster = Cluster(self.directory)
                 self.cluster.base_port = free_base_port_with(PORT_OFFSETS.values())
+            case Act(("example", name)):
+                shutil.copy(ROOT / "docs/examples" / name, self.directory)
             case Act(("lose", name)):
                 assert self.cluster is not None
                 self.cluster.kill(name)

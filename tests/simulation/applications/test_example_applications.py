@@ -1,4 +1,4 @@
-"""Runs the applications in docs/examples under `shardkv_sim`."""
+"""Runs the adapters in docs/examples under `shardkv_sim`."""
 
 import importlib.util
 import time
@@ -23,47 +23,9 @@ def load(name):
     return module
 
 
-job_queue, link_shortener, rate_limiter, django_cache, flask_sessions = map(
-    load, ("job_queue", "link_shortener", "rate_limiter", "django_cache", "flask_sessions")
+rate_limiter, django_cache, flask_sessions = map(
+    load, ("rate_limiter", "django_cache", "flask_sessions")
 )
-
-
-def test_the_job_queue_commits_each_job_once(shardkv_sim):
-    kv, names = shardkv_sim.kv, ["a", "b", "c"]
-    results = Counter()
-
-    def do(job):
-        time.sleep(1)
-        results[job] += 1
-        return b"%s %d" % (job, results[job])
-
-    for _ in range(2):
-        shardkv_sim.start(partial(job_queue.work, do=do), restart=True)
-    with kv.watch(job_queue.DONE) as done:
-        kv.put_many({job_queue.TODO + name: name for name in names})
-        first = {change.key: change.value for change in (next(done) for _ in names)}
-        time.sleep(80)
-        assert done.next(timeout=0) is None
-
-    assert kv.count(job_queue.TODO) == 0
-    assert first == {row.key: row.value for row in kv.list(job_queue.DONE, values=True)}
-
-
-def test_the_link_shortener_counts_visits_and_reports_outages(shardkv_sim):
-    app, statuses = link_shortener.create_app(), Counter()
-
-    def browser(url, kv):
-        client = app.test_client()
-        created = client.post("/links", data={"name": "raft", "url": url}).status_code
-        statuses.update([created, *(client.get("/go/raft").status_code for _ in range(2))])
-        statuses[client.get("/links").status_code] += 1
-
-    shardkv_sim.run(partial(browser, "https://a.example"), partial(browser, "https://b.example"))
-
-    assert statuses.keys() <= {200, 201, 302, 404, 409, 503}
-    assert statuses[201] <= 1
-    visits = shardkv_sim.kv.view("link/").get("raft", {"visits": 0})["visits"]
-    assert statuses[302] <= visits <= statuses[302] + statuses[503]
 
 
 @pytest.mark.gate
