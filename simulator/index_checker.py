@@ -179,11 +179,12 @@ def _find_wrong_row(index: IndexCopy, records: Rows, own: Mapping[bytes, Rows]) 
         return f"its build has only reached {cursor!r}"
     found, expected = own[b"e"] | own[b"r"], Rows()
     for key, (value, version) in records.items():
-        entry = index.entry(key, value)
-        if entry is not None and (cursor is None or key < cursor or entry in found):
-            expected[entry] = key, version
+        entries = index.entries(key, value)
+        if entries and (cursor is None or key < cursor or entries[0] in found):
+            expected |= dict.fromkeys(entries, (key, version))
             if len(value) > LARGE_VALUE_BYTES:
-                expected[index.reverse_key(key)] = entry, version
+                rests = [entry.removeprefix(index.head(b"e")) for entry in entries[1:]]
+                expected[index.reverse_key(key)] = b"".join([entries[0], *rests]), version
     for key in sorted(found.keys() | expected.keys()) if found != expected else ():
         if found.get(key) != expected.get(key):
             return f"{key!r} is {found.get(key)}, but the records imply {expected.get(key)}"

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 from shardkv.errors import UniqueViolation
 
 CACHE_SIZE: Final = 1024
+CONTAINS: Final = "tags__contains"
 Records = Mapping[bytes, bytes | None]
 """The value of each key."""
 Result = list[tuple[bytes, Any]]
@@ -28,7 +29,7 @@ NO_DEFAULTS: Final[Defaults] = MappingProxyType({})
 
 
 class Question(NamedTuple):
-    """A query for the records with some equal fields, and optionally a range of ages.
+    """A query for the records with some equal fields or a tag, and optionally a range of ages.
 
     Attributes:
         defaults: Those of the view's model.
@@ -64,13 +65,19 @@ class Question(NamedTuple):
             for key, value in records.items()
             if key.startswith(self.prefix)
             and (document := document_in(value)) is not None
-            and all(document.get(by, missing.get(by)) == self.equal[by] for by in self.equal)
+            and all(_satisfies({**missing, **document}, *each) for each in self.equal.items())
         ]
 
     def in_order(self, result: Result) -> Result:
         if self.ages is None:
             return sorted(result, key=lambda item: item[0])
         return sorted(result, key=lambda item: (item[1]["age"], item[0]), reverse=self.reverse)
+
+
+def _satisfies(document: Mapping[str, Any], condition: str, operand: str) -> bool:
+    if condition == CONTAINS:
+        return operand in document.get("tags", ())
+    return document.get(condition) == operand
 
 
 class Query(NamedTuple):

@@ -11,10 +11,12 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache
 from hashlib import blake2b
+from itertools import product
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
+from shardkv.protocol.case_folding import fold_case
 from shardkv.protocol.index_fields import MISFIT, Kind, term_for
 from shardkv.protocol.index_terms import NULL, Document, encode_text, parse, term_at
 from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
@@ -26,7 +28,11 @@ UNBUILT_STATES: Final = ("building", "suspended")
 _CATALOG_KEY: Final = re.compile(
     re.escape(CATALOG) + rb"(((?:[0-9a-f]{2})+)(?:\{.*\})?/)(\{\d+\})", re.DOTALL
 )
-_TYPES: Final = {"any": (str, bytes, float, bool), "boolean": (bool,), "number": (bytes, float)}
+LIST_ITEMS_MAX: Final = 256
+_TYPES: Final = {
+    "any": (str, bytes, float, bool), "boolean": (bool,), "number": (bytes, float),
+    "decimal": (str, bytes),
+}  # fmt: skip
 """What a field of each kind holds, if not text. A parsed integer is its digits, as bytes."""
 _BYTE_ORDER_MARKS: Final = (
     b"", codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, b"\0" + codecs.BOM_UTF16_BE,
@@ -35,8 +41,18 @@ _BYTE_ORDER_MARKS: Final = (
 
 Path = tuple[tuple[str, bytes, tuple[str, ...]], ...]
 """The name, the default term and the aliases of each member that leads to a field."""
-Definitions = tuple[tuple[str, Path], ...]
-"""The kind and the path of each field of an index."""
+
+
+class Definition(NamedTuple):
+    """One field of an index."""
+
+    kind: str
+    path: Path
+    ignores_case: bool = False
+    is_list: bool = False
+
+
+Definitions = tuple[Definition, ...]
 
 
 class IndexCopy(NamedTuple):
@@ -60,7 +76,7 @@ class IndexCopy(NamedTuple):
         return INDEX_ROWS + kind + self.name
 
     def terms(self, key: bytes, value: bytes | None) -> tuple[bytes, ...]:
-        """Return the terms of a record, or none if it has no entry."""
+        """Return the terms of each field of a record, or none if it has no entry."""
         if value is None or not self._covers(key):
             return ()
         return _terms(self.fields, self.definitions, value)
@@ -80,11 +96,12 @@ class IndexCopy(NamedTuple):
         terms = self.terms(key, value)
         return b"" if NULL in terms else b"".join(terms)
 
-    def entry(self, key: bytes, value: bytes | None) -> bytes | None:
+    def entries(self, key: bytes, value: bytes | None) -> list[bytes]:
         if not (terms := self.terms(key, value)):
-            return None
+            return []
         name = encode_text(key.removeprefix(self.prefix))
-        return self.head(b"e") + b"".join(terms) + name + self.tag
+        choices = product(*[re.findall(rb"[^\0]+\0", each) for each in terms])
+        return [self.head(b"e") + b"".join(chosen) + name + self.tag for chosen in choices]
 
     def reverse_key(self, key: bytes) -> bytes:
         return self.head(b"r") + blake2b(key, digest_size=16).hexdigest().encode() + self.tag
@@ -97,30 +114,39 @@ def _terms(fields: tuple[str, ...], definitions: Definitions, value: bytes) -> t
         return ()
     if not definitions:
         return tuple([term_at(document, field.split(".")) for field in fields])
-    return tuple([_term_in(document, kind, path) for kind, path in definitions])
+    return tuple([_term_in(document, field, field.path) for field in definitions])
 
 
-def _term_in(members: Document, kind: str, path: Path) -> bytes:
+def _term_in(members: Document, field: Definition, path: Path) -> bytes:
     """Return the term of a field, given an object and the rest of the path from there."""
     (name, default, aliases), rest = path[0], path[1:]
     if any(alias in members for alias in aliases):
         return MISFIT
     member, flat_name = members.get(name), "__".join(step[0] for step in path)
-    if kind == "any" and flat_name in members and not isinstance(member, dict):
-        return _term_of(kind, members[flat_name])
+    if field.kind == "any" and flat_name in members and not isinstance(member, dict):
+        return _term_of(field, members[flat_name])
     if name not in members:
         return default
     if not rest:
-        return _term_of(kind, member)
+        return _term_of(field, member)
     if isinstance(member, dict):
-        return _term_in(member, kind, rest)
+        return _term_in(member, field, rest)
     return MISFIT if member is not None and rest[0][1] == MISFIT else NULL
 
 
-def _term_of(kind: str, value: Any) -> bytes:
+def _term_of(field: Definition, value: Any) -> bytes:
     if value is None:
         return NULL
-    return term_for(Kind(kind), value) if type(value) in _TYPES.get(kind, (str,)) else MISFIT
+    if field.is_list:
+        if not isinstance(value, list) or len(value) > LIST_ITEMS_MAX:
+            return MISFIT
+        scalar = field._replace(is_list=False)
+        terms = sorted({_term_of(scalar, item) for item in value if item is not None})
+        return MISFIT if MISFIT in terms else b"".join(terms) or NULL
+    if type(value) not in _TYPES.get(field.kind, (str,)):
+        return MISFIT
+    is_folded = field.ignores_case and isinstance(value, str)
+    return term_for(Kind(field.kind), fold_case(value) if is_folded else value)
 
 
 def _starts_like_an_object(value: bytes) -> bool:
@@ -137,9 +163,13 @@ def indexes_in(key: bytes, value: bytes | None) -> tuple[IndexCopy, ...]:
     scope, prefix, tag = found.groups()
     indexed = bytes.fromhex(prefix.decode())
     return tuple(
-        IndexCopy(indexed, scope + id_, fields, is_unique, state, tag, *format_2[:1])
+        IndexCopy(indexed, scope + id_, fields, is_unique, state, tag, _definitions(*format_2[:1]))
         for id_, fields, is_unique, state, *format_2 in msgpack.unpackb(value, use_list=False)[1]
     )
+
+
+def _definitions(rows: Iterable[Any] = ()) -> Definitions:
+    return tuple([Definition(*row) for row in rows])
 
 
 class IndexModel:
@@ -172,8 +202,7 @@ class IndexModel:
     def entries(self, key: bytes, values: Iterable[bytes | None]) -> list[bytes]:
         """Return the entries that a record would have in its shard with any of these values."""
         indexes = self.stored.get(self._shard_of(key), ()) if self.stored else ()
-        found = [index.entry(key, value) for value in values for index in indexes]
-        return [entry for entry in found if entry is not None]
+        return [each for value in values for index in indexes for each in index.entries(key, value)]
 
 
 def find_complete(indexes: Iterable[IndexCopy], prefix: bytes) -> IndexCopy | None:

@@ -39,7 +39,7 @@ from shardkv.protocol.indexes import CATALOG, INDEX_ROWS
 from shardkv.store.async_store import AsyncStore
 from simulator import index_history
 from simulator.cluster import SimCluster
-from simulator.index_history import Defaults, Query, Question, Records, document_in
+from simulator.index_history import CONTAINS, Defaults, Query, Question, Records, document_in
 from simulator.index_model import IndexCopy
 from simulator.observer import InvariantBroken
 from simulator.old_indexes import create_old_index
@@ -56,10 +56,12 @@ DEFINITIONS: Final = (
     (b"", ("team", "age"), False),
     (b"", ("age",), False),
     (b"a", ("age", "team"), True),
+    (b"", ("tags[]", "age"), False),
 )
 """Each index of a table: the rest of its prefix, its fields and whether it is unique."""
 EMAILS: Final = [f"{name}@x" for name in ("ada", "bob", "{z}", "\0", "é", "long" * 70)]
 TEAMS: Final = ("core", "web")
+TAGS: Final = ("new", "vip", "{z}")
 AGES: Final = range(-3, 5)
 KINDS: Final = {
     "put": 12, "put if unchanged": 4, "put with a TTL": 6, "idempotent put": 2, "append": 5,
@@ -68,8 +70,13 @@ KINDS: Final = {
     "create index": 10, "create old index": 2, "drop index": 3,
 }  # fmt: skip
 """The relative frequency of each operation."""
-MISFITS: Final[tuple[dict[str, object], ...]] = ({"age": "old"}, {"email": ["a@x"]}, {"team": 7})
-"""Invalid members for every model. An index for plain JSON rejects only the list."""
+MISFITS: Final[tuple[dict[str, object], ...]] = (
+    {"age": "old"},
+    {"email": ["a@x"]},
+    {"team": 7},
+    {"tags": "vip"},
+)
+"""Invalid members for every model. Indexes for plain JSON reject only the email and the tags."""
 TIMEOUT_SECONDS: Final = 3.0
 CRASH_RATE: Final = 0.02
 BUILDER_CRASH_RATE: Final = 0.1
@@ -84,6 +91,7 @@ class Member:
     email: str | None = None
     team: str = "core"
     age: float | None = None
+    tags: list[str]
     padding: str
 
 
@@ -93,6 +101,7 @@ class Visitor:
     email: str | None = None
     team: str = "web"
     age: float | None
+    tags: list[str]
     padding: str
 
 
@@ -133,6 +142,7 @@ class _Call:
             "email": rng.choices((rng.choice(EMAILS), f"{by}@x", None), (5, 4, 1))[0],
             "team": rng.choice(TEAMS),
             "age": rng.choices((rng.choice(AGES), float(rng.choice(AGES)), None), (8, 1, 1))[0],
+            "tags": rng.choices(TAGS, k=rng.randrange(4)),
             "padding": "." * rng.choices((0, rng.randrange(1900, 2100)), (3, 1))[0],
         }
         if rng.random() < 0.15:
@@ -158,7 +168,7 @@ class _Call:
         if rng.random() < 0.25:
             return Question(self.table, {"email": rng.choice(EMAILS)}, defaults=defaults)
         low, high = sorted(rng.sample(AGES, 2))
-        equal = rng.choice(({}, {"team": rng.choice(TEAMS)}))
+        equal = rng.choice(({}, {"team": rng.choice(TEAMS)}, {CONTAINS: rng.choice(TAGS)}))
         limit = rng.choice((None, 1, 2)) if may_limit else None
         reverse = rng.random() < 0.3
         return Question(self.table, equal, range(low, high + 1), reverse, limit, defaults)
@@ -452,7 +462,7 @@ class IndexWorkload:
             for definition in DEFINITIONS:
                 await self._create(clerk, call, definition, timeout)
             call.first_state = self._now()
-            for equal in ({}, *[{"team": team} for team in TEAMS]):
+            for equal in ({}, *[{"team": team} for team in TEAMS], {CONTAINS: TAGS[0]}):
                 call.queries.clear()
                 question = Question(table, equal, AGES, defaults=DEFAULTS[Member])
                 await call.ask(call.view(clerk), question, timeout)
@@ -484,7 +494,7 @@ class SimulatedIndexClients:
 
 def _defaults_of(index: IndexCopy) -> Defaults:
     """Return the team that an index assumes for a record without one, if any."""
-    terms = [default for _, path in index.definitions for _, default, _ in path]
+    terms = [default for field in index.definitions for _, default, _ in field.path]
     return {"team": next((team for team in TEAMS if term_for(Kind.TEXT, team) in terms), None)}
 
 

@@ -108,7 +108,7 @@ class RangeModel:
     def _entries(self, shard: int, where: KeyRange) -> Iterator[tuple[bytes, bytes, int]]:
         if (index := self.indexes.named_by(shard, where.prefix)) is not None:
             for key, value, version in self.rows(shard, KeyRange(index.prefix, b"", None)):
-                if (entry := index.entry(key, value)) is not None and where.spans(entry):
+                for entry in filter(where.spans, index.entries(key, value)):
                     yield entry, key, version
 
     def is_predictable(self, claim: RangeClaim) -> bool:

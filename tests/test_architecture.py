@@ -336,7 +336,7 @@ def test_packages_import_only_from_lower_layers() -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 149), ("*", 213)]
+    ("names", "modules_max"), [("connect, open, aio, Put, FileInfo, ShardKVError", 149), ("*", 214)]
 )
 def test_a_client_loads_no_server(names: str, modules_max: int) -> None:
     """The usual names are cheap to load. All names add the recipes and TLS, but no server."""

@@ -40,7 +40,7 @@ Examples:
     multiple=True,
     metavar="FIELD",
     help="Drop the index of PREFIX on this field. For one index on several fields, repeat the "
-    "option in their order.",
+    "option in their order. The name of a list ends with [].",
 )
 @click.option("--unique", is_flag=True, help="With --drop, select the unique index.")
 @click.option("--clean-up", is_flag=True, help="Finish the interrupted drops of PREFIX.")
@@ -162,6 +162,7 @@ def _document(index: IndexReport) -> dict[str, object]:
         "id": index.id.decode(),
         "fields": index.fields if is_known else None,
         "unique": index.unique if is_known else None,
+        "ignore_case": index.folded if is_known else None,
         "state": index.state,
         "entries": index.entries,
         "size": index.size,
@@ -182,8 +183,9 @@ def _cells(index: IndexReport) -> tuple[str, ...]:
     if index.shards_left:
         state += f", {index.shards_left} of {index.shards} {plural('shard', index.shards)} left"
     unique = "-" if index.state == DROPPING else "yes" if index.unique else "no"
+    fields = [name + " (ignores case)" * (name in index.folded) for name in index.fields]
     return (
-        shown(index.prefix, KEY_BYTES_MAX), ", ".join(index.fields) or "-", unique,
+        shown(index.prefix, KEY_BYTES_MAX), ", ".join(fields) or "-", unique,
         f"{index.entries:,}", byte_size(index.size), state,
     )  # fmt: skip
 
@@ -194,5 +196,5 @@ def _advice(index: IndexReport) -> str:
         return ""
     if index.state == DROPPING:
         return f"if the drop in {quoted(index.prefix)} was interrupted, finish it with --clean-up"
-    call = create_call(index.prefix, index.fields, index.unique)
+    call = create_call(index.prefix, index.fields, index.unique, index.folded)
     return f"if no program is building the index, continue with {call}"

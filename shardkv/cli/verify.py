@@ -133,11 +133,12 @@ def format_comparison(found: Comparison) -> list[str]:
             f"have been reading from the leader, {found.group.leader}, so take a backup first "
             "(`shardkv backup`), then replace one of the other replicas"
         )
-    for prefix, fields, is_unique, shards in found.damaged_indexes:
+    for prefix, fields, is_unique, shards, folded in found.damaged_indexes:
         index = prefix, fields, bool(is_unique)
         output.append(
             f"{name}: {describe_index(*index)} does not match its records{_where(gid, shards)}; "
-            f"run `{drop_command(*index)}`, and then build it again with {create_call(*index)}"
+            f"run `{drop_command(*index)}`, and then build it again with "
+            f"{create_call(*index, folded)}"
         )
     output += [
         f"{name}: the key directory on {node} did not match its keys, so listings and counts may "

@@ -57,6 +57,8 @@ INDEXES_MAX: Final = 64
 INDEX_FIELDS_MAX: Final = 4
 INDEX_FIELD_BYTES_MAX: Final = 256
 INDEX_PREFIX_BYTES_MAX: Final = 256
+INDEX_LIST_ITEMS_MAX: Final = 256
+"""The items of an indexed list. This is a format, and keeps a reverse row below 1 MiB."""
 VERIFIED_INDEXES_MAX: Final = 64
 """The unique indexes in which one transaction may give records new values."""
 INDEX_STEP_KEYS_MAX: Final = 256

@@ -74,7 +74,7 @@ class IndexSuspender:
         rows = list_rows(client, CATALOG, REQUEST_SECONDS, values=False)
         for prefix in sorted(filter(None, {prefix_of(row.key) async for row in rows})):
             for index in await PrefixIndexes(client, prefix, REQUEST_SECONDS).suspend(epochs):
-                log.warning("%s", suspension_notice(prefix, index.fields))
+                log.warning("%s", suspension_notice(index))
         reports = [
             BatchWrite(Op.PUT, report_key(shard, nshards), encode_report(start))
             for shard, start in epochs.items()

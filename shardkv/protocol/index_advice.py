@@ -1,12 +1,12 @@
 """How messages name an index and its rows, and the commands that create and drop it."""
 
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from shardkv.common.limits import KEY_BYTES_MAX
 from shardkv.protocol.files import HIDDEN
-from shardkv.protocol.indexes import prefix_of
+from shardkv.protocol.indexes import Index, prefix_of
 from shardkv.util.text import plural, quoted, shown
 
 KEYS_SHOWN_MAX: Final = 3
@@ -30,21 +30,42 @@ def describe_index(prefix: bytes, fields: Sequence[str], is_unique: bool) -> str
     return f"the {kind} of {quoted(prefix)} on {', '.join(fields)}"
 
 
-def create_call(prefix: bytes, fields: Sequence[str], is_unique: bool, model: str = "") -> str:
+def index_arguments(
+    fields: Sequence[str],
+    is_unique: bool,
+    folded: Sequence[str],
+    quote: Callable[[str], str] = repr,
+) -> str:
+    """Return the arguments of `create_index`, given the fields that ignore case."""
+    arguments = [*map(quote, fields), *["unique=True"] * is_unique]
+    if folded:
+        names = quote(folded[0]) if len(folded) == 1 else f"[{', '.join(map(quote, folded))}]"
+        arguments.append(f"ignore_case={len(folded) == len(fields) or names}")
+    return ", ".join(arguments)
+
+
+def create_call(
+    prefix: bytes,
+    fields: Sequence[str],
+    is_unique: bool,
+    folded: Sequence[str] = (),
+    model: str = "",
+) -> str:
     """Return the Python call that creates an index, or continues its build."""
     try:
         name = repr(prefix.decode())
     except UnicodeDecodeError:
         name = repr(prefix)
-    arguments = [*map(repr, fields), *["unique=True"] * is_unique]
-    return f"kv.view({name}{model and ', '}{model}).create_index({', '.join(arguments)})"
+    arguments = index_arguments(fields, is_unique, folded)
+    return f"kv.view({name}{model and ', '}{model}).create_index({arguments})"
 
 
-def suspension_notice(prefix: bytes, fields: Sequence[str]) -> str:
+def suspension_notice(index: Index) -> str:
     """Return why a suspended index rejects a write, and what to do."""
+    names = index.prefix, index.fields, index.is_unique
     return (
-        f"{describe_index(prefix, fields, True)} accepts no new values, because the store has lost "
-        f"writes; rebuild it with {create_call(prefix, fields, True)}"
+        f"{describe_index(*names)} accepts no new values, because the store has lost writes; "
+        f"rebuild it with {create_call(*names, index.folded)}"
     )
 
 

@@ -8,7 +8,7 @@ Key                                      Value
                                          definitions and readers. Each shard has a copy
 `ENTRY scope ID terms key {shard}`       an *entry*, in its record's shard and with its record's
                                          version: the record's key
-`REVERSE scope ID digest {shard}`        for a large record, the key of its entry
+`REVERSE scope ID digest {shard}`        for a large record, the keys of its entries
 `PROGRESS scope ID {shard}`              where an unfinished build or cleanup continues
 `GUARD scope ID bucket`                  fingerprints of unique values
                                          (`shardkv/client/indexes/unique.py`)
@@ -24,7 +24,7 @@ from collections.abc import Iterable, Sequence
 from enum import StrEnum
 from functools import lru_cache
 from hashlib import blake2b
-from itertools import count
+from itertools import count, product
 from struct import Struct
 from typing import Any, Final
 
@@ -42,7 +42,16 @@ from shardkv.errors import InvalidArgument
 from shardkv.protocol.files import GUARD as GUARD
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.files import INDEX_ROWS as INDEX_ROWS
-from shardkv.protocol.index_fields import MISFIT, Field, decode_field, starts_like_an_object
+from shardkv.protocol.index_fields import (
+    LIST_SUFFIX,
+    MISFIT,
+    Field,
+    Kind,
+    decode_field,
+    encode_field,
+    split_terms,
+    starts_like_an_object,
+)
 from shardkv.protocol.index_terms import DEPTH_MAX, END, NULL, Document, encode_text, term_at
 from shardkv.protocol.internal_keys import RESERVED
 
@@ -90,10 +99,13 @@ class Index:
     Attributes:
         head: What the keys of all of its entries start with.
         definitions: How it reads each field. An index of catalog format 1 has none.
+        has_list: Whether one of the fields is a list. Such an index is never unique.
         readers: The digests of the validators under which its records have been verified.
     """
 
-    __slots__ = ("definitions", "fields", "head", "id", "is_unique", "prefix", "readers", "state")
+    __slots__ = (
+        "definitions", "fields", "has_list", "head", "id", "is_unique", "prefix", "readers", "state"
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -113,6 +125,13 @@ class Index:
         self.definitions = definitions
         self.readers = readers
         self.head = row_head(ENTRY, prefix) + id_
+        self.has_list = any(field.is_list for field in definitions)
+
+    @property
+    def folded(self) -> tuple[str, ...]:
+        """The fields that ignore case."""
+        pairs = zip(self.fields, self.definitions, strict=False)
+        return tuple([name for name, field in pairs if field.ignores_case])
 
     def in_state(self, state: IndexState, reader: bytes = b"") -> "Index":
         """Return the index in another state, and with one more reader if that is not empty."""
@@ -126,7 +145,7 @@ class Index:
         return bool(self.definitions) and (not reader or reader in self.readers)
 
     def terms(self, document: Document) -> bytes:
-        """Return the terms of a record's fields, one after another."""
+        """Return the terms of a record's fields, one after another. None may be a list."""
         if len(self.definitions) == 1:
             return self.definitions[0].term_in(document)
         if self.definitions:
@@ -138,7 +157,10 @@ class Index:
         if document is not None:
             for name, field in zip(self.fields, self.definitions, strict=False):
                 if field.term_in(document) == MISFIT:
-                    return f"its {name!r} {field.requirement}"
+                    as_list = field._replace(is_list=True)
+                    is_list = field.kind is Kind.ANY and as_list.term_in(document) != MISFIT
+                    advice = f"; the index of a list is named {name + LIST_SUFFIX!r}" * is_list
+                    return f"its {name!r} {field.requirement}{advice}"
         elif starts_like_an_object(value):
             return (
                 "it starts like a JSON object, but is not valid JSON in UTF-8 without a byte order "
@@ -146,10 +168,16 @@ class Index:
             )
         return None
 
-    def entry(self, key: bytes, document: Document, tag: bytes) -> bytes:
-        """Return the key of a record's entry, given the tag of the record's shard."""
+    def entries(self, key: bytes, document: Document, tag: bytes) -> list[bytes]:
+        """Return the keys of a record's entries, given the tag of the record's shard.
+
+        There is one for each term of a list, and thus always at least one.
+        """
         name = encode_text(key[len(self.prefix) :])
-        return b"".join((self.head, self.terms(document), name, tag))
+        if not self.has_list:
+            return [b"".join((self.head, self.terms(document), name, tag))]
+        choices = [split_terms(field.term_in(document)) for field in self.definitions]
+        return [b"".join((self.head, *terms, name, tag)) for terms in product(*choices)]
 
     def terms_in(self, entry: bytes) -> bytes:
         """Return the terms that the key of an entry contains."""
@@ -161,6 +189,14 @@ class Index:
     def reverse_key(self, key: bytes, tag: bytes) -> bytes:
         digest = blake2b(key, digest_size=16).hexdigest().encode()
         return b"".join((REVERSE, self.head[len(ENTRY) :], digest, tag))
+
+    def reverse_value(self, entries: Sequence[bytes]) -> bytes:
+        """Return the value of a reverse row: the head, and then the rest of each entry."""
+        return self.head + b"".join([entry[len(self.head) :] for entry in entries])
+
+    def entries_in_reverse(self, value: bytes, tag: bytes) -> list[bytes]:
+        """Return what `reverse_value` was given. After the head, only the tag has a `{`."""
+        return [self.head + rest + tag for rest in value[len(self.head) :].split(tag)[:-1]]
 
 
 def has_null(terms: bytes) -> bool:
@@ -273,7 +309,7 @@ def encode_catalog(indexes: Sequence[Index]) -> bytes:
     has_definitions = any(each.definitions for each in indexes)
     rows = [
         (each.id, each.fields, each.is_unique, each.state.value)
-        + (each.definitions, each.readers) * has_definitions
+        + ([*map(encode_field, each.definitions)], each.readers) * has_definitions
         for each in indexes
     ]
     data: bytes = msgpack.packb((2 if has_definitions else 1, rows))
@@ -312,6 +348,8 @@ def _decode_index(
     definitions = tuple(map(decode_field, rows))
     if len(definitions) not in (0, len(fields)) or not all(type(each) is bytes for each in readers):
         raise ValueError("an index has invalid definitions or readers")
+    if sum([field.is_list for field in definitions]) > (0 if is_unique else 1):
+        raise ValueError("an index has too many lists")
     return Index(
         prefix, id_, tuple(fields), is_unique, IndexState(state), definitions, tuple(readers)
     )

@@ -56,6 +56,7 @@ class DamagedIndex(NamedTuple):
     fields: tuple[str, ...]
     is_unique: int  # 1 if it is unique
     shards: tuple[int, ...]
+    folded: tuple[str, ...] = ()  # the fields that ignore case
 
 
 class VerifyProgress(NamedTuple):

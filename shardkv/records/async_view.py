@@ -3,7 +3,15 @@
 The blocking view runs the methods of `View` too, so they must follow the rules in `inline.py`.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from copy import deepcopy
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
@@ -309,6 +317,7 @@ class View[V]:
         self,
         *fields: str,
         unique: bool = False,
+        ignore_case: bool | str | Sequence[str] = False,
         progress: Callable[[int], object] | None = None,
         timeout: float | None = None,
     ) -> None:
@@ -320,8 +329,11 @@ class View[V]:
         replaced. Therefore, call this whenever your program starts.
 
         Args:
-            fields: One to four fields of the records, such as `"email"` or `"address.city"`.
+            fields: One to four fields of the records, such as `"email"` or `"address.city"`. One
+                may be a list, for `__contains`. Without a model, write that as `"tags[]"`.
             unique: Whether no two records may have the same values, unless one of them is null.
+            ignore_case: The fields whose text is compared and ordered in its case-folded form, or
+                True for all text fields. Adding it replaces an index. To remove it, drop the index.
             progress: Called with the number of records indexed so far. It runs on the client's
                 event loop, like the model's validators during a build, so it must not block or use
                 the store.
@@ -333,12 +345,13 @@ class View[V]:
             UniqueViolation: Two records already have the same values. No index was created.
         """
         create = self._indexes(timeout, progress).create
-        await on_loop(self._store, create, self._schema, fields, unique)
+        await on_loop(self._store, create, self._schema, fields, unique, ignore_case)
 
     async def drop_index(
         self,
         *fields: str,
         unique: bool = False,
+        ignore_case: bool | str | Sequence[str] = False,
         progress: Callable[[int], object] | None = None,
         timeout: float | None = None,
     ) -> bool:
@@ -347,8 +360,8 @@ class View[V]:
         Returns:
             Whether the index existed.
         """
-        names = self._schema.stored_names(fields)
-        return await on_loop(self._store, self._indexes(timeout, progress).drop, names, unique)
+        drop = self._indexes(timeout, progress).drop_as_created
+        return await on_loop(self._store, drop, self._schema, fields, unique, ignore_case)
 
     async def indexes(self, *, timeout: float | None = None) -> list[IndexInfo]:
         """Return the indexes of the view's prefix, in the order of their creation."""
@@ -357,10 +370,10 @@ class View[V]:
     def where(self, /, **conditions: object) -> Query[V]:
         """Return the records whose fields match, as a query that reads them when it is used.
 
-        A condition is `field=value`, `field__in=values` or, for one field, `field__gt`, `__gte`,
-        `__lt`, `__lte` or `__startswith`. Write `address__city` for a nested field. The query needs
-        an index that starts with the equal fields and continues with the compared one, or it raises
-        `NoIndex`.
+        A condition is `field=value`, `field__in=values`, `field__contains=item` for one list or,
+        for one field, `field__gt`, `__gte`, `__lt`, `__lte` or `__startswith`. Write
+        `address__city` for a nested field. The query needs an index that starts with the equal
+        fields and the list, and continues with the compared one, or it raises `NoIndex`.
         """
         return Query(self._store, self._schema, conditions)
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from shardkv.errors import InvalidArgument
-from shardkv.protocol.index_fields import MISFIT, TIMES, Kind, term_for
+from shardkv.protocol.index_fields import CONVERTED, MISFIT, Kind, term_for
 from shardkv.records.comparison import check_equal, unwrapped
 from shardkv.records.models.base import Member, unless_rejected
 from shardkv.util.text import quoted
@@ -29,10 +29,11 @@ _KINDS: Final[Mapping[type, tuple[Kind, Sequence[Any]]]] = {
     date: (Kind.DATE, [_AWARE.date()]),
     time: (Kind.TIME, [_AWARE.time()]),
     UUID: (Kind.UUID, [UUID(int=10)]),
+    Decimal: (Kind.DECIMAL, [Decimal("1.000000000000000000001")]),
 }
 """The kind of each class, and values that show whether a serializer writes the usual form."""
 _PLAIN_KINDS: Final = frozenset({Kind.ANY, Kind.BOOLEAN, Kind.NUMBER, Kind.TEXT})
-_INCOMPARABLE_AS_TEXT: Final = (Decimal, bytes, timedelta, PureWindowsPath)
+_INCOMPARABLE_AS_TEXT: Final = (bytes, timedelta, PureWindowsPath)
 
 
 class FieldValues:
@@ -43,6 +44,7 @@ class FieldValues:
 
     Attributes:
         has_order: Whether Python orders the values, and does so as an index does.
+        has_text: Whether a value can be a `str` that is stored as it is.
     """
 
     def __init__(self, name: str, member: Member, classes: Sequence[Any]) -> None:
@@ -56,6 +58,9 @@ class FieldValues:
         )
         self._check_comparable(kinds)
         self.kind = (self._is_usual and len(kinds) == 1 and next(iter(kinds))) or Kind.ANY
+        self.has_text = self._is_usual and any(
+            cls is object or issubclass(cls, str) for cls in classes
+        )
         self.has_order = (
             self._is_usual
             and (len(kinds) == 1 or kinds <= _PLAIN_KINDS)
@@ -69,7 +74,7 @@ class FieldValues:
         stored = self._as_usual(value) if self._is_usual else None
         if is_bound and self.kind is Kind.ANY and stored != value:
             stored = None  # Python could not compare it with the field's text.
-        if stored is None and not is_bound and not isinstance(value, _INCOMPARABLE_AS_TEXT):
+        if stored is None and not is_bound and self._may_serialize(value):
             stored = self._through_field(value)
         if stored is not None:
             return stored
@@ -85,16 +90,22 @@ class FieldValues:
             "field stores and reads back unchanged"
         )
 
+    def _may_serialize(self, value: object) -> bool:
+        """Return whether equal values of this class have the same stored form."""
+        is_decimal = self.kind is Kind.DECIMAL or isinstance(value, Decimal)
+        return not is_decimal and not isinstance(value, _INCOMPARABLE_AS_TEXT)
+
     def _as_usual(self, value: object) -> object:
         """Return the JSON value of a value that has the field's type, or is its stored form."""
         stored = _usual_form(value)
         if self.kind is Kind.ANY:
-            is_allowed = isinstance(value, self._classes) and not isinstance(value, datetime | time)
+            is_allowed = isinstance(value, self._classes) and _kind_of(type(value)) not in CONVERTED
         elif isinstance(value, Enum):
             is_allowed = type(value) in self._classes
         else:
             is_allowed = _kind_of(type(value)) is self.kind
-        if not (is_allowed or stored == value):
+        is_stored_form = stored == value and not (self.kind is Kind.DECIMAL and type(stored) is str)
+        if not (is_allowed or is_stored_form):
             return None
         return stored if self.kind is Kind.ANY or term_for(self.kind, stored) != MISFIT else None
 
@@ -139,11 +150,13 @@ class FieldValues:
                 raise not_indexable(
                     self._name,
                     f"{cls.__name__} is stored as text that does not compare like the value; "
-                    "index an int, float or str field instead",
+                    "index an int, float, Decimal or str field instead",
                 )
-        if len(kinds) > 1 and kinds & TIMES:
-            raise not_indexable(self._name, "it mixes times with another type")
+        if len(kinds) > 1 and kinds & CONVERTED:
+            raise not_indexable(self._name, "it mixes times or Decimals with another type")
         if not self._is_usual:
+            if Kind.DECIMAL in kinds:
+                raise not_indexable(self._name, "its serializer does not store a Decimal as text")
             elsewhere = _AWARE.astimezone(timezone(timedelta(hours=1)))
             first, second = self._through_field(_AWARE), self._through_field(elsewhere)
             if None not in (first, second) and first != second:
@@ -181,6 +194,6 @@ def _usual_form(value: object) -> object:
         return str.__str__(value)  # A subclass may override `__str__`.
     if isinstance(value, date | time):
         return value.isoformat()
-    if isinstance(value, UUID | PurePath):
+    if isinstance(value, UUID | PurePath | Decimal):
         return str(value)
     return next((base(value) for base in (bool, int, float) if isinstance(value, base)), None)

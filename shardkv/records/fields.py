@@ -3,18 +3,33 @@
 This performs no I/O. `shardkv/records/indexes/agreement.py` states the invariant.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from difflib import get_close_matches
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from shardkv.errors import InvalidArgument
-from shardkv.protocol.index_fields import MISFIT, TIMES, Field, Kind, Step, term_for
+from shardkv.protocol.index_fields import (
+    CONVERTED,
+    LIST_SUFFIX,
+    MISFIT,
+    Field,
+    Kind,
+    Step,
+    split_terms,
+)
 from shardkv.protocol.index_terms import NULL
 from shardkv.protocol.indexes import check_fields
 from shardkv.records.comparison import fields_of, unwrapped
 from shardkv.records.field_values import FieldValues, not_indexable
-from shardkv.records.models.base import COMPUTED, REQUIRED, Member, ModelCodec, Variant
+from shardkv.records.models.base import (
+    COMPUTED,
+    REQUIRED,
+    Member,
+    ModelCodec,
+    Variant,
+    unless_rejected,
+)
 from shardkv.util.text import quoted
 
 _JSON: Final = Variant(object)
@@ -26,17 +41,25 @@ class ViewField:
     Args:
         path: For each step, the member in every variant that has it, and whether that is all of
             the variants.
-        variants: The types of the field's values.
+        values: What the field can hold or, for a list, what its items can.
 
     Attributes:
-        name: The dotted path of stored names, by which an index knows the field.
+        name: The dotted path of stored names, by which an index knows the field. That of a list
+            ends with `LIST_SUFFIX`.
         definition: How an index must read the field.
     """
 
-    def __init__(self, path: Sequence[tuple[list[Member], bool]], variants: list[Variant]) -> None:
+    def __init__(
+        self,
+        name: str,
+        path: Sequence[tuple[list[Member], bool]],
+        values: FieldValues,
+        is_list: bool,
+        ignores_case: bool = False,
+    ) -> None:
+        self.name, self.values, self._path = name, values, path
         self._members = [members[0] for members, _ in path]
-        self.name = ".".join([str(member.stored) for member in self._members])
-        self.values = FieldValues(self.name, self._members[-1], [each.cls for each in variants])
+        self.definition = Field(values.kind, (), ignores_case, is_list)  # to derive the defaults
         steps = [
             Step(
                 str(members[0].stored),
@@ -45,12 +68,21 @@ class ViewField:
             )
             for at, (members, is_everywhere) in enumerate(path)
         ]
-        self.definition = Field(self.values.kind, tuple(steps))
+        self.definition = self.definition._replace(steps=tuple(steps))
         self._are_required = [all(each.default is REQUIRED for each in step) for step, _ in path]
 
-    def has_the_terms_of(self, kind: Kind) -> bool:
-        """Return whether an index of some kind compares values as this field does."""
-        return kind is self.values.kind or (self.values.kind is Kind.ANY and kind not in TIMES)
+    @cached_property
+    def folded(self) -> "ViewField":
+        """The same field, but ignoring case if it holds text."""
+        is_list = self.definition.is_list
+        return ViewField(self.name, self._path, self.values, is_list, self.values.has_text)
+
+    def has_the_terms_of(self, theirs: Field) -> bool:
+        """Return whether an index with some definition compares values as this field does."""
+        ours = self.definition
+        if (ours.ignores_case, ours.is_list) != (theirs.ignores_case, theirs.is_list):
+            return False
+        return theirs.kind is ours.kind or (ours.kind is Kind.ANY and theirs.kind not in CONVERTED)
 
     def could_be_missed(self, theirs: Field, low: bytes, high: bytes) -> bool:
         """Return whether a record could match a range of terms but be indexed outside it.
@@ -63,8 +95,9 @@ class ViewField:
                 continue
             if not set(ours.aliases) <= set(their.aliases):
                 return True
-            may_match = ours.default == MISFIT or low <= ours.default < high
-            if ours.default != their.default and may_match and not is_required:
+            if ours.default == their.default or is_required:
+                continue
+            if any(term == MISFIT or low <= term < high for term in split_terms(ours.default)):
                 return True
         return False
 
@@ -74,8 +107,12 @@ class ViewField:
         for member in self._members[depth:]:
             found = value if isinstance(value, Mapping) else _fields_with_tag(value)
             value = unwrapped(found.get(member.attribute))
+        definition, to_json = self.definition._replace(kind=kind), self.values.to_json
         try:
-            return term_for(kind, self.values.to_json(value))
+            if not definition.is_list:
+                return definition.term_of(to_json(value))
+            is_collection = isinstance(value, list | tuple | Set)
+            return definition.term_of_member([*map(to_json, value)] if is_collection else value)
         except InvalidArgument:
             return MISFIT
 
@@ -109,8 +146,10 @@ class ViewField:
 def view_field(codec: ModelCodec | None, name: str) -> ViewField:
     """Return a field of a model, or of plain JSON. Raise `InvalidArgument` if none can be indexed.
 
-    The name is a path of attributes or stored names, separated by dots or else by `__`.
+    The name is a path of attributes or stored names, separated by dots or else by `__`. Where
+    no model declares a list, `LIST_SUFFIX` does.
     """
+    is_list, name = name.endswith(LIST_SUFFIX), name.removesuffix(LIST_SUFFIX)
     parts = name.split(".") if "." in name or not all(name.split("__")) else name.split("__")
     variants = [_JSON] if codec is None else [*codec.variants(codec.shape)]
     path: list[tuple[list[Member], bool]] = []
@@ -129,11 +168,40 @@ def view_field(codec: ModelCodec | None, name: str) -> ViewField:
             for variant in (codec.variants(each.shape) if codec and each.shape else [_JSON])
         ]
         del parts[:length]
+    member, stored = path[-1][0][0], ".".join([str(members[0].stored) for members, _ in path])
+    if is_list := is_list or any(each.items for each in variants):
+        member, variants = _items_of(name, codec, member, variants)
     for variant in variants:
         _check_scalar(name, variant)
-    field = ViewField(path, variants)
-    check_fields([field.name])
-    return field
+    check_fields([stored])
+    values = FieldValues(stored, member, [each.cls for each in variants])
+    return ViewField(stored + LIST_SUFFIX * is_list, path, values, is_list)
+
+
+def _items_of(
+    path: str, codec: ModelCodec | None, member: Member, lists: list[Variant]
+) -> tuple[Member, list[Variant]]:
+    """Return a member that stands for one item of a list, and the types of the items."""
+    if not lists or not all(each.items or each.cls is object for each in lists):
+        raise not_indexable(
+            path,
+            "only a field that is always a list, tuple or set has items; for other values, use "
+            "filter() instead of __contains",
+        )
+    items = [_JSON for each in lists if not each.items]
+    if codec is not None:
+        items += [item for each in lists for shape in each.items for item in codec.variants(shape)]
+    if any(each.items or each.members is not None or each.cls in (list, dict) for each in items):
+        raise not_indexable(path, "its items are stored as JSON arrays or objects")
+    write, read, collection = member.serializer, member.validator, lists[0].cls or list
+    if write is None or read is None:
+        return member, items
+    if unless_rejected(lambda: write(collection())) != []:
+        raise not_indexable(path, "its serializer does not store a JSON array")
+    return member._replace(
+        serializer=lambda item: write(collection([item]))[0],
+        validator=lambda stored: next(iter(read([stored]))),
+    ), items
 
 
 def _find(path: str, owners: list[Variant], parts: list[str]) -> tuple[list[Member], int]:
@@ -154,7 +222,7 @@ def _find(path: str, owners: list[Variant], parts: list[str]) -> tuple[list[Memb
         if found:
             return found, length
     owner = " | ".join(dict.fromkeys([getattr(each.cls, "__name__", "it") for each in owners]))
-    if owners and all(each.cls is list for each in owners):
+    if owners and all(each.items or each.cls is list for each in owners):
         raise not_indexable(path, "only JSON objects have fields, but this is a JSON array")
     closest = get_close_matches(parts[0], [each.attribute for each in declared], n=1, cutoff=0)
     advice = f"; did you mean {quoted(closest[0])}?" if closest else ""

@@ -51,17 +51,25 @@ class ViewChange[V](NamedTuple):
         return self.version == 0
 
 
-class IndexInfo(NamedTuple):
+class _IndexTuple(NamedTuple):
+    fields: tuple[str, ...]
+    unique: bool
+    state: str
+
+
+class IndexInfo(_IndexTuple):
     """An index of a view, as `View.indexes` reports it.
 
     Attributes:
-        fields: The indexed fields, in order.
+        fields: The indexed fields, in order. The name of a list ends with `[]`.
         unique: Whether no two records may have the same values in them.
         state: `"ready"` if queries can use it. Otherwise it is `"building"` or, while a unique
             index is being checked for duplicates, `"enforced"`. After a loss of writes, a unique
             index is `"suspended"` and then `"rechecking"` instead.
+        ignore_case: The fields that ignore case. This is not an item of the tuple.
     """
 
-    fields: tuple[str, ...]
-    unique: bool
-    state: str
+    ignore_case: tuple[str, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()[:-1]}, ignore_case={self.ignore_case!r})"

@@ -203,5 +203,5 @@ async def build_indexes(store: Path, indexes: Sequence[Index], report: Report) -
             names = index.prefix, index.fields, index.is_unique
             report.add_loss(
                 f"{describe_index(*names)} answers no queries until you correct this and call "
-                f"{create_call(*names)}: {problem}"
+                f"{create_call(*names, index.folded)}: {problem}"
             )

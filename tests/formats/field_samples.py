@@ -6,11 +6,14 @@
 import codecs
 from collections.abc import Iterator
 from hashlib import sha256
+from sys import maxunicode
 
+from shardkv.group.statemachine.indexes import PARSED_ROW_BYTES_MAX
+from shardkv.protocol.case_folding import fold_case
 from shardkv.protocol.index_fields import MISFIT, Field, Kind, Step, starts_like_an_object, term_for
 from shardkv.protocol.index_terms import NULL, parse
 from shardkv.protocol.indexes import Index, IndexState, encode_catalog
-from tests.formats.index_samples import ID, VALID, WHOLE_VALUES, Fuzzer, shown, with_field
+from tests.formats.index_samples import ID, VALID, WHOLE_VALUES, Fuzzer, rows_of, shown, with_field
 
 KINDS = [*map(Kind, ("any", "boolean", "number", "text", "date", "uuid", "datetime", "time"))]
 TEXTS = """
@@ -53,7 +56,8 @@ VALUES = [
 
 def index_of(*definitions: Field, state: str = "ready", readers: tuple[bytes, ...] = ()) -> Index:
     names = tuple([".".join(step.name for step in each.steps) for each in definitions])
-    return Index(b"user/", ID, names, True, IndexState(state), definitions, readers)
+    is_unique = not any(each.is_list for each in definitions)
+    return Index(b"user/", ID, names, is_unique, IndexState(state), definitions, readers)
 
 
 def field_of(kind: Kind, name: str = "x") -> Field:
@@ -68,6 +72,45 @@ CATALOGS = {
     "readers": [index_of(FIELDS["optional x"], readers=(b"reader 1", b"\0\xff"))],
     "a replacement": [OLD_INDEX, index_of(FIELDS["optional x"], state="building")],
 }
+
+DECIMAL = field_of(Kind.DECIMAL)
+DECIMALS = f"""
+    0 -0 0.00 0E-7 -0E+9 1 1.0 1.00 +1 01 1. .5 -.5 10 1E+1 1e1 100E-1 19.99 -19.99 -1 -1.5 0.001
+    1E+999999999999999999 -1E+999999999999999999 1E-1999999999999999997 1E+{"9" * 20}
+    {"7" * 256} {"7" * 257} 1{"0" * 5000} 0.{"0" * 5000}1 Infinity -Infinity inf NaN sNaN -NaN
+    . - e1 1e 1e+ 1.2.3 1,5 1_0 0x10 1\\n \\u00201 \\u0661
+"""
+NUMBERS = [*VALID, *[b'"%b"' % text for text in DECIMALS.encode().split()]]
+FOLDED = [field_of(kind)._replace(ignores_case=True) for kind in (Kind.TEXT, Kind.ANY)]
+CASED_TEXTS = [
+    "Ada@Example.ORG", "Z{", "Straße", "ẞ", "İI\u0131", "ΌΣΟΣ ς", "ǅ", "ﬃ", "\u212a", "e\u0301É",
+    "ᏸᎠꭰ", "\\ud800A", "\U00010d50", "\U00016ea0\ua7ce", "A" * 257, "ß" * 128, "ΐ" * 100,
+]  # fmt: skip
+"""U+10D50 has a folding from Unicode 16 on, and U+16EA0 and U+A7CE only from Unicode 17 on."""
+CASED = [b"1", b"null", *[b'"%b"' % text.encode() for text in CASED_TEXTS]]
+LISTS = {
+    "list of text": Field(Kind.TEXT, (Step("x"),), is_list=True),
+    "required folded list": Field(Kind.ANY, (Step("x", MISFIT),), True, True),
+    "list with a default": Field(Kind.NUMBER, (Step("x", SEVEN + EIGHT),), is_list=True),
+    "untyped list x.y": Field(Kind.ANY, (Step("x"), Step("y")), is_list=True),
+}
+LIST_RECORDS = [
+    *b"""
+    {} {"x":null} {"x":[]} {"x":[null]} {"x":"a"} {"x":{}} {"x":["b","a","b",null]} {"x":["A","a"]}
+    {"x":[2,1.0,1]} {"x":[true,1,"1"]} {"x":["a",[]]} {"x":["a",{}]} {"x":{"y":[1]}} {"x__y":[1]}
+    """.split(),
+    *[b'{"x":[%b]}' % b",".join([b"1"] * length) for length in (256, 257)],
+]
+COMPOUND = index_of(
+    field_of(Kind.ANY, "a"), LISTS["list of text"], DECIMAL._replace(steps=(Step("b"),))
+)
+CATALOGS["a decimal, a list and a folded field"] = [
+    index_of(
+        field_of(Kind.DECIMAL, "a"),
+        LISTS["list with a default"],
+        field_of(Kind.TEXT, "b")._replace(ignores_case=True),
+    )
+]
 
 
 def term(field: Field, value: bytes) -> bytes | None:
@@ -99,6 +142,25 @@ def lines() -> Iterator[str]:
     yield f"digest of fuzzed values: {digest.hexdigest()}"
     for name, catalog in CATALOGS.items():
         yield f"catalog with {name}: {encode_catalog(catalog).hex()}"
+    for literal in NUMBERS:
+        yield f"decimal {shown(literal)}: {_shown_term(term(DECIMAL, with_field(literal)))}"
+    for literal in CASED:
+        terms = [_shown_term(term(field, with_field(literal))) for field in FOLDED]
+        yield f"folded {shown(literal)}: {', '.join(terms)}"
+    for name, field in LISTS.items():
+        for record in LIST_RECORDS:
+            yield f"{name} in {shown(record)}: {_shown_term(term(field, record))}"
+    for tags in (b"[]", b'["{z}","a"]'):
+        record = b'{"a":1,"x":%b,"b":"1.5"}' % tags
+        for value in (record, record.ljust(PARSED_ROW_BYTES_MAX)):
+            for key, row in rows_of(COMPOUND, b"user/ada", value):
+                yield f"{record!r} in {len(value)} bytes: {key!r} = {row!r}"
+
+
+def folding_digest() -> str:
+    """Return a digest of what every character folds to."""
+    folded = fold_case(" ".join(map(chr, range(maxunicode + 1))))
+    return sha256(folded.encode(errors="surrogatepass")).hexdigest()
 
 
 if __name__ == "__main__":

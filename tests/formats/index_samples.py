@@ -148,21 +148,26 @@ class _NoRows:
         return None
 
 
+def rows_of(index: Index, key: bytes, value: bytes) -> list[tuple[bytes, object]]:
+    """Return the rows that shard 5 of 64 stores in an index for a record."""
+    shard, rows = ShardIndexes(b""), Overlay(_NoRows())
+    shard.tag = shard_tags(64)[5]
+    shard.add(rows, [index], key, encode_row(9, value))
+    return [*rows.writes()]
+
+
 def _row_lines(prefix: bytes) -> Iterator[str]:
     index = Index(prefix, ID, ("team", "address.city"), True, IndexState.READY)
-    shard = ShardIndexes(b"")
-    shard.tag = shard_tags(64)[5]
-    yield f"catalog: {row_head(indexes.CATALOG, prefix) + shard.tag!r}"
-    yield f"progress: {with_kind(indexes.PROGRESS, index.head) + shard.tag!r}"
+    tag = shard_tags(64)[5]
+    yield f"catalog: {row_head(indexes.CATALOG, prefix) + tag!r}"
+    yield f"progress: {with_kind(indexes.PROGRESS, index.head) + tag!r}"
     record = b'{"team":7,"address":{"city":"Oslo"}}'
     parsed = record.ljust(PARSED_ROW_BYTES_MAX - ROW_OVERHEAD_BYTES)
     for name, value in (
         (b"ada", record), (b"", b"{}"), (b"{z\0}", record), (b"k" * 300, record),
         (b"ada", parsed), (b"ada", parsed + b" "),
     ):  # fmt: skip
-        rows = Overlay(_NoRows())
-        shard.add(rows, [index], prefix + name, encode_row(9, value))
-        for key, row in rows.writes():
+        for key, row in rows_of(index, prefix + name, value):
             yield f"record {shown(prefix + name)} of {len(value)} bytes: {key!r} = {row!r}"
     guard = b""
     for value in (record, b'{"team":8,"address":{"city":""}}', record):

@@ -9,13 +9,17 @@ import inspect
 import json
 import re
 import sys
+import unicodedata
+from decimal import Decimal, localcontext
 from fractions import Fraction
 from itertools import pairwise
 from pathlib import Path
+from random import Random
 
 import pytest
 
-from shardkv.protocol.index_fields import Kind
+from shardkv.protocol.case_folding import fold_case
+from shardkv.protocol.index_fields import MISFIT, Kind, term_for
 from shardkv.protocol.index_terms import DEPTH_MAX, NULL, parse
 from shardkv.protocol.indexes import CATALOG, Index, decode_catalog, encode_catalog, row_head
 from simulator.index_model import indexes_in
@@ -35,7 +39,34 @@ def test_terms_and_rows_match_the_golden_file():
 
 def test_definitions_and_their_catalogs_match_the_golden_file():
     assert [*field_samples.lines()] == GOLDEN_FIELDS
-    assert set(field_samples.KINDS) == set(Kind), "a new kind is a new format"
+    assert {*field_samples.KINDS, Kind.DECIMAL} == set(Kind), "a new kind is a new format"
+
+
+def test_every_character_folds_as_in_unicode_16():
+    assert (
+        field_samples.folding_digest()
+        == "6e2f85c4e09cc2459f5235f4f1d65de211956be1cda92a753b80e13faa70f159"
+    )
+    assert all(fold_case(chr(code)) == fold_case(chr(code) + "é")[0] for code in range(128))
+    if unicodedata.unidata_version == "16.0.0":
+        text = "".join(map(chr, range(0x20000)))
+        assert fold_case(text) == text.casefold()
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_decimal_terms_sort_as_their_values_do_in_any_context(seed):
+    rng = Random(seed)
+    numbers = [Decimal("Infinity"), Decimal("-Infinity")]
+    for _ in range(1000):
+        digits = "".join(rng.choices("0019", k=rng.choice((1, 2, 3, 40))))
+        exponent = rng.randint(-3, 3) + rng.choice((0, 0, 0, 15, -17, 10**17, -(10**18)))
+        numbers.append(Decimal(f"{rng.choice('+-')}{digits}E{exponent}"))
+
+    with localcontext(prec=1, Emax=1, Emin=-1, capitals=seed):
+        ranked = sorted((number, term_for(Kind.DECIMAL, str(number))) for number in numbers)
+
+    for (low, low_term), (high, high_term) in pairwise(ranked):
+        assert MISFIT != low_term <= high_term and (low_term == high_term) == (low == high)
 
 
 @pytest.mark.parametrize("name", field_samples.CATALOGS)
@@ -57,13 +88,20 @@ def test_the_simulators_model_reads_the_samples_as_a_shard_does():
     for kind in Kind:
         index = field_samples.index_of(field_samples.field_of(kind))
         cases.append((index, [*map(with_field, field_samples.LITERALS)]))
+    for field in (field_samples.DECIMAL, *field_samples.FOLDED):
+        literals = field_samples.NUMBERS + field_samples.CASED
+        cases.append((field_samples.index_of(field), [*map(with_field, literals)]))
+    for field in field_samples.LISTS.values():
+        cases.append((field_samples.index_of(field), field_samples.LIST_RECORDS))
+    cases.append((field_samples.COMPOUND, field_samples.LIST_RECORDS))
 
     for index, values in cases:
         (model,) = indexes_in(row_head(CATALOG, b"user/") + b"{0}", encode_catalog([index]))
         for value in values:
             document = parse(value)
-            entry = None if document is None else index.entry(b"user/a", document, b"{0}")
-            assert model.entry(b"user/a", value) == entry, value
+            entries = [] if document is None else index.entries(b"user/a", document, b"{0}")
+            assert model.entries(b"user/a", value) == entries, value
+            assert index.entries_in_reverse(index.reverse_value(entries), b"{0}") == entries
             assert model.is_misfit(b"user/a", value) == bool(index.rejection_of(value, document))
 
 

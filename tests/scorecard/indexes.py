@@ -162,6 +162,17 @@ _TESTED = (
         Edit("shardkv.transfer.deferred_puts", "if each in self._puts and each not", "if each not"),
     ),
     (
+        "IX17", "a step of a range delete removes any number of entries",
+        LOCKS + "steps_of_builds_and_range_deletes_end_early_for_long_lists",
+        Edit(INDEXES, "self.entries_deleted += 1", "pass"),
+    ),
+    (
+        "UQ10", "a call without `ignore_case` weakens a unique index",
+        "tests/shardkv/records/indexes/test_decimals_case_and_lists.py::"
+        "test_ignore_case_can_be_added_but_only_a_drop_removes_it[Item]",
+        Edit(RECORDS + "builds", "check_keeps_folding(index, definitions)", "pass"),
+    ),
+    (
         "MF5", "a query compares text with a number",
         "tests/shardkv/records/indexes/test_queries.py::"
         "test_a_comparison_of_text_with_a_number_raises_as_in_python",

@@ -3,12 +3,13 @@
 import asyncio
 import json
 from dataclasses import dataclass
+from decimal import Decimal
 from itertools import count
 
 import pytest
 
 from labrpc.sim.chance import RngStreams
-from shardkv import NoIndex, NotIndexable, Put, Unavailable, UniqueViolation
+from shardkv import InvalidArgument, NoIndex, NotIndexable, Put, Unavailable, UniqueViolation
 from shardkv.client.indexes.catalogs import list_rows
 from shardkv.client.internals import ClientInternals, internals_of
 from shardkv.protocol.indexes import CATALOG, DEFINITIONS_LEVEL, ENTRY, decode_catalog
@@ -78,6 +79,37 @@ async def test_below_level_9_no_catalog_gets_definitions_and_an_old_index_is_kep
     await asyncio.sleep(10.0)
     await users.create_index("email", unique=True)
     assert await defined(kv) == [False, True]
+
+
+@dataclass
+class Product:
+    name: str
+    price: Decimal
+    tags: list[str]
+
+
+@in_virtual_time
+async def test_below_level_9_an_index_that_needs_its_definitions_is_refused():
+    _, kv, upgrade = await at_level_8(1)
+    products = kv.view("product/", Product)
+    wanted = {"name": True, "price": False, "tags": False}
+    await create_old_index(kv, b"product/", "price")
+    before = await rows_of(kv, CATALOG)
+
+    for field, ignore_case in wanted.items():
+        with pytest.raises(InvalidArgument, match="upgrade every node"):
+            await products.create_index(field, ignore_case=ignore_case)
+    with pytest.raises(NoIndex):  # It compares the text, although no record shows that yet.
+        await products.where(price=1).first()
+    assert await rows_of(kv, CATALOG) == before
+
+    upgrade()
+    await asyncio.sleep(10.0)
+    await products.put("tea", Product("Tea", Decimal("1.0"), ["hot"]))
+    for field, ignore_case in wanted.items():
+        await products.create_index(field, ignore_case=ignore_case)
+    for condition in ({"name": "TEA"}, {"price": 1}, {"tags__contains": "hot"}):
+        assert await products.where(**condition).count() == 1
 
 
 @in_virtual_time

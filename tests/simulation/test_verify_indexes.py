@@ -19,7 +19,10 @@ from tests.support.one_node import in_virtual_time
 pytestmark = pytest.mark.slow
 
 G1 = GroupId(1)
-RECORDS = {f"u{n}": {"email": n, "team": n % 3, "text": "." * (n % 2 * 3000)} for n in range(24)}
+RECORDS = {
+    f"u{n}": {"email": n, "team": n % 3, "tags": [*range(n % 3)], "text": "." * (n % 2 * 3000)}
+    for n in range(24)
+}
 FAULTS = {
     "missing": lambda key, row: [(key, None)],
     "stale": lambda key, row: [(key, encode_row(row_version(key, row) - 1, row[9:]))],
@@ -44,8 +47,9 @@ def no_row_checkers(monkeypatch):
 async def fill(kv):
     users = kv.view("user/")
     await users.create_index("team")
+    await users.create_index("tags[]")
     await users.put_many(RECORDS | {"text": "no document"})
-    await users.create_index("email", unique=True)
+    await users.create_index("email", unique=True, ignore_case=True)
     await asyncio.sleep(1)
     return users
 
@@ -76,7 +80,9 @@ async def test_a_missing_stale_or_extra_row_is_reported():
 
                 found = await run_verifier(scene.cluster, G1)
 
-                assert found.damaged_indexes == [(b"user/", ("email",), 1, (shard,))], fault
+                damaged = b"user/", ("email",), 1, (shard,), ("email",)
+                assert found.damaged_indexes == [damaged], fault
+                assert "unique=True, ignore_case=True)" in format_comparison(found)[1]
                 assert exit_status([found]) == 1
                 assert "shardkv indexes user/ --drop email --unique" in format_comparison(found)[1]
                 server.replica.store.commit(repair, server.replica.store.applied, None)
@@ -97,7 +103,7 @@ async def test_one_damaged_replica_is_replaced_and_shared_damage_needs_a_new_bui
 
         (warning,) = [text for each in scrubbers for text in each.warnings]
         assert "an index does not match" in warning and "user/" not in warning
-        await users.drop_index("email", unique=True)
+        await users.drop_index("email", unique=True, ignore_case=True)
         await users.create_index("email", unique=True)
         await asyncio.sleep(8)
         assert not any(each.warnings for each in scrubbers)

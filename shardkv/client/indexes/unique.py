@@ -227,7 +227,7 @@ class UniqueWriter:
         if used is not None and used.row.value == catalog.row.value:
             for index in catalog.indexes:
                 if index.state is IndexState.SUSPENDED:
-                    raise NoIndex(suspension_notice(prefix, index.fields))
+                    raise NoIndex(suspension_notice(index))
         return used is None
 
     async def _reload_catalogs(self) -> bool:
@@ -279,7 +279,9 @@ class UniqueWriter:
                     each for each in stored if each != key and not (is_atomic and each in positions)
                 ]
                 if holder := taken.get((index, terms)) or next(iter(others), None):
-                    violations[key] = UniqueViolation(index.fields, key, holder)
+                    violations[key] = UniqueViolation(
+                        index.fields, key, holder, folded=index.folded
+                    )
                     violations[key].operation = positions[key] if is_atomic else None
             if key not in violations:
                 taken.update({(claim.unique, claim.terms): key for claim in own})

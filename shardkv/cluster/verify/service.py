@@ -133,7 +133,7 @@ class _DigestJob:
         shard, index = mismatch
         earlier = self.damaged[index.head].shards if index.head in self.damaged else ()
         self.damaged[index.head] = DamagedIndex(
-            index.prefix, index.fields, int(index.is_unique), (*earlier, shard)
+            index.prefix, index.fields, int(index.is_unique), (*earlier, shard), index.folded
         )
 
     def _repair_directory(self) -> None:

@@ -35,7 +35,7 @@ class IndexAudit:
         return bool(self._balances)
 
     def add(self, row_key: bytes, row: bytes) -> int:
-        """Account for any row of the shard, and return the number of indexes that it concerns."""
+        """Account for any row of the shard, and return the number of entries that it concerns."""
         if not row_key.startswith(self._base):
             return 0
         key, balances = row_key[DATA_KEY_BYTES:], self._balances
@@ -48,12 +48,12 @@ class IndexAudit:
         indexes = [index for index in self._indexes.covering(key) if index.head in balances]
         entries = self._indexes.entries(indexes, key, row[ROW_OVERHEAD_BYTES:]) if indexes else []
         header = row[:ROW_OVERHEAD_BYTES]
-        for index, entry in zip(indexes, entries, strict=False):
-            balances[index.head] += row_hash(entry, header + key)
+        for index, own in zip(indexes, entries, strict=False):
+            balances[index.head] += sum([row_hash(entry, header + key) for entry in own])
             if len(row) > PARSED_ROW_BYTES_MAX:
                 reverse = index.reverse_key(key, self._indexes.tag)
-                balances[index.head] += row_hash(reverse, header + entry)
-        return len(indexes)
+                balances[index.head] += row_hash(reverse, header + index.reverse_value(own))
+        return sum(map(len, entries)) or len(indexes)
 
     def damaged(self) -> list[Index]:
         """Return the indexes that do not match their records, once all rows have been added."""

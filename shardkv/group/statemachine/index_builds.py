@@ -18,7 +18,7 @@ from raft.ports import Rows
 from shardkv.common.limits import INDEXES_MAX, KIB
 from shardkv.common.types import LOCKED, Answer, Code
 from shardkv.errors import InvalidArgument
-from shardkv.group.statemachine.indexes import KeyWrite, first_unfit
+from shardkv.group.statemachine.indexes import ENTRIES_PER_STEP, KeyWrite, first_unfit
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.rows import (
     DATA_KEY_BYTES,
@@ -140,7 +140,9 @@ def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) 
         examined, resume = _clean_up(held, rows, head, cursor, command.keys_max)
     else:
         found, resume = _next_rows(held, rows, index.prefix, cursor, command.keys_max)
-        examined, has_misfits = len(found.rows), _add_entries(held, rows, index, found)
+        examined, has_misfits = _add_entries(held, rows, index, found)
+        if examined < len(found.rows):
+            resume = found.rows[examined][0]
         if has_misfits and index.definitions and index.state is IndexState.BUILDING:
             return Answer(Code.OK, (0, 0))
     if resume is None:
@@ -152,15 +154,18 @@ def step(machine: OwnedShards, held: HeldShard, command: IndexStep, rows: Rows) 
     return Answer(Code.OK, (examined, int(resume is None)))
 
 
-def _add_entries(held: HeldShard, rows: Rows, index: Index, found: RangeHead) -> bool:
-    """Write the entries of some rows, and return whether one of them is a misfit."""
-    has_misfits, indexes = False, [index]
-    for key, row in found.rows:
+def _add_entries(held: HeldShard, rows: Rows, index: Index, found: RangeHead) -> tuple[int, bool]:
+    """Write the entries of the first rows. Return their number, and whether one is a misfit."""
+    has_misfits, indexes, written = False, [index], 0
+    for examined, (key, row) in enumerate(found.rows):
+        if written >= ENTRIES_PER_STEP:
+            return examined, has_misfits
         if form_of(key) is None:
             entries = held.indexes.add(rows, indexes, key, row)
+            written += sum(map(len, entries))
             if first_unfit(indexes, entries, row[ROW_OVERHEAD_BYTES:]) is not None:
                 has_misfits = True
-    return has_misfits
+    return len(found.rows), has_misfits
 
 
 def _clean_up(

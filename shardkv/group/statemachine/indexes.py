@@ -9,8 +9,8 @@ expiry and range deletes. `protocol/indexes.py` defines the rows. The rules are:
 - **I2.** A prepared write also locks the old and new entries of its record. Queries and range
   checks therefore wait for it. These locks are not stored: they are a function of the prepared
   part, the locked records and the catalog, and are derived again when the catalog changes.
-- **I3.** A write, expiry or range delete conflicts with a range lock on the old or new entry.
-- **I4.** An entry has its record's version, so a range check of entries covers the records too.
+- **I3.** A write, expiry or range delete conflicts with a range lock on an old or new entry.
+- **I4.** Every entry has its record's version, so a range check of entries covers the records too.
 - **I5.** A step of a build never passes a write-locked key (`index_builds.py`), so it does not
   change what I2 derives.
 - **I6.** A shard lists only the entries of an index that it has, and that is past `building`.
@@ -18,13 +18,15 @@ expiry and range deletes. `protocol/indexes.py` defines the rows. The rules are:
   nothing once its index is dropped (`shardkv/records/indexes/plans.py`).
 - **I8.** A listing returns each entry with its record, read from the same state.
 - **I9.** From feature level 9 on, a write is rejected if a program could read it as a record that
-  its entry does not describe (`protocol/index_fields.py`). The client finds the reason.
+  its entries do not describe (`protocol/index_fields.py`). The client finds the reason.
 
-To find an old entry, a shard parses the old value. A large record has a reverse row instead.
+A record has one entry in an index, or one for each distinct item of an indexed list. To find the
+old entries, a shard parses the old value. A large record has a reverse row for each index instead.
 Otherwise, one short command that deletes hundreds of them would stall every replica for seconds.
 """
 
 from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
 from typing import Final, Protocol
 
 from raft.disk.range_heads import Range, RangeHead, heads
@@ -56,9 +58,14 @@ from shardkv.protocol.internal_keys import form_of
 
 PARSED_ROW_BYTES_MAX: Final = 2 * KIB
 """A record with a larger row has reverse rows. This is part of the stored format."""
+ENTRIES_PER_STEP: Final = 4096
+"""A step of a build or range delete ends once it has changed this many. This is a format."""
 CHECKED_BYTES_MAX: Final = 512 * KIB
 _LATER_MISFIT: Final = END + MISFIT
 _DELETE: Final = Op.DELETE  # An enum lookup takes 60 ns.
+
+type Entries = list[list[bytes]]
+"""A record's entries in each of some indexes. It is empty if the value is not a document."""
 
 
 class KeyWrite(Protocol):
@@ -72,10 +79,10 @@ class KeyWrite(Protocol):
     def value(self) -> bytes: ...
 
 
-def first_unfit(indexes: Sequence[Index], entries: Sequence[bytes], value: bytes) -> Index | None:
+def first_unfit(indexes: Sequence[Index], entries: Entries, value: bytes) -> Index | None:
     """Return one of some indexes that cannot hold a value, given its entries in them (I9)."""
-    for at, entry in enumerate(entries):
-        index = indexes[at]
+    for at, own in enumerate(entries):
+        index, entry = indexes[at], own[0]  # A misfit is in all of them.
         is_suspect = entry.startswith(MISFIT, len(index.head)) or _LATER_MISFIT in entry
         if is_suspect and has_misfit(index.terms_in(entry)):
             return index
@@ -87,6 +94,8 @@ class ShardIndexes:
 
     Attributes:
         by_head: Every index, by `Index.head`.
+        entries_deleted: A counter, by which a caller can limit the work of one command.
+        has_lists: Whether a record can have several entries in one of the indexes.
         listable: The heads of those that have all of their entries (I6).
         prefixes: The indexed prefixes.
         tag: The hash tag that routes to this shard, or empty if it has no index.
@@ -98,6 +107,8 @@ class ShardIndexes:
         "_checked",
         "_checked_bytes",
         "by_head",
+        "entries_deleted",
+        "has_lists",
         "listable",
         "prefixes",
         "tag",
@@ -107,9 +118,11 @@ class ShardIndexes:
     def __init__(self, data_prefix: bytes) -> None:
         self._base = data_prefix
         # The entries that a check has derived for each key, so that the write need not parse again.
-        self._checked: dict[bytes, tuple[bytes, list[Index], list[bytes]]] = {}
+        self._checked: dict[bytes, tuple[bytes, list[Index], Entries]] = {}
         self._checked_bytes = 0
         self.by_head: dict[bytes, Index] = {}
+        self.entries_deleted = 0
+        self.has_lists = False
         self.listable: frozenset[bytes] = frozenset()
         self.prefixes: tuple[bytes, ...] = ()
         self.tag = b""
@@ -134,6 +147,7 @@ class ShardIndexes:
             found.update({index.head: index for index in indexes})
             self.tag = key[len(row_head(CATALOG, prefix)) :]
         self.by_head = found
+        self.has_lists = any(index.has_list for index in found.values())
         self.listable = frozenset(
             [head for head, index in found.items() if index.state.has_all_entries]
         )
@@ -152,12 +166,11 @@ class ShardIndexes:
         indexes = self.by_head.values()
         return [each for each in indexes if each.prefix.startswith(prefix[: len(each.prefix)])]
 
-    def entries(self, indexes: Sequence[Index], key: bytes, value: bytes | None) -> list[bytes]:
-        """Return a value's entry in each of the indexes, or none if it is not a document."""
+    def entries(self, indexes: Sequence[Index], key: bytes, value: bytes | None) -> Entries:
         document = parse(value)
         if document is None:
             return []
-        return [index.entry(key, document, self.tag) for index in indexes]
+        return [index.entries(key, document, self.tag) for index in indexes]
 
     def stored_entries(
         self, rows: Reader, indexes: Sequence[Index], key: bytes, row: bytes | None
@@ -166,9 +179,14 @@ class ShardIndexes:
         if row is None:
             return []
         if len(row) <= PARSED_ROW_BYTES_MAX:
-            return self.entries(indexes, key, row[ROW_OVERHEAD_BYTES:])
-        found = [rows.get(self._base + index.reverse_key(key, self.tag)) for index in indexes]
-        return [reverse[ROW_OVERHEAD_BYTES:] for reverse in found if reverse is not None]
+            found = self.entries(indexes, key, row[ROW_OVERHEAD_BYTES:])
+        else:
+            found = [
+                index.entries_in_reverse(reverse[ROW_OVERHEAD_BYTES:], self.tag)
+                for index in indexes
+                if (reverse := rows.get(self._base + index.reverse_key(key, self.tag))) is not None
+            ]
+        return [entry for own in found for entry in own]
 
     def affected_entries(
         self, rows: Reader, writes: Sequence[KeyWrite | Addition]
@@ -191,7 +209,7 @@ class ShardIndexes:
         for key, value in values.items():
             indexes = self.covering(key)
             old = self.stored_entries(rows, indexes, key, rows.get(self._base + key))
-            found[key] = [*dict.fromkeys(old + self.entries(indexes, key, value))]
+            found[key] = [*dict.fromkeys(chain(old, *self.entries(indexes, key, value)))]
         return found
 
     def may_reject(self, writes: Sequence[KeyWrite], verified: Sequence[bytes]) -> bool:
@@ -211,7 +229,9 @@ class ShardIndexes:
         if self._checked_bytes > CHECKED_BYTES_MAX:
             self._checked, self._checked_bytes = {}, 0
         self._checked[key] = value, indexes, entries
-        self._checked_bytes += len(key) + len(value) + sum(map(len, entries))
+        self._checked_bytes += len(key) + len(value)
+        for own in entries:
+            self._checked_bytes += len(own) * len(own[-1])  # an estimate, for a list
         return first_unfit(indexes, entries, value)
 
     def check(
@@ -227,7 +247,7 @@ class ShardIndexes:
         indexes = [each for each in covering if each in self.unique and each.head not in verified]
         new = self.entries(indexes, key, value) if indexes else ()
         old = self.stored_entries(rows, indexes, key, rows.get(self._base + key)) if new else ()
-        for index, entry in zip(indexes, new, strict=False):
+        for index, (entry,) in zip(indexes, new, strict=False):
             if entry not in old and not has_null(index.terms_in(entry)):
                 return Answer(Code.UNIQUE_CHECK_NEEDED, (len(index.prefix),))
         return None
@@ -244,11 +264,13 @@ class ShardIndexes:
             for index in indexes:
                 rows.delete(base + index.reverse_key(key, self.tag))
         new = [] if row is None else self.add(rows, indexes, key, row)
+        kept = {entry for own in new for entry in own} if old else ()
         for entry in old:
-            if entry not in new:
+            if entry not in kept:
                 rows.delete(base + entry)
+                self.entries_deleted += 1
 
-    def add(self, rows: Rows, indexes: Sequence[Index], key: bytes, row: bytes) -> list[bytes]:
+    def add(self, rows: Rows, indexes: Sequence[Index], key: bytes, row: bytes) -> Entries:
         """Write the entries of a record's row, and return them."""
         base, header = self._base, row[:ROW_OVERHEAD_BYTES]  # The header has the version (I4).
         value, checked = row[ROW_OVERHEAD_BYTES:], self._checked.pop(key, None)
@@ -256,10 +278,12 @@ class ShardIndexes:
             entries = checked[2]
         else:
             entries = self.entries(indexes, key, value)
-        for at, entry in enumerate(entries):
-            rows.put(base + entry, header + key)
+        for at, own in enumerate(entries):
+            for entry in own:
+                rows.put(base + entry, header + key)
             if len(row) > PARSED_ROW_BYTES_MAX:
-                rows.put(base + indexes[at].reverse_key(key, self.tag), header + entry)
+                index = indexes[at]
+                rows.put(base + index.reverse_key(key, self.tag), header + index.reverse_value(own))
         return entries
 
 

@@ -2,7 +2,8 @@
 
 A step has the following properties:
 
-1. *It is bounded.* It examines at most `keys_max` keys, and stops early if their values are large.
+1. *It is bounded.* It examines at most `keys_max` keys, and stops early if their values are large
+   or they have many entries in indexes.
 2. *It is applied at most once* (C3, C5). The session records the count and the next start key like
    the versions of a batch (`batches.py`), so a retry gets the same result from any leader and from
    the shard's next owner. The sum over all steps is therefore exact.
@@ -28,6 +29,7 @@ from typing import Final, NamedTuple
 from raft.disk.range_heads import heads
 from raft.ports import Reader, Rows
 from shardkv.common.limits import KIB
+from shardkv.group.statemachine.indexes import ENTRIES_PER_STEP
 from shardkv.group.statemachine.old_rules import USER_KEYS_LEVEL, spared_at_level_6
 from shardkv.group.statemachine.range_checks import visible_rows
 from shardkv.group.statemachine.rows import (
@@ -46,8 +48,6 @@ from shardkv.protocol.redis_segments import LEGACY_HEAD, TREE_HEAD
 
 BYTES_PER_KEY: Final = 4 * KIB
 """A step ends once it has read this many bytes for each key that it may examine."""
-ENTRIES_PER_STEP: Final = 4096
-"""A step examines fewer keys if they could have more entries in indexes. This is a format."""
 _HEADS: Final = (TREE_HEAD, LEGACY_HEAD)
 
 
@@ -77,7 +77,10 @@ def delete_step(held: HeldShard, command: DeleteRange, rows: Rows, level: int) -
     if step is not None:
         held.record_deleted_version(step.highest, rows)
         base, is_tracking = held.data_prefix, held.history.tracks_any
-        for key in step.keys:
+        counter_max = held.indexes.entries_deleted + ENTRIES_PER_STEP
+        for at, key in enumerate(step.keys):
+            if held.indexes.entries_deleted >= counter_max:  # Only lists have that many.
+                return Step(step.keys[:at], step.highest, key, False)
             rows.delete(base + key)
             if is_tracking:
                 held.add_tombstone(key, rows)

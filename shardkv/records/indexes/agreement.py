@@ -26,7 +26,8 @@ from typing import TYPE_CHECKING, Any
 from shardkv.client.indexes.catalogs import IndexClient, list_rows
 from shardkv.errors import DecodeError, NoIndex, NotIndexable
 from shardkv.protocol.index_advice import create_call, describe_index
-from shardkv.protocol.index_terms import END, parse
+from shardkv.protocol.index_fields import split_terms
+from shardkv.protocol.index_terms import parse
 from shardkv.protocol.indexes import Index
 from shardkv.protocol.internal_keys import form_of
 from shardkv.records.indexes.plans import Plan
@@ -56,7 +57,8 @@ async def verify_records(
             record = schema.decode(key, value)
         except DecodeError:
             continue  # A query that finds it raises this error.
-        check_record(schema, index, fields, index.terms(document), key, value, record)
+        terms = index.terms_in(index.entries(key, document, b"")[0])
+        check_record(schema, index, fields, terms, key, value, record)
 
 
 def check_record(
@@ -70,8 +72,10 @@ def check_record(
 ) -> None:
     """Raise `NotIndexable` unless a decoded record has the terms that start its entry."""
     definitions = index.definitions or [field.definition for field in fields]
-    for field, definition, term in zip(fields, definitions, terms.split(END), strict=False):
-        if schema.term_of(field, definition.kind, value, record) != term + END:
+    for field, definition, term in zip(fields, definitions, split_terms(terms), strict=False):
+        # The entry of a list has only one of its terms.
+        stored = definition.term_in(parse(value) or {}) if definition.is_list else term
+        if schema.term_of(field, definition.kind, value, record) != stored:
             reason = f"its {quoted(field.name)} is not stored as this view reads it"
             raise NotIndexable(key, reason, is_stored=True)
 
@@ -92,7 +96,8 @@ async def verify_plan(
         names = index.prefix, index.fields, index.is_unique
         raise NoIndex(
             f"{describe_index(*names)} does not agree with the record {quoted(error.key)}, because "
-            f"{error.reason}; rebuild it with {create_call(*names, schema.model_name)}"
+            f"{error.reason}; rebuild it with "
+            f"{create_call(*names, index.folded, schema.model_name)}"
         ) from None
     client.verified_indexes.add(_key(schema, plan))
 

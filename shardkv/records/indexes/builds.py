@@ -13,6 +13,9 @@ therefore agree unless a shard has lost data, and any number of clients may work
 The steps stop at a record that does not fit the definitions. If the model has validators, the
 client also compares all records with it before the index leaves `building` (`agreement.py`).
 
+An index that ignores case replaces an exact one in the same way. The reverse is refused, because an
+older program would otherwise weaken a unique index whenever it starts.
+
 A loss of writes restarts a unique index as `suspended`, and `rechecking` follows. These states are
 like the first two, but never let a duplicate in, even if the build finds one.
 
@@ -60,6 +63,14 @@ from shardkv.protocol.indexes import (
 )
 from shardkv.records.indexes import duplicates
 from shardkv.records.indexes.agreement import verify_records
+from shardkv.records.indexes.options import (
+    Folded,
+    adds_folding,
+    check_keeps_folding,
+    choose_fields,
+    folds,
+    to_folded,
+)
 from shardkv.records.results import IndexInfo
 from shardkv.records.schema import Schema
 
@@ -70,6 +81,10 @@ FIRST_STEP_KEYS: Final = 16
 CONCURRENT_SHARDS: Final = 16
 CONCURRENT_STEPS: Final = 2
 """One step is replicated and synced while the replicas apply the other."""
+_NEEDS_UPGRADE: Final = (
+    "cannot index a list or a Decimal, or ignore case, while the cluster has a node of 0.9.0; "
+    "upgrade every node first, and see `shardkv status`"
+)
 
 
 class _Copies(NamedTuple):
@@ -120,8 +135,11 @@ class PrefixIndexes:
 
     async def describe(self) -> list[IndexInfo]:
         refuse_in_transaction(self._client, "indexes", is_read=True)
-        found = await self.read()
-        return [IndexInfo(index.fields, index.is_unique, index.state.value) for index in found]
+        found = []
+        for index in await self.read():
+            found.append(info := IndexInfo(index.fields, index.is_unique, index.state.value))
+            info.ignore_case = index.folded
+        return found
 
     async def read(self) -> list[Index]:
         """Return the indexes. One that a shard has lost counts as `building`."""
@@ -136,22 +154,29 @@ class PrefixIndexes:
     async def create_like(self, index: Index) -> None:
         """Create an index that another store has. A model's queries verify the records (A4)."""
         schema = Schema[Any](b"", "json", None)  # No view may have some prefixes of older indexes.
-        await self.create(schema, index.fields, index.is_unique, index.definitions)
+        for own in (await self._read_copies()).find(index.fields, index.is_unique):
+            if own.state is IndexState.READY and set(own.folded) > set(index.folded):
+                return
+        await self.create(schema, index.fields, index.is_unique, index.folded, index.definitions)
 
     async def create(
         self,
         schema: "Schema[Any]",
         given: Sequence[object],
         unique: object,
+        ignore_case: object = False,
         definitions: tuple[Field, ...] = (),
     ) -> None:
         refuse_in_transaction(self._client, "create_index")
-        fields, is_unique = schema.index_fields(given), _check_flag(unique)
+        is_unique = _check_flag(unique)
+        fields = choose_fields(schema, given, is_unique, ignore_case)
         names = tuple([field.name for field in fields])
         wanted = definitions or tuple([field.definition for field in fields])
         while True:
             copies = await self._read_copies()
             definitions = () if await self._has_older_nodes() else wanted
+            if not definitions and not all(field.is_basic for field in wanted):
+                raise InvalidArgument(_NEEDS_UPGRADE)
             index = self._choose(copies.find(names, is_unique), schema, definitions)
             if index is None:
                 if len(copies.indexes) >= INDEXES_MAX:
@@ -180,6 +205,7 @@ class PrefixIndexes:
                 await self._compare_records(index, schema, fields)
                 await self._advance(copies, index, index.state, schema.reader)
             else:
+                self._client.catalogs.pop(self._prefix, None)  # It may lack this index.
                 await self.finish_cleanups()
                 return
 
@@ -197,21 +223,38 @@ class PrefixIndexes:
     ) -> Index | None:
         """Return the existing index that a view wants, or None if it must build one."""
         own = [index for index in found if index.definitions == definitions]
+        built = [
+            index
+            for index in found
+            if index.state not in (IndexState.BUILDING, IndexState.ENFORCED) and index.definitions
+        ]
+        for index in built:
+            check_keeps_folding(index, definitions)
         # A view without a model leaves the index of a model as it is, or rebuilds it after a loss.
         others = [
             index
-            for index in found
-            if index.state not in (IndexState.BUILDING, IndexState.ENFORCED)
-            and index.definitions
-            and not (schema.model_name and definitions)
+            for index in built
+            if not (schema.model_name and definitions) and not adds_folding(index, definitions)
         ]
         return next(iter(own + others), None)
 
-    async def drop(self, fields: Sequence[object], unique: object) -> bool:
+    async def drop_as_created(
+        self, schema: "Schema[Any]", given: Sequence[str], unique: object, ignore_case: object
+    ) -> bool:
+        return await self.drop(schema.stored_names(given), unique, to_folded(schema, ignore_case))
+
+    async def drop(
+        self, fields: Sequence[object], unique: object, folded: Folded | None = None
+    ) -> bool:
+        """Drop the indexes on some fields. Unless `folded` is None, it must describe them."""
         refuse_in_transaction(self._client, "drop_index")
         names, is_unique = check_fields(fields), _check_flag(unique)
         existed = False
-        while found := (copies := await self._read_copies()).find(names, is_unique):
+        while True:
+            copies = await self._read_copies()
+            found = copies.find(names, is_unique)
+            if not (found := [each for each in found if folded is None or folds(each, folded)]):
+                break
             existed |= await self._remove(copies, found[0])
         await self.finish_cleanups()
         return existed

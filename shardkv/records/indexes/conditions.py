@@ -4,16 +4,17 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from shardkv.errors import InvalidArgument
+from shardkv.protocol.index_fields import LIST_SUFFIX
 from shardkv.util.text import quoted
 
 if TYPE_CHECKING:
     from shardkv.records.fields import ViewField
     from shardkv.records.schema import Schema
 
-OPERATORS: Final = ("in", "gt", "gte", "lt", "lte", "startswith")
+OPERATORS: Final = ("in", "contains", "gt", "gte", "lt", "lte", "startswith")
 FOREIGN_OPERATORS: Final = frozenset(
     {"eq", "ne", "not", "ge", "le", "nin", "between", "range", "isnull", "exists"}
-    | {"exact", "iexact", "contains", "icontains", "istartswith", "endswith", "like", "regex"}
+    | {"exact", "iexact", "icontains", "istartswith", "endswith", "like", "regex"}
 )
 """Operators of other libraries. In plain JSON, they look like the names of nested fields."""
 
@@ -24,6 +25,7 @@ class Conditions(NamedTuple):
     Attributes:
         fields: Every field that it names, by stored name.
         equal: For each of some fields, lists of JSON values. Its value must be in all of the lists.
+            For `__contains`, that value is one item of the field.
         ordered: The field that is not among these, and has a range or decides the order, if any.
         bounds: The operators and JSON values that limit that field.
         order: The field that `order_by` has named, if any.
@@ -47,10 +49,12 @@ class Conditions(NamedTuple):
         comparisons: list[tuple[ViewField, str, object]] = []
         for name, value in given.items():
             field, operator = _parse(schema, name)
-            if operator not in ("", "in"):
+            if operator not in ("", "in", "contains"):
                 comparisons.append((field, operator, value))
                 continue
-            values = _values(name, value) if operator else [value]
+            if operator == "contains":
+                _check_contains(name, value, fields.values())
+            values = _values(name, value) if operator == "in" else [value]
             fields[field.name] = field
             equal[field.name] = (*equal.get(field.name, ()), [*map(field.values.to_json, values)])
         ordered = None if self.ordered in equal else self.ordered
@@ -65,7 +69,7 @@ class Conditions(NamedTuple):
         """Apply the argument of `order_by`."""
         if type(order) is not str or not order.removeprefix("-"):
             raise InvalidArgument(f'order_by takes a field, such as "age" or "-age", not {order!r}')
-        field = schema.field(order.removeprefix("-"))
+        field = _scalar(schema.field(order.removeprefix("-")))
         changed = self._replace(order=field.name, reverse=order.startswith("-"))
         return changed if field.name in self.equal else changed._with_ordered(field)
 
@@ -97,14 +101,35 @@ class Conditions(NamedTuple):
 def _parse(schema: "Schema[Any]", name: str) -> tuple["ViewField", str]:
     """Return the field and the operator of a condition. That of equality is empty."""
     path, _, operator = name.rpartition("__")
+    if path and operator == "contains":
+        return schema.field(path.removesuffix(LIST_SUFFIX) + LIST_SUFFIX), operator
     if path and operator in OPERATORS:
-        return schema.field(path), operator
+        return _scalar(schema.field(path)), operator
     try:
-        return schema.field(name), ""
+        field = schema.field(name)
     except InvalidArgument as error:
         if not path:
             raise
         raise InvalidArgument(f"{error} ({unknown_operator(operator)})") from None
+    return _scalar(field), ""
+
+
+def _scalar(field: "ViewField") -> "ViewField":
+    if field.definition.is_list:
+        name = field.name.removesuffix(LIST_SUFFIX)
+        raise InvalidArgument(
+            f"{quoted(name)} is a list, so an index can only look up one of its items; use "
+            f"{quoted(name + '__contains')} or query.filter(function)"
+        )
+    return field
+
+
+def _check_contains(name: str, value: object, earlier: Iterable["ViewField"]) -> None:
+    if value is None or any(field.definition.is_list for field in earlier):
+        raise InvalidArgument(
+            "an index can look up only one item of one list, and not None; check "
+            f"{quoted(name)} with query.filter(function)"
+        )
 
 
 def _values(name: str, given: object) -> Iterable[object]:

@@ -73,7 +73,7 @@ async def _confirm(
             await asyncio.sleep(policy.next_backoff())
         else:
             holder, key = holders
-            return UniqueViolation(index.fields, key, holder, is_stored=True)
+            return UniqueViolation(index.fields, key, holder, is_stored=True, folded=index.folded)
     return None
 
 

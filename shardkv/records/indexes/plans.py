@@ -6,6 +6,7 @@ I7 refer to the rules in `statemachine/indexes.py`.
 
 import json
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import product
 from math import prod
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -16,7 +17,9 @@ from shardkv.client.txn.ranges import RangeListing, RangeRead
 from shardkv.client.txn.read_write_set import Attempt
 from shardkv.common.types import KeyVersion, Row
 from shardkv.errors import InvalidArgument, NoIndex, NotIndexable
-from shardkv.protocol.index_fields import DESCRIPTIONS, MISFIT, Field, Kind, term_for
+from shardkv.protocol.case_folding import fold_case
+from shardkv.protocol.index_advice import index_arguments
+from shardkv.protocol.index_fields import CONVERTED, DESCRIPTIONS, MISFIT, Field, Kind
 from shardkv.protocol.index_terms import (
     END,
     FALSE,
@@ -116,15 +119,13 @@ class Plan(NamedTuple):
         """Return the entry that a listing would have for a record, if that is in the range."""
         if (document := parse(value)) is None:
             return None
-        entry = self.chosen.entry(key, document, _ANY_TAG)
         low, high = self.start or self.prefix, self.end or _after(self.prefix)
         if other := self.incomparable:  # The range may start with these.
             low = other.end if low == other.start else low
-        return (
-            ListEntry(entry, KeyVersion(0), join_record(key, value))
-            if low <= entry < high
-            else None
-        )
+        for entry in self.chosen.entries(key, document, _ANY_TAG):
+            if low <= entry < high:
+                return ListEntry(entry, KeyVersion(0), join_record(key, value))
+        return None
 
     def check_unsent(self, objection: Objection) -> None:
         """Raise `InvalidArgument` if one of a transaction's own writes is in a range."""
@@ -163,6 +164,9 @@ class Plan(NamedTuple):
 def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> list[Plan]:
     """Choose the shortest index that starts with the equal fields and then has the ordered one.
 
+    A list must be among the equal fields. Only the indexes that ignore case in the fewest of the
+    query's fields are considered, so that neither a length nor a state changes what it means.
+
     Returns:
         At least one range. Their entries follow each other or, if they are sorted, interleave.
 
@@ -178,7 +182,12 @@ def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> lis
         for index in indexes
         if equal.keys() == set(index.fields[:count])
         and (ordered is None or index.fields[count : count + 1] == (ordered,))
+        and not (index.has_list and any(field.is_list for field in index.definitions[count:]))
     ]
+    if len(fitting) > 1:
+        folded = [sorted(conditions.fields.keys() & index.folded) for index in fitting]
+        fewest = min(folded, key=lambda names: (len(names), names))
+        fitting = [index for index, names in zip(fitting, folded, strict=True) if names == fewest]
     fitting.sort(key=lambda each: (not each.definitions, len(each.fields), each.fields))
     for index in fitting:
         if index.state is IndexState.READY and (found := _plans_with(index, conditions)):
@@ -189,14 +198,16 @@ def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> lis
 def _plans_with(index: Index, conditions: Conditions) -> list[Plan]:
     """Return no range if the index could lack a record that matches."""
     fields = [conditions.fields[name] for name in index.fields[: len(conditions.fields)]]
+    if folded := index.folded:
+        fields = [field.folded if field.name in folded else field for field in fields]
     own = tuple([field.definition for field in fields])
     choices: list[list[bytes]] = []
     order = 0
     for at, (field, definition) in enumerate(zip(fields, index.definitions or own, strict=False)):
-        if not field.has_the_terms_of(definition.kind):
+        if not (field.has_the_terms_of(definition) and (index.definitions or definition.is_basic)):
             return []
         if field.name in conditions.equal:
-            choices.append(_terms(field.name, definition.kind, conditions.equal[field.name]))
+            choices.append(_terms(field.name, definition, conditions.equal[field.name]))
             if field.name == conditions.order and len(choices[at]) > 1:
                 _check_sortable(field, definition.kind, choices[order := at])
     if (count := prod(map(len, choices))) > RANGES_MAX:
@@ -216,11 +227,11 @@ def _plans_with(index: Index, conditions: Conditions) -> list[Plan]:
     return found or [Plan(index, fields, True, *nothing, False, False, True, None, (), [])]
 
 
-def _terms(name: str, kind: Kind, choices: Sequence[Sequence[object]]) -> list[bytes]:
+def _terms(name: str, definition: Field, choices: Sequence[Sequence[object]]) -> list[bytes]:
     """Return the distinct terms that all of a field's conditions allow."""
-    terms = {_term(name, kind, value) for value in choices[0]}
+    terms = {_term(name, definition, value) for value in choices[0]}
     for values in choices[1:]:
-        terms &= {_term(name, kind, value) for value in values}
+        terms &= {_term(name, definition, value) for value in values}
     return [*terms]
 
 
@@ -254,7 +265,7 @@ def _plan_with(
             head, low, high = head + terms[at], terms[at], _after(terms[at])
         else:
             for operator, value in conditions.bounds:
-                low, high = _range(field.name, kind, operator, value)
+                low, high = _range(field.name, definition, operator, value)
                 start, end = max(start, low), min(end, high)
                 earlier, objection = objection, _incomparable(field.name, kind, head, low[:1])
                 if earlier and earlier != objection:
@@ -267,7 +278,7 @@ def _plan_with(
         ):
             reason = (
                 f"cannot query {quoted(index.prefix)}, because its index does not know the default "
-                f"of {quoted(field.name)}; {_advice(index.fields, index.is_unique)}"
+                f"of {quoted(field.name)}; {_advice(index.fields, index.is_unique, ())}"
             )
             missing.append(Objection(nulls, _after(nulls), reason, NoIndex))
     first, last = (head + start, head + max(start, end)) if conditions.bounds else (None, None)
@@ -280,28 +291,31 @@ def _plan_with(
     )  # fmt: skip
 
 
-def _term(name: str, kind: Kind, value: object) -> bytes:
-    if (term := term_for(kind, value)) == MISFIT:
+def _term(name: str, definition: Field, value: object) -> bytes:
+    if (term := definition.term_of(value)) == MISFIT:
         raise InvalidArgument(
             f"cannot look up this {type(value).__name__} in the index on {quoted(name)}, which "
-            f"holds {DESCRIPTIONS[kind]}"
+            f"holds {DESCRIPTIONS[definition.kind]}"
         )
     return term
 
 
-def _range(name: str, kind: Kind, operator: str, value: object) -> tuple[bytes, bytes]:
+def _range(name: str, definition: Field, operator: str, value: object) -> tuple[bytes, bytes]:
     """Return the range of the terms that satisfy a comparison. It never includes another type."""
-    text = value.encode(errors="surrogatepass") if isinstance(value, str) else None
+    kind, text = definition.kind, None
+    if isinstance(value, str) and kind not in CONVERTED:
+        folded = fold_case(value) if definition.ignores_case else value
+        text = folded.encode(errors="surrogatepass")
     if text is not None and len(text) > TEXT_BYTES_MAX:
         raise InvalidArgument(
             f"{operator} is limited to {TEXT_BYTES_MAX} bytes, because an index orders text only "
             "by that many"
         )
     if operator == "startswith":
-        if text is None or kind in (Kind.BOOLEAN, Kind.NUMBER, Kind.DATETIME, Kind.TIME):
+        if text is None or kind in (Kind.BOOLEAN, Kind.NUMBER):
             raise InvalidArgument(f"startswith needs text, both in {quoted(name)} and as its value")
         return TEXT + escape(text), _after(TEXT + escape(text))
-    term = _term(name, kind, value)
+    term = _term(name, definition, value)
     lowest, above = (FALSE, NUMBER) if kind is Kind.BOOLEAN else (term[:1], _after(term[:1]))
     if operator in ("gt", "gte"):
         return (_after(term) if operator == "gt" else term), above
@@ -323,10 +337,13 @@ def _after(text: bytes) -> bytes:
 
 
 def _no_index(prefix: bytes, conditions: Conditions, unusable: Sequence[Index]) -> NoIndex:
-    reason, advice = "it has no index for that", _advice([*conditions.fields], False)
+    reason, advice = "it has no index for that", _advice([*conditions.fields], False, ())
     if unusable:
         index = unusable[0]
-        reason, advice = _UNUSABLE[index.state], _advice(index.fields, index.is_unique)
+        reason, advice = (
+            _UNUSABLE[index.state],
+            _advice(index.fields, index.is_unique, index.folded),
+        )
         if index.state is IndexState.READY:
             advice = f"use that model or, if this one is newer, {advice}"
     for path, _, last in [name.rpartition(".") for name in conditions.equal]:
@@ -336,11 +353,9 @@ def _no_index(prefix: bytes, conditions: Conditions, unusable: Sequence[Index]) 
     return NoIndex(f"cannot query {quoted(prefix)} by {names}, because {reason}; {advice}")
 
 
-def _advice(fields: Sequence[str], is_unique: bool) -> str:
-    arguments = [json.dumps(field, ensure_ascii=False) for field in fields]
-    return (
-        f"call create_index({', '.join(arguments + ['unique=True'] * is_unique)}) on the view first"
-    )
+def _advice(fields: Sequence[str], is_unique: bool, folded: Sequence[str]) -> str:
+    arguments = index_arguments(fields, is_unique, folded, partial(json.dumps, ensure_ascii=False))
+    return f"call create_index({arguments}) on the view first"
 
 
 class EntryListing(RangeListing):
@@ -367,7 +382,8 @@ class EntryListing(RangeListing):
             if reason := index.rejection_of(value, document := parse(value)):
                 raise NotIndexable(key, reason)  # as the commit would
             if document is not None:
-                own[index.entry(key, document, _ANY_TAG)] = join_record(key, value)
+                entries = index.entries(key, document, _ANY_TAG)
+                own |= dict.fromkeys(entries, join_record(key, value))
         plan.unsent.extend(own)
         for objection in plan.objections:
             plan.check_unsent(objection)

@@ -38,6 +38,7 @@ class IndexReport(NamedTuple):
         state: An `IndexState`, or `DROPPING`.
         shards: The number of shards that can have its records.
         shards_left: The number of those in which its build or cleanup is unfinished.
+        folded: The fields that ignore case.
         size: The bytes in the keys and values of all of its rows, for one replica.
     """
 
@@ -48,6 +49,7 @@ class IndexReport(NamedTuple):
     state: str
     shards: int
     shards_left: int
+    folded: tuple[str, ...] = ()
     entries: int = 0
     size: int = 0
 
@@ -66,7 +68,7 @@ async def find_indexes(client: IndexClient, start: bytes) -> dict[bytes, IndexRe
         for index in await PrefixIndexes(client, prefix).read():
             found[index.head] = IndexReport(
                 prefix, index.id, index.fields, index.is_unique, index.state.value,
-                shards, unfinished[index.head],
+                shards, unfinished[index.head], index.folded,
             )  # fmt: skip
         for head, left in unfinished.items():
             if head not in found and prefix_of(head) == prefix:

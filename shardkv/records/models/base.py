@@ -51,12 +51,14 @@ class Variant(NamedTuple):
         cls: Its class. This is `object` for any JSON value, and None if only a validator knows it.
         members: Its fields, if it has any.
         values: For a dictionary, the shape of its values.
+        items: For a list, tuple or set, the shapes of its items.
         runs_code: Whether the program's own code sees the whole object and can set its fields.
     """
 
     cls: type | None
     members: Sequence[Member] | None = None
     values: Any = None
+    items: Sequence[Any] = ()
     runs_code: bool = False
 
 
@@ -156,6 +158,11 @@ def unless_rejected(function: Callable[[], Any]) -> Any:
 def _describe(code: Any) -> str:
     name = code if isinstance(code, str) else getattr(code, "__qualname__", type(code).__name__)
     return f"{name}{getattr(getattr(code, '__code__', None), 'co_names', ())}"
+
+
+def default_from(factory: Any) -> Any:
+    """Return the `Member.default` of a field with a default factory."""
+    return factory() if factory in (dict, list, tuple, set, frozenset) else COMPUTED
 
 
 def enum_hook(cls: Any) -> object:

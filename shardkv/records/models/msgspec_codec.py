@@ -14,11 +14,11 @@ from msgspec import inspect
 
 from shardkv.records.comparison import no_json_form
 from shardkv.records.models.base import (
-    COMPUTED,
     REQUIRED,
     Member,
     ModelCodec,
     Variant,
+    default_from,
     enum_hook,
     reachable,
     unusable_model,
@@ -91,6 +91,10 @@ class MsgspecCodec(ModelCodec):
                 yield Variant(shape.cls)
             case inspect.DictType():
                 yield Variant(dict, values=shape.value_type)
+            case inspect.CollectionType():
+                yield Variant(list, items=[shape.item_type])
+            case inspect.TupleType():
+                yield Variant(list, items=shape.item_types)
             case (
                 inspect.StructType(array_like=False)
                 | inspect.DataclassType()
@@ -116,7 +120,7 @@ def _member(owner: Any, field: inspect.Field) -> Member:
     config = getattr(owner.cls, "__struct_config__", None)
     may_be_omitted = not field.required and config is not None and config.omit_defaults
     if field.default_factory is not msgspec.NODEFAULT:
-        default = {} if field.default_factory is dict else COMPUTED
+        default = default_from(field.default_factory)
     elif field.default is not msgspec.NODEFAULT:
         default = field.default
     elif field.required:

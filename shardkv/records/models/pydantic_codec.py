@@ -21,6 +21,7 @@ from shardkv.records.models.base import (
     Member,
     ModelCodec,
     Variant,
+    default_from,
     enum_hook,
     reachable,
     unusable_model,
@@ -37,11 +38,12 @@ _CLASSES: Final[Mapping[str, type]] = {
     **{
         cls.__name__: cls for cls in (bool, int, float, str, bytes, date, datetime, time, timedelta)
     },
-    **dict.fromkeys(("list", "tuple", "set", "frozenset", "deque", "generator", "call"), list),
+    **dict.fromkeys(("deque", "generator", "call"), list),
     "any": object,
     "uuid": UUID,
     "decimal": Decimal,
 }
+_COLLECTIONS: Final = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
 _OPAQUE: Final = ("json", "url", "multi-host-url", "function-plain", "is-instance")
 _NORMALIZING: Final = (
     "to_lower",
@@ -111,6 +113,10 @@ class PydanticCodec(ModelCodec):
         elif kind == "dict":
             values = schema.get("values_schema", core_schema.any_schema())
             yield Variant(dict, values=_Shape(values, shape.config))
+        elif kind in _COLLECTIONS:
+            found = schema.get("items_schema", core_schema.any_schema())
+            items = [_Shape(each, shape.config) for each in (found if kind == "tuple" else [found])]
+            yield Variant(_COLLECTIONS[kind], items=items)
         elif kind == "literal":
             yield from [Variant(type(each)) for each in schema["expected"] if each is not None]
         elif kind in ("enum", "is-instance"):
@@ -156,7 +162,7 @@ class PydanticCodec(ModelCodec):
         )
         default = schema.get("default", REQUIRED)
         if "default_factory" in schema:
-            default = {} if schema["default_factory"] is dict else COMPUTED
+            default = default_from(schema["default_factory"])
         if schema.get("validate_default", config.get("validate_default")) and any(
             each for node in _nodes(schema, self._definitions) for each in _code(node)
         ):

@@ -88,6 +88,19 @@ def test_an_unfinished_build_shows_its_progress_and_how_to_continue(cli, monkeyp
     assert states(cli)[2] == (["team"], "ready")
 
 
+def test_lists_and_ignored_case_are_listed_advised_and_dropped(cli):
+    with pytest.raises(Crash):
+        cli.wait(cli.users.create_index("email", "tags[]", ignore_case="email", progress=crash))
+
+    output = cli.run("indexes")
+    cli.wait(eval(output.err.partition("continue with ")[2], {"kv": cli.kv}))
+
+    assert "email (ignores case), tags[]" in output.out
+    listed = cli.json("indexes")["indexes"][2]
+    assert (listed["state"], listed["ignore_case"]) == ("ready", ["email"])
+    assert cli.json("indexes user/ --drop email --drop tags[] --yes") == {"dropped": True}
+
+
 def test_a_drop_needs_confirmation_and_leaves_the_records(cli, monkeypatch):
     for answer, status in (("", 2), ("n\n", 1), ("y\n", 0)):
         assert len(states(cli)) == 2

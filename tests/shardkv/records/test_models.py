@@ -122,20 +122,20 @@ def test_nan_and_infinity_are_not_stored_as_null(define, number):
 def test_which_fields_can_be_indexed(define):
     address = define("Address", city=str)
     refused = {
-        "price": Decimal | None,
         "photo": bytes,
         "wait": Annotated[timedelta, "note"],
-        "tags": list[str],
-        "ids": set[int],
-        "pair": tuple[int, int],
+        "rows": list[list[int]],
+        "homes": list[address],
         "labels": dict[str, str],
         "address": address | None,
     }
-    model = define("User", email=str | None, role=Literal["a"], extra=Any, **refused)
-    for path in ("email", "role", "address.city", "labels.a", "extra", "extra.a.b"):
+    allowed = {"email": str | None, "role": Literal["a"], "extra": Any, "price": Decimal | None}
+    allowed |= {"tags": list[str], "ids": set[int] | None, "pair": tuple[int, int]}
+    model = define("User", **allowed, **refused)
+    for path in (*allowed, "address.city", "labels.a", "extra.a.b", "extra[]", "tags[]"):
         check_indexable(model, path)
     for path in refused:
-        with pytest.raises(InvalidArgument, match=f"cannot index '{path}': .* is stored as"):
+        with pytest.raises(InvalidArgument, match=f"cannot index '{path}': .* stored as"):
             check_indexable(model, path)
     for path, reason in {
         "emial": "User has no field 'emial'; did you mean 'email'",

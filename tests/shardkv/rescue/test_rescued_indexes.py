@@ -31,7 +31,8 @@ class Indexed(NamedTuple):
 
 def record(number: int, email: int | None = None, size: int = 40) -> dict:
     text = Random(number).randbytes(size).hex()
-    return {"email": number if email is None else email, "team": number % 50, "text": text}
+    email = number if email is None else email
+    return {"email": email, "team": number % 50, "tags": ["All", number % 2], "text": text}
 
 
 @pytest.fixture(scope="module")
@@ -44,6 +45,7 @@ def indexed(tmp_path_factory: pytest.TempPathFactory) -> Indexed:
         users["large"] = record(1000, size=100_000)
         users.create_index("email", unique=True)
         users.create_index("team")
+        users.create_index("tags[]", ignore_case=True)
         users.create_index("gone")
     flush(live, trims_log=True)
     with shardkv.open(live) as kv:
@@ -80,6 +82,7 @@ def check(indexed: Indexed, old: Path, new: Path):
             users["duplicate"] = next(iter(users.values()))
         assert len([*users.where(email__gte=0)]) == kv.count("user/")
         assert len([*users.where(team__gte=0)]) == kv.count("user/")
+        assert len([*users.where(tags__contains="ALL")]) == kv.count("user/")
     assert report.keys == len(found) and not [key for key in lost if "shardkv" in key]
     for key, (value, version) in found.items():
         assert value == indexed.rows[key][0] and version >= indexed.rows[key][1], key
@@ -97,6 +100,7 @@ def test_the_new_store_has_the_indexes(indexed: Indexed, tmp_path: Path) -> None
     with shardkv.open(tmp_path / "new") as kv:
         assert sorted(index[:2] for index in kv.view("user/").indexes()) == [
             (("email",), True),
+            (("tags[]",), False),
             (("team",), False),
             (("text",), False),
         ]

@@ -1,8 +1,9 @@
 """What indexes and appends cost every replica, as estimated by the leader.
 
-A short write may change the entries of dozens of indexes, and an append of one byte makes a replica
-rewrite the whole value, and parse it if it is indexed. The leader adds such work to the weight of a
-command (`weights.py`). No other write parses a large old record (`statemachine/indexes.py`).
+A short write may change the entries of dozens of indexes or of a long list. An append of one byte
+makes a replica rewrite the whole value, and parse it if it is indexed. The leader adds such work to
+the weight of a command (`weights.py`). No other write parses a large old record
+(`statemachine/indexes.py`).
 
 A command is applied in one step, so the leader refuses one whose appends exceed
 `APPENDED_BYTES_MAX`. **Invariant: a refusal never contradicts a result.** It is not recorded, and
@@ -17,10 +18,17 @@ from typing import Final
 from labrpc.errors import Refused
 from raft.disk.overlay import Overlay
 from raft.ports import Reader
-from shardkv.common.limits import APPENDED_BYTES_MAX, INDEXED_APPEND_FACTOR, MIB, VALUE_BYTES_MAX
+from shardkv.common.limits import (
+    APPENDED_BYTES_MAX,
+    INDEX_LIST_ITEMS_MAX,
+    INDEXED_APPEND_FACTOR,
+    MIB,
+    VALUE_BYTES_MAX,
+)
 from shardkv.group.statemachine.idempotency import IdempotencyTable
-from shardkv.group.statemachine.range_delete import ENTRIES_PER_STEP
+from shardkv.group.statemachine.indexes import ENTRIES_PER_STEP
 from shardkv.group.statemachine.rows import ROW_OVERHEAD_BYTES
+from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import (
     Addition,
@@ -36,13 +44,14 @@ from shardkv.protocol.commands import (
     Participant,
     Prepare,
 )
+from shardkv.protocol.indexes import Index
 
 FREE_INDEXES: Final = 4
 """A write to this many indexes costs about two plain ones, which other limits already bound."""
 FREE_WRITES: Final = APPENDED_BYTES_MAX // VALUE_BYTES_MAX
 """Without an index, this many writes cannot exceed the limit, so their keys are not read."""
 WRITTEN_ENTRY_WEIGHT: Final = 96
-"""What a write counts for each further index, in bytes. It replaces an old entry with a new one."""
+"""What a write counts for each further entry, in bytes. It replaces an old one with a new one."""
 DELETED_ENTRY_WEIGHT: Final = 16
 """The same for each entry that a step of a range delete may remove."""
 APPENDED_BYTES_PER_WEIGHT: Final = 64
@@ -79,14 +88,15 @@ def index_weight(machine: StoreMachine, command: ClientRequest, rows: Reader | N
     elif not held.indexes.prefixes:
         return 0
     elif isinstance(command, Mutation | HintedWrite):
-        if command.op is not Op.APPEND and len(held.indexes.by_head) <= FREE_INDEXES:
+        if command.op is not Op.APPEND and not _may_have_many_entries(held):
             return 0
-        writes = (BatchWrite(command.op, command.key),)
+        writes = (BatchWrite(command.op, command.key, command.value or b""),)
     elif isinstance(command, Finish) and command.committed:  # Any locked key may get an append.
         keys = [key for key, id_ in held.txns.write_locks.items() if id_ == command.id]
         writes = tuple([BatchWrite(Op.APPEND, key) for key in keys if held.indexes.covering(key)])
     elif isinstance(command, DeleteRange):
-        entries = command.keys_max * len(held.indexes.overlapping(command.prefix))
+        indexes = held.indexes.overlapping(command.prefix)
+        entries = command.keys_max * _count_entries(indexes, INDEX_LIST_ITEMS_MAX)
         return DELETED_ENTRY_WEIGHT * min(entries, ENTRIES_PER_STEP)
     else:
         return 0
@@ -99,12 +109,12 @@ def _weight_of_writes(
     weight = appended = 0
     for shard, _, writes in parts:
         held = machine.shards[shard]
-        has_many = len(held.indexes.by_head) > FREE_INDEXES
+        has_many = _may_have_many_entries(held)
         sizes: dict[bytes, int] = {}  # of the values that earlier writes have left
         for write in writes:
             key = write.key
             if has_many:
-                count = len(held.indexes.covering(key))
+                count = _changed_entries(held, write, rows)
                 weight += WRITTEN_ENTRY_WEIGHT * max(0, count - FREE_INDEXES)
             if isinstance(write, Addition):
                 sizes[key] = 0
@@ -117,6 +127,26 @@ def _weight_of_writes(
     if appended > APPENDED_BYTES_MAX and rows is not None and _is_new(machine, command, rows):
         raise Refused("INVALID_ARGUMENT", _TOO_MUCH_APPENDED)
     return weight + appended // APPENDED_BYTES_PER_WEIGHT
+
+
+def _may_have_many_entries(held: HeldShard) -> bool:
+    return len(held.indexes.by_head) > FREE_INDEXES or held.indexes.has_lists
+
+
+def _changed_entries(held: HeldShard, write: BatchWrite | Addition, rows: Reader | None) -> int:
+    """Estimate the entries of a record before or after a write, whichever are more."""
+    indexes, items = held.indexes.covering(write.key), INDEX_LIST_ITEMS_MAX
+    if rows is not None and any(index.has_list for index in indexes):
+        old = rows.get(held.data_prefix + write.key) or b""
+        new = b"" if isinstance(write, Addition) else write.value
+        # The commas between the outermost brackets limit the length of every list.
+        commas = [each.count(b",", each.find(b"["), each.rfind(b"]")) for each in (old, new)]
+        items = min(items, max(commas) + 1)
+    return _count_entries(indexes, items)
+
+
+def _count_entries(indexes: Sequence[Index], items: int) -> int:
+    return sum([items if index.has_list else 1 for index in indexes])
 
 
 def _stored_bytes(row_key: bytes, rows: Reader | None) -> int:

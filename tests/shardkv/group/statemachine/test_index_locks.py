@@ -5,10 +5,14 @@ from random import Random
 
 import pytest
 
+from shardkv.common.limits import INDEX_LIST_ITEMS_MAX
 from shardkv.common.types import DONE, LOCKED, Answer, Code
+from shardkv.group.server.admission.index_costs import WRITTEN_ENTRY_WEIGHT, index_weight
+from shardkv.group.statemachine.indexes import ENTRIES_PER_STEP
 from shardkv.protocol import commands as c
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import BatchWrite, Op, Participant
+from shardkv.protocol.index_fields import Field, Kind, Step
 from shardkv.protocol.index_terms import term_of
 from shardkv.protocol.indexes import (
     CATALOG,
@@ -37,6 +41,10 @@ def index_of(number, state=BUILDING, *, is_unique=False):
 
 
 PLAIN, UNIQUE = index_of(1), index_of(2, is_unique=True)
+LIST = Index(
+    PREFIX, b"3" * 16, ("x[]",), False, BUILDING, (Field(Kind.ANY, (Step("x"),), is_list=True),)
+)
+LONGEST = [*range(INDEX_LIST_ITEMS_MAX)]
 
 
 def record(name, x, padding=0, ttl=None):
@@ -191,6 +199,45 @@ def test_i3_a_locked_query_blocks_only_the_writes_that_change_its_result():
 
     assert shard.apply(shard.mutation(record(b"a", 1))) == LOCKED
     assert shard.apply(shard.mutation(record(b"a", 2))).code is Code.OK
+
+
+@pytest.mark.parametrize("padding", [0, LARGE])
+def test_i2_and_i3_cover_every_item_of_a_list(padding):
+    shard = Shard()
+    shard.build(LIST)
+    assert shard.commit(record(b"a", [1, 2, 3], padding)).code is Code.OK
+    assert shard.prepare(1, checks=(no_entry_with(9, LIST),)) == DONE
+
+    assert shard.apply(shard.mutation(record(b"a", [1, 9]))) == LOCKED
+    assert shard.prepare(2, record(b"a", [3, 4, 4])).code is Code.OK
+    assert {*map(LIST.terms_in, shard.locked_entries())} == {*map(term_of, [1, 2, 3, 4])}
+    assert shard.finish(2) == DONE
+    assert [*map(LIST.terms_in, shard.keys(ENTRY))] == [term_of(3), term_of(4)]
+
+
+def test_steps_of_builds_and_range_deletes_end_early_for_long_lists():
+    shard, count = Shard(), ENTRIES_PER_STEP // len(LONGEST)
+    assert shard.commit(*[record(b"%02d" % n, LONGEST) for n in range(count + 1)]).code is Code.OK
+    assert shard.commit(catalog(LIST)).code is Code.OK
+
+    assert [shard.step(LIST), shard.step(LIST)] == [ok(count, 0), ok(1, 1)]
+    assert len(shard.keys(ENTRY)) == ENTRIES_PER_STEP + len(LONGEST)
+    assert shard.apply(c.DeleteRange(*shard.numbers(), PREFIX, b"", None, 100)).details[0] == count
+    assert len(shard.keys(ENTRY)) == len(LONGEST)
+
+
+def test_the_weight_of_a_write_covers_the_old_and_the_new_list():
+    shard = Shard()
+    shard.build(LIST)
+    assert shard.commit(record(b"long", LONGEST)).code is Code.OK
+
+    def entries_counted(write):
+        weight = index_weight(shard.group.machine, shard.mutation(write), shard.group.rows)
+        return weight // WRITTEN_ENTRY_WEIGHT
+
+    assert entries_counted(record(b"new", [1, 2, 3])) == 0
+    assert entries_counted(record(b"new", LONGEST)) > 250
+    assert entries_counted(BatchWrite(Op.DELETE, PREFIX + b"long")) > 250
 
 
 def test_i5_a_build_waits_for_a_locked_record():

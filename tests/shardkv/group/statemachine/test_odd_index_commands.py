@@ -102,9 +102,10 @@ class Shard:
         assert self.steady.copy(S0) == self.restarting.copy(S0)
         for each in self.held.indexes.by_head.values():
             expected = {
-                each.entry(key, document, TAG): key
+                entry: key
                 for key, value in self.rows(each.prefix).items()
                 if (document := parse(value)) is not None
+                for entry in each.entries(key, document, TAG)
             }
             assert self.rows(each.head).items() <= expected.items()
             assert not each.state.has_all_entries or self.rows(each.head) == expected

@@ -123,10 +123,16 @@ def deployments(draw, subject):
     older, newer = models = draw(versions(subject, ordinary))
     count = min(draw(st.sampled_from([1, 1, 2, 3])), len(newer.fields))
     positions = draw(st.permutations(range(count)))
+    # An index has at most one list. Only the first field differs between the versions.
+    lists = [at for at in range(count) if newer.fields[at].type.items]
+    if older.fields and older.fields[0].type.items:
+        lists = sorted({0, *lists})
+    positions = [at for at in positions if at not in lists[1:]]
     indexes = {NEWER: tuple(newer.fields[at] for at in positions)}
     if len(older.fields) == len(newer.fields):
         indexes[OLDER] = tuple(older.fields[at] for at in positions)
-    is_unique, steps = draw(one_in(3)), []
+    has_list = any(field.type.items for fields in indexes.values() for field in fields)
+    is_unique, steps = draw(one_in(3)) and not has_list, []
 
     def write(workers, count):
         for _ in range(draw(st.integers(count // 2, count))):

@@ -22,6 +22,7 @@ LIBRARIES = (*MODEL_LIBRARIES, "json")
 EQUALITY = frozenset({"eq"})
 ORDER = EQUALITY | {"gt", "gte", "lt", "lte", "order_by"}
 TEXT = ORDER | {"startswith"}
+CONTAINS = frozenset({"contains"})
 
 
 @dataclass(frozen=True, repr=False)
@@ -46,6 +47,10 @@ class FieldType:
     """Whether the model reads stored forms that it does not write, and a shard cannot tell."""
     is_found_by_text: bool = False
     """Whether a condition may give a value's stored text instead."""
+    ignores_case: bool = False
+    """Whether indexes of the field are created with `ignore_case`."""
+    items: tuple = ()
+    """For an indexed list, the values that a query looks for."""
 
     def __repr__(self):
         return self.name
@@ -87,9 +92,23 @@ LONG_TEXTS = tuple("a" * 256 + end for end in ("", "a", "b", "c", "d"))
 WORDS = ("ada", "Ada", "", "a", "ad\0", "36", "é", "\uffff", "😀")
 INTEGERS = (36, 0, 1, -1, 9, 2**53, 2**53 + 1)
 FLOATS = (1.5, 0.0, -0.0, 36.0, -1e300, 0.1)
+CASED = ("ada", "Ada", "ADA", "B", "_", "Straße", "STRASSE", "ΣΟΦΟΣ", "σοφος", "İ", "i", "")
+DECIMALS = (*map(Decimal, ("1.10", "1.1", "10", "1E+1", "9", "0.00", "-0", "-1", "-1.5", "-10")),)
+DECIMALS += (Decimal("1E+999999999999999999"), Decimal("-1E-999999"), Decimal(f"1.1{'0' * 40}1"))
 NOT_JSON = (Decimal("1.10"), b"ab", AWARE, UUIDS[0], {7: 1}, {1}, math.nan, SecretStr("key"))
 
+
+def list_of(name, annotation, items, collection=list, **options):
+    """Return the type of an indexed list. Its values share items, and one has an item twice."""
+    values = ((), items[:1], items[:2], (*items[1:], items[1]), items[::-2])
+    foreign = (["36", 36], [None], [[]], "ada", *options.pop("foreign", ()))
+    values = tuple(map(collection, values))
+    return FieldType(name, annotation, values, CONTAINS, foreign=foreign, items=items, **options)
+
+
 UNTYPED = (
+    FieldType("any folded text", Any, CASED, TEXT, odd=(36, *LONG_TEXTS), ignores_case=True),
+    list_of("any list", Any, (1, "1", True, 1.5, "ada", "Ada"), odd=("ada", {"ada": 1}, [[1]])),
     FieldType("any text", Any, (*WORDS, *TIMESTAMPS), TEXT, odd=(36, *LONG_TEXTS)),
     FieldType("any number", Any, (*INTEGERS, *FLOATS, True, False), ORDER, odd=("36", 2**70)),
     FieldType("any scalar", Any, (1, "1", True, 1.0, "", 0), EQUALITY, odd=([1], {"a": 1})),
@@ -104,6 +123,16 @@ TYPED = (
         odd=("ADA", 36, "\ud800", State.OPEN),
         wrong=(36, AWARE),
         validators=(str.lower, salted),
+    ),
+    FieldType(
+        "folded str",
+        str,
+        CASED,
+        TEXT,
+        odd=("ΐ" * 100,),
+        wrong=(36,),
+        validators=(str.lower, salted),
+        ignores_case=True,
     ),
     FieldType("long str", str, (*LONG_TEXTS, "a", "b"), EQUALITY),
     FieldType(
@@ -178,12 +207,23 @@ TYPED = (
     FieldType("Enum", Color, tuple(Color), EQUALITY, odd=("red",), is_found_by_text=True),
     FieldType("StrEnum", State, tuple(State), EQUALITY, odd=("open", "ajar")),
     FieldType("IntEnum", Level, tuple(Level), EQUALITY, odd=(2, 3), foreign=("2",)),
-    FieldType("Decimal", Decimal, (Decimal("1.10"), Decimal("1.1"), Decimal(10), Decimal(9))),
+    FieldType(
+        "Decimal",
+        Decimal,
+        DECIMALS,
+        ORDER,
+        odd=(10, -1, Decimal("Infinity"), Decimal("-Infinity"), Decimal("NaN")),
+        foreign=(10, 1.1, 10**30, "1_0", " 9", "+.11e1", "NaN", "Infinity"),
+        wrong=("1.1", 1.1),
+    ),
     FieldType("timedelta", timedelta, (timedelta(9), timedelta(10), timedelta(seconds=-0.5))),
     FieldType("bytes", bytes, (b"ab", b"", b"z"), odd=(b"\x89PNG", "ab")),
-    FieldType("list", list[int], ([], [1], [1, 2]), odd=((1, 2), ["1"])),
-    FieldType("tuple", tuple[int, ...], ((), (1, 2)), odd=([1, 2],)),
-    FieldType("set", set[int], (set(), {1, 2}), odd=([1, 1],)),
+    list_of("list", list[int], INTEGERS, odd=((1, 2), ["1"]), wrong=("36",), validators=(sorted,)),
+    list_of("tuple", tuple[Decimal, ...], DECIMALS, tuple, odd=([1, 2],), foreign=([1.1],)),
+    list_of("set", set[str], WORDS, set, odd=(["a", "a"],), foreign=(["a", "a"],)),
+    list_of("frozenset", frozenset[datetime], INSTANTS, frozenset, foreign=([*TIMESTAMPS],)),
+    list_of("folded list", list[str | None], CASED, odd=([None, "Ada"],), ignores_case=True),
+    FieldType("pair", tuple[int, str], ((1, "a"), (2, "1")), CONTAINS, items=(1, 2, "a", "1")),
     FieldType("dict", dict[int, str], ({}, {7: "a"}), odd=({"7": "a"}, {7: "a", "7": "b"})),
     FieldType("untyped dict", dict[str, Any], ({"a": [1]},), odd=tuple({"a": v} for v in NOT_JSON)),
 )

@@ -60,6 +60,14 @@ class Field:
             record = record.get(name) if isinstance(record, dict) else getattr(record, name, None)
         return record
 
+    def compared(self, value):
+        """Return a value of this field, or an operand for it, as Python must compare it."""
+        if not self.type.ignores_case:
+            return value
+        if isinstance(value, list):
+            return [*map(self.compared, value)]
+        return value.casefold() if isinstance(value, str) else value
+
     def assign(self, record, value):
         """Set the field without validation, unless the record lacks the part that holds it."""
         is_dict = isinstance(record, dict)
@@ -238,7 +246,9 @@ def successors(model, field, ordinary):
         changes["type"] = [
             replace(field, type=other, default=(), validator=None)
             for other in field_types(model.library)
-            if other.supports and other != field.type
+            if other.supports
+            and other != field.type
+            and other.ignores_case == field.type.ignores_case
         ]
     return {kind: results for kind, results in changes.items() if results}
 

@@ -62,6 +62,7 @@ OPERATORS = {
         lambda values: st.lists(values, max_size=3),
         like="eq",
     ),
+    "contains": Operator(comparison(lambda items, item: any(equals(i, item) for i in items))),
     "gt": Operator(comparison(operator.gt)),
     "gte": Operator(comparison(operator.ge)),
     "lt": Operator(comparison(operator.lt)),
@@ -69,6 +70,7 @@ OPERATORS = {
     "startswith": Operator(comparison(str.startswith), prefixes),
 }
 LAST_CONDITIONS = ((), *((name,) for name in OPERATORS), ("gte", "lt"), ("gt", "lte"), ("in", "in"))
+LAST_CONDITIONS += (("contains", "contains"),)
 """The operators that a query can apply to the field that follows its equal fields."""
 
 
@@ -146,7 +148,7 @@ class Condition:
     def holds(self, record):
         value = contents(self.field.of(record))
         operand = self.operand if self.operator == "in" else contents(self.operand)
-        return OPERATORS[self.operator].holds(value, operand)
+        return OPERATORS[self.operator].holds(*map(self.field.compared, (value, operand)))
 
 
 @dataclass(frozen=True)
@@ -223,13 +225,15 @@ class Query:
     def _rank(self, record):
         """Return a record's sort key. None comes first, and ties may come in any order."""
         value = self.order.of(record) if self.order else None
-        return () if value is None else (contents(value),)
+        return () if value is None else (self.order.compared(contents(value)),)
 
 
 @st.composite
 def conditions(draw, field, name, seen, ordinary):
     like = OPERATORS[name].like or name
     values = [value for value in (*seen, *field.values) if value is not None or like == "eq"]
+    if name == "contains" and field.type.items:
+        values = field.type.items
     if not ordinary and draw(one_in(4)):
         unusual = (*field.type.wrong * 4, *field.type.odd, *STRANGERS)
         # The stored text of a value stands for that value, so Python's `==` does not apply to it.
@@ -254,15 +258,27 @@ def queries(draw, index, written, ordinary):
 
     def is_allowed(*names):
         needed = [OPERATORS[name].like or name if name in OPERATORS else name for name in names]
-        return not ordinary or last.type.supports.issuperset(needed)
+        is_supported = last.type.supports.issuperset(needed) and needed.count("contains") < 2
+        return is_supported or not ordinary
 
-    *equal, last = index[: draw(st.integers(1, len(index)))]
+    lists = [at for at, field in enumerate(index, 1) if field.type.items]
+    shortest = 1 if not ordinary and draw(one_in(4)) else max(lists, default=1)
+    *equal, last = index[: draw(st.integers(shortest, len(index)))]
     names = draw(st.sampled_from([names for names in LAST_CONDITIONS if is_allowed(*names)]))
-    may_order = "eq" not in names and not (ordinary and "in" in names) and is_allowed("order_by")
+    if last.type.items and not draw(one_in(6)):
+        names = ("contains",)
+    may_order = (
+        not {"eq", "contains"} & {*names}
+        and not (ordinary and "in" in names)
+        and is_allowed("order_by")
+    )
     is_ordered = may_order and (not names or draw(st.booleans()))
     if not names and not is_ordered:
-        names = ("eq",)
-    drawn = [condition(field, draw(st.sampled_from(["eq", "in"]))) for field in equal]
+        names = ("contains",) if last.type.items else ("eq",)
+    drawn = [
+        condition(field, "contains" if field.type.items else draw(st.sampled_from(["eq", "in"])))
+        for field in equal
+    ]
     drawn += [condition(last, name) for name in names]
     excluded = Condition(last, "eq", draw(st.sampled_from(last.values)))
     reader = draw(st.sampled_from(list(READERS)))

@@ -32,7 +32,7 @@ REFUSALS = (shardkv.InvalidArgument, shardkv.EncodeError, shardkv.DecodeError)
 
 
 def collide(index, first, second):
-    values = [[contents(f.of(record)) for f in index.fields] for record in (first, second)]
+    values = [[f.compared(contents(f.of(each))) for f in index.fields] for each in (first, second)]
     return None not in values[0] and values[0] == values[1]
 
 
@@ -145,10 +145,14 @@ class Run:
     async def create_index(self, step):
         view, model = self.views[step.worker], self.models[step.worker]
         names = [step.spelling(model, field) for field in step.fields]
+        pairs = [*zip(names, step.fields, strict=True)]
+        folded = [name for name, field in pairs if field.type.ignores_case]
+        # Only a model can declare a list.
+        names = [name + "[]" * (f.type.name == "any list") for name, f in pairs]
         for is_repaired in (False, True):
             with self.refusable():
                 try:
-                    await done(view.create_index(*names, unique=step.is_unique))
+                    await done(view.create_index(*names, unique=step.is_unique, ignore_case=folded))
                 except shardkv.UniqueViolation as violation:
                     assert not self.is_ordinary or await self.duplicates(step), violation
                 else:
