@@ -28,13 +28,16 @@ _HELD_LOCK: Final = (
     *("put", "append", "delete", "add", "batch", "txn", "transact", "files"),
 )
 _VIEW: Final = (
-    *("get", "put", "delete", "remaining", "expire", "persist"),
+    *("get", "get_row", "put", "delete", "remaining", "expire", "persist"),
     *("put_if_absent", "setdefault", "pop", "modify", "within"),
     *("get_many", "put_many", "delete_many", "clear", "keys", "items", "values", "scan"),
     *("list_page", "watch"),
-    *("create_index", "drop_index", "indexes", "where"),
+    *("create_index", "drop_index", "indexes", "where", "migrate"),
 )
-_QUERY: Final = ("order_by", "first", "items", "keys", "values", "list_page")
+_QUERY: Final = (
+    *("where", "filter", "order_by", "first", "count", "items", "keys", "values", "list_page"),
+    *("delete", "claim"),
+)
 _CACHE: Final = ("get", "put", "delete", "hits", "misses")
 _FILES: Final = ("open", "stat", "list", "delete")
 _FILE_READER: Final = ("info", "size", "read", "seek", "tell", "close")

@@ -2,9 +2,9 @@
 
 **Invariant: a record is changed only in the state from which the change was derived.** A listing
 returns each record with its version, and the write is conditional on that version. A put keeps the
-TTL. The writes of a batch succeed or fail one by one (`client/bulk.py`). If another client wrote
-the record first, a claim skips it. A delete or a migration decides again in a transaction, on the
-record as it is then.
+TTL. The writes of a batch succeed or fail one by one (`shardkv/client/bulk.py`). If another client
+wrote the record first, a claim skips it. A delete or a migration decides again in a transaction, on
+the record as it is then.
 
 Both kinds of view run this, by the rules in `inline.py`.
 """
