@@ -32,7 +32,7 @@ _VIEW: Final = (
     *("put_if_absent", "setdefault", "pop", "modify", "within"),
     *("get_many", "put_many", "delete_many", "clear", "keys", "items", "values", "scan"),
     *("list_page", "watch"),
-    *("create_index", "drop_index", "indexes", "where", "migrate"),
+    *("create_index", "drop_index", "indexes", "where", "migrate", "import_file"),
 )
 _QUERY: Final = (
     *("where", "filter", "order_by", "first", "count", "items", "keys", "values", "list_page"),

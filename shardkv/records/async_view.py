@@ -14,6 +14,7 @@ from collections.abc import (
 )
 from copy import deepcopy
 from datetime import timedelta
+from os import PathLike
 from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
 
 from shardkv.client.txn.joined import refuse_older_iterator
@@ -401,6 +402,34 @@ class View[V]:
         """
         encoded = self._schema.encode_all(values, joined(self._store, is_read=False))
         await self._store.put_many(encoded, ttl=self._schema.ttl(ttl), timeout=timeout)
+
+    async def import_file(
+        self,
+        /,
+        path: str | PathLike[str],
+        key: str = "id",
+        *,
+        ignore: Iterable[str] = (),
+        progress: Callable[[int], object] | None = None,
+        **layout: Any,
+    ) -> int:
+        """Write each row of a CSV, JSON Lines or JSON file as a record, and return their number.
+
+        All rows are validated first. The writes are not atomic: if one fails, its error has a note
+        that says which rows were written.
+
+        Args:
+            path: The file to read.
+            key: The column or member that holds each record's key.
+            ignore: The columns or members to leave out. Any other that the model lacks is an error.
+            progress: Called with the number of rows written so far, as by `create_index`.
+            layout: `format`, `encoding`, `separator`, `quotes`, `skip_lines` and `keep_last`, as
+                for `Store.import_file`. An error names the one that a file needs.
+
+        Raises:
+            MalformedFile: A row is invalid, or the file is ambiguous. Nothing was written.
+        """
+        return await self._store._import_records(path, self._schema, key, ignore, progress, layout)
 
     async def delete_many(
         self, keys: Iterable[str], *, timeout: float | None = None

@@ -292,6 +292,7 @@ class View[V](MutableMapping[str, V]):
     put_many = blocking(async_view.View.put_many)
     delete_many = blocking(async_view.View.delete_many)
     migrate = blocking(async_view.View.migrate)
+    import_file = blocking(async_view.View.import_file)
     clear = blocking(async_view.View.clear)
     list_page = blocking(async_view.View.list_page)
 

@@ -66,6 +66,7 @@ class InlineStore:
     put, remaining, expire, persist = map(_awaitable, ("put", "remaining", "expire", "persist"))
     get_many, put_many, delete_many = map(_awaitable, ("get_many", "put_many", "delete_many"))
     list_page, count, delete_prefix = map(_awaitable, ("list_page", "count", "delete_prefix"))
+    _import_records = _awaitable("_import_records")
     get_row, delete = map(_awaitable, ("get_row", "delete"))
 
     async def _put_each(self, rows: Iterable[Any], *, timeout: float | None) -> Sequence[Any]:

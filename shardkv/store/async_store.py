@@ -276,6 +276,14 @@ class Store(CompoundMethods):
         )
         return await import_file(self, path, to_bytes(prefix, "prefix"), options)
 
+    async def _import_records(self, *arguments: Any) -> int:
+        """Run `import_records` for a view, whose package is below that of imports."""
+        with fork_safe():
+            from shardkv.transfer.import_export import import_records
+
+        self._refuse_in_transaction("import_file")
+        return await import_records(self, *arguments)
+
     async def export_file(
         self,
         path: str | PathLike[str],

@@ -334,6 +334,7 @@ class Store:
     shards_of = blocking_with_iterables(AsyncStore.shards_of)
 
     import_file = blocking(AsyncStore.import_file)
+    _import_records = blocking(AsyncStore._import_records)
     export_file = blocking(AsyncStore.export_file)
 
     copies = blocking(AsyncStore.copies)

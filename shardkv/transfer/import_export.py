@@ -5,13 +5,15 @@ Files are read and written in a worker thread, so that they do not block the eve
 
 import asyncio
 import os
+import tempfile
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, BinaryIO, Final, Protocol
 
 from labrpc.calls import BULK
 from shardkv.client.engine.priority import prioritized
@@ -21,11 +23,14 @@ from shardkv.common.limits import MIB
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.hinted_handoff import original_of
 from shardkv.protocol.index_advice import describe_keys
+from shardkv.protocol.redis_collections import CollectionSurvey
 from shardkv.recipes.files import Files
 from shardkv.records.indexes.builds import PrefixIndexes
+from shardkv.records.schema import Schema
 from shardkv.transfer.formats.native import FilePart, add_prefix
 from shardkv.transfer.formats.omissions import Omission, is_plain, warnings_for
 from shardkv.transfer.formats.rows import (
+    WHOLE_RECORD,
     ExportResult,
     ImportOptions,
     ImportResult,
@@ -38,13 +43,15 @@ from shardkv.transfer.formats.rows import (
 from shardkv.transfer.formats.source import Source, open_rereadable
 from shardkv.transfer.formats.writers import FORMAT_OF_SUFFIX, WRITERS, check_format
 from shardkv.transfer.import_pacing import ImportPacer
+from shardkv.transfer.record_import import stage_records, staged_records
 from shardkv.transfer.row_export import FileSource, RowExporter, with_ttls
 from shardkv.transfer.row_import import INCOMPLETE, ImportStore, RowImporter
 from shardkv.util.output_files import NewFile, Output, is_stream, open_output
-from shardkv.util.text import quoted, shown
+from shardkv.util.text import quoted, shown, shown_path
 
 BATCH_ROWS: Final = 1_024
 BATCH_BYTES: Final = 8 * MIB
+_VIEW_OPTIONS: Final = ("format", "encoding", "separator", "quotes", "skip_lines", "keep_last")
 
 
 class BulkStore(ImportStore, Protocol):
@@ -270,33 +277,78 @@ async def export_file(
     )
 
 
-async def import_file(
-    store: BulkStore, path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
-) -> ImportResult:
-    """Implement `AsyncStore.import_file`."""
+@asynccontextmanager
+async def _validated[T](
+    path: str | os.PathLike[str], options: ImportOptions, validate: Callable[[BinaryIO], T]
+) -> AsyncIterator[T]:
+    """Open a file, and yield what `validate` returns for it in a worker thread."""
     for option in ("format", "encoding", "separator", "key_field", "value_field", "ttl_field"):
         _check_text(option, getattr(options, option))
     if (lines := options.skip_lines) is not None and (type(lines) is not int or lines < 0):
         raise InvalidArgument(f"skip_lines must be a number of lines, not {lines!r:.40}")
     name = os.fspath(path)
-    options = replace(options, spell=as_keyword)
     with ExitStack() as stack:
         file = await asyncio.to_thread(stack.enter_context, open_rereadable(name))
         try:
-            source = await asyncio.to_thread(Source, file, name, prefix, options)
+            result = await asyncio.to_thread(validate, file)
         except MalformedFile as error:
-            error.args = (f"{shown(name)}: {error}; nothing was written",)
+            error.args = (f"{shown_path(name)}: {error}; nothing was written",)
             raise
-        writer = await prepare_import(store, source, prefix, options)
-        importer = Importer(store, writer)
-        try:
-            await importer.write_all(source)
-        except (ShardKVError, OSError) as error:
-            error.add_note(f"import incomplete: {importer.progress()}")
-            raise
+        yield result
+
+
+async def _write_or_report(importer: Importer, rows: Iterable[Record | FilePart]) -> None:
+    try:
+        await importer.write_all(rows)
+    except (ShardKVError, OSError) as error:
+        error.add_note(f"import incomplete: {importer.progress()}")
+        raise
+
+
+async def import_file(
+    store: BulkStore, path: str | os.PathLike[str], prefix: bytes, options: ImportOptions
+) -> ImportResult:
+    """Implement `AsyncStore.import_file`."""
+    name, options = os.fspath(path), replace(options, spell=as_keyword)
+    async with _validated(path, options, lambda file: Source(file, name, prefix, options)) as rows:
+        writer = await prepare_import(store, rows, prefix, options)
+        await _write_or_report(importer := Importer(store, writer), rows)
     for message in warnings_for(writer.omitted):
         warnings.warn(f"{shown(name)}: {message}", stacklevel=3)
     if writer.incomplete:
         keys = describe_keys(writer.incomplete)
         raise InvalidArgument(f"{shown(name)}: imported all but {keys}: {INCOMPLETE}")
     return ImportResult(importer.rows - writer.skipped_rows, importer.size)
+
+
+async def import_records(
+    store: BulkStore,
+    path: str | os.PathLike[str],
+    schema: Schema[Any],
+    key: str,
+    ignore: Iterable[str],
+    progress: Callable[[int], object] | None,
+    layout: dict[str, Any],
+) -> int:
+    """Implement `View.import_file`."""
+    if unknown := layout.keys() - _VIEW_OPTIONS:
+        raise TypeError(f"import_file() got an unexpected keyword argument {min(unknown)!r}")
+    if not (isinstance(key, str) and key):
+        raise InvalidArgument(f"key must name a column or field, not {key!r:.40}")
+    options = ImportOptions(key_field=key, value_field=WHOLE_RECORD, spell=_for_view, **layout)
+    ignored = {ignore} if isinstance(ignore, str) else set(ignore)
+
+    def advance(_: int) -> None:
+        if progress is not None:
+            progress(importer.rows)
+
+    importer = Importer(store, RowImporter(store, b"", CollectionSurvey()), advance)
+    with tempfile.TemporaryFile() as staged:
+        stage = partial(stage_records, os.fspath(path), options, schema, ignored, staged)
+        async with _validated(path, options, stage):
+            await _write_or_report(importer, staged_records(staged, schema.ttl(...)))
+    return importer.rows
+
+
+def _for_view(name: str, value: int | str) -> str:
+    return as_keyword(name.removesuffix("_field"), value)

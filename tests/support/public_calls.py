@@ -200,7 +200,7 @@ async def arguments_for(kv, call, directory):
 
     path = directory / f"{next(_unique)}.{'csv' if 'import' in call.member else 'shardkv'}"
     if "import" in call.member:
-        path.write_text("key,value\nimported,1\nother,2\n")
+        path.write_text(f"{'id' if is_view else 'key'},value\nimported,1\nother,2\n")
     known = {
         "key": key,
         "keys": [key],

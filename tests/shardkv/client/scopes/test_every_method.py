@@ -41,7 +41,7 @@ WRITES = names(
     store="put put_many append add delete delete_many delete_prefix delete_range batch txn merge"
     " transact expire persist import_file",
     view="put put_many put_if_absent setdefault pop popitem modify update delete delete_many clear"
-    " expire persist create_index drop_index migrate __setitem__ __delitem__",
+    " expire persist create_index drop_index migrate import_file __setitem__ __delitem__",
     query="delete claim",
     files="open delete",
     writer="close",
@@ -52,7 +52,7 @@ WRITES = names(
 REFUSED = names(
     store="list_page remaining get_with_ttl holder copies with_copies usage export_file import_file"
     " delete_prefix delete_range renew wait_for_replicas watch cache lock",
-    view="clear list_page remaining watch create_index drop_index indexes migrate",
+    view="clear list_page remaining watch create_index drop_index indexes migrate import_file",
     writer="write close",
     lease="put delete",
 )
