@@ -9,8 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from bench.measuring import commit_of
-
 ROOT: Final = Path(__file__).parents[1]
 ETCD_PROGRAM: Final = os.environ.get("BENCH_ETCD") or "etcd"
 ETCD_CLIENT: Final = "aetcd==1.0.0"
@@ -58,6 +56,8 @@ class Build:
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise BenchmarkError(f"cannot import shardkv in {venv}; install it:\n{done.stderr}")
+        from bench.measuring import commit_of  # It needs shardkv, which etcd's workers lack.
+
         about = json.loads(done.stdout)
         source, interpreter = Path(about.pop("source")), about.pop("interpreter")
         about["commit"] = "" if "site-packages" in source.parts else commit_of(source)

@@ -48,8 +48,9 @@ class User:
 
 @dataclass
 class Ticket:
-    due: int
-    worker: str | None = None
+    number: int
+    visible_at: float
+    attempts: int = 0
 
 
 class Dataset:

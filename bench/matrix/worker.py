@@ -6,14 +6,13 @@ and answers each call with a line. A job that fails ends the process with a trac
 
 import contextlib
 import gc
-import importlib
 import json
 import os
 import sys
 import time
 from typing import Any
 
-from bench.matrix.clients.base import Client, RedisClient
+from bench.matrix.clients.base import Client, RedisClient, connect
 from bench.matrix.dataset import Dataset, Size
 from bench.matrix.job import Steps, Timed, Unsupported
 from bench.matrix.jobs import REDIS_JOBS, STORE_JOBS
@@ -71,9 +70,8 @@ class Runner:
 def main() -> None:
     settings: dict[str, Any] = json.loads(sys.stdin.readline())
     os.chdir(settings["directory"])
-    module, _, name = settings["client"].rpartition(".")
-    connect = getattr(importlib.import_module(f"bench.matrix.clients.{module}"), name)
-    runner = Runner(connect(*settings["arguments"]), Dataset(Size(*settings["size"])))
+    client = connect(settings["client"], settings["arguments"])
+    runner = Runner(client, Dataset(Size(*settings["size"])))
     for line in sys.stdin:
         method, *arguments = json.loads(line)
         print(json.dumps(getattr(runner, method)(*arguments)), flush=True)

@@ -42,10 +42,11 @@ def matrix(found: Found) -> Section:
     yield (
         "- **etcd** has three members, like shardkv's cluster, and is called at its leader through "
         "generated gRPC stubs.\n  Bulk jobs pipeline transactions of 128 operations. The client "
-        "maintains indexes, with a copy of the record in each entry.\n"
+        "maintains indexes, with a copy of the record in each entry.\n  A migration compares each "
+        "record's revision, and a queue's keys start with the time at which the job is visible.\n"
         "- **sqlite3** has `WITHOUT ROWID` tables, `journal_mode=WAL` and `synchronous=FULL`. "
         "Records are JSON with expression\n  indexes, and asyncio calls go to a thread, as in "
-        "aiosqlite.\n"
+        "aiosqlite. A migration and a claim are each one `UPDATE`.\n"
         "- **Redis** is one server with `appendfsync always` and no replicas, whereas the gateway "
         "has three nodes behind it.\n"
     )

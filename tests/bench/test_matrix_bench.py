@@ -46,7 +46,8 @@ def test_a_tiny_run_measures_every_job(
 
     (run,) = json.loads(out.read_text())["runs"]
     missing = [job.name for job in PEERS[STORES[store].peer].jobs if job.name not in run["rows"]]
-    assert all(name.startswith(("HTTP", "gRPC")) for name in missing)
+    needs_processes = ("records: queue, 8",) if store == "embedded" else ()
+    assert all(name.startswith(("HTTP", "gRPC", *needs_processes)) for name in missing)
     assert not missing or STORES[store].peer == "sqlite3"
 
 

@@ -6,6 +6,7 @@ shardkv except in `ours.py`, because etcd's client has its own virtualenv.
 
 import asyncio
 import contextlib
+import csv
 import importlib
 import resource
 import subprocess
@@ -27,6 +28,11 @@ TIMEOUT_SECONDS: Final = 120
 class Client:
     """The part of a client that the worker uses."""
 
+    recipe: tuple[str, Sequence[object]]
+    """The arguments with which `connect` makes another such client."""
+    helpers_cpu_seconds = 0.0
+    """The CPU time that other processes have reported for a job's work."""
+
     def own_servers(self) -> list[int]:
         """Return the IDs of the running processes that this client has started."""
         return []
@@ -34,10 +40,18 @@ class Client:
     def exited_cpu_seconds(self) -> float:
         """Return the CPU time of the processes that this client started and that have exited."""
         usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return usage.ru_utime + usage.ru_stime
+        return usage.ru_utime + usage.ru_stime + self.helpers_cpu_seconds
 
     def close(self) -> None:
         """Close the store, and wait for the client's own servers to exit."""
+
+
+def connect(name: str, arguments: Sequence[object]) -> Any:
+    """Create a client, given its module and class in this package."""
+    module, _, cls = name.rpartition(".")
+    client = getattr(importlib.import_module(f"bench.matrix.clients.{module}"), cls)(*arguments)
+    client.recipe = name, arguments
+    return client
 
 
 class RedisClient(Client):
@@ -70,8 +84,32 @@ class Table(ABC):
     def put_many(self, users: Mapping[str, User]) -> None:
         """Write records whose keys are new."""
 
+    def import_file(self, path: Path) -> None:
+        """Validate all rows of a CSV file, and then write them as new records."""
+        users: dict[str, User] = {}
+        with path.open(newline="") as file:
+            for row in csv.DictReader(file):
+                if (key := row.pop("id")) in users:
+                    raise ValueError(f"the key {key} is a duplicate")
+                users[key] = User(
+                    row["email"],
+                    int(row["team"]),
+                    int(row["region"]),
+                    row["name"],
+                    {"True": True, "False": False}[row["active"]],
+                )
+        self.put_many(users)
+
+    @abstractmethod
+    def deactivate_all(self) -> int:
+        """Rewrite every record without losing a concurrent update, and return their number."""
+
     @abstractmethod
     def put(self, key: str, user: User) -> None: ...
+
+    @abstractmethod
+    def rename(self, key: str, name: str) -> None:
+        """Read a record with its version, and write it back if that version is still current."""
 
     @abstractmethod
     def get(self, key: str) -> User: ...
@@ -83,6 +121,13 @@ class Table(ABC):
     def query(self, field: str, value: str | int) -> list[User]: ...
 
     @abstractmethod
+    def query_any(self, field: str, values: Sequence[str]) -> list[User]: ...
+
+    @abstractmethod
+    def delete_where(self, field: str, value: int) -> int:
+        """Delete each matching record if it still matches, and return their number."""
+
+    @abstractmethod
     def count(self, field: str, value: str | int) -> int: ...
 
     @abstractmethod
@@ -91,14 +136,20 @@ class Table(ABC):
 
 
 class Queue(ABC):
-    """Tickets that several threads assign to workers. Both methods return the ticket's `due`."""
+    """Tickets that several processes claim. One returns to the queue unless it is finished."""
 
     @abstractmethod
-    def take_first(self, worker: str) -> int: ...
+    def create(self, tickets: Mapping[str, Ticket]) -> None: ...
 
-    def take_early(self, worker: str) -> int:
-        """Take one of the first few free tickets, as `SKIP LOCKED` does in SQL."""
-        return self.take_first(worker)
+    @abstractmethod
+    def claim(self, now: float, until: float) -> tuple[str, Ticket] | None:
+        """Hide one of the first visible tickets and count the attempt. None means to try again."""
+
+    @abstractmethod
+    def finish(self, key: str) -> None: ...
+
+    @abstractmethod
+    def size(self) -> int: ...
 
 
 class StoreClient(Client, ABC):
@@ -106,6 +157,7 @@ class StoreClient(Client, ABC):
 
     import_code: str
     """A Python program that imports the client library."""
+    admits_several_processes = True
 
     @abstractmethod
     def put(self, key: str, value: bytes) -> None: ...
@@ -171,9 +223,11 @@ class StoreClient(Client, ABC):
     @abstractmethod
     def table(self, name: str) -> Table: ...
 
+    def require_record_calls(self) -> None:
+        """Raise `Unsupported` for a baseline that predates `migrate`, `claim` and their like."""
+
     @abstractmethod
-    def queue(self, name: str, tickets: Mapping[str, Ticket]) -> Queue:
-        """Create a queue that holds the tickets."""
+    def queue(self, name: str) -> Queue: ...
 
     @abstractmethod
     def for_asyncio(self, runner: asyncio.Runner) -> AbstractContextManager[AsyncCalls]:

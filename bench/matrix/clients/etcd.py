@@ -30,7 +30,6 @@ from bench.matrix.clients.base import (
 )
 from bench.matrix.clients.etcd_calls import EtcdCalls, bounds, delete, put, unchanged
 from bench.matrix.clients.etcd_records import EtcdQueue, EtcdTable
-from bench.matrix.dataset import Ticket
 from bench.matrix.job import expect
 
 MEMBERS: Final = 3
@@ -135,8 +134,8 @@ class Etcd(StoreClient):
     def table(self, name: str) -> Table:
         return self._tables.setdefault(name, EtcdTable(self._calls, name))
 
-    def queue(self, name: str, tickets: Mapping[str, Ticket]) -> Queue:
-        return EtcdQueue(self._calls, name, tickets)
+    def queue(self, name: str) -> Queue:
+        return EtcdQueue(self._calls, name)
 
     @contextlib.contextmanager
     def for_asyncio(self, runner: asyncio.Runner) -> Iterator[AsyncCalls]:

@@ -2,18 +2,33 @@
 
 import itertools
 import json
-from collections.abc import Mapping
+import random
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from aetcd.rpc import rpc_pb2
 
 from bench.matrix.clients.base import Queue, Table
-from bench.matrix.clients.etcd_calls import EtcdCalls, Fields, batch_size, delete, put, unchanged
-from bench.matrix.dataset import Ticket, User, record_key
+from bench.matrix.clients.etcd_calls import (
+    EtcdCalls,
+    Fields,
+    batch_size,
+    bounds,
+    delete,
+    put,
+    unchanged,
+)
+from bench.matrix.dataset import Ticket, User
 from bench.matrix.job import expect
 
-QUEUE_WINDOW: Final = 500
-"""How many tickets a worker's query covers. etcd counts all keys in a range, despite a limit."""
+QUEUE_WINDOW_SECONDS: Final = 1000
+"""The span of a worker's query, in which a ticket is due every second. A run stays within it.
+
+etcd counts all keys in a range despite a limit, so a query for the whole queue would be slow.
+"""
+CANDIDATES: Final = 8
+"""Workers choose among the first tickets at random, so that they seldom choose the same."""
 
 
 class EtcdTable(Table):
@@ -44,6 +59,30 @@ class EtcdTable(Table):
         )
         expect({reply.succeeded for reply in replies}, {True})
 
+    def deactivate_all(self) -> int:
+        def rewrite(row: Any) -> list[Fields]:
+            return self._writes(row.key.decode(), replace(_decode(row), active=False))
+
+        return self._change(self._calls.range(self._prefix).kvs, rewrite)
+
+    def _change(self, rows: Sequence[Any], operations: Callable[[Any], list[Fields]]) -> int:
+        """Run the operations of each row, on the condition that it has not changed."""
+        size = batch_size(rows[0].value) // (1 + len(self._is_unique))
+        replies = self._calls.pipelined(
+            (
+                [unchanged(row.key.decode(), row) for row in part],
+                [operation for row in part for operation in operations(row)],
+            )
+            for part in itertools.batched(rows, size, strict=False)
+        )
+        expect({reply.succeeded for reply in replies}, {True})
+        return len(rows)
+
+    def rename(self, key: str, name: str) -> None:
+        old = self._calls.row(key := self._prefix + key)
+        writes = self._writes(key, replace(_decode(old), name=name))
+        expect(self._calls.transact([unchanged(key, old)], writes), True)
+
     def put(self, key: str, user: User) -> None:
         """Read the old record, as a general client must. No job changes an indexed field."""
         key = self._prefix + key
@@ -62,6 +101,21 @@ class EtcdTable(Table):
 
     def query(self, field: str, value: str | int) -> list[User]:
         return [_decode(row) for row in self._calls.range(self._matches(field, value)).kvs]
+
+    def query_any(self, field: str, values: Sequence[str]) -> list[User]:
+        ranges = ({"request_range": bounds(self._matches(field, value))} for value in values)
+        (reply,) = self._calls.batched(ranges)
+        return [_decode(row) for each in reply.responses for row in each.response_range.kvs]
+
+    def delete_where(self, field: str, value: int) -> int:
+        """An entry is written with its record, so checking the entry suffices."""
+        matches = self._matches(field, value)
+
+        def deletes(entry: Any) -> list[Fields]:
+            key = self._prefix + entry.key.decode().removeprefix(matches)
+            return [delete(copy) for copy in self._copies(key, _decode(entry))]
+
+        return self._change(self._calls.range(matches).kvs, deletes)
 
     def count(self, field: str, value: str | int) -> int:
         return self._calls.count(self._matches(field, value))
@@ -90,24 +144,33 @@ class EtcdTable(Table):
 
 
 class EtcdQueue(Queue):
-    """A worker takes a ticket by moving it from `NAME/free/` to its own prefix."""
+    """A ticket's key starts with the time at which it is visible, so a claim moves it."""
 
-    def __init__(self, calls: EtcdCalls, name: str, tickets: Mapping[str, Ticket]) -> None:
+    def __init__(self, calls: EtcdCalls, name: str) -> None:
         self._calls = calls
-        self._name = name
-        free = f"{name}/free/"
-        calls.put_many({free + record_key(one.due): _encode(one) for one in tickets.values()})
-        end = free + record_key(QUEUE_WINDOW)
-        self._first = rpc_pb2.RangeRequest(key=free.encode(), range_end=end.encode(), limit=1)
+        self._prefix = f"{name}/"
 
-    def take_first(self, worker: str) -> int:
-        while True:
-            (row,) = self._calls.kv.Range(self._first).kvs
-            key = row.key.decode()
-            due = key.rpartition("/")[2]
-            move = [delete(key), put(f"{self._name}/{worker}/{due}", row.value)]
-            if self._calls.transact([unchanged(key, row)], move):
-                return int(due)
+    def create(self, tickets: Mapping[str, Ticket]) -> None:
+        self._calls.put_many({self._key(ticket): _encode(ticket) for ticket in tickets.values()})
+
+    def claim(self, now: float, until: float) -> tuple[str, Ticket] | None:
+        end = self._key(Ticket(0, min(now, QUEUE_WINDOW_SECONDS))).encode()
+        first = rpc_pb2.RangeRequest(key=self._prefix.encode(), range_end=end, limit=CANDIDATES)
+        row = random.choice(self._calls.kv.Range(first).kvs)
+        old, key = Ticket(**json.loads(row.value)), row.key.decode()
+        ticket = Ticket(old.number, until, old.attempts + 1)
+        move = [delete(key), put(self._key(ticket), _encode(ticket))]
+        is_ours = self._calls.transact([unchanged(key, row)], move)
+        return (self._key(ticket), ticket) if is_ours else None
+
+    def finish(self, key: str) -> None:
+        self._calls.kv.DeleteRange(rpc_pb2.DeleteRangeRequest(key=key.encode()))
+
+    def size(self) -> int:
+        return self._calls.count(self._prefix)
+
+    def _key(self, ticket: Ticket) -> str:
+        return f"{self._prefix}{ticket.visible_at:017.6f}/{ticket.number}"
 
 
 def _encode(record: object) -> bytes:

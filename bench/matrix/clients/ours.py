@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import dataclasses
 import http.client
-import random
 import sys
 from abc import abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,6 +26,7 @@ from bench.matrix.clients.base import (
     run,
 )
 from bench.matrix.dataset import Ticket, User
+from bench.matrix.job import Unsupported
 from bench.measuring import precise_cpu_seconds
 from labrpc.grpc import kv_pb2
 from shardkv import aio
@@ -35,7 +35,6 @@ from shardkv.datadir.shared_files import NodeInfo
 PROGRAM: Final = (sys.executable, "-m", "shardkv")
 DIRECTORY: Final = "./store"
 HTTP_PORT_DISTANCE: Final = 2
-EARLY_TICKETS: Final = 8
 
 
 class _Shardkv(StoreClient):
@@ -131,11 +130,12 @@ class _Shardkv(StoreClient):
     def table(self, name: str) -> Table:
         return _View(self._kv.view(f"{name}/", User))
 
-    def queue(self, name: str, tickets: Mapping[str, Ticket]) -> Queue:
-        view = self._kv.view(f"{name}/", Ticket)
-        view.create_index("worker", "due")
-        view.put_many(tickets)
-        return _Queue(self._kv, view)
+    def require_record_calls(self) -> None:
+        if not hasattr(shardkv.View, "import_file"):
+            raise Unsupported
+
+    def queue(self, name: str) -> Queue:
+        return _Queue(self._kv.view(f"{name}/", Ticket))
 
     @contextlib.contextmanager
     def for_asyncio(self, runner: asyncio.Runner) -> Iterator[AsyncCalls]:
@@ -179,6 +179,8 @@ class _Shardkv(StoreClient):
 
 class Embedded(_Shardkv):
     """A store in this process. Its directory admits one handle at a time."""
+
+    admits_several_processes = False
 
     def __init__(self, spare_port: int) -> None:
         super().__init__(DIRECTORY, spare_port)
@@ -306,8 +308,19 @@ class _View(Table):
     def put_many(self, users: Mapping[str, User]) -> None:
         self._view.put_many(users)
 
+    def import_file(self, path: Path) -> None:
+        self._view.import_file(path)
+
+    def deactivate_all(self) -> int:
+        return self._view.migrate(lambda stored: User(**stored | {"active": False}))
+
     def put(self, key: str, user: User) -> None:
         self._view[key] = user
+
+    def rename(self, key: str, name: str) -> None:
+        user, version = self._view.get_row(key)
+        assert user is not None, "the record exists"
+        self._view.put(key, dataclasses.replace(user, name=name), if_version=version)
 
     def get(self, key: str) -> User:
         return self._view[key]
@@ -317,6 +330,12 @@ class _View(Table):
 
     def query(self, field: str, value: str | int) -> list[User]:
         return [user for _, user in self._view.where(**{field: value})]
+
+    def query_any(self, field: str, values: Sequence[str]) -> list[User]:
+        return [user for _, user in self._view.where(**{f"{field}__in": values})]
+
+    def delete_where(self, field: str, value: int) -> int:
+        return self._view.where(**{field: value}).delete()
 
     def count(self, field: str, value: str | int) -> int:
         query = self._view.where(**{field: value})
@@ -328,36 +347,24 @@ class _View(Table):
 
 
 class _Queue(Queue):
-    def __init__(self, kv: shardkv.Store, view: shardkv.View[Ticket]) -> None:
-        self._kv = kv
+    def __init__(self, view: shardkv.View[Ticket]) -> None:
         self._view = view
 
-    def take_first(self, worker: str) -> int:
-        def take(t: shardkv.Transaction) -> int:
-            tickets = self._view.within(t)
-            first = tickets.where(worker=None).order_by("due").first()
-            assert first is not None, "the queue is empty"
-            key, ticket = first
-            tickets[key] = dataclasses.replace(ticket, worker=worker)
-            return ticket.due
+    def create(self, tickets: Mapping[str, Ticket]) -> None:
+        self._view.create_index("visible_at")
+        self._view.put_many(tickets)
 
-        return self._kv.transact(take)
+    def claim(self, now: float, until: float) -> tuple[str, Ticket] | None:
+        claimed = self._view.where(visible_at__lte=now).claim(
+            lambda ticket: Ticket(ticket.number, until, ticket.attempts + 1)
+        )
+        return claimed[0] if claimed else None
 
-    def take_early(self, worker: str) -> int:
-        """Query outside the transaction, so that it checks one key instead of a range."""
+    def finish(self, key: str) -> None:
+        del self._view[key]
 
-        def claim(t: shardkv.Transaction) -> int | None:
-            tickets = self._view.within(t)
-            if (ticket := tickets[key]).worker is not None:
-                return None
-            tickets[key] = dataclasses.replace(ticket, worker=worker)
-            return ticket.due
-
-        free = self._view.where(worker=None).order_by("due")
-        while True:
-            key = random.choice(list(free.keys(limit=EARLY_TICKETS)))
-            if (due := self._kv.transact(claim)) is not None:
-                return due
+    def size(self) -> int:
+        return len(self._view)
 
 
 def _get_and_put(kv: shardkv.Store, key: str, values: Mapping[str, bytes]) -> bytes | None:

@@ -24,14 +24,15 @@ from bench.matrix.clients.base import (
     run,
 )
 from bench.matrix.dataset import Ticket, User
+from bench.matrix.job import expect
 
 FILE: Final = "store.db"
 KEYS_PER_SELECT: Final = 500
 LOCK_TTL_SECONDS: Final = 15
 SCHEMA: Final = """
-CREATE TABLE kv (k TEXT PRIMARY KEY, v BLOB, expires REAL) WITHOUT ROWID;
-CREATE INDEX expiry ON kv (expires) WHERE expires IS NOT NULL;
-CREATE TABLE files (name TEXT, part INT, data BLOB, PRIMARY KEY (name, part));
+CREATE TABLE IF NOT EXISTS kv (k TEXT PRIMARY KEY, v BLOB, expires REAL) WITHOUT ROWID;
+CREATE INDEX IF NOT EXISTS expiry ON kv (expires) WHERE expires IS NOT NULL;
+CREATE TABLE IF NOT EXISTS files (name TEXT, part INT, data BLOB, PRIMARY KEY (name, part));
 """
 
 
@@ -142,8 +143,8 @@ class Sqlite(StoreClient):
     def table(self, name: str) -> Table:
         return _Table(self._db, name)
 
-    def queue(self, name: str, tickets: Mapping[str, Ticket]) -> Queue:
-        return _Queue(self._db, name, tickets)
+    def queue(self, name: str) -> Queue:
+        return _Queue(self._db, name)
 
     @contextlib.contextmanager
     def for_asyncio(self, runner: asyncio.Runner) -> Iterator[AsyncCalls]:
@@ -210,11 +211,23 @@ class _Table(Table):
     def put_many(self, users: Mapping[str, User]) -> None:
         _insert(self._db, self._name, users)
 
+    def deactivate_all(self) -> int:
+        change = "v = json_set(v, '$.active', json('false')), version = version + 1"
+        return self._db.execute(f"UPDATE {self._name} SET {change}").rowcount
+
     def put(self, key: str, user: User) -> None:
         self._db.execute(
-            f"INSERT INTO {self._name} VALUES (?, ?) ON CONFLICT (k) DO UPDATE SET v = excluded.v",
+            f"INSERT INTO {self._name} VALUES (?, ?, 1) "
+            "ON CONFLICT (k) DO UPDATE SET v = excluded.v, version = version + 1",
             (key, json.dumps(vars(user))),
         )
+
+    def rename(self, key: str, name: str) -> None:
+        select = f"SELECT v, version FROM {self._name} WHERE k = ?"
+        ((text, version),) = self._db.execute(select, (key,))
+        user = User(**json.loads(text) | {"name": name})
+        update = f"UPDATE {self._name} SET v = ?, version = version + 1 WHERE k = ? AND version = ?"
+        expect(self._db.execute(update, (json.dumps(vars(user)), key, version)).rowcount, 1)
 
     def get(self, key: str) -> User:
         row = self._db.execute(f"SELECT v FROM {self._name} WHERE k = ?", (key,)).fetchone()
@@ -225,6 +238,15 @@ class _Table(Table):
 
     def query(self, field: str, value: str | int) -> list[User]:
         return [User(**json.loads(text)) for _, text in self._select("k, v", field, value)]
+
+    def query_any(self, field: str, values: Sequence[str]) -> list[User]:
+        marks = ",".join("?" * len(values))
+        query = f"SELECT k, v FROM {self._name} WHERE {_field(field)} IN ({marks})"
+        return [User(**json.loads(text)) for _, text in self._db.execute(query, values)]
+
+    def delete_where(self, field: str, value: int) -> int:
+        statement = f"DELETE FROM {self._name} WHERE {_field(field)} = ?"
+        return self._db.execute(statement, (value,)).rowcount
 
     def count(self, field: str, value: str | int) -> int:
         return int(self._select("count(*)", field, value).fetchone()[0])
@@ -239,30 +261,38 @@ class _Table(Table):
 
 
 class _Queue(Queue):
-    def __init__(self, db: _Database, name: str, tickets: Mapping[str, Ticket]) -> None:
+    def __init__(self, db: _Database, name: str) -> None:
         self._db = db
         self._name = name
-        _create_table(db, name)
-        _insert(db, name, tickets)
-        db.execute(f'CREATE INDEX "{name}_due" ON "{name}" ({_field("worker")}, {_field("due")})')
 
-    def take_first(self, worker: str) -> int:
-        free = f'SELECT k, v FROM "{self._name}" WHERE {_field("worker")} IS NULL'
-        with self._db.transaction():
-            key, text = self._db.execute(f"{free} ORDER BY {_field('due')} LIMIT 1").fetchone()
-            ticket = Ticket(**json.loads(text) | {"worker": worker})
-            update = f'UPDATE "{self._name}" SET v = ? WHERE k = ?'
-            self._db.execute(update, (json.dumps(vars(ticket)), key))
-        return ticket.due
+    def create(self, tickets: Mapping[str, Ticket]) -> None:
+        _create_table(self._db, self._name)
+        _insert(self._db, self._name, tickets)
+        self._db.execute(f"CREATE INDEX {self._name}_due ON {self._name} ({_field('visible_at')})")
+
+    def claim(self, now: float, until: float) -> tuple[str, Ticket] | None:
+        visible_at = _field("visible_at")
+        first = f"SELECT k FROM {self._name} WHERE {visible_at} <= ? ORDER BY {visible_at} LIMIT 1"
+        hidden = f"json_set(v, '$.visible_at', ?, '$.attempts', {_field('attempts')} + 1)"
+        update = f"UPDATE {self._name} SET v = {hidden} WHERE k = ({first}) RETURNING k, v"
+        ((key, text),) = self._db.execute(update, (until, now))
+        return key, Ticket(**json.loads(text))
+
+    def finish(self, key: str) -> None:
+        self._db.execute(f"DELETE FROM {self._name} WHERE k = ?", (key,))
+
+    def size(self) -> int:
+        return int(self._db.execute(f"SELECT count(*) FROM {self._name}").fetchone()[0])
 
 
 def _create_table(db: _Database, name: str) -> None:
-    db.execute(f'CREATE TABLE IF NOT EXISTS "{name}" (k TEXT PRIMARY KEY, v TEXT) WITHOUT ROWID')
+    columns = "k TEXT PRIMARY KEY, v TEXT, version INT"
+    db.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns}) WITHOUT ROWID")
 
 
 def _insert(db: _Database, table: str, records: Mapping[str, object]) -> None:
     rows = ((key, json.dumps(vars(record))) for key, record in records.items())
-    db.execute_many(f'INSERT INTO "{table}" VALUES (?, ?)', rows)
+    db.execute_many(f"INSERT INTO {table} VALUES (?, ?, 1)", rows)
 
 
 def _field(name: str) -> str:

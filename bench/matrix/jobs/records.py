@@ -1,21 +1,29 @@
 """Records with indexes, and job queues that are built from them."""
 
+import csv
 import itertools
 import random
 from collections.abc import Callable
+from contextlib import ExitStack, closing
+from dataclasses import fields, replace
+from pathlib import Path
 from typing import Final
 
 from bench.matrix.clients.base import StoreClient
 from bench.matrix.dataset import REGION_SIZE, TEAM_SIZE, Dataset, Ticket, User, email, record_key
-from bench.matrix.job import Jobs, Steps, Timed, expect, in_threads
+from bench.matrix.job import Jobs, Steps, Timed, Unsupported, expect
+from bench.worker_process import Worker
 
 LOAD: Final = "records: put_many, per record"
 INDEX: Final = "records: index build, per record"
 UNIQUE_INDEX: Final = "records: unique index build, per record"
 INDEXES: Final = (INDEX, UNIQUE_INDEX)
 USERS: Final = "users"
-QUEUE_WORKERS: Final = 4
-QUEUE_JOBS: Final = 100
+IMPORT: Final = "records: import_file, per row"
+CUSTOMERS: Final = "customers"
+QUEUE_JOBS: Final = 800
+WARM_UP_JOBS: Final = 5
+"""For each worker. With `QUEUE_JOBS`, they fit in the smallest queue."""
 JOBS: Final = Jobs[StoreClient](LOAD)
 
 
@@ -64,9 +72,37 @@ def overwrite(store: StoreClient, data: Dataset) -> Steps:
     expect(table.get(key), user)
 
 
+@JOBS.add("records: get_row and conditional put", needs=INDEXES)
+def conditional_put(store: StoreClient, data: Dataset) -> Steps:
+    store.require_record_calls()
+    table, edits = store.table(USERS), itertools.count()
+
+    def call() -> tuple[str, User]:
+        number = random.randrange(data.bulk_size)
+        user = data.user(number, f"Edit {next(edits)}")
+        table.rename(key := record_key(number), user.name)
+        return key, user
+
+    key, user = yield Timed(call)
+    expect(table.get(key), user)
+
+
 @JOBS.add("records: query of 1", needs=INDEXES)
 def query_one(store: StoreClient, data: Dataset) -> Steps:
     return _query(store, "email", lambda: email(random.randrange(data.bulk_size)), 1, units=1)
+
+
+@JOBS.add("records: query of 10 with __in", needs=INDEXES)
+def query_any(store: StoreClient, data: Dataset) -> Steps:
+    store.require_record_calls()
+    table = store.table(USERS)
+
+    def call() -> tuple[list[str], list[User]]:
+        addresses = [*map(email, random.sample(range(data.bulk_size), 10))]
+        return addresses, table.query_any("email", addresses)
+
+    addresses, users = yield Timed(call)
+    expect(sorted(user.email for user in users), sorted(addresses))
 
 
 @JOBS.add("records: query of 100", needs=INDEXES)
@@ -126,6 +162,36 @@ def delete(store: StoreClient, data: Dataset) -> Steps:
     expect(table.query("team", 0), [])
 
 
+@JOBS.add("records: query.delete, per record", once=True, needs=INDEXES)
+def delete_region(store: StoreClient, data: Dataset) -> Steps:
+    store.require_record_calls()
+    table = store.table(USERS)
+    matches = table.count("region", 0)
+    yield Timed(lambda: expect(table.delete_where("region", 0), matches), matches)
+    expect(table.query("team", 1), [])
+
+
+@JOBS.add(IMPORT, once=True)
+def import_file(store: StoreClient, data: Dataset) -> Steps:
+    store.require_record_calls()
+    table, path = store.table(CUSTOMERS), Path("customers.csv")
+    with path.open("w", newline="") as file:
+        writer = csv.writer(file)
+        writer.writerow(["id", *(field.name for field in fields(User))])
+        writer.writerows([key, *vars(user).values()] for key, user in data.users.items())
+    yield Timed(lambda: table.import_file(path), data.bulk_size)
+    expect(table.get(record_key(7)), data.user(7))
+
+
+@JOBS.add("records: migrate, per record", once=True, needs=[IMPORT])
+def migrate(store: StoreClient, data: Dataset) -> Steps:
+    """Like those of the first load, these records have no index."""
+    store.require_record_calls()
+    table = store.table(CUSTOMERS)
+    yield Timed(lambda: expect(table.deactivate_all(), data.bulk_size), data.bulk_size)
+    expect(table.get(record_key(7)), replace(data.user(7), active=False))
+
+
 @JOBS.add("records: load with unique index, per record", once=True)
 def load_unique(store: StoreClient, data: Dataset) -> Steps:
     table, users = store.table("members"), data.users
@@ -134,28 +200,42 @@ def load_unique(store: StoreClient, data: Dataset) -> Steps:
     expect(table.query("email", email(0)), [data.user(0)])
 
 
-@JOBS.add("records: queue q/, 4 workers, per job", once=True)
-def queue(store: StoreClient, data: Dataset) -> Steps:
-    taken = yield _drain(store.queue("q", _tickets(data)).take_first)
-    expect(sorted(taken), list(range(QUEUE_JOBS)))
+@JOBS.add("records: queue, 1 worker, per job", once=True)
+def queue_alone(store: StoreClient, data: Dataset) -> Steps:
+    return _work_on_queue(store, data, workers=1)
 
 
-@JOBS.add("records: queue {q}/, 4 workers, per job", once=True)
-def queue_in_one_shard(store: StoreClient, data: Dataset) -> Steps:
-    taken = yield _drain(store.queue("{q}", _tickets(data)).take_first)
-    expect(sorted(taken), list(range(QUEUE_JOBS)))
+@JOBS.add("records: queue, 8 worker processes, per job", once=True)
+def queue_contended(store: StoreClient, data: Dataset) -> Steps:
+    return _work_on_queue(store, data, workers=8)
 
 
-@JOBS.add("records: queue, 4 workers claim one of the first 8, per job", once=True)
-def unordered_queue(store: StoreClient, data: Dataset) -> Steps:
-    taken = yield _drain(store.queue("c", _tickets(data)).take_early)
-    expect(len(set(taken)), QUEUE_JOBS)
+def _work_on_queue(store: StoreClient, data: Dataset, workers: int) -> Steps:
+    """Each worker claims a job with a visibility timeout, and then deletes it."""
+    store.require_record_calls()
+    if workers > 1 and not store.admits_several_processes:
+        raise Unsupported
+    name = f"queue{workers}"
+    store.queue(name).create(
+        {record_key(at): Ticket(at, float(at)) for at in range(data.bulk_size)}
+    )
+    finished: list[int] = []
 
+    def work(jobs_each: int) -> None:
+        for process in processes:
+            process.start("work", jobs_each)
+        for process in processes:
+            numbers, cpu_seconds = process.result()
+            finished.extend(numbers)
+            store.helpers_cpu_seconds += cpu_seconds
 
-def _tickets(data: Dataset) -> dict[str, Ticket]:
-    return {record_key(due): Ticket(due) for due in range(data.bulk_size)}
-
-
-def _drain(take: Callable[[str], int]) -> Timed:
-    each = QUEUE_JOBS // QUEUE_WORKERS
-    return Timed(lambda: in_threads(QUEUE_WORKERS, each, lambda n: take(f"w{n}")), QUEUE_JOBS)
+    settings = {"client": store.recipe, "queue": name}
+    with store.released(), ExitStack() as stack:
+        processes = [
+            stack.enter_context(closing(Worker("bench.matrix.queue_worker", settings)))
+            for _ in range(workers)
+        ]
+        work(WARM_UP_JOBS)
+        yield Timed(lambda: work(QUEUE_JOBS // workers), QUEUE_JOBS)
+    expect(len(set(finished)), len(finished))
+    expect(store.queue(name).size(), data.bulk_size - len(finished))
