@@ -391,18 +391,16 @@ def test_the_event_loop_runs_during_the_validation(write):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a.csv", "a.json"])
-def test_the_memory_of_the_validation_does_not_grow_with_the_rows(write, tmp_path, name):
+def test_the_validation_keeps_no_rows_in_memory(write, tmp_path, name):
     options, schema = ImportOptions(key_field="id", value_field="*"), Schema("", User, None)
+    rows = [{"id": at, "email": "e" * 4000} for at in range(2000)]
+    table = "id,email\n" + "".join([f"{row['id']},{row['email']}\n" for row in rows])
+    path = write(table if name == "a.csv" else json.dumps(rows, indent=0), name)
 
-    def peak_bytes(count):
-        rows = [{"id": at, "email": "e" * 200} for at in range(count)]
-        path = write(users(count) if name == "a.csv" else json.dumps(rows, indent=0), name)
-        with path.open("rb") as file, (tmp_path / "staged").open("wb") as staged:
-            tracemalloc.start()
-            try:
-                stage_records(name, options, schema, (), staged, file)
-                return tracemalloc.get_traced_memory()[1]
-            finally:
-                tracemalloc.stop()
-
-    assert peak_bytes(1000) + 50_000 > peak_bytes(4000)
+    with path.open("rb") as file, (tmp_path / "staged").open("wb") as staged:
+        tracemalloc.start()
+        try:
+            stage_records(name, options, schema, (), staged, file)
+            assert tracemalloc.get_traced_memory()[1] < 2 * MIB
+        finally:
+            tracemalloc.stop()
