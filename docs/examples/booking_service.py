@@ -241,7 +241,7 @@ def claim_job() -> str | None:
     try:
         claimed = jobs.where(visible_at__lte=now).claim(hide)
     except shardkv.ShardKVError as error:
-        if not is_transient(error):
+        if not (is_transient(error) or isinstance(error, shardkv.DecodeError)):
             raise
         log.warning("cannot claim a job: %s", error)
         return None

@@ -21,7 +21,13 @@ from shardkv.client.txn.optimistic import Transaction
 from shardkv.client.write_plan import single_write
 from shardkv.common.limits import PAGE_ROWS_MAX
 from shardkv.common.types import KEEP
-from shardkv.errors import InvalidArgument, MigrationError, ShardKVError, VersionMismatch
+from shardkv.errors import (
+    DecodeError,
+    InvalidArgument,
+    MigrationError,
+    ShardKVError,
+    VersionMismatch,
+)
 from shardkv.protocol.commands import BatchWrite, Op
 from shardkv.protocol.indexes import split_record
 from shardkv.protocol.lists import ListEntry
@@ -125,6 +131,11 @@ async def migrate[V](
         stored = schema.decode_untyped(key, value)
         try:
             record = await result_of(function, stored)
+            if model := schema.model_name:
+                if type(record) is dict:
+                    raise TypeError(f"the function returned a dict instead of a {model}")
+                if record is None and stored != schema.decode_untyped(key, value):
+                    raise ValueError("the function changed its argument, but returned None")
         except Exception as error:
             if is_interrupt(error):
                 raise
@@ -217,11 +228,25 @@ async def claim[V](
     if type(limit) is not int or not 1 <= limit <= PAGE_ROWS_MAX:
         raise InvalidArgument(f"limit must be from 1 to {PAGE_ROWS_MAX}, not {limit!r:.40}")
     skipped: set[bytes] = set()
+    unreadable: list[DecodeError] = []
     while True:
-        cursor = await candidates(depth := contention.depth(limit), skipped)
+        depth = contention.depth(limit)
+        cursor = await candidates(depth + len(unreadable), skipped)  # This doubles in a long run.
+        entries = await cursor.rest()
+        if unreadable and not entries:
+            raise unreadable[0]
+        chosen = contention.choose(entries[:depth], depth, limit)
+        try:
+            found = [*map(cursor.item, chosen)]
+        except DecodeError as error:  # It would stay at the head of the queue, and block it.
+            if not unreadable:
+                log.warning("claim() skips a record: %s", error)
+            unreadable += _decode_errors(cursor, entries)
+            skipped.update([each.key for each in unreadable])
+            continue
         items, writes = [], []
-        for entry in contention.choose(await cursor.rest(), depth, limit):
-            (name, old), (key, value) = cursor.item(entry), split_record(entry.value or b"")
+        for entry, (name, old) in zip(chosen, found, strict=True):
+            key, value = split_record(entry.value or b"")
             items.append((name, new := await replacement(function, name, old, "claim")))
             data = cursor.schema.encode_over(key, new, value)
             writes.append(single_write(Op.PUT, key, data, KEEP, entry.version))
@@ -235,6 +260,16 @@ async def claim[V](
         if claimed := _claimed(items, outcomes):
             return claimed
         skipped.update([write.key for write in writes])
+
+
+def _decode_errors(cursor: Cursor[Any], entries: list[ListEntry]) -> list[DecodeError]:
+    errors = []
+    for entry in entries:
+        try:
+            cursor.item(entry)
+        except DecodeError as error:
+            errors.append(error)
+    return errors
 
 
 def _claimed[T](items: Sequence[T], outcomes: Sequence[int | ShardKVError]) -> list[T]:

@@ -108,6 +108,21 @@ async def test_a_function_that_raises_names_the_key_and_leaves_the_record(kv):
     assert len(await done(users.scan())) == 4
 
 
+@pytest.mark.parametrize(
+    ("function", "advice"),
+    [
+        (lambda stored: stored | {"cents": 0}, "a dict instead of a User"),
+        (lambda stored: stored.update(cents=0), "changed its argument, but returned None"),
+    ],
+)
+@on_both_clients
+async def test_a_migration_says_what_its_function_should_have_returned(kv, function, advice):
+    _, users = await old_users(kv)
+
+    with pytest.raises(shardkv.MigrationError, match=advice):
+        await done(users.migrate(function))
+
+
 @on_both_clients
 async def test_a_migration_cannot_create_duplicates_in_a_unique_index(kv):
     plain, users = await old_users(kv, 3)
@@ -225,6 +240,19 @@ async def test_a_claim_whose_function_fails_writes_nothing(kv, function, error):
     with pytest.raises(error):
         await done(waiting.claim(function, limit=3))
     assert await done(waiting.count()) == 4
+
+
+@pytest.mark.parametrize("limit", [1, 3])
+@on_both_clients
+async def test_records_that_cannot_be_decoded_do_not_block_a_queue(kv, limit, caplog):
+    waiting = (await new_jobs(kv, 1)).where(state="new")
+    await done(kv.view("job/").put_many({key: {"state": "new", "number": []} for key in "!#$%&z"}))
+
+    assert await done(waiting.claim(take, limit)) == [("0", Job("taken", 0))]
+
+    assert "job/!" in caplog.text
+    with pytest.raises(shardkv.DecodeError, match="job/!"):
+        await done(waiting.claim(take, limit))
 
 
 @on_both_clients
