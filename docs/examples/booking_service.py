@@ -77,7 +77,8 @@ jobs = kv.view("job/", Job)
 
 
 def create_indexes() -> None:
-    customers.create_index("tenant", "email", unique=True)
+    customers.create_index("tenant", "email", unique=True, ignore_case="email")
+    customers.create_index("tenant", "tags", "balance")
     bookings.create_index("tenant", "room", "ends")
     jobs.create_index("visible_at")
 
@@ -153,6 +154,12 @@ def put_customer(
     version = customers.put(key, customer, if_version=version)
     response.headers["ETag"] = f'"{version}"'
     return customer
+
+
+@app.get("/customers")
+def list_customers(tenant: Tenant, tag: Name, token: str | None = None) -> dict[str, Any]:
+    """List the customers that have a tag, starting with the highest balance."""
+    return page(customers.where(tenant=tenant, tags__contains=tag).order_by("-balance"), token)
 
 
 @app.put("/bookings/{id}")

@@ -12,7 +12,7 @@ from tests.support.web_examples import booking_service, reservation
 
 pytestmark = pytest.mark.slow
 
-ADA, BOB, EVE = (UUID(int=number) for number in (1, 2, 3))
+ADA, BOB = UUID(int=1), UUID(int=2)
 CONTACT = {"name": "Ada", "email": "ada@example.org"}
 
 
@@ -68,6 +68,18 @@ def test_bookings_are_listed_in_pages_with_a_total(acme):
     assert (first["total"], last["total"], last["token"]) == (3, 3, None)
 
 
+def test_customers_are_found_by_a_tag_in_the_order_of_their_balances(service, acme):
+    rows = [("acme", "vip", "9.50"), ("acme", "vip", "10"), ("acme", "new", "5"), ("b", "vip", "7")]
+    for number, (tenant, tag, balance) in enumerate(rows, 10):
+        service.customers[service.key_of(tenant, UUID(int=number))] = service.Customer(
+            name="-", email=f"{number}@x", tenant=tenant, tags=["any", tag], balance=balance
+        )
+
+    found = acme.get("/customers?tag=vip").json()
+
+    assert ([item["balance"] for item in found["items"]], found["total"]) == (["10", "9.50"], 2)
+
+
 def test_a_customer_is_changed_only_with_its_current_etag(acme):
     def rename(name, **headers):
         return acme.put(f"/customers/{ADA}", json=CONTACT | {"name": name}, headers=headers)
@@ -80,8 +92,8 @@ def test_a_customer_is_changed_only_with_its_current_etag(acme):
     assert (stored.json()["name"], stored.headers["ETag"]) == ("Augusta", changed.headers["ETag"])
 
 
-def test_an_address_is_unique_within_its_tenant(service, acme):
-    contact = CONTACT | {"email": "ada@example.org"}
+def test_an_address_is_unique_within_its_tenant_regardless_of_case(service, acme):
+    contact = CONTACT | {"email": "Ada@EXAMPLE.org"}
 
     assert acme.put(f"/customers/{BOB}", json=contact).status_code == 409
     assert sign_in(service, "other").put(f"/customers/{BOB}", json=contact).status_code == 200
