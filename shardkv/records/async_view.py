@@ -440,7 +440,7 @@ class View[V]:
 
     async def migrate(
         self,
-        function: Callable[[Any], V | Awaitable[V | None] | None],
+        function: Callable[[Any], object],
         progress: Callable[[int], object] | None = None,
         *,
         timeout: float | None = None,
@@ -452,8 +452,9 @@ class View[V]:
 
         Args:
             function: Gets a record as it is stored, as a `dict` of JSON values, and returns the new
-                record. It must return None for one that needs no change, such as one that an
-                earlier call has rewritten. It runs again if another client writes the record first.
+                record, or a `dict` that the model accepts. It must return None for a record that
+                needs no change, such as one that an earlier call has rewritten. It runs again if
+                another client writes the record first.
             progress: Called with the number of records examined so far.
             timeout: The timeout for each batch of records, in seconds.
 

@@ -118,7 +118,7 @@ async def replacement[V](
 async def migrate[V](
     store: "ViewStore",
     schema: Schema[V],
-    function: Callable[[Any], V | Awaitable[V | None] | None],
+    function: Callable[[Any], object],
     progress: Callable[[int], object] | None,
     timeout: float | None,
 ) -> int:
@@ -131,16 +131,16 @@ async def migrate[V](
         stored = schema.decode_untyped(key, value)
         try:
             record = await result_of(function, stored)
-            if model := schema.model_name:
-                if type(record) is dict:
-                    raise TypeError(f"the function returned a dict instead of a {model}")
-                if record is None and stored != schema.decode_untyped(key, value):
+            if record is None:
+                if schema.model_name and stored != schema.decode_untyped(key, value):
                     raise ValueError("the function changed its argument, but returned None")
+                return None
+            record, members = schema.to_record(record)
         except Exception as error:
             if is_interrupt(error):
                 raise
             raise MigrationError(key, error) from error
-        data = value if record is None else schema.encode_over(key, record, None)
+        data = schema.encode_over(key, record, members)
         return None if data == value else single_write(Op.PUT, key, data, KEEP, version)
 
     report, rewriter = check_progress(progress), _Rewriter(store, decide, timeout)

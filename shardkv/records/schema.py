@@ -208,6 +208,13 @@ class Schema[V]:
             (stored := self.key(key)): self.encode(stored, given[key], transaction) for key in given
         }
 
+    def to_record(self, given: Any) -> tuple[V, bytes | None]:
+        """Return a record and None or, for a `dict` in a model's place, its record and JSON."""
+        if self._model is None or type(given) is not dict:
+            return given, None
+        data = json.dumps(given, allow_nan=False, default=load("msgspec").to_builtins).encode()
+        return self._codec.loads(data), data
+
     def decode_untyped(self, stored: bytes, data: bytes) -> Any:
         """Decode a value without the model, even in an encoding that no model or index accepts."""
         check_readable(stored, data)

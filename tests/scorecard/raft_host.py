@@ -153,7 +153,7 @@ def write_batch_row_by_row(patch: Patch) -> None:
 
 
 def scan_ignores_write_buffer(patch: Patch) -> None:
-    patch.setattr(WriteBuffer, "writes_in", lambda self, lo, hi, reverse: ())
+    patch.setattr(WriteBuffer, "writes_in", lambda self, lo, hi, reverse=False: ())
 
 
 def rows() -> list[Row]:

@@ -71,6 +71,9 @@ class Conditions(NamedTuple):
             raise InvalidArgument(f'order_by takes a field, such as "age" or "-age", not {order!r}')
         field = _scalar(schema.field(order.removeprefix("-")))
         changed = self._replace(order=field.name, reverse=order.startswith("-"))
+        if not self.bounds and self.ordered is not None:  # This order replaces an earlier one.
+            fields = {name: each for name, each in self.fields.items() if name != self.ordered}
+            changed = changed._replace(fields=fields, ordered=None)
         return changed if field.name in self.equal else changed._with_ordered(field)
 
     def _with_ordered(self, field: "ViewField") -> "Conditions":

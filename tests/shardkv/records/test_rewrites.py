@@ -2,7 +2,7 @@
 
 import json
 import pickle
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, make_dataclass, replace
 
 import pytest
 
@@ -111,7 +111,7 @@ async def test_a_function_that_raises_names_the_key_and_leaves_the_record(kv):
 @pytest.mark.parametrize(
     ("function", "advice"),
     [
-        (lambda stored: stored | {"cents": 0}, "a dict instead of a User"),
+        (lambda stored: stored | {"cent": 0}, "missing required field `cents`"),
         (lambda stored: stored.update(cents=0), "changed its argument, but returned None"),
     ],
 )
@@ -121,6 +121,24 @@ async def test_a_migration_says_what_its_function_should_have_returned(kv, funct
 
     with pytest.raises(shardkv.MigrationError, match=advice):
         await done(users.migrate(function))
+
+
+@on_both_clients
+async def test_a_field_is_renamed_without_a_gap_in_its_uniqueness(kv):
+    plain, users = kv.view("user/"), kv.view("user/", User)
+    old = kv.view("user/", make_dataclass("User", [("mail", str), ("cents", int)]))
+    await done(old.create_index("mail", unique=True))
+    await done(plain.put("a", {"mail": "a", "cents": 1}))
+
+    await done(users.migrate(lambda stored: stored | {"email": stored["mail"]}))
+    assert (await done(old.get("a"))).mail == "a"
+    await done(users.create_index("email", unique=True))
+    assert await done(users.drop_index("mail", unique=True))
+    await done(users.migrate(lambda stored: User(stored["email"], stored["cents"])))
+
+    assert await done(plain.get("a")) == {"email": "a", "cents": 1}
+    with pytest.raises(shardkv.UniqueViolation):
+        await done(users.put("b", User("a", 0)))
 
 
 @on_both_clients
