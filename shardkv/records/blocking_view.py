@@ -103,6 +103,10 @@ class Query[V](BaseQuery[V]):
 
         Returns:
             The keys with their new records. The list is empty if nothing is left to claim.
+
+        Raises:
+            DecodeError: Only records that the view cannot decode are left. They are skipped while
+                there are others.
         """
         return run_inline(self._claim, function, limit, timeout)
 
