@@ -58,7 +58,7 @@ _SIMULATED = (
     ),
     (
         "UQ1", "a shard accepts an unverified value", ("X11", "X12"),
-        Edit(INDEXES, "if entry not in old and not has_null(", "if False and not has_null("),
+        Edit(INDEXES, "if own not in old and not has_null(", "if False and not has_null("),
     ),
     (
         "UQ2", "a verified write does not check its guards", ("X11", "X12"),
@@ -94,8 +94,8 @@ _SIMULATED = (
         Edit("shardkv.protocol.index_fields", "return default\n", "return NULL\n"),
     ),
     (
-        "MF3", "a build does not compare the older records with its model", ("S16",),
-        Edit(RECORDS + "builds", "await verify_records(", "verify_records and ("),
+        "MF3b", "a step of a build passes a misfit", ("S16",),
+        Edit(BUILDS, "if has_misfits and", "if False and"),
     ),
     (
         "MF4", "a query uses an index that has another default", ("X13",),
@@ -171,6 +171,12 @@ _TESTED = (
         "tests/shardkv/records/indexes/test_decimals_case_and_lists.py::"
         "test_ignore_case_can_be_added_but_only_a_drop_removes_it[Item]",
         Edit(RECORDS + "builds", "check_keeps_folding(index, definitions)", "pass"),
+    ),
+    (
+        "MF3", "a build does not compare the older records with its model",
+        "tests/shardkv/records/indexes/test_decimals_case_and_lists.py::"
+        "test_a_build_notices_an_item_that_a_validator_adds",
+        Edit(RECORDS + "builds", "await verify_records(", "verify_records and ("),
     ),
     (
         "MF5", "a query compares text with a number",

@@ -65,7 +65,7 @@ _LATER_MISFIT: Final = END + MISFIT
 _DELETE: Final = Op.DELETE  # An enum lookup takes 60 ns.
 
 type Entries = list[list[bytes]]
-"""A record's entries in each of some indexes. It is empty if the value is not a document."""
+"""A record's entries in each of some indexes. There are none if the value is not a document."""
 
 
 class KeyWrite(Protocol):
@@ -174,19 +174,17 @@ class ShardIndexes:
 
     def stored_entries(
         self, rows: Reader, indexes: Sequence[Index], key: bytes, row: bytes | None
-    ) -> list[bytes]:
+    ) -> Entries:
         """Return the entries that a record's stored row has, or will have once they are built."""
         if row is None:
             return []
         if len(row) <= PARSED_ROW_BYTES_MAX:
-            found = self.entries(indexes, key, row[ROW_OVERHEAD_BYTES:])
-        else:
-            found = [
-                index.entries_in_reverse(reverse[ROW_OVERHEAD_BYTES:], self.tag)
-                for index in indexes
-                if (reverse := rows.get(self._base + index.reverse_key(key, self.tag))) is not None
-            ]
-        return [entry for own in found for entry in own]
+            return self.entries(indexes, key, row[ROW_OVERHEAD_BYTES:])
+        return [
+            index.entries_in_reverse(reverse[ROW_OVERHEAD_BYTES:], self.tag)
+            for index in indexes
+            if (reverse := rows.get(self._base + index.reverse_key(key, self.tag))) is not None
+        ]
 
     def affected_entries(
         self, rows: Reader, writes: Sequence[KeyWrite | Addition]
@@ -209,7 +207,7 @@ class ShardIndexes:
         for key, value in values.items():
             indexes = self.covering(key)
             old = self.stored_entries(rows, indexes, key, rows.get(self._base + key))
-            found[key] = [*dict.fromkeys(chain(old, *self.entries(indexes, key, value)))]
+            found[key] = [*dict.fromkeys(chain(*old, *self.entries(indexes, key, value)))]
         return found
 
     def may_reject(self, writes: Sequence[KeyWrite], verified: Sequence[bytes]) -> bool:
@@ -229,9 +227,11 @@ class ShardIndexes:
         if self._checked_bytes > CHECKED_BYTES_MAX:
             self._checked, self._checked_bytes = {}, 0
         self._checked[key] = value, indexes, entries
-        self._checked_bytes += len(key) + len(value)
+        size = len(key) + len(value)
         for own in entries:
-            self._checked_bytes += len(own) * len(own[-1])  # an estimate, for a list
+            for entry in own:
+                size += len(entry)
+        self._checked_bytes += size
         return first_unfit(indexes, entries, value)
 
     def check(
@@ -247,8 +247,8 @@ class ShardIndexes:
         indexes = [each for each in covering if each in self.unique and each.head not in verified]
         new = self.entries(indexes, key, value) if indexes else ()
         old = self.stored_entries(rows, indexes, key, rows.get(self._base + key)) if new else ()
-        for index, (entry,) in zip(indexes, new, strict=False):
-            if entry not in old and not has_null(index.terms_in(entry)):
+        for index, own in zip(indexes, new, strict=False):
+            if own not in old and not has_null(index.terms_in(own[0])):
                 return Answer(Code.UNIQUE_CHECK_NEEDED, (len(index.prefix),))
         return None
 
@@ -264,11 +264,13 @@ class ShardIndexes:
             for index in indexes:
                 rows.delete(base + index.reverse_key(key, self.tag))
         new = [] if row is None else self.add(rows, indexes, key, row)
-        kept = {entry for own in new for entry in own} if old else ()
-        for entry in old:
-            if entry not in kept:
-                rows.delete(base + entry)
-                self.entries_deleted += 1
+        for own in old:
+            if own not in new:
+                kept = set(chain(*new)) if self.has_lists else ()
+                for entry in own:
+                    if entry not in kept:
+                        rows.delete(base + entry)
+                        self.entries_deleted += 1
 
     def add(self, rows: Rows, indexes: Sequence[Index], key: bytes, row: bytes) -> Entries:
         """Write the entries of a record's row, and return them."""
@@ -278,11 +280,11 @@ class ShardIndexes:
             entries = checked[2]
         else:
             entries = self.entries(indexes, key, value)
-        for at, own in enumerate(entries):
+        for own in entries:
             for entry in own:
                 rows.put(base + entry, header + key)
-            if len(row) > PARSED_ROW_BYTES_MAX:
-                index = indexes[at]
+        if len(row) > PARSED_ROW_BYTES_MAX:
+            for index, own in zip(indexes, entries, strict=False):
                 rows.put(base + index.reverse_key(key, self.tag), header + index.reverse_value(own))
         return entries
 
