@@ -90,8 +90,9 @@ def charging(processes, disk_class):
 
     def charged_entries(shard, indexes, key, value):
         spend(PARSE, len(value or b""))
-        asyncio.get_running_loop().spend(INDEX_ENTRY.of(len(indexes), 0))
-        return entries(shard, indexes, key, value)
+        found = entries(shard, indexes, key, value)
+        asyncio.get_running_loop().spend(INDEX_ENTRY.of(sum(map(len, found)) or len(indexes), 0))
+        return found
 
     def check_for_free(*arguments):
         *others, execute = arguments

@@ -8,7 +8,7 @@ from labrpc.calls import NORMAL, annotate
 from labrpc.errors import RpcError
 from labrpc.transport import Address
 from shardkv import Append, Put, ShardKVError
-from shardkv.common.limits import INDEX_STEP_KEYS_MAX, INDEXES_MAX
+from shardkv.common.limits import INDEX_LIST_ITEMS_MAX, INDEX_STEP_KEYS_MAX, INDEXES_MAX
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import IndexStep
 from shardkv.protocol.kv import KV_TXN, encode_frame
@@ -54,6 +54,10 @@ def put_unique(kv, number):
     return kv.put(f"{PREFIX}new{number}", record(-1 - number))
 
 
+def put_list(kv, number):
+    return view(kv).put(str(number), {"items": [*range(INDEX_LIST_ITEMS_MAX)]})
+
+
 def delete_all(kv, number):
     return kv.delete_prefix(PREFIX if number else PREFIX + "none")
 
@@ -63,6 +67,7 @@ CALLS = {
     "query of large records": (LARGE, 1, query),
     "query in a transaction": (SMALL, 1, query_in_transaction),
     "put": ({}, INDEXES_MAX, lambda kv, number: kv.put(f"{PREFIX}{number}", record(number))),
+    "put of a long list": ({}, 0, put_list),
     "transaction": ({}, INDEXES_MAX, put_many),
     "append": (LARGE, 2, lambda kv, number: kv.append(f"{PREFIX}0", " ")),
     "transaction of appends": (LARGE, 2, append_many),
@@ -82,6 +87,8 @@ async def call_through_clients(kind, scene):
     await scene.kv.put_many(records)
     if call is put_unique:
         await view(scene.kv).create_index(FIELDS[0], unique=True)
+    if call is put_list:
+        await view(scene.kv).create_index("items[]")
     clerks = [scene.cluster.client()[0] for _ in range(10)]
     transports = list(map(scene.cluster.network.process, scene.cluster.client_addresses[-10:]))
 
