@@ -3,7 +3,7 @@ import { defineConfig } from 'vitest/config'
 
 // `npm run dev` proxies API requests to a running node, for example SHARDKV=http://127.0.0.1:7402.
 const node = process.env.SHARDKV ?? 'http://127.0.0.1:7402'
-const routes = ['/kv', '/count', '/append', '/ttl', '/files', '/copies', '/usage', '/login', '/logout', '/whoami', '/watch', '/cluster', '/events', '/readyz', '/status', '/docs', '/openapi.json']
+const routes = ['/kv', '/count', '/query', '/append', '/ttl', '/files', '/copies', '/usage', '/login', '/logout', '/whoami', '/watch', '/cluster', '/events', '/readyz', '/status', '/docs', '/openapi.json']
 
 export default defineConfig({
   plugins: [react()],

@@ -58,7 +58,7 @@ COMMAND_SUGGESTIONS: Final = {
     "join": "'init --join' for a node, or 'ctl join' for a group",
     **dict.fromkeys(("add-node", "new-node"), "init --join"),
     "move": "'ctl move', which moves a shard",
-    "query": "'get' or 'list' for keys, or 'ctl query' for the configuration",
+    **dict.fromkeys(("select", "where"), "query"),
     "replace": "'put' for a key, or 'ctl replace' for a node",
     "copies": "'list --copies' for siblings, or 'ctl copies' for the replication factor",
     **dict.fromkeys(("defrag", "vacuum"), "ctl compact"),

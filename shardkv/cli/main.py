@@ -93,6 +93,7 @@ COMMANDS: Final = {
     "snapshot": ("shardkv.cli.transactions:snapshot", "Read several keys at one point in time."),
     "list": ("shardkv.cli.listing:list_", "List keys in order."),
     "count": ("shardkv.cli.listing:count", "Count keys."),
+    "query": ("shardkv.cli.query:query", "Find records by their fields."),
     "indexes": ("shardkv.cli.indexes:indexes", "List the indexes of records, or drop one."),
     "lock": ("shardkv.cli.locks:lock", "Run a command while holding a lock."),
     "lease": ("shardkv.cli.locks:lease", "Keep a key alive while a command runs."),
@@ -134,7 +135,7 @@ SECTIONS: Final = {
     "Keys": (
         *("put", "get", "append", "delete", "add", "expire", "persist"),
         *("batch", "txn", "snapshot", "merge"),
-        *("list", "count", "watch", "lock", "lease", "files", "import", "export"),
+        *("list", "count", "query", "watch", "lock", "lease", "files", "import", "export"),
     ),
     "Clusters": (
         *("status", "top", "du", "hot", "indexes"),

@@ -267,6 +267,17 @@ def store_internals(store: Store) -> "ClientInternals | AuthorizedInternals":
     return store._internals
 
 
+def store_for_lookup(store: Store, prefix: bytes) -> AsyncStore:
+    """Authorize a `Lookup` as a listing of its prefix, and return a store to run only that lookup.
+
+    It reads nothing but the prefix's keys and indexes, which that permission covers.
+    """
+    if isinstance(store, AuthorizedStore):
+        store.require(LIST, prefix)
+        return store._unrestricted
+    return store
+
+
 class AuthorizedInternals:
     """The methods of `ClientInternals` that the endpoints may call for a restricted user."""
 

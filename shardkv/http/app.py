@@ -277,7 +277,7 @@ class App:
                     turn.end(is_measured=False)
             # The web UI has its own parameters.
             has_query = request.query and route.kind != "page"
-            query = parse_query(request.query, route.query_names) if has_query else {}
+            query = parse_query(request.query, route.query_names, route.lists) if has_query else {}
             context = RequestContext(self._state, request, rest, query, body, principal)
             if rule is _OPERATE:
                 reply = await _run_audited(route, context)

@@ -14,6 +14,7 @@ import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, NoReturn
+from urllib.parse import parse_qsl
 
 from shardkv.client.engine.arguments import new_ttl_ms
 from shardkv.common.limits import INTEGER_MAX
@@ -69,11 +70,11 @@ def percent_decoded(raw: bytes, what: str = "the path") -> bytes:
     return _HEX.sub(byte, raw)
 
 
-def parse_query(raw: bytes, known: Sequence[str]) -> dict[str, bytes]:
+def parse_query(raw: bytes, known: Sequence[str], lists: Sequence[str] = ()) -> dict[str, bytes]:
     """Parse a query string, in which `+` means a space.
 
     Raises:
-        BadRequest: A parameter is not in `known`, or is duplicated.
+        BadRequest: A parameter is not in `known`, or is duplicated without being in `lists`.
     """
     found: dict[str, bytes] = {}
     for part in raw.split(b"&"):
@@ -84,10 +85,16 @@ def parse_query(raw: bytes, known: Sequence[str]) -> dict[str, bytes]:
         if name not in known:
             allowed = f"allowed parameters: {', '.join(known) or 'none'}"
             raise UnknownOption(name, f"unknown query parameter {quoted(name)}", allowed)
-        if name in found:
+        if name in found and name not in lists:
             raise BadRequest(f"duplicate query parameter {quoted(name)}")
         found[name] = percent_decoded(right, f"query parameter {name}")
     return found
+
+
+def query_values(raw: bytes, name: str) -> list[bytes]:
+    """Return every value of a parameter that may be repeated, in a query that has been parsed."""
+    pairs = parse_qsl(raw, keep_blank_values=True)
+    return [value for each, value in pairs if each == name.encode()]
 
 
 def decode_text(value: bytes, what: str) -> str:

@@ -51,6 +51,11 @@ class Route:
         return [each["name"] for each in self.parameters if each["in"] == "query"]
 
     @cached_property
+    def lists(self) -> Sequence[str]:
+        """The parameters that may be repeated."""
+        return [each["name"] for each in self.parameters if each["schema"].get("type") == "array"]
+
+    @cached_property
     def priority(self) -> int:
         """The priority for admission. Only routes that access keys wait, and renewals do not."""
         if self.rule is not AccessRule.KEYS or self.kind == "renew":
@@ -70,7 +75,7 @@ class Route:
     @cached_property
     def workload(self) -> Workload:
         """The admission queue of the route."""
-        if self.path == "/count" or self.kind in ("delete_range", "usage"):
+        if self.path.endswith("/count") or self.kind in ("delete_range", "usage"):
             return Workload.REPORTS
         if self.kind in ("list", "snapshot") or self.path.startswith("/copies"):
             return Workload.SCANS

@@ -28,6 +28,7 @@ from shardkv.http import (
     keys,
     listing,
     page,
+    queries,
     siblings,
     status,
     transactions,
@@ -258,6 +259,24 @@ _LIST_PREFIX: Final = in_query("prefix", "List only keys with this prefix.")
 _BOUNDS: Final = (
     in_query("start", "Inclusive lower bound of the keys."),
     in_query("end", "Exclusive upper bound of the keys."),
+)
+_PAGING: Final = (
+    in_query(
+        "limit",
+        "Maximum number of keys. A page holds at most 1,000.",
+        {"type": "integer", "minimum": 1, "maximum": INTEGER_MAX},
+    ),
+    in_query("token", "Pagination token from the previous page.", _NON_EMPTY),
+)
+_RECORDS: Final = (
+    in_query("prefix", "The prefix of the records, such as `user/`."),
+    in_query(
+        "where",
+        "A condition, such as `email=ada@example.org`, `age__gte=18` or `tier__in=gold,silver`; "
+        "repeat the parameter for several. The value is read as the index's type for the field. "
+        "`FIELD:=JSON` gives an exact value. Without conditions, every key matches.",
+        array_of(STRING),
+    ),
 )
 _SEEN: Final = in_query(
     "seen",
@@ -525,12 +544,7 @@ ROUTES: Final = (
                 _NON_EMPTY,
             ),
             in_query("after", "Start after this key."),
-            in_query(
-                "limit",
-                "Maximum number of keys. A page holds at most 1,000.",
-                {"type": "integer", "minimum": 1, "maximum": INTEGER_MAX},
-            ),
-            in_query("token", "Pagination token from the previous page.", _NON_EMPTY),
+            *_PAGING,
             in_query("values", "Whether to include values.", BOOLEAN),
             CONSISTENCY,
             MAX_AGE,
@@ -561,6 +575,26 @@ ROUTES: Final = (
             TIMEOUT,
         ],
         responses=json_response("Count", "The number of keys."),
+        problems=(406,),
+    ),
+    Route(
+        "GET", "/query", "list", queries.page, _KEYS,
+        "Find JSON records by their indexed fields.",
+        parameters=[
+            *_RECORDS,
+            in_query("order", "The field to sort by, after `-` for descending order.", _NON_EMPTY),
+            in_query("columns", "The fields to return, separated by commas.", _NON_EMPTY),
+            *_PAGING,
+            TIMEOUT,
+        ],
+        responses=json_response("Records", "A page of records."),
+        problems=(406,),
+    ),
+    Route(
+        "GET", "/query/count", "list", queries.count, _KEYS,
+        "Count JSON records by their indexed fields.",
+        parameters=[*_RECORDS, TIMEOUT],
+        responses=json_response("Count", "The number of records."),
         problems=(406,),
     ),
     Route(

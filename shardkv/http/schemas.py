@@ -54,6 +54,7 @@ _KEY_LIST: Final[Spec] = {
     "maxItems": TRANSACTION_OPERATIONS_MAX,
     "items": {"anyOf": [STRING, _BINARY_KEY]},
 }
+_RECORD: Final[Spec] = {"type": ["object", "null"], "description": "Null if it is not an object."}
 _OPEN: Final[Spec] = {"type": "object", "additionalProperties": True}
 
 
@@ -288,6 +289,13 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
     "Keys": closed_object(
         ["keys", "token"],
         keys=array_of(schema("ListedKey")),
+        token={"type": ["string", "null"], "description": "Token for the next page."},
+    ),
+    "Records": closed_object(
+        ["columns", "missing_columns", "records", "token"],
+        columns=array_of(STRING, description="The requested fields, or else those of this page."),
+        missing_columns=array_of(STRING, description="Those that no record of this page has."),
+        records=array_of(closed_object(["record"], **_KEY, record=_RECORD)),
         token={"type": ["string", "null"], "description": "Token for the next page."},
     ),
     "Count": closed_object(["count"], count={"type": "integer", "minimum": 0}),

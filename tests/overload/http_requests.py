@@ -50,6 +50,8 @@ CALLS = {
     "DELETE /files/{key}": Call(f"/files/{FILE}", status=204),
     "GET /kv": Call("/kv?prefix=large/&values=true"),
     "GET /count": Call("/count"),
+    "GET /query": Call("/query?prefix=large/"),
+    "GET /query/count": Call("/query/count"),
     "DELETE /kv": Call("/kv?prefix=small/&dry_run=true"),
     "POST /delete": Call("/delete", {"keys": SMALL[:MANY_KEYS_MAX]}),
     "GET /copies": Call("/copies"),

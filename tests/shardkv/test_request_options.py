@@ -42,6 +42,10 @@ TESTED_ELSEWHERE = {
     "records/test_blocking_view.py": r"\w+ view\.(update (other|named)|within transaction)$",
     "records/indexes/test_builds.py": r"\w+ view\.(create_index|drop_index|indexes|where) ",
     "http/test_key_watches.py": r"http GET /watch Last-Event-ID$",
+    "records/test_rewrites.py": r"\w+ view\.migrate ",
+    "records/test_import_file.py": r"\w+ view\.import_file ",
+    "http/test_queries.py": r"http GET /query(/count)? (prefix|where|order|columns|limit|token)$",
+    "cli/test_query_command.py": r"cli query (?!timeout)",
     "http/test_users.py": r"http POST /login (name|secret)$",
 }
 """Patterns for the options that another test checks."""
@@ -115,7 +119,7 @@ class Case:
                 return key | {"number": 5}
             case "expire":
                 return key | {"ttl": 500}
-            case "check_range":
+            case "check_range" | "query":
                 return {"prefix": self.key}
             case "renew" | "check":
                 return key | {"version": 1}
@@ -860,7 +864,7 @@ def holder_of_the_lock_is_returned(case: Case) -> None:
 @check(
     f"{WRITES} {READS} create modify pop check expire persist remaining renew delete_range watch "
     "usage copies with_copies merge upload download delete_file list_files import_file export_file "
-    "check_range lease holder stat contains wait_for_replicas",
+    "check_range lease holder stat contains wait_for_replicas query",
     "timeout",
     "no_quorum",
     "ttl consistency idempotency_key if_version with_ttl dry_run",

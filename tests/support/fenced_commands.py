@@ -23,7 +23,7 @@ WRITES = {
 }
 """Arguments for each command that writes keys. Standard input has a value of the maximum size."""
 NO_FENCED_WRITES = {
-    *("get", "snapshot", "list", "count", "watch", "export", "files get", "files ls"),
+    *("get", "snapshot", "list", "count", "query", "watch", "export", "files get", "files ls"),
     *("status", "top", "du", "hot", "version", "help", "probe"),
     # These manage a cluster, a process or a login.
     *("ctl", "backup", "restore", "user", "access", "login", "logout", "whoami"),

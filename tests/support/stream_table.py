@@ -20,6 +20,7 @@ import pytest
 from labrpc.grpc import kv_pb2 as pb
 from shardkv import filesystem, sync
 from shardkv.cli import files as cli_files
+from shardkv.cli import query as cli_query
 from shardkv.cli.main import _invoke
 from shardkv.client import blocking, listing, range_delete, scan, watches
 from shardkv.cluster.backup import service as backup_service
@@ -47,6 +48,7 @@ from tests.support.users import bearer
 
 KEYS = [f"key/{number}" for number in range(8)]
 SIBLINGS = [sibling_key(key.encode(), b"s" * ID_BYTES).decode() for key in KEYS]
+RECORDS = [f"record/{number}" for number in range(4)]
 FILES = ["file/a", "file/b", "file/sub/c"]
 CHUNK_BYTES = 16 * 1024
 CONTENT = "".join(letter * CHUNK_BYTES for letter in "abc")
@@ -78,6 +80,7 @@ def use_small_pages(patch: pytest.MonkeyPatch) -> None:
         (http_files, "PIECE_BYTES", CHUNK_BYTES),
         (grpc_files, "PIECE_BYTES", CHUNK_BYTES),
         (cli_files, "CONCURRENCY", 1),
+        (cli_query, "PAGE_ROWS_MAX", 2),
         (backup_service, "CHUNK_BYTES_MAX", 2 * CHUNK_BYTES),
     ):
         patch.setattr(module, name, value)
@@ -85,6 +88,8 @@ def use_small_pages(patch: pytest.MonkeyPatch) -> None:
 
 async def fill(world: World) -> None:
     await world.admin.put_many(dict.fromkeys([*KEYS, *SIBLINGS, "mixed/plain"], "1"))
+    await world.admin.put_many(dict.fromkeys(RECORDS, '{"n":1}'))
+    await world.admin.view("record/").create_index("n")
     await world.admin.put("mixed/expiring", "1", ttl=1e6)
     for name in (*FILES, "mixed/file"):
         async with world.admin.files.open(name, "wb") as out:
@@ -380,6 +385,7 @@ def cli(*words: Any) -> str:
 
 @stream("cli list", KEYS, words="list key/")
 @stream("cli list, with siblings", [*KEYS, *SIBLINGS], words="list key/ --all")
+@stream("cli query", RECORDS, words="query record/ --where n=1")
 @stream("cli count", [str(len(KEYS))], words="count key/")
 @stream("cli files, ls", FILES, words="files ls file/")
 @stream("cli watch", KEYS, words=f"watch key/ --existing --limit {len(KEYS)}")
@@ -565,18 +571,20 @@ async def _(trial):
     return [line.get("key", "end") for line in await http_lines(trial, "GET /kv?prefix=key/")]
 
 
-@stream("http GET /kv, in pages", KEYS)
-async def _(trial):
+@stream("http GET /kv, in pages", KEYS, path="/kv?prefix=key/", field="keys")
+@stream("http GET /query", RECORDS, path="/query?prefix=record/&order=n&limit=2", field="records")
+async def _(trial, path, field):
     keys, more = [], ""
     while True:
-        page = json.loads(await http_body(trial, f"GET /kv?prefix=key/{more}"))
-        keys += [row["key"] for row in page["keys"]]
+        page = json.loads(await http_body(trial, f"GET {path}{more}"))
+        keys += [row["key"] for row in page[field]]
         if page["token"] is None:
             return keys
         more = f"&token={page['token']}"
 
 
 @stream("http GET /count", [len(KEYS)], path="/count?prefix=key/", field="count")
+@stream("http GET /query/count", [4], path="/query/count?prefix=record/&where=n=1", field="count")
 @stream("http GET /usage", [len(KEYS)], path="/usage?prefix=key/", field="keys")
 @stream("http GET /copies", [len(SIBLINGS)], path="/copies?prefix=key/", field="count")
 async def _(trial, path, field):

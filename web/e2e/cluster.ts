@@ -102,8 +102,17 @@ export class Cluster {
 
   /** Runs a CLI command with the credentials saved by earlier commands. Throws if it fails. */
   command(words: string[], typed = ''): void {
+    this.client(['-m', 'shardkv', ...words], typed)
+  }
+
+  /** Runs a Python program in which `shardkv.connect()` reaches the cluster. */
+  python(program: string): void {
+    this.client(['-'], program)
+  }
+
+  private client(words: string[], typed: string): void {
     const env = { ...environment(), SHARDKV_ENDPOINTS: `127.0.0.1:${this.base}`, XDG_CONFIG_HOME: join(this.data, 'config') }
-    execFileSync(PYTHON, ['-m', 'shardkv', ...words], { cwd: ROOT, env, input: typed, stdio: 'pipe' })
+    execFileSync(PYTHON, words, { cwd: ROOT, env, input: typed, stdio: 'pipe' })
   }
 
   private run(...words: string[]): ChildProcess {

@@ -147,7 +147,7 @@ class Plan(NamedTuple):
         # Terms of the other type would follow those that a listing meets first.
         is_first = not self.incomparable and term[:1] == (TEXT if self.reverse else NUMBER)
         if is_first and (
-            other := _incomparable(field.name, field.values.kind, self.prefix, term[:1])
+            other := _incomparable(field.name, field.definition.kind, self.prefix, term[:1])
         ):
             found.append(other)
         if (start := before_hash(term[len(TEXT) :])) is None:

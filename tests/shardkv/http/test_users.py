@@ -36,6 +36,8 @@ READS: dict[str, Example] = {
     "GET /files/{key}": ("/files/web/f", b""),
     "GET /kv": ("/kv?prefix=web/", b""),
     "GET /count": ("/count?prefix=web/", b""),
+    "GET /query": ("/query?prefix=web/", b""),
+    "GET /query/count": ("/query/count?prefix=web/", b""),
     "GET /watch": ("/watch?prefix=web/", b""),
     "POST /snapshot": ("/snapshot", {"keys": ["web/a", "web/b"]}),
     "GET /copies": ("/copies?prefix=web/", b""),

@@ -26,6 +26,7 @@ OPERATIONS = {
     "DELETE /files/{key}": "delete_file", "GET /copies": "with_copies",
     "GET /copies/{key}": "copies", "PUT /copies/{key}": "merge", "DELETE /copies/{key}": "merge",
     "GET /watch": "watch", "GET /usage": "usage", "GET /hot": "hot",
+    "GET /query": "query", "GET /query/count": "query",
 }  # fmt: skip
 NAMES = {
     "Shardkv-Session": "session", "Shardkv-Ttl": "ttl", "Idempotency-Key": "idempotency_key",

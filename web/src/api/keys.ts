@@ -5,7 +5,7 @@ import { countQuery, listQuery, type Selection } from '../model/selection'
 import { ask, Refused } from './http'
 
 export const PAGE_KEYS = 50
-const COUNT_TIMEOUT_MS = 120_000
+export const COUNT_TIMEOUT_MS = 120_000
 const KEEP_BYTES_MAX = 960 * 1024 // a write with `keep` has the size limit of a small transaction
 const OCTETS = 'application/octet-stream'
 

@@ -1,7 +1,6 @@
 import { useState } from 'react'
 import { Button } from 'react-aria-components'
 import { Refused } from '../api/http'
-import * as keys from '../api/keys'
 import { complaint } from '../model/bytes'
 import { plural } from '../model/format'
 import type { Selection } from '../model/selection'
@@ -42,14 +41,14 @@ export function RangeFields({ value, onChange }: { value: Selection; onChange: (
   )
 }
 
-/** Counts the listed range on request only, because a count scans all of its keys. */
-export function KeyCount({ prefix, selection }: { prefix: Uint8Array; selection: Selection }) {
+/** Counts on request only, because a count scans all keys that it includes. */
+export function Count({ noun, load }: { noun: string; load: () => Promise<number> }) {
   const [result, setResult] = useState('')
   const [busy, setBusy] = useState(false)
   const count = async () => {
     setBusy(true)
     try {
-      setResult(`${plural(await keys.count(prefix, selection), 'key')} in total`)
+      setResult(`${plural(await load(), noun)} in total`)
     } catch (error) {
       if (!(error instanceof Refused)) throw error
       setResult(error.message)

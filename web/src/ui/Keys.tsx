@@ -1,4 +1,4 @@
-import { type FormEvent, useEffect, useRef, useState } from 'react'
+import { type FormEvent, useEffect, useMemo, useRef, useState } from 'react'
 import { Button, ListBox, ListBoxItem } from 'react-aria-components'
 import * as keys from '../api/keys'
 import { Refused } from '../api/http'
@@ -8,6 +8,7 @@ import { bytesOf, complaint, escaped, unescaped } from '../model/bytes'
 import { plural } from '../model/format'
 import type { Heard } from '../model/news'
 import { narrowed, readablePrefixes } from '../model/permissions'
+import { everyRecord, type RecordQuery } from '../model/records'
 import { shardOf } from '../model/routing'
 import { EVERYTHING, isValid, parentOf } from '../model/selection'
 import { shardsOf } from '../model/state'
@@ -15,18 +16,20 @@ import type { Open } from '../model/places'
 import { Copies, KeysWithCopies } from './Copies'
 import { DeletePrefix } from './DeletePrefix'
 import { KeyEditor } from './KeyEditor'
-import { KeyCount, RangeFields } from './KeyRange'
+import { Count, RangeFields } from './KeyRange'
 import { NewKey } from './NewKey'
+import { Records } from './Records'
 import { Field } from './fields'
 import { GroupName, Mark, Panel } from './parts'
 import { useKnown } from './store'
-import { open, openInstead, useOpen } from './views'
+import { open, openInstead, showRecords, useOpen, useRecordQuery } from './views'
 
 const GATHERED_MS = 300 // changes within this interval are batched into one reload of the list
 
 /** The key browser. It starts at the first prefix that the user may read. */
 export function Keys() {
   const [readable, setReadable] = useState<readonly string[] | null>(null)
+  const query = useRecordQuery()
   useEffect(() => {
     whoami().then(
       (user) => setReadable(readablePrefixes(user).map((prefix) => escaped(bytesOf(prefix)))),
@@ -46,9 +49,48 @@ export function Keys() {
           </p>
         </Panel>
       ) : (
-        readable !== null && <Browser readable={readable} />
+        readable !== null && (query === null ? <Browser readable={readable} /> : <RecordBrowser query={query} />)
       )}
     </>
+  )
+}
+
+/** Returns the latest batch of changes to the keys under a prefix. */
+function useHeard(prefix: Uint8Array): Heard {
+  const [heard, setHeard] = useState<Heard>({ keys: new Set(), number: 0 })
+  useEffect(() => {
+    let gathered = new Set<string>()
+    let timer: number | undefined
+    const end = watch(prefix, (news) => {
+      if (news !== null) gathered.add(escaped(news))
+      timer ??= window.setTimeout(() => {
+        const some = gathered
+        gathered = new Set()
+        timer = undefined
+        setHeard((before) => ({ keys: some, number: before.number + 1 }))
+      }, GATHERED_MS)
+    })
+    return () => {
+      clearTimeout(timer)
+      end()
+    }
+  }, [prefix])
+  return heard
+}
+
+/** The records of a query as a table, which has the whole width until a key is opened. */
+function RecordBrowser({ query }: { query: RecordQuery }) {
+  const heard = useHeard(useMemo(() => unescaped(query.prefix), [query.prefix]))
+  const [round, setRound] = useState(0)
+  const [merges, setMerges] = useState(0)
+  const shown = useOpen()
+  return (
+    <div className={shown.kind === 'nothing' ? undefined : 'keys-view'}>
+      <Records query={query} changes={heard.number + round} />
+      {shown.kind !== 'nothing' && (
+        <Side shown={shown} again={() => setRound((before) => before + 1)} heard={heard} merges={merges} merged={() => setMerges(merges + 1)} />
+      )}
+    </div>
   )
 }
 
@@ -63,29 +105,11 @@ function Browser({ readable }: { readable: readonly string[] }) {
   const [refused, setRefused] = useState<string | null>(null)
   const [round, setRound] = useState(0)
   const [busy, setBusy] = useState(true)
-  const [heard, setHeard] = useState<Heard>({ keys: new Set(), number: 0 })
+  const heard = useHeard(asked)
   const [merged, setMerged] = useState<readonly string[]>([])
   const shown = useOpen()
   const token = tokens[tokens.length - 1] ?? null
   const wrong = complaint(prefix)
-
-  useEffect(() => {
-    let gathered = new Set<string>()
-    let timer: number | undefined
-    const end = watch(asked, (news) => {
-      if (news !== null) gathered.add(escaped(news))
-      timer ??= window.setTimeout(() => {
-        const some = gathered
-        gathered = new Set()
-        timer = undefined
-        setHeard((before) => ({ keys: some, number: before.number + 1 }))
-      }, GATHERED_MS)
-    })
-    return () => {
-      clearTimeout(timer)
-      end()
-    }
-  }, [asked])
 
   useEffect(() => {
     if (heard.number === 0) return
@@ -168,7 +192,10 @@ function Browser({ readable }: { readable: readonly string[] }) {
               Up one level
             </Button>
           )}
-          <KeyCount key={round} prefix={asked} selection={selection} />
+          <Button className="button" isDisabled={wrong !== null} onPress={() => showRecords(everyRecord(narrowed(prefix, readable)))}>
+            Show as records
+          </Button>
+          <Count key={round} noun="key" load={() => keys.count(asked, selection)} />
           {selection.start === '' && selection.end === '' && <DeletePrefix prefix={asked} changed={again} />}
         </div>
         {!readable.includes('') && (

@@ -4,7 +4,8 @@
 // confirmation dialog. Keeping the edits restores the previous URL; discarding them completes the navigation.
 
 import { useEffect, useMemo, useSyncExternalStore } from 'react'
-import { fragmentOf, type Open, openOf, type ViewName, viewOf } from '../model/places'
+import { fragmentOf, type Open, openOf, queryOf, queryPartOf, type ViewName, viewOf } from '../model/places'
+import type { RecordQuery } from '../model/records'
 
 export type Question = { drop: () => void; keep: () => void }
 
@@ -81,9 +82,19 @@ export function useOpen(): Open {
   return useMemo(() => openOf(fragment), [fragment])
 }
 
+/** Returns the query for records. Its identity does not change when a key is opened. */
+export function useRecordQuery(): RecordQuery | null {
+  const part = queryPartOf(usePlace())
+  return useMemo(() => queryOf(part), [part])
+}
+
+export function showRecords(query: RecordQuery): void {
+  window.location.hash = fragmentOf({ kind: 'nothing' }, query)
+}
+
 /** Opens a key. Each key has its own URL, so the browser's Back button works. */
 export function open(what: Open): void {
-  window.location.hash = fragmentOf(what)
+  window.location.hash = fragmentOf(what) + queryPartOf(place)
 }
 
 /**
@@ -91,8 +102,8 @@ export function open(what: Open): void {
  * navigated elsewhere.
  */
 export function openInstead(what: Open, from: Open): void {
-  if (place !== fragmentOf(from)) return
+  if (place !== fragmentOf(from) + queryPartOf(place)) return
   unsaved = false
-  window.history.replaceState(null, '', fragmentOf(what))
+  window.history.replaceState(null, '', fragmentOf(what) + queryPartOf(place))
   arrived()
 }

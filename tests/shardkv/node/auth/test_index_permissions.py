@@ -31,6 +31,7 @@ from shardkv.grpc_api import service as grpc_kv
 from shardkv.http.requests import OCTETS
 from shardkv.protocol.files import HIDDEN
 from shardkv.protocol.indexes import CATALOG, ENTRY, GUARD, INDEX_ROWS, REVERSE, head_of, row_head
+from shardkv.records.lookups import Lookup
 from tests.support.http import JSON
 from tests.support.permission_gateway import with_gateway
 from tests.support.permission_matrix import settle
@@ -315,6 +316,27 @@ def test_the_rows_of_an_index_are_denied_to_a_user_with_part_of_its_prefix(tmp_p
             for call in (kv.get, lambda key: kv.txn([Version(key)])):
                 with pytest.raises(PermissionDenied):
                     await call(key)
+
+    with_index(tmp_path, scenario)
+
+
+def test_a_query_in_text_needs_permission_to_list_the_whole_prefix(tmp_path):
+    async def scenario(matrix):
+        for path in ("/query", "/query/count"):
+            for where, status in (("email=own", 200), ("name=own", 400)):
+                route = f"GET {path}?prefix=b/&where={where}"
+                assert (await ask_http(matrix, READER, route)).status == status
+                denied = await ask_http(matrix, PART, route)  # The node has cached the catalog.
+                assert denied.status == 403 and b"email" not in denied.body
+        own = await ask_http(matrix, PART, "GET /query?prefix=b/1")
+        assert [row["key"] for row in own.json()["records"]] == [OWN]
+
+        for where in ("email=own", "name=own"):
+            lookup, kv = Lookup(b"b/", [where], None), matrix.native.clerk(PART)
+            for read in (lookup.count(kv), lookup.page(kv, 1, None)):
+                with pytest.raises(PermissionDenied, match="'b/'"):
+                    await read
+        assert await Lookup(b"b/", ["email=own"], None).count(matrix.native.clerk(READER)) == 1
 
     with_index(tmp_path, scenario)
 

@@ -218,6 +218,11 @@ HTTP = [
     http("GET /kv", READ, LISTINGS, values="true"),
     http("GET /kv", READ, LISTINGS, headers=STREAMED, values="true", reverse="true"),
     http("GET /count", READ, LISTINGS),
+    *[
+        http(route, READ, PREFIXES, **where)
+        for route in ("GET /query", "GET /query/count")
+        for where in ({}, {"where": "name=a"})
+    ],
     http("DELETE /kv", READ, SPANS, all_keys="true", dry_run="true"),
     *[http(f"GET /{path}", READ, PREFIXES) for path in ("copies", "files", "usage", "hot")],
     http("POST /snapshot", READ, LISTINGS, body={"range": "RANGE"}),
