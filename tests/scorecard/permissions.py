@@ -169,6 +169,12 @@ _ROWS: tuple[tuple[str, str, Edit, str], ...] = (
         Edit("shardkv.node.auth.rpc_authorizer", "accepted) if each]", "accepted)]"),
         "tests/shardkv/node/auth/test_rpc_authorizer.py",
     ),
+    (
+        "P39", "a query over HTTP needs no permission",
+        Edit(STORE, "store.require(LIST, prefix)\n        return store._unrestricted",
+             "return store._unrestricted"),
+        MATRIX + "[http-several]",
+    ),
 )  # fmt: skip
 
 
