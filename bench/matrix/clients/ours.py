@@ -135,7 +135,7 @@ class _Shardkv(StoreClient):
             raise Unsupported
 
     def queue(self, name: str) -> Queue:
-        return _Queue(self._kv.view(f"{name}/", Ticket))
+        return _Queue(self._kv.view(f"{{{name}}}/", Ticket))  # One shard, as in the manual.
 
     @contextlib.contextmanager
     def for_asyncio(self, runner: asyncio.Runner) -> Iterator[AsyncCalls]:
