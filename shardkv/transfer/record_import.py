@@ -100,7 +100,7 @@ class _Converter:
     def from_cells(self, key: bytes, row: bytes) -> tuple[bytes, bytes]:
         cells: dict[str, str] = msgspec.json.decode(row)
         escaped, key = [], cells[self._key_name].encode()
-        if self._key_name in ("key", "_key") and self._is_added(next(reversed(cells)), "escaped"):
+        if self._is_query_output(next(reversed(cells)), "escaped"):
             escaped = unescape_cells(cells)
             key = cells.pop(self._key_name).encode().removeprefix(self._schema.prefix)
         members: dict[str, object] = {}
@@ -115,16 +115,17 @@ class _Converter:
 
     def from_json(self, key: bytes, row: bytes) -> tuple[bytes, bytes]:
         given = _decode_members(row)
-        if len(given) == 2 and self._key_name == "key" and self._is_added([*given][1], "record"):
-            key, given = key.removeprefix(self._schema.prefix), _decode_members(given["record"])
+        if len(given) == 2 and self._is_query_output([*given][1], "record"):
+            key, given = key.removeprefix(self._schema.prefix), _decode_members(given.popitem()[1])
         columns = self._columns(*given).items()
         return self._record(
             key, {field: each.cells.exact(given[each.name]) for field, each in columns}
         )
 
-    def _is_added(self, name: str, mark: str) -> bool:
-        """Return whether a name marks the output of `shardkv query`, whose keys have the prefix."""
-        return name == mark and name not in self._members
+    def _is_query_output(self, last: str, mark: str) -> bool:
+        """Recognize a row of `shardkv query` by its last name. Underscores avoid fields' names."""
+        names = self._key_name.lstrip("_"), last.lstrip("_")
+        return names == ("key", mark) and last not in self._members
 
     def _record(self, key: bytes, members: dict[str, object]) -> tuple[bytes, bytes]:
         if not key:

@@ -71,8 +71,8 @@ def unescape(cell: str) -> bytes:
 
 
 def unescape_cells(cells: dict[str, str]) -> list[str]:
-    """Remove a row's cell `escaped`, restore the cells that it names, and return their names."""
-    listed = f" {cells.pop('escaped')} "
+    """Remove a row's last cell, restore the escaped cells that it names, and return their names."""
+    listed = f" {cells.popitem()[1]} "
     names = [name for name in cells if f" {name} " in listed]
     cells.update({name: unescape(cells[name]).decode() for name in names})
     return names

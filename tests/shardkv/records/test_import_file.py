@@ -153,6 +153,7 @@ def test_a_cell_is_converted_by_the_type_of_its_field(define, load):
     assert [(type(each), each) for each in found] == [(type(each), each) for *_, each in CELLS]
 
 
+@pytest.mark.slow
 def test_a_bad_cell_is_reported_with_its_line_and_field(define, load):
     for hint, cell in BAD_CELLS:
         with pytest.raises(MalformedFile, match=r"rows\.csv: line 2: .*['.]x\b") as caught:
@@ -296,6 +297,16 @@ def test_the_output_of_a_query_loses_its_prefix_and_its_escapes(load):
 
     assert records == {"a": model("+49 1"), "b": model(""), "c": model(None), "d": model("'x")}
     assert load(model, line, "a.jsonl", key="key") == {"a": model("+49 1")}
+
+
+def test_the_output_of_a_query_may_have_fields_named_like_its_own_columns(load):
+    model = make_dataclass("Record", [("key", str), ("escaped", bool), ("record", int)])
+    table = "_key,key,escaped,record,_escaped\r\nr/a,'=1,true,2,key\r\n"
+    line = '{"key": "r/a", "record": {"key": "=1", "escaped": true, "record": 2}}\n'
+
+    assert load(model, table, key="_key") == {"a": model("=1", True, 2)}
+    with pytest.raises(MalformedFile):  # It could be a row that fills the field `record`.
+        load(model, line, "a.jsonl", key="key")
 
 
 # Writes
