@@ -73,7 +73,7 @@ kv = shardkv.connect(lazy=True)
 api_keys = kv.view("api-key/", "text")
 customers = kv.view("customer/", Customer)
 bookings = kv.view("booking/", Booking)
-jobs = kv.view("job/", Job)
+jobs = kv.view("{job}/", Job)  # The braces keep the queue in one shard, so a claim asks one group.
 
 
 def create_indexes() -> None:
@@ -277,10 +277,10 @@ def send_invoice(key: str, booking: Booking) -> None:
 # The schema change. The customers that release 1 created have no referral code.
 
 
-def add_referral_code(stored: dict[str, Any]) -> Customer | None:
+def add_referral_code(stored: dict[str, Any]) -> dict[str, Any] | None:
     if stored.get("referral_code") is not None:
         return None
-    return Customer.model_validate(stored | {"referral_code": secrets.token_hex(8)})
+    return stored | {"referral_code": secrets.token_hex(8)}
 
 
 if __name__ == "__main__":

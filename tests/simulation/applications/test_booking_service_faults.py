@@ -195,8 +195,8 @@ MISTAKES = {
     "an edit was lost": (
         "deployment",
         "def add_referral_code(",
-        "customers.migrate = lambda f: [customers.put(key, new) for key, old in customers.items()"
-        " if (new := f(dict(old)))]\ndef add_referral_code(",
+        "customers.migrate = lambda f: [customers.put(key, Customer(**new))"
+        " for key, old in customers.items() if (new := f(dict(old)))]\ndef add_referral_code(",
     ),
     "a referral code was lost": (
         "deployment",
