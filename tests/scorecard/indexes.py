@@ -18,6 +18,7 @@ INDEXES, BUILDS, UNIQUE = MACHINE + "indexes", MACHINE + "index_builds", CLIENT 
 HISTORIES = "tests/simulation/test_index_histories.py::test_"
 LOCKS = "tests/shardkv/group/statemachine/test_index_locks.py::test_"
 LOSSES = "tests/simulation/test_unique_after_loss.py::test_"
+REWRITES = "tests/shardkv/records/test_rewrites.py::test_"
 GATE = "shardkv.group.server.admission.lost_writes"
 LISTABLE = "if head in held.indexes.listable:"
 
@@ -177,6 +178,21 @@ _TESTED = (
         "tests/shardkv/records/indexes/test_decimals_case_and_lists.py::"
         "test_a_build_notices_an_item_that_a_validator_adds",
         Edit(RECORDS + "builds", "await verify_records(", "verify_records and ("),
+    ),
+    (
+        "RW1", "a migration overwrites a concurrent update",
+        REWRITES + "a_migration_loses_no_concurrent_write_and_revives_no_record",
+        Edit("shardkv.records.rewrites", "data, KEEP, version)", "data, KEEP, None)"),
+    ),
+    (
+        "RW2", "a query deletes a record that no longer matches",
+        REWRITES + "a_delete_removes_only_the_records_that_still_match",
+        Edit("shardkv.records.rewrites", '[0], b"", entry.version)', '[0], b"", None)'),
+    ),
+    (
+        "RW3", "a claim overwrites another worker's",
+        REWRITES + "a_claim_skips_a_record_that_another_client_writes_first",
+        Edit("shardkv.records.rewrites", "data, KEEP, entry.version)", "data, KEEP, None)"),
     ),
     (
         "MF5", "a query compares text with a number",

@@ -27,14 +27,14 @@ class Conditions(NamedTuple):
         equal: For each of some fields, lists of JSON values. Its value must be in all of the lists.
             For `__contains`, that value is one item of the field.
         ordered: The field that is not among these, and has a range or decides the order, if any.
-        bounds: The operators and JSON values that limit that field.
+        bounds: The fields, operators and JSON values of the comparisons.
         order: The field that `order_by` has named, if any.
     """
 
     fields: Mapping[str, "ViewField"]
     equal: Mapping[str, tuple[list[object], ...]]
     ordered: str | None = None
-    bounds: tuple[tuple[str, object], ...] = ()
+    bounds: tuple[tuple[str, str, object], ...] = ()
     order: str | None = None
     reverse: bool = False
 
@@ -42,6 +42,9 @@ class Conditions(NamedTuple):
     def is_sorted(self) -> bool:
         """Whether the field that follows the equal ones decides the order of all results."""
         return self.order is not None and self.order == self.ordered
+
+    def bounds_of(self, name: str | None) -> list[tuple[str, object]]:
+        return [(operator, value) for field, operator, value in self.bounds if field == name]
 
     def narrowed(self, schema: "Schema[Any]", given: Mapping[str, object]) -> "Conditions":
         """Apply the arguments of `where`."""
@@ -58,8 +61,6 @@ class Conditions(NamedTuple):
             fields[field.name] = field
             equal[field.name] = (*equal.get(field.name, ()), [*map(field.values.to_json, values)])
         ordered = None if self.ordered in equal else self.ordered
-        if self.bounds and ordered is None:
-            raise _value_and_range(str(self.ordered))
         conditions = Conditions(fields, equal, ordered, self.bounds, self.order, self.reverse)
         for comparison in comparisons:
             conditions = conditions._within(*comparison)
@@ -71,7 +72,7 @@ class Conditions(NamedTuple):
             raise InvalidArgument(f'order_by takes a field, such as "age" or "-age", not {order!r}')
         field = _scalar(schema.field(order.removeprefix("-")))
         changed = self._replace(order=field.name, reverse=order.startswith("-"))
-        if not self.bounds and self.ordered is not None:  # This order replaces an earlier one.
+        if self.ordered is not None and not self.bounds_of(self.ordered):  # It is replaced.
             fields = {name: each for name, each in self.fields.items() if name != self.ordered}
             changed = changed._replace(fields=fields, ordered=None)
         return changed if field.name in self.equal else changed._with_ordered(field)
@@ -82,23 +83,18 @@ class Conditions(NamedTuple):
                 f"only one field can have a range or decide the order, but {quoted(self.ordered)} "
                 f"and {quoted(field.name)} do; check the other one with query.filter(function)"
             )
-        if not field.values.has_order:
-            raise InvalidArgument(
-                f"{quoted(field.name)} can only be compared for equality, because Python does not "
-                "order its values like their stored form"
-            )
+        _check_order(field)
         return self._replace(fields={**self.fields, field.name: field}, ordered=field.name)
 
     def _within(self, field: "ViewField", operator: str, value: object) -> "Conditions":
-        if field.name in self.equal:
-            raise _value_and_range(field.name)
         if value is None:
             raise InvalidArgument(
                 f"{operator} cannot compare with None; use field=None to find nulls"
             )
-        changed = self._with_ordered(field)
+        _check_order(field)
+        changed = self if field.name in self.equal else self._with_ordered(field)
         bound = value if operator == "startswith" else field.values.to_json(value, is_bound=True)
-        return changed._replace(bounds=(*self.bounds, (operator, bound)))
+        return changed._replace(bounds=(*self.bounds, (field.name, operator, bound)))
 
 
 def _parse(schema: "Schema[Any]", name: str) -> tuple["ViewField", str]:
@@ -141,8 +137,12 @@ def _values(name: str, given: object) -> Iterable[object]:
     return given
 
 
-def _value_and_range(name: str) -> InvalidArgument:
-    return InvalidArgument(f"{quoted(name)} cannot have both a value and a range")
+def _check_order(field: "ViewField") -> None:
+    if not field.values.has_order:
+        raise InvalidArgument(
+            f"{quoted(field.name)} can only be compared for equality, because Python does not "
+            "order its values like their stored form"
+        )
 
 
 def unknown_operator(name: str) -> str:

@@ -207,7 +207,7 @@ def _plans_with(index: Index, conditions: Conditions) -> list[Plan]:
         if not (field.has_the_terms_of(definition) and (index.definitions or definition.is_basic)):
             return []
         if field.name in conditions.equal:
-            choices.append(_terms(field.name, definition, conditions.equal[field.name]))
+            choices.append(_terms(field.name, definition, conditions))
             if field.name == conditions.order and len(choices[at]) > 1:
                 _check_sortable(field, definition.kind, choices[order := at])
     if (count := prod(map(len, choices))) > RANGES_MAX:
@@ -227,11 +227,18 @@ def _plans_with(index: Index, conditions: Conditions) -> list[Plan]:
     return found or [Plan(index, fields, True, *nothing, False, False, True, None, (), [])]
 
 
-def _terms(name: str, definition: Field, choices: Sequence[Sequence[object]]) -> list[bytes]:
-    """Return the distinct terms that all of a field's conditions allow."""
-    terms = {_term(name, definition, value) for value in choices[0]}
-    for values in choices[1:]:
+def _terms(name: str, definition: Field, conditions: Conditions) -> list[bytes]:
+    """Return the distinct terms that all conditions of an equal field allow."""
+    first, *others = conditions.equal[name]
+    terms = {_term(name, definition, value) for value in first}
+    for values in others:
         terms &= {_term(name, definition, value) for value in values}
+    for operator, value in conditions.bounds_of(name):
+        low, high = _range(name, definition, operator, value)
+        other = _incomparable(name, definition.kind, b"", low[:1])
+        if other and any(other.start <= term < other.end for term in terms):
+            raise InvalidArgument(other.reason)
+        terms = {term for term in terms if low <= term < high}
     return [*terms]
 
 
@@ -255,7 +262,7 @@ def _plan_with(
     terms: Sequence[bytes],
 ) -> Plan | None:
     """Return the range in which the equal fields have these terms, or None as above."""
-    head, start, end = index.head, b"", MISFIT
+    head, start, end, bounds = index.head, b"", MISFIT, conditions.bounds_of(conditions.ordered)
     objection: Objection | None = None
     missing = []
     # An index without definitions is used only once its entries have been compared with ours.
@@ -264,7 +271,7 @@ def _plan_with(
         if at < len(terms):
             head, low, high = head + terms[at], terms[at], _after(terms[at])
         else:
-            for operator, value in conditions.bounds:
+            for operator, value in bounds:
                 low, high = _range(field.name, definition, operator, value)
                 start, end = max(start, low), min(end, high)
                 earlier, objection = objection, _incomparable(field.name, kind, head, low[:1])
@@ -281,7 +288,7 @@ def _plan_with(
                 f"of {quoted(field.name)}; {_advice(index.fields, index.is_unique, ())}"
             )
             missing.append(Objection(nulls, _after(nulls), reason, NoIndex))
-    first, last = (head + start, head + max(start, end)) if conditions.bounds else (None, None)
+    first, last = (head + start, head + max(start, end)) if bounds else (None, None)
     if objection and objection.end == first and not conditions.reverse:
         first = objection.start  # The query meets such an entry first, which saves a listing.
     return Plan(

@@ -81,6 +81,8 @@ async def test_chained_conditions_all_hold_and_leave_the_first_query_as_it_was(k
     assert await done(base.where(state="paid").keys()) == []
     assert await done(base.order_by("-due").where(due=2).keys()) == ["b"]
     assert await done(base.order_by("due").order_by("-state").keys()) == ["c", "b", "a"]
+    assert await done(base.where(state__gt="new").keys()) == ["b", "c"]
+    assert await done(base.where(due__lt=3).where(due__in=[2, 3]).keys()) == ["b"]
     assert await done(base.count()) == 3
 
 

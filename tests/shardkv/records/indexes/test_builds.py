@@ -225,7 +225,6 @@ def test_timestamps_are_ordered_by_their_instant(kv):
         (lambda view: view.where().first(), "needs a condition"),
         (lambda view: view.where(a__gt=1, b__lt=2), "only one field"),
         (lambda view: view.where(a__gt=1).order_by("b"), "only one field"),
-        (lambda view: view.where(a=1, a__gt=0), "both a value and a range"),
         (lambda view: view.where(a__gt=None), "cannot compare with None"),
         (lambda view: view.where(a__startswith=1).first(), "needs text"),
         (lambda view: view.where(a__lt="x" * 257).first(), "256 bytes"),

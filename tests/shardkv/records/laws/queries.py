@@ -70,7 +70,7 @@ OPERATORS = {
     "startswith": Operator(comparison(str.startswith), prefixes),
 }
 LAST_CONDITIONS = ((), *((name,) for name in OPERATORS), ("gte", "lt"), ("gt", "lte"), ("in", "in"))
-LAST_CONDITIONS += (("contains", "contains"),)
+LAST_CONDITIONS += (("contains", "contains"), ("in", "gt"), ("lte", "in"), ("in", "startswith"))
 """The operators that a query can apply to the field that follows its equal fields."""
 
 
@@ -203,11 +203,13 @@ class Query:
     def check(self, found, records):
         """Assert that `found` has the keys that Python selects from the decoded records."""
         assert not any(each.is_wrong for each in self.conditions), "a wrong type was accepted"
+        # A comparison need not raise for a record that an equality has already ruled out.
+        conditions = sorted(self.conditions, key=lambda each: each.operator not in ("eq", "in"))
         try:
             matches = [
                 key
                 for key, record in records.items()
-                if all(each.holds(record) for each in self.conditions) and self.passes(record)
+                if all(each.holds(record) for each in conditions) and self.passes(record)
             ]
             ranks = {key: self._rank(records[key]) for key in matches}
             nulls = [key for key in matches if not ranks[key] and not self.is_descending]
