@@ -133,7 +133,7 @@ def test_ignore_case_can_be_added_but_only_a_drop_removes_it(kv, items, codec):
     view = kv.view("item/", codec)
     items.create_index("email", unique=True)
     items.update(a=Item(email="ada@x"), b=Item(email="ADA@x"))
-    with pytest.raises(UniqueViolation, match="ignoring the case"):
+    with pytest.raises(UniqueViolation, match="ignoring case"):
         view.create_index("email", unique=True, ignore_case=True)
     assert folding(view) == [(("email",), ())]
     del items["b"]
