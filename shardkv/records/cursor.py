@@ -6,6 +6,8 @@ entries, because a coroutine for each record would slow a blocking query down.
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from functools import partial
+from itertools import batched, islice
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import msgpack
@@ -21,7 +23,7 @@ from shardkv.protocol.indexes import split_record
 from shardkv.protocol.lists import ListEntry
 from shardkv.records.indexes.agreement import check_record
 from shardkv.records.indexes.plans import EntryListing, Objection, Plan, record_query
-from shardkv.records.inline import result_of, take
+from shardkv.records.inline import overlapped, result_of, take
 from shardkv.records.results import ViewPage
 from shardkv.records.schema import Schema
 
@@ -30,6 +32,9 @@ if TYPE_CHECKING:
 
 READ_AHEAD_FACTOR: Final = 4
 """With a limit, a listing asks for this many more entries for each one that was rejected so far."""
+RANGES_AT_ONCE: Final = 32
+FIRST_ROWS: Final = 200
+"""The most that each of several ranges lists at first, so that they can be read together."""
 _FORMAT: Final = "query-1"
 
 
@@ -41,13 +46,13 @@ class _Range:
         rows: The open listing, which may still return `rows_left` entries.
     """
 
-    __slots__ = ("ahead", "is_done", "last", "plan", "rows", "rows_left")
+    __slots__ = ("ahead", "has_started", "is_done", "last", "plan", "rows", "rows_left")
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
         self.ahead: list[ListEntry] = []
         self.last: bytes | None = None
-        self.is_done = False
+        self.has_started = self.is_done = False
         self.rows: AsyncIterator[ListEntry] | None = None
         self.rows_left: int | None = None
 
@@ -101,7 +106,7 @@ class Cursor[V]:
         self.seen.update(skipped)
         self._rejected = len(self.seen)
         if self.transaction is None:
-            await self._list(self._ranges[0])
+            await self._list_next()
         else:
             self._ready = await self.rest()
         return self
@@ -121,16 +126,14 @@ class Cursor[V]:
 
     async def _merged(self) -> list[ListEntry]:
         """Return the next listed entries in the order of the result, which may be none."""
+        await self._list_next()
         ranges, reverse = self._ranges, self._plans[0].reverse
         if len(ranges) == 1 or not self._plans[0].is_sorted:
             first = ranges[0]
-            await self._list(first)
             found, first.ahead = first.ahead, []
             if first.is_done:
                 ranges.popleft()
             return found
-        for each in ranges:
-            await self._list(each)
         # An entry that was not listed yet may precede whatever follows this position.
         ends = [each.position(each.last or b"") for each in ranges if not each.is_done]
         end = (max if reverse else min)(ends, default=None)
@@ -146,15 +149,34 @@ class Cursor[V]:
         self._ranges = deque([each for each in ranges if each.ahead or not each.is_done])
         return [entry for _, entry in sorted(merged, reverse=reverse)]
 
-    async def _list(self, listed: _Range) -> None:
-        """Read further entries of a range, unless it has some ahead or is done."""
-        if listed.ahead or listed.is_done:
-            return
+    async def _list_next(self) -> None:
+        """Read further entries of the ranges that may hold the next result and have none ahead."""
+        ranges = self._ranges
+        needed = [*ranges] if self._plans[0].is_sorted else [ranges[0]]
+        if len(ranges) > 1 and self.transaction is None and not needed[0].has_started:
+            needed = [*islice(ranges, max(len(needed), RANGES_AT_ONCE))]
+            for wave in batched(needed, RANGES_AT_ONCE, strict=False):
+                await overlapped(
+                    self.store, [partial(self._list, each, FIRST_ROWS) for each in wave]
+                )
+        else:
+            needed = [each for each in needed if not each.ahead and not each.is_done]
+            for each in needed:
+                await self._list(each, None, self.store)
+        for each in needed:
+            if each.plan.checks_entries:
+                await self._check_order(each)
+
+    async def _list(self, listed: _Range, rows_max: int | None, store: "ViewStore") -> None:
+        """Read further entries of a range. With `rows_max`, this leaves no listing open."""
         plan, transaction = listed.plan, self.transaction
-        if listed.rows is None and self._left is not None:
-            listed.rows_left = self._left + min(READ_AHEAD_FACTOR * self._rejected, PAGE_ROWS_MAX)
+        if listed.rows is None:
+            listed.rows_left = rows_max
+            if self._left is not None:
+                wanted = self._left + min(READ_AHEAD_FACTOR * self._rejected, PAGE_ROWS_MAX)
+                listed.rows_left = min(wanted, rows_max or wanted)
         if transaction is None:
-            listed.rows = listed.rows or self._listing(plan, listed.last, listed.rows_left)
+            listed.rows = listed.rows or self._listing(store, plan, listed.last, listed.rows_left)
             found, has_ended = await take(listed.rows)
         else:
             listing = EntryListing(plan, listed.last, listed.rows_left, transaction.notes.values)
@@ -162,17 +184,16 @@ class Cursor[V]:
             record_query(transaction.notes.attempt, self._catalog, found)
         if listed.rows_left is not None:
             listed.rows_left -= len(found)
-        if has_ended:
-            listed.rows, listed.is_done = None, listed.rows_left != 0
+        listed.has_started, listed.is_done = True, has_ended and listed.rows_left != 0
+        if has_ended or rows_max:
+            listed.rows = None
         if found:
             listed.ahead, listed.last = found, found[-1].key
-        if plan.checks_entries:
-            await self._check_order(listed)
 
     def _listing(
-        self, plan: Plan, after: bytes | None, limit: int | None
+        self, store: "ViewStore", plan: Plan, after: bytes | None, limit: int | None
     ) -> AsyncIterator[ListEntry]:
-        return self.store.list(
+        return store.list(
             plan.prefix, after=after, limit=limit, timeout=self.timeout, **plan.arguments
         )
 
@@ -248,7 +269,7 @@ class Cursor[V]:
                 await self.look_for(plan, other)
                 start = other.end
             if self._may_disagree:  # The first record shows if a validator changes this value.
-                async for entry in self._listing(plan, None, 1):
+                async for entry in self._listing(self.store, plan, None, 1):
                     self.item(entry)
             total += await self.store.count(
                 plan.prefix, start=start, end=plan.end, timeout=self.timeout

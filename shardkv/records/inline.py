@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from shardkv.client import blocking
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.txn.optimistic import BufferedWrites, Transaction, current_transaction
 from shardkv.client.txn.read_write_set import ReadWriteSet
 from shardkv.common.limits import PAGE_BYTES_MAX
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from shardkv.client.stores import BlockingViewStore, ViewStore
 
 TAKEN_ROWS_MAX: Final = 1_000
+OVERLAPPED_CALLS_MIN: Final = 4
 
 
 def run_inline[**P, T](
@@ -151,6 +153,17 @@ def joined(store: "ViewStore", *, is_read: bool) -> Transaction | None:
         return current_transaction(store._internals, is_read=is_read)
     found = blocking.current_transaction(store._internals, is_read=is_read)
     return None if found is None else InlineTransaction.of(found)
+
+
+async def overlapped[T](
+    store: "ViewStore", calls: Sequence[Callable[["ViewStore"], Awaitable[T]]]
+) -> list[T]:
+    """Make independent reads, concurrently if their round trips outweigh the event loop's cost."""
+    if len(calls) < OVERLAPPED_CALLS_MIN or store._internals.cached_row is not None:
+        return [await call(store) for call in calls]  # An embedded or shared store is close by.
+    blocking_store = _blocking_store(store)
+    looped = store if blocking_store is None else blocking_store._wrapped
+    return await on_loop(store, gather_all, (call(looped) for call in calls))
 
 
 async def on_loop[T](

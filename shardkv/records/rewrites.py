@@ -128,8 +128,8 @@ async def migrate[V](
         raise refusal("migrate", is_read=False)
 
     async def decide(key: bytes, value: bytes, version: int) -> BatchWrite | None:
-        stored = schema.decode_untyped(key, value)
         try:
+            stored = schema.decode_untyped(key, value)
             record = await result_of(function, stored)
             if record is None:
                 if schema.model_name and stored != schema.decode_untyped(key, value):

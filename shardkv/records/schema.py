@@ -218,12 +218,8 @@ class Schema[V]:
     def decode_untyped(self, stored: bytes, data: bytes) -> Any:
         """Decode a value without the model, even in an encoding that no model or index accepts."""
         check_readable(stored, data)
-        if self._model is None and self._codec_name != "json":
-            return self.decode(stored, data)
-        try:
-            return json.loads(data)
-        except (ValueError, RecursionError) as error:
-            raise DecodeError(stored, error) from error
+        is_json = self._model is not None or self._codec_name == "json"
+        return json.loads(data) if is_json else self._codec.loads(data)
 
     def decode(self, stored: bytes, data: bytes) -> V:
         try:

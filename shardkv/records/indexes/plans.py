@@ -164,8 +164,7 @@ class Plan(NamedTuple):
 def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> list[Plan]:
     """Choose the shortest index that starts with the equal fields and then has the ordered one.
 
-    A list must be among the equal fields. Only the indexes that ignore case in the fewest of the
-    query's fields are considered, so that neither a length nor a state changes what it means.
+    A list must be among the equal fields.
 
     Returns:
         At least one range. Their entries follow each other or, if they are sorted, interleave.
@@ -185,14 +184,29 @@ def plan(prefix: bytes, indexes: Sequence[Index], conditions: Conditions) -> lis
         and not (index.has_list and any(field.is_list for field in index.definitions[count:]))
     ]
     if len(fitting) > 1:
-        folded = [sorted(conditions.fields.keys() & index.folded) for index in fitting]
-        fewest = min(folded, key=lambda names: (len(names), names))
-        fitting = [index for index, names in zip(fitting, folded, strict=True) if names == fewest]
+        fitting = _with_one_meaning(fitting, conditions)
     fitting.sort(key=lambda each: (not each.definitions, len(each.fields), each.fields))
     for index in fitting:
         if index.state is IndexState.READY and (found := _plans_with(index, conditions)):
             return found
     raise _no_index(prefix, conditions, fitting)
+
+
+def _with_one_meaning(fitting: list[Index], conditions: Conditions) -> list[Index]:
+    """Return the indexes that ignore case in the same of a query's fields.
+
+    An index that ignores case was made for the query that names all of its fields, so no other
+    index changes that query's results. Any other query ignores case in as few fields as it can.
+    """
+
+    def rank(index: Index) -> tuple[bool, int, list[str]]:
+        folded = sorted(conditions.fields.keys() & index.folded)
+        is_own = len(index.fields) == len(conditions.fields)
+        is_new = index.state in (IndexState.BUILDING, IndexState.ENFORCED)
+        return is_new, -len(folded) if is_own else len(folded), folded
+
+    best = min(map(rank, fitting))
+    return [index for index in fitting if rank(index)[-1] == best[-1]]
 
 
 def _plans_with(index: Index, conditions: Conditions) -> list[Plan]:

@@ -1,12 +1,13 @@
 """`__in`, chained conditions, filters and page tokens, on results that take many listings."""
 
+import time
 from dataclasses import dataclass
 from random import Random
 
 import pytest
 
 import shardkv
-from shardkv.records import inline
+from shardkv.records import cursor, inline
 from tests.support.both_clients import Rollback, done, on_both_clients, transact
 
 STATES = ["new", "open", "paid", None]
@@ -43,6 +44,8 @@ async def paged(query, limit):
 @pytest.fixture
 def small_batches(monkeypatch):
     monkeypatch.setattr(inline, "TAKEN_ROWS_MAX", 3)
+    monkeypatch.setattr(cursor, "FIRST_ROWS", 4)
+    monkeypatch.setattr(cursor, "RANGES_AT_ONCE", 2)
 
 
 @pytest.mark.patches
@@ -203,3 +206,17 @@ def test_a_count_reads_one_record_although_the_model_has_validators():
         assert reads == ["ada"]
         with pytest.raises(shardkv.NotIndexable):
             view.where(email="B").count()
+
+
+@pytest.mark.shardkv_sim(seeds=1)
+def test_many_values_take_few_round_trips_to_a_remote_store(shardkv_sim):
+    view = shardkv_sim.kv.view("order/", Order)
+    view.create_index("due")
+    view.put_many({f"{due:02}": Order("new", due) for due in range(40)})
+
+    def seconds(dues):
+        started = time.monotonic()
+        assert list(view.where(due__in=dues).keys()) == [f"{due:02}" for due in dues]
+        return time.monotonic() - started
+
+    assert seconds(range(40)) < 0.25 * sum(seconds([due]) for due in range(40))

@@ -164,7 +164,7 @@ async def test_a_migration_repairs_what_no_model_reads_and_handles_large_records
 
     assert [user.cents for _, user in await done(users.scan())] == [0, 100, 200, 300]
     await done(kv.put("user/text", "no JSON"))
-    with pytest.raises(shardkv.DecodeError, match="user/text"):
+    with pytest.raises(shardkv.MigrationError, match="user/text"):
         await done(users.migrate(upgrade))
 
 

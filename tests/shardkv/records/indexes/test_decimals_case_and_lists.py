@@ -111,19 +111,26 @@ def test_a_default_ignores_case_too(kv, items):
     assert keys(items.where(email="NOBODY@X", price=0)) == ["a"]
 
 
-def test_an_exact_index_wins_even_if_it_is_longer_or_not_ready(items):
+def test_a_query_on_all_fields_of_an_index_ignores_case_whatever_other_indexes_exist(items):
     def crash(_):
         raise ZeroDivisionError
 
-    items.update(a=Item("acme"), b=Item("ACME"))
-    items.create_index("tenant", ignore_case=True)
-    assert keys(items.where(tenant="acme")) == ["a", "b"]
-
+    items.update(a=Item("acme", "ada"), b=Item("ACME", "bob"))
+    items.create_index("email", "tenant")
     with pytest.raises(ZeroDivisionError):
-        items.create_index("tenant", "email", ignore_case="email", progress=crash)
-    with pytest.raises(NoIndex, match=r'create_index\("tenant", "email", ignore_case="email"\)'):
-        items.where(tenant="acme").first()
-    items.create_index("tenant", "email", ignore_case="email")
+        items.create_index("email", unique=True, ignore_case=True, progress=crash)
+    assert keys(items.where(email="ada")) == ["a"]
+
+    items.create_index("email", unique=True, ignore_case=True)
+    items.create_index("email")
+
+    assert keys(items.where(email="ADA")) == ["a"]
+
+
+def test_a_query_on_the_first_fields_of_indexes_prefers_the_exact_one(items):
+    items.update(a=Item("acme", "ada"), b=Item("ACME", "bob"))
+    items.create_index("tenant", "email", ignore_case=True)
+    items.create_index("tenant", "price", "email")
 
     assert keys(items.where(tenant="acme")) == ["a"]
 
