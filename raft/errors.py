@@ -1,4 +1,4 @@
-"""The exceptions of the `raft` package. Callers should branch on `retriable`, not on the class.
+"""The exceptions of the `raft` package.
 
 RaftError
 ├── NotLeader           retry at the leader named in the error; nothing was proposed
@@ -44,13 +44,9 @@ NEEDS_REPLACEMENT: Final = (LOST_DATA, UNREADABLE_DATA)
 class RaftError(Exception):
     """The base class of all errors that `raft` raises deliberately."""
 
-    retriable = False
-
 
 class NotLeader(RaftError):
     """The operation requires the leader. `leader` is the probable leader, or None if unknown."""
-
-    retriable = True
 
     def __init__(self, leader: Member | None = None) -> None:
         super().__init__(f"not the leader; try {leader.node}" if leader else "not the leader")
@@ -60,19 +56,13 @@ class NotLeader(RaftError):
 class Unavailable(RaftError):
     """No leader could be confirmed. The request had no effect."""
 
-    retriable = True
-
 
 class OutcomeUnknown(RaftError):
     """The command was proposed and may still be applied. Retry it only within a session."""
 
-    retriable = True
-
 
 class Overloaded(RaftError):
     """Too much data is pending, or a command has waited too long. Retry later."""
-
-    retriable = True
 
 
 class MembershipRefused(RaftError):
@@ -82,8 +72,6 @@ class MembershipRefused(RaftError):
 class MembershipBusy(MembershipRefused):
     """Another change, or a new leader's first entry, must commit first. Recheck and retry."""
 
-    retriable = True
-
 
 class TransferRefused(RaftError):
     """The leadership transfer was rejected. The message gives the reason."""
@@ -91,8 +79,6 @@ class TransferRefused(RaftError):
 
 class ReplicaStopped(RaftError):
     """The replica has stopped. The message gives the reason."""
-
-    retriable = True
 
 
 class Compacted(RaftError):
@@ -117,8 +103,6 @@ class BadChunk(RaftError):
 
 class SnapshotRevoked(RaftError):
     """A point-in-time view cannot be read any further. The message gives the reason."""
-
-    retriable = True
 
 
 class SnapshotDamaged(SnapshotRevoked):

@@ -24,7 +24,3 @@ class Histogram:
         micros = int(seconds * 1_000_000)
         self.buckets[bisect_left(BOUNDS_US, micros)] += times
         self.total_us += micros * times
-
-    @property
-    def count(self) -> int:
-        return sum(self.buckets)

@@ -96,11 +96,6 @@ class ControllerServer:
         self._expiry: asyncio.Task[None] | None = None
         self._closed = False
 
-    @property
-    def view(self) -> View:
-        """This replica's applied state. Reading it is not linearizable."""
-        return self._machine.view
-
     def start(self) -> None:
         self._machine.on_change = self._wake_watches
         self._transport.serve(QUERY, self._handle_query)

@@ -112,8 +112,6 @@ class LevelDB:
     only `write`, because the order between the two is undefined.
     """
 
-    supports_lazy_rows = True  # `WriteBuffer` encodes them on demand
-
     def __init__(
         self,
         path: Path,

@@ -8,7 +8,6 @@ hosts.
 """
 
 import asyncio
-import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -62,8 +61,6 @@ from raft.types import (
     ReplicaId,
     SnapshotMeta,
 )
-
-log = logging.getLogger("raft.host")
 
 GARBAGE_ROWS_MAX: Final = 1_000
 GARBAGE_PAUSE_SECONDS: Final = 0.01

@@ -10,7 +10,6 @@ variables.
 """
 
 import asyncio
-import logging
 import os
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -44,7 +43,6 @@ from shardkv.settings.values import ConfigError, boolean, host_of, is_loopback
 from shardkv.util.lazy_import import fork_safe
 from shardkv.util.pem import has_token
 
-log = logging.getLogger("shardkv.access")
 TOKEN_FILE: Final = "SHARDKV_TOKEN_FILE"  # noqa: S105 - variable names, not secrets
 TOKEN: Final = "SHARDKV_TOKEN"  # noqa: S105
 USER: Final = "SHARDKV_USER"

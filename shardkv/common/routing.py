@@ -35,11 +35,6 @@ def hash_tag(key: bytes) -> bytes:
     return key if end <= start + 1 else key[start + 1 : end]
 
 
-def slot_of(key: bytes) -> int:
-    """Return the key's hash slot, in [0, 16384)."""
-    return crc_hqx(hash_tag(key), 0) % SLOTS  # crc_hqx is CRC16/XMODEM, as in Redis.
-
-
 class SlotRouting:
     """The default routing, for a number of shards that is fixed when the cluster is created."""
 

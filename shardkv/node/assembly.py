@@ -6,7 +6,6 @@ that differs is injected.
 """
 
 import asyncio
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from random import Random
@@ -74,8 +73,6 @@ from shardkv.upgrade.previous_release import listings as previous_listings
 
 if TYPE_CHECKING:
     from shardkv.node.hinted_handoff.queue import HintedWriteQueue
-
-log = logging.getLogger("shardkv.assembly")
 
 
 class _Group(NamedTuple):

@@ -26,7 +26,6 @@ standard error.
 """
 
 import asyncio
-import logging
 import os
 import secrets
 import shlex
@@ -86,7 +85,6 @@ from shardkv.settings import sources, tls
 from shardkv.settings.table import ConfigError, NodeConfig
 from shardkv.util.text import plural
 
-log = logging.getLogger("shardkv.launcher")
 START_SECONDS: Final = 180.0
 """The startup timeout, until every group has all its voters and every node knows that."""
 RESTORED_SECONDS: Final = 1800.0

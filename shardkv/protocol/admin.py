@@ -375,10 +375,6 @@ class NodeLoad(NamedTuple):
     write_us: int = 0
     sync_buckets: tuple[int, ...] = ()  # latency histogram of fsynced WAL batches
 
-    @property
-    def operations(self) -> int:
-        return self.reads + self.writes
-
 
 class NodeStorage(NamedTuple):
     """A node's disk usage, and where its state machines' reads are served from."""

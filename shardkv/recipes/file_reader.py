@@ -125,7 +125,10 @@ class FileReader:
         begin = self._position
         try:
             while self._position < end:
-                parts.append(await self.read_some(end - self._position, whole=True))
+                left = end - self._position
+                while (data := self._read_verified(left)) is None:
+                    self._verify(*await self._fetch_current(left))
+                parts.append(data)
         except BaseException:
             self._position = begin  # Otherwise a retry would skip the parts that are dropped here.
             raise
@@ -133,17 +136,7 @@ class FileReader:
             return parts[0]
         return b"".join(parts)
 
-    async def read_some(self, size: int, whole: bool = False) -> bytes | memoryview:
-        """Read up to `size` bytes from a single chunk. The result is empty only at the end.
-
-        Args:
-            whole: Whether the caller will read all `size` bytes, so that they can be prefetched.
-        """
-        while (data := self._read_verified(size)) is None:
-            self._verify(*await self._fetch_current(size if whole else 0))
-        return data
-
-    # The steps of `read_some`. A blocking reader only fetches on the event loop, so that it
+    # The steps of `read`. A blocking reader only fetches on the event loop, so that it
     # computes one chunk's checksum while the loop receives the next ones.
 
     def _read_verified(self, size: int) -> bytes | memoryview | None:

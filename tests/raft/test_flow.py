@@ -354,12 +354,6 @@ def test_invalid_config_is_rejected(fields: dict[str, float], says: str) -> None
         RaftConfig(**fields)  # type: ignore[arg-type]
 
 
-def test_risky_config_is_accepted_with_warning() -> None:
-    assert RaftConfig().warnings() == ()
-    (warning,) = RaftConfig(election_seconds_min=0.4).warnings()
-    assert "below 5 x heartbeat_seconds" in warning
-
-
 def test_check_quorum_is_off_only_in_lab_mode() -> None:
     assert RaftConfig().checks_quorum
     assert not RaftConfig(mode=Mode.LAB).checks_quorum

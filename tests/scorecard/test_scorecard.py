@@ -87,7 +87,7 @@ def test_no_mutation_uses_an_undefined_name():
     edits = [each for each in gc.get_objects() if type(each) is Edit]
 
     assert undefined_names(
-        Edit("shardkv.common.routing", "def slot_of(", "gone()\ndef slot_of(")
+        Edit("shardkv.common.routing", "def hash_tag(", "gone()\ndef hash_tag(")
     ) == {"gone"}
     assert [edit for edit in edits if undefined_names(edit)] == []
 

@@ -8,7 +8,7 @@ import pytest
 
 from shardkv.access.permissions import KeyPermissions
 from shardkv.client.selection import select
-from shardkv.common.routing import SlotRouting, hash_tag, pinned_shard, slot_of
+from shardkv.common.routing import SlotRouting, hash_tag, pinned_shard
 from shardkv.group.statemachine.range_delete import _may_be_deleted
 from shardkv.group.statemachine.rows import after_prefix
 from shardkv.protocol import internal_keys as table
@@ -35,6 +35,8 @@ STAMP = b"%014x%b" % (7_000_000, ID)
 WITHOUT_BRACES = [name for name in NAMES if b"{" not in name and b"}" not in name]
 TAGGED = [form % name for name in WITHOUT_BRACES for form in (b"%b{t}", b"{%b}x", b"{t}%b!")]
 HOME = segments.new_home(b"cart", Random(1))
+
+slot_of = SlotRouting(16384)  # With this many shards, each has one slot.
 
 
 def derived_keys(name: bytes) -> dict[KeyFormat, tuple[bytes, bytes]]:
@@ -142,7 +144,7 @@ def test_only_the_first_hash_tag_decides_the_shard() -> None:
         tag = inside if closing else b""
 
         assert hash_tag(key) == (tag or key)
-        assert routing(key) == slot_of(key) == crc_hqx(tag or key, 0) % 16384, key
+        assert routing(key) == crc_hqx(tag or key, 0) % 16384, key
         assert pinned_shard(routing, key) == (routing(key) if tag else None), key
 
 

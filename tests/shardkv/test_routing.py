@@ -2,7 +2,9 @@
 
 import pytest
 
-from shardkv.common.routing import SlotRouting, hash_tag, slot_of
+from shardkv.common.routing import SlotRouting, hash_tag
+
+slot_of = SlotRouting(16384)  # With this many shards, each has one slot.
 
 
 @pytest.mark.parametrize(

@@ -114,7 +114,7 @@ def test_abandoned_backup_streams_are_released() -> None:
         taker = BackupCreator(transport, admin, RateLimit(1), lambda _: None)
         reading = asyncio.ensure_future(taker.read_cut(MemorySink(), settle_seconds=5.0))
         await asyncio.sleep(1.0)
-        held = [n.assembly.backups.streams for n in cluster.nodes.values() if n.assembly]
+        held = [len(n.assembly.backups._streams) for n in cluster.nodes.values() if n.assembly]
         assert sum(held) == 4
         transport.crash()
         reading.cancel()
@@ -122,7 +122,7 @@ def test_abandoned_backup_streams_are_released() -> None:
 
         await asyncio.sleep(130.0)
 
-        held = [n.assembly.backups.streams for n in cluster.nodes.values() if n.assembly]
+        held = [len(n.assembly.backups._streams) for n in cluster.nodes.values() if n.assembly]
         assert sum(held) == 0
         await admin.close()
 

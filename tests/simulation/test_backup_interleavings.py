@@ -65,7 +65,7 @@ async def test_a_backup_survives_a_disturbance_at_any_step(kind, disturbance, tm
             sink = MemorySink()
             cut = await scene.creator().read_cut(sink, settle_seconds=5)
             assert cut.number == cut.contents[0].config.number
-            assert scene.cluster.nodes["n1"].assembly.backups.streams == 0
+            assert len(scene.cluster.nodes["n1"].assembly.backups._streams) == 0
             indexes = {gid: group.last.index for gid, group in cut.groups.items()}
             check_point(scene.cluster, indexes, sink.keys(sink.settle(cut)))
 

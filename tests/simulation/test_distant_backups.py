@@ -170,7 +170,7 @@ async def test_a_backup_fails_if_no_point_can_be_made():
 
         with pytest.raises(BackupFailed, match=r"within 10 s: .*pause.* Nothing was written"):
             await back_up(scene, 10)
-        assert scene.cluster.nodes["n1"].assembly.backups.streams == 0
+        assert len(scene.cluster.nodes["n1"].assembly.backups._streams) == 0
 
 
 @pytest.mark.parametrize("code", ["UNIMPLEMENTED", "PERMISSION_DENIED"])

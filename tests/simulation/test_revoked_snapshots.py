@@ -59,7 +59,7 @@ def test_backup_fails_with_the_reason_and_can_be_repeated(revocations, error, is
             await backup.read_cut(sink, settle_seconds=0.3)
 
         assert ("no consistent cut within" in str(failure.value)) is is_retried
-        assert not any(node.assembly.backups.streams for node in cluster.nodes.values())
+        assert not any(len(node.assembly.backups._streams) for node in cluster.nodes.values())
         revocations.is_on = False
         cut = await backup.read_cut(sink, settle_seconds=5.0)
         assert sink.keys(sink.settle(cut))[b"key"].value == b"value"

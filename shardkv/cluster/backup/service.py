@@ -115,11 +115,6 @@ class BackupService:
         self._streams: dict[int, _Stream] = {}
         self._holds = HoldService(self._find)
 
-    @property
-    def streams(self) -> int:
-        """The number of pinned snapshots."""
-        return len(self._streams)
-
     def serve(self, transport: Transport) -> None:
         """Register the RPC handlers."""
         transport.serve(HOLD, rpc_handler(HoldGroups, self._holds.hold))

@@ -266,11 +266,6 @@ class RecoveryService:
 
     # Superseded replicas
 
-    def is_superseded(self, gid: GroupId) -> bool:
-        """Return whether this node stopped its replica of a group as superseded."""
-        replica = self._host.replicas.get(gid)
-        return replica is not None and replica.stop_reason == SUPERSEDED
-
     def _on_config_update(self) -> None:
         """On a configuration update, check whether a local replica's group has been superseded."""
         is_running = self._superseded_task is not None and not self._superseded_task.done()

@@ -293,7 +293,7 @@ def test_a_histogram_counts_each_observation_in_its_bucket() -> None:
     buckets = dict(buckets_of(histogram))
 
     assert (buckets["5e-05"], buckets["0.0001"], buckets["10"], buckets["+Inf"]) == (1, 4, 4, 5)
-    assert (histogram.count, histogram.total_us) == (5, 50 + 153 + 3_600_000_000)
+    assert (sum(histogram.buckets), histogram.total_us) == (5, 50 + 153 + 3_600_000_000)
 
 
 def test_request_metrics_separate_reads_from_writes() -> None:
@@ -305,7 +305,7 @@ def test_request_metrics_separate_reads_from_writes() -> None:
     meter.count_rejected("node_full", 7)
 
     assert meter.operations == [4, 1]
-    assert (meter.reads.count, meter.writes.count) == (3, 2)
+    assert (sum(meter.reads.buckets), sum(meter.writes.buckets)) == (3, 2)
     assert meter.rejected == {"node_full": 7}
     before, after = (0,) * (len(BOUNDS_US) + 1), tuple(meter.reads.buckets)
     assert percentile_ms(before, after, 0.5) in (2.0, 3.0)
