@@ -47,6 +47,12 @@ async def cancel_and_wait(*tasks: "asyncio.Task[Any] | None") -> None:
     await asyncio.gather(*started, return_exceptions=True)
 
 
+def consume_exception(future: "asyncio.Future[Any]") -> None:
+    """Retrieve a future's exception, so that asyncio does not warn if it is never awaited."""
+    if not future.cancelled():
+        future.exception()
+
+
 async def wait_shielded[T](work: "asyncio.Future[T]") -> T:
     """Return the result of `work`, which continues if the caller is canceled.
 

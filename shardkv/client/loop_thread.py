@@ -30,10 +30,9 @@ from labrpc import clock
 from labrpc.grpc import green_threads
 from labrpc.system.support import SIGNALS_INTERRUPT_LOCKS
 from labrpc.system.threads import StorageThread
-from raft.host.background import cancel_and_wait, start_background_task
+from raft.host.background import cancel_and_wait, consume_exception, start_background_task
 from shardkv.client import simulation_hooks
 from shardkv.client.blocking import Cleanup
-from shardkv.client.engine.operation import consume_exception
 from shardkv.client.scope_inheritance import caller_scopes
 from shardkv.errors import Closed, Forked, InvalidArgument
 from shardkv.util import forks

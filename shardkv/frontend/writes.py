@@ -1,9 +1,9 @@
 """Writes that a node runs in the same way for an HTTP and a typed gRPC caller."""
 
 import asyncio
-from contextlib import suppress
 from typing import Any, Final
 
+from raft.host.background import wait_for_event
 from shardkv.client.key_range import KeyRange
 from shardkv.common.types import Keep, KeyVersion
 from shardkv.errors import InvalidArgument
@@ -68,9 +68,7 @@ class RunningDelete:
 
     async def wait(self) -> bool:
         """Wait for up to `REPORT_SECONDS`. Return whether the delete is done; raise its error."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(REPORT_SECONDS):
-                await self._done.wait()
+        await wait_for_event(self._done, REPORT_SECONDS)
         if self._task.done():
             self._task.result()
         return self._task.done()

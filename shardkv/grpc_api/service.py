@@ -20,6 +20,7 @@ from labrpc.grpc.transport import GrpcTransport
 from shardkv.access.rpc_table import RPCS
 from shardkv.access.rules import AccessRule
 from shardkv.access.table import User
+from shardkv.client.engine.arguments import idempotency_digest
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.range_delete import selected_range
 from shardkv.client.siblings import merge_seen, read_siblings
@@ -48,7 +49,7 @@ from shardkv.node.auth.audit import AuditEvent
 from shardkv.node.auth.logins import CredentialVerifier
 from shardkv.protocol.admin import NodeStatus
 from shardkv.protocol.change_feed import CHANGE_FEED
-from shardkv.protocol.commands import IDEMPOTENCY_KEY_BYTES_MAX, IdempotencyKey, check_key
+from shardkv.protocol.commands import IdempotencyKey, check_key
 from shardkv.protocol.consistency import ALL, ONE, Consistency
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.lists import ListEntry
@@ -645,12 +646,7 @@ def _idempotency_key(
     """Return the idempotency key for `request_id`. Raise `InvalidArgument` for a bad length."""
     if not request.HasField("request_id"):
         return None
-    name = request.request_id.encode()
-    if not 1 <= len(name) <= IDEMPOTENCY_KEY_BYTES_MAX:
-        raise InvalidArgument(
-            f"request_id must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {len(name)}"
-        )
-    return IdempotencyKey.named(name)
+    return idempotency_digest(request.request_id, "request_id")
 
 
 def _watch_reply(changes: Iterable[Change]) -> kv.WatchReply:

@@ -13,9 +13,10 @@ from shardkv.frontend.writes import RunningDelete
 from shardkv.http.context import RequestContext
 from shardkv.http.disconnects import CancelOnDisconnect
 from shardkv.http.limits import BATCH_BODY_BYTES_MAX
-from shardkv.http.replies import NDJSON, Reply, StreamingReply, bytes_field, json_line, json_reply
+from shardkv.http.replies import NDJSON, Reply, StreamingReply, json_line, json_reply
 from shardkv.http.requests import JSON, negotiate_media_type, query_flag
 from shardkv.http.transactions import json_keys
+from shardkv.util.text import text_fields
 
 
 async def delete_range(request: RequestContext) -> Reply | StreamingReply:
@@ -53,7 +54,7 @@ async def delete_range(request: RequestContext) -> Reply | StreamingReply:
 async def delete_many(request: RequestContext) -> Reply:
     fields = await request.read_json(BATCH_BODY_BYTES_MAX, {"keys": json_keys}, "keys")
     existed = await request.store.delete_many(fields["keys"], timeout=request.remaining)
-    rows = [{**bytes_field("key", key), "existed": found} for key, found in existed.items()]
+    rows = [{**text_fields("key", key), "existed": found} for key, found in existed.items()]
     return json_reply({"deleted": sum(existed.values()), "keys": rows})
 
 

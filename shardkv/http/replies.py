@@ -12,6 +12,7 @@ from shardkv.http.problems import MEDIA_TYPE, Problem, key_not_found
 from shardkv.http.requests import JSON, OCTETS
 from shardkv.protocol.hinted_handoff import HintedWriteResult
 from shardkv.protocol.lists import ListEntry
+from shardkv.util.text import text_fields
 
 Headers = tuple[tuple[bytes, bytes], ...]
 
@@ -196,22 +197,14 @@ def written_reply(
 
 def row_document(row: ListEntry) -> dict[str, Any]:
     """Return one list entry as a JSON object."""
-    document: dict[str, Any] = {**bytes_field("key", row.key), "version": row.version}
+    document: dict[str, Any] = {**text_fields("key", row.key), "version": row.version}
     if row.value is not None:
-        document |= bytes_field("value", row.value)
+        document |= text_fields("value", row.value)
     return document
 
 
-def bytes_field(name: str, data: bytes) -> dict[str, str]:
-    """Return a JSON field `name` for UTF-8 data, or `name_base64` for other data."""
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": b64encode(data).decode()}
-
-
 def encoded_field(name: str, data: bytes) -> str:
-    """Return `bytes_field` as JSON text, without braces."""
+    """Return `text_fields` as JSON text, without braces."""
     try:
         return f'"{name}":{_quoted(data.decode())}'
     except UnicodeDecodeError:

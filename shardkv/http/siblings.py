@@ -8,9 +8,10 @@ from shardkv.common.limits import PAGE_ROWS_MAX
 from shardkv.http.context import RequestContext
 from shardkv.http.keys import read_value
 from shardkv.http.problems import BadRequest
-from shardkv.http.replies import Reply, bytes_field, json_reply, row_document
+from shardkv.http.replies import Reply, json_reply, row_document
 from shardkv.http.requests import JSON, decode_text, negotiate_media_type
 from shardkv.protocol.lists import ListEntry
+from shardkv.util.text import text_fields
 
 
 async def keys(request: RequestContext) -> Reply:
@@ -19,7 +20,7 @@ async def keys(request: RequestContext) -> Reply:
     keys = await request.store.with_copies(
         request.query.get("prefix", b""), timeout=request.timeout
     )
-    listed = [bytes_field("key", key) for key in keys[:PAGE_ROWS_MAX]]
+    listed = [text_fields("key", key) for key in keys[:PAGE_ROWS_MAX]]
     return json_reply({"keys": listed, "count": len(keys)})
 
 

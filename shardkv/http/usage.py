@@ -2,9 +2,10 @@
 
 from shardkv.client.usage_reports import hot_document, usage_document
 from shardkv.http.context import RequestContext
-from shardkv.http.replies import Reply, bytes_field, json_reply
+from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import query_integer
 from shardkv.protocol.usage import DEPTH_MAX, LIMIT_DEFAULT, LIMIT_MAX
+from shardkv.util.text import text_fields
 
 
 async def usage(request: RequestContext) -> Reply:
@@ -19,7 +20,7 @@ async def usage(request: RequestContext) -> Reply:
                 limit=query_integer(query, "limit", LIMIT_DEFAULT, 0, LIMIT_MAX),
                 timeout=request.timeout,
             )
-    return json_reply(usage_document(report, bytes_field))
+    return json_reply(usage_document(report, text_fields))
 
 
 async def hot(request: RequestContext) -> Reply:
@@ -30,4 +31,4 @@ async def hot(request: RequestContext) -> Reply:
             limit=query_integer(query, "limit", LIMIT_DEFAULT, 0, LIMIT_MAX),
             timeout=request.timeout,
         )
-    return json_reply(hot_document(report, bytes_field))
+    return json_reply(hot_document(report, text_fields))

@@ -21,12 +21,12 @@ import asyncio
 import logging
 from collections import OrderedDict
 from collections.abc import Callable, Generator
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+from raft.host.background import wait_for_event
 from shardkv.client.engine.arguments import check_seconds, encode_key, to_bytes
 from shardkv.client.scope import Outside, current_scopes, fences_of, process_scopes
 from shardkv.client.txn.joined import is_in_transaction
@@ -203,9 +203,7 @@ class Cache:
                 return await self._reload(name, retry_policy.remaining)
             entry, done = self._reads[name]
             is_good = called <= entry.until
-            with suppress(TimeoutError):
-                async with asyncio.timeout(retry_policy.remaining):
-                    await done.wait()
+            await wait_for_event(done, retry_policy.remaining)
             if is_good and entry.row is not None:  # Otherwise this caller does its own read.
                 return entry.row
         raise Unavailable("request timed out")

@@ -9,8 +9,12 @@ from typing import (
     NamedTuple,
 )
 
-from raft.host.background import cancel_and_wait, start_background_task, wait_shielded
-from shardkv.client.engine.operation import consume_exception
+from raft.host.background import (
+    cancel_and_wait,
+    consume_exception,
+    start_background_task,
+    wait_shielded,
+)
 from shardkv.common.types import KeyVersion
 from shardkv.errors import (
     FileDamaged,

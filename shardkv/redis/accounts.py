@@ -22,7 +22,12 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from random import Random
 from typing import Final, NamedTuple, Protocol, runtime_checkable
 
-from raft.host.background import cancel_and_wait, start_background_task, wait_shielded
+from raft.host.background import (
+    cancel_and_wait,
+    consume_exception,
+    start_background_task,
+    wait_shielded,
+)
 from shardkv.access import tokens
 from shardkv.access.passwords import PasswordChecker, RunInThread, is_valid_login
 from shardkv.access.table import ANYBODY
@@ -275,7 +280,7 @@ class Accounts:
             if len(self._opening) >= ACCOUNTS_MAX:
                 raise Overloaded(f"too many concurrent logins (limit: {ACCOUNTS_MAX})")
             opening = self._opening[credential] = asyncio.get_running_loop().create_future()
-            opening.add_done_callback(_consume_exception)
+            opening.add_done_callback(consume_exception)  # All waiters may be canceled.
             task = asyncio.ensure_future(self._run_account(credential, opening))
             self._account_tasks[task] = None
             task.add_done_callback(self._account_tasks.pop)
@@ -378,9 +383,3 @@ async def _close_connections(account: Account) -> None:
 
 def _now() -> float:
     return asyncio.get_running_loop().time()
-
-
-def _consume_exception(future: "asyncio.Future[Account | None]") -> None:
-    """Retrieve the future's exception, because all its waiters may have been canceled."""
-    if not future.cancelled():
-        future.exception()

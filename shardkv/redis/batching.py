@@ -20,11 +20,10 @@ import asyncio
 import math
 from collections import Counter, deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from raft.host.background import cancel_and_wait
+from raft.host.background import cancel_and_wait, wait_for_event
 from raft.types import GroupId
 from shardkv.common.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX
 from shardkv.errors import DiskFull
@@ -113,9 +112,7 @@ class _Lane(deque[Request]):
         is_complete = asyncio.Event()
         self.round_started_at = math.inf
         self.on_append = lambda: is_complete.set() if len(self) >= count else None
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await is_complete.wait()
+        await wait_for_event(is_complete, seconds)
         self.on_append = None
 
 

@@ -19,7 +19,12 @@ from functools import cached_property
 from random import Random
 from typing import Final
 
-from raft.host.background import cancel_and_wait, start_background_task, wait_shielded
+from raft.host.background import (
+    cancel_and_wait,
+    consume_exception,
+    start_background_task,
+    wait_shielded,
+)
 from shardkv.access.permissions import ALL, KeyPermissions
 from shardkv.common.types import KeyVersion
 from shardkv.errors import PermissionDenied, ShardKVError
@@ -312,7 +317,7 @@ class SubscriberCounts:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         # The commands that waited for the read may all have been canceled.
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        task.add_done_callback(consume_exception)
 
     async def _list_channel(self, channel: bytes) -> int:
         topic = Topic(channel, False)

@@ -11,10 +11,9 @@ refused or lost costs at most another attempt.
 
 import asyncio
 import logging
-from contextlib import suppress
 from typing import Final
 
-from raft.host.background import wait_shielded
+from raft.host.background import wait_for_event, wait_shielded
 from shardkv.errors import ShardKVError
 from shardkv.redis.store_client import StoreClient, internals_of
 
@@ -50,9 +49,7 @@ class WriterBlock:
     async def _hold(self, seconds: float, settled: asyncio.Event, released: asyncio.Event) -> None:
         async def wait() -> None:
             settled.set()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await released.wait()
+            await wait_for_event(released, seconds)
             released.set()
 
         try:

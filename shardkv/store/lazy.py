@@ -14,11 +14,10 @@ from typing import Any, NoReturn
 from labrpc.address_book import AddressBook
 from labrpc.errors import Unreachable
 from labrpc.transport import Address, Transport
-from raft.host.background import wait_shielded
+from raft.host.background import consume_exception, wait_shielded
 from shardctrler.types import View
 from shardkv.client.discovery import Connection
 from shardkv.client.engine.cluster_view import Controller
-from shardkv.client.engine.operation import consume_exception
 from shardkv.client.engine.read_session import UNKNOWN_CLUSTER, ReadSession, bind_session
 from shardkv.client.engine.shared_state import OPERATIONS_MAX
 from shardkv.errors import Closed, ShardKVError

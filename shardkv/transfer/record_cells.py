@@ -16,14 +16,11 @@ import msgspec
 
 from shardkv.errors import InvalidArgument
 from shardkv.records.models.base import Variant
+from shardkv.settings.values import parse_boolean
 from shardkv.util.text import quoted
 
 _NUMBER: Final = re.compile(r"[-+]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?")
 _INTEGER: Final = re.compile(r"([-+]?[0-9]+)(?:\.00?)?")
-_BOOLEANS: Final = {
-    **dict.fromkeys(("true", "t", "yes", "y", "on", "1"), True),
-    **dict.fromkeys(("false", "f", "no", "n", "off", "0"), False),
-}
 
 
 def _matched(pattern: re.Pattern[str], text: str) -> str:
@@ -45,7 +42,7 @@ def _date(text: str) -> str:
 
 
 _FORMS: Final[Mapping[type, tuple[str, Callable[[str], object]]]] = {
-    bool: ("true or false", lambda text: _BOOLEANS[text.lower()]),
+    bool: ("true or false", parse_boolean),
     int: ("an integer such as 1234", lambda text: int(_matched(_INTEGER, text))),
     float: ("a number such as 1234.5", lambda text: Decimal(_matched(_NUMBER, text))),
     Decimal: ("a number such as 1234.5", lambda text: _matched(_NUMBER, text)),
@@ -81,7 +78,7 @@ class CellReader:
         for _, read in self._forms:
             try:
                 return read(text)
-            except ValueError, KeyError, RecursionError:
+            except ValueError, RecursionError:
                 continue
         if self._has_other_class or (self._has_validators and not _NUMBER.fullmatch(text)):
             return cell

@@ -53,12 +53,6 @@ NO_SHARD: Final = ShardId(-1)
 TICK_SECONDS: Final = 0.05
 
 
-def consume_exception(future: "asyncio.Future[Any]") -> None:
-    """Retrieve a future's exception, so that asyncio does not warn if it is never awaited."""
-    if not future.cancelled():
-        future.exception()
-
-
 class Pending:
     """An operation whose outcome is not certain yet. It has a future, but no task of its own."""
 

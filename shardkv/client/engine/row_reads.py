@@ -4,9 +4,10 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any, Final
 
+from raft.host.background import consume_exception
 from shardkv.client.engine.arguments import encode_key
 from shardkv.client.engine.inner_forms import value_row
-from shardkv.client.engine.operation import Pending, consume_exception
+from shardkv.client.engine.operation import Pending
 from shardkv.client.engine.operations import Operations
 from shardkv.client.engine.read_session import ReadSession
 from shardkv.client.engine.replica_link import ReadPending

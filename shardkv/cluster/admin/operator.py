@@ -12,6 +12,7 @@ from typing import Final
 
 from labrpc.errors import Refused, RpcError
 from labrpc.transport import Transport
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.cluster.admin.bootstrap import (
     AddMembers,
     BootstrapGroup,
@@ -235,10 +236,7 @@ class Operator:
             MembersRefused: A leader rejected a step. The other steps were still executed.
         """
         seen = await self.observe()
-        steps = [self.try_step(step, seen) for step in decide(seen)]
-        for outcome in await asyncio.gather(*steps, return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
+        await gather_all([self.try_step(step, seen) for step in decide(seen)])
 
     async def try_step(self, step: AnyStep, seen: Statuses) -> str:
         """Execute one step. If it fails, the next observation shows whether it took effect.

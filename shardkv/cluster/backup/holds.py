@@ -20,6 +20,7 @@ from raft.host.replica import Replica
 from raft.host.rsm import ReplicatedStateMachine
 from raft.types import GroupId
 from shardctrler.machine import ControllerMachine
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.group.statemachine.rows import ABSENT_RECORD
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.backup import (
@@ -143,9 +144,7 @@ async def _pass_barriers(groups: list[LocalGroup]) -> None:
         async with barrier_timeout(group.replica.gid):
             await group.rsm.read()
 
-    for outcome in await asyncio.gather(*map(pass_barrier, groups), return_exceptions=True):
-        if outcome is not None:
-            raise outcome
+    await gather_all(map(pass_barrier, groups))
 
 
 def _has_unapplied(group: LocalGroup) -> bool:

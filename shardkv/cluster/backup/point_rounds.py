@@ -25,6 +25,7 @@ from typing import Any, Final
 
 from labrpc.errors import Refused, RpcError, with_address
 from labrpc.transport import Transport
+from shardkv.client.engine.group_calls import gather_all
 from shardkv.diagnosis.ask_nodes import call_node
 from shardkv.protocol.admin import BadAdmin, Empty
 from shardkv.protocol.backup import (
@@ -109,7 +110,7 @@ class PointRounds:
             if is_affordable:
                 positions = await self._positions(ms)
             if self._pins:
-                await _all_outcomes(map(self._pin, self._groups))
+                await gather_all(map(self._pin, self._groups))
         except Refused:
             await asyncio.gather(self._release(), return_exceptions=True)
             raise
@@ -151,7 +152,7 @@ class PointRounds:
         by_node: dict[str, list[PointGroup]] = {}
         for group in self._groups:
             by_node.setdefault(group.leader, []).append(group)
-        replies = await _all_outcomes(
+        replies = await gather_all(
             ask(node, tuple(NamedGroup(group.gid, group.uuid) for group in groups))
             for node, groups in by_node.items()
         )
@@ -170,13 +171,3 @@ class PointRounds:
             return await call_node(self._transport, to, method, kind, request, seconds=CALL_SECONDS)
         except (RpcError, BadAdmin) as error:
             raise Refused("UNAVAILABLE", with_address(to, error)) from None
-
-
-async def _all_outcomes[T](calls: Iterable[Awaitable[T]]) -> list[T]:
-    """Like `asyncio.gather`, but raise only after every call has ended."""
-    results = []
-    for outcome in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(outcome, BaseException):
-            raise outcome
-        results.append(outcome)
-    return results

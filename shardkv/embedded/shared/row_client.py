@@ -20,6 +20,7 @@ from labrpc.system.clocks import monotonic_with_suspend
 from labrpc.system.shared_memory import clock_identity, receive_mapping
 from labrpc.system.sockets import connect_unix
 from labrpc.system.support import register_at_fork
+from raft.host.background import wait_for_event
 from shardkv.embedded.shared.row_table import TableReader, table_label
 from shardkv.util.lazy_import import fork_safe
 
@@ -59,9 +60,7 @@ class RowClient:
         self._send_request()
         if self._request is not None:
             self._request_ended.clear()
-            with suppress(TimeoutError):  # The node is busy or paused.
-                async with asyncio.timeout(OPEN_SECONDS):
-                    await self._request_ended.wait()
+            await wait_for_event(self._request_ended, OPEN_SECONDS)  # The node is busy or paused.
 
     def stop(self) -> None:
         self._end_request()

@@ -30,7 +30,7 @@ from labrpc.errors import RpcError
 from labrpc.transport import Transport
 from raft.core.membership import members
 from raft.errors import RaftError
-from raft.host.background import cancel_and_wait
+from raft.host.background import cancel_and_wait, consume_exception
 from raft.types import GroupId
 from shardctrler.codec import encode_config
 from shardctrler.types import NO_GROUP, ConfigNumber, ShardId
@@ -128,12 +128,6 @@ def _is_unserved(reply: migration.PullReply) -> bool:
 def _next_pull(pull: Pull, chunk: Chunk) -> Pull:
     """Return the pull for the chunk that follows `chunk`."""
     return pull._replace(transfer_id=chunk.transfer_id, cursor=chunk.next_cursor)
-
-
-def _retrieve_exception(task: "asyncio.Task[_Batch]") -> None:
-    """Mark a prefetch task's exception as retrieved. Awaiting the task still raises it."""
-    if not task.cancelled():
-        task.exception()
 
 
 class _UnresponsiveGroup:
@@ -531,7 +525,7 @@ class MigrationDriver:
             return False
         after = _next_pull(pull, chunk)
         task = self._loop.create_task(self._fetch_batch(after))
-        task.add_done_callback(_retrieve_exception)
+        task.add_done_callback(consume_exception)  # Awaiting the task still raises it.
         self._prefetches[pull.shard] = (after, task)
         return True
 
