@@ -99,9 +99,10 @@ class _Converter:
 
     def from_cells(self, key: bytes, row: bytes) -> tuple[bytes, bytes]:
         cells: dict[str, str] = msgspec.json.decode(row)
-        escaped, key = [], cells[self._key_name].encode()
+        escaped: Collection[str] = ()
+        key = cells[self._key_name].encode()
         if self._is_query_output(next(reversed(cells)), "escaped"):
-            escaped = unescape_cells(cells)
+            cells, escaped = unescape_cells(cells)
             key = cells.pop(self._key_name).encode().removeprefix(self._schema.prefix)
         members: dict[str, object] = {}
         for field, (name, reader, accepts_none, has_default) in self._columns(*cells).items():

@@ -70,9 +70,20 @@ def unescape(cell: str) -> bytes:
     return cell.encode()
 
 
-def unescape_cells(cells: dict[str, str]) -> list[str]:
-    """Remove a row's last cell, restore the escaped cells that it names, and return their names."""
-    listed = f" {cells.popitem()[1]} "
-    names = [name for name in cells if f" {name} " in listed]
-    cells.update({name: unescape(cells[name]).decode() for name in names})
-    return names
+def unescape_cells(cells: dict[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Restore the cells that a row's last one names. Return the row, and those names."""
+    listed, names = f" {cells.popitem()[1]} ", []
+    # A name may contain another one, as `home phone` does, so the longer one is taken first.
+    for name in sorted([each for each in cells if f" {each} " in listed], key=len, reverse=True):
+        if f" {name} " in listed:
+            listed = listed.replace(f" {name} ", " \0 ", 1)
+            cells[name] = unescape(cells[name]).decode()
+            names.append(_heading(name))
+    return {_heading(name): cell for name, cell in cells.items()}, names
+
+
+def _heading(name: str) -> str:
+    """Restore a heading such as `@type`. No cell names it, so its form must show the escape."""
+    if name.startswith("'") and _escape(original := unescape(name))[0] == name:
+        return original.decode()
+    return name

@@ -112,6 +112,19 @@ def test_a_view_imports_the_output_unchanged(cli, kind, tmp_path):
     assert dict(cli.wait(view.list_page()).items) == records
 
 
+def test_a_view_imports_columns_whose_names_are_escaped_or_contain_each_other(cli, tmp_path):
+    records = {"a": {"@type": "@person", "home phone": "+49 1", "phone": "'x", "'quoted": "y"}}
+    view = cli.kv.view("contact/")
+    cli.wait(view.put_many(records))
+    path = tmp_path / "out.csv"
+    path.write_bytes(cli.run("query contact/ --csv").out.encode())
+    cli.wait(view.clear())
+
+    cli.wait(view.import_file(path, key="key"))
+
+    assert dict(cli.wait(view.list_page()).items) == records
+
+
 def test_a_misspelled_column_and_an_empty_result_are_reported(cli):
     assert "'nmae'" in cli.run("query user/ --columns nmae,tier").err
     assert cli.run("query user/ --where tier=none --columns nmae") == (
