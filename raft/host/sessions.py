@@ -289,12 +289,6 @@ class SessionTable:
         state = self._load(rows, session)
         return None if state is None else state.last
 
-    def digests(self, rows: Reader, session: int) -> tuple[bytes, ...]:
-        """Return the digests of the commands whose results the session still stores."""
-        state = self._load(rows, session)
-        records = () if state is None else state.results.values()
-        return tuple([_encode_record(record)[9:17] for record in records])
-
     def count(self, rows: Reader) -> int:
         """Return the number of open sessions."""
         return self._read_counter(rows)[1]

@@ -80,7 +80,7 @@ class ModeledSession:
         for table in (self.table, SessionTable(b"t", window=WINDOW)):
             outcomes = [table.check(self.rows, 1, seq, 1, command(seq)) for seq in SEQS]
             assert outcomes == expected, self.steps
-            assert table.digests(self.rows, 1) == tuple(map(command, retained)), self.steps
+            assert [*table._load(self.rows, 1).results] == retained, self.steps
             for seq in retained:
                 outcome = table.check(self.rows, 1, seq, 1, OTHER_COMMAND)
                 assert outcome is SequenceCheck.REUSED, self.steps
@@ -154,4 +154,4 @@ def test_acknowledgment_does_not_revive_a_dropped_session() -> None:
     session.acknowledge(FIRST_FLOOR + 1)
 
     assert session.rows.map == before
-    assert session.table.digests(session.rows, 1) == ()
+    assert session.table._load(session.rows, 1) is None

@@ -6,6 +6,7 @@ import pytest
 
 from raft.host.sessions import (
     DIGEST_BYTES,
+    RecordedResult,
     SequenceCheck,
     SessionRowDamaged,
     SessionTable,
@@ -92,8 +93,9 @@ def test_full_cache_evicts_only_its_oldest_session() -> None:
         table.record(rows, session, 1, 1, COMMAND, b"result")
     rows.take_gets()
 
-    assert (table.digests(rows, 2), rows.take_gets()) == ((COMMAND,), 0)
-    assert (table.digests(rows, 1), rows.take_gets()) == ((COMMAND,), 1)
+    for session, gets in ((2, 0), (1, 1)):
+        assert isinstance(table.check(rows, session, 1, 1, COMMAND), RecordedResult)
+        assert rows.take_gets() == gets
 
 
 def test_result_is_encoded_once_for_all_versions_of_its_row() -> None:
