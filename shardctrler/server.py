@@ -14,6 +14,7 @@ from typing import Final
 
 from labrpc.errors import Refused
 from labrpc.transport import Transport
+from raft.disk.worker import resolve_future
 from raft.errors import (
     NotLeader,
     OutcomeUnknown,
@@ -181,7 +182,7 @@ class ControllerServer:
         """Wait for the next change of the view, for at most `seconds`."""
         woken: asyncio.Future[None] = self._loop.create_future()
         self._watches[woken] = None
-        timer = self._loop.call_later(seconds, _wake, woken)
+        timer = self._loop.call_later(seconds, resolve_future, woken, None)
         try:
             await woken
         finally:
@@ -191,7 +192,7 @@ class ControllerServer:
     def _wake_watches(self) -> None:
         watches, self._watches = self._watches, {}
         for woken in watches:
-            _wake(woken)
+            resolve_future(woken, None)
 
     def _error_reply(self, error: Exception) -> Reply:
         match error:
@@ -237,8 +238,3 @@ def _decoded[T](decode: Callable[[bytes], T], body: bytes) -> T:
         return decode(body)
     except (BadConfig, StopReplica) as bad:
         raise Refused("INVALID_ARGUMENT", f"invalid request: {bad}") from bad
-
-
-def _wake(woken: "asyncio.Future[None]") -> None:
-    if not woken.done():
-        woken.set_result(None)

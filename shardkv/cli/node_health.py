@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from shardkv.cluster.healing.cluster_view import Health
 from shardkv.protocol.admin import HealthReport, NodeLoad
+from shardkv.util.text import counted
 
 ALIVE: Final = "ALIVE"
 SUSPECT: Final = "SUSPECT"
@@ -82,8 +83,7 @@ def format_health(nodes: Sequence[NodeLiveness]) -> str:
     """Return a line such as `3 nodes: 2 alive, 0 suspect, 1 dead (66.7 % available)`."""
     counts = {s: sum(n.state == s for n in nodes) for s in (ALIVE, SUSPECT, DEAD)}
     words = ", ".join(f"{count} {state.lower()}" for state, count in counts.items())
-    many = f"{len(nodes)} node" + ("" if len(nodes) == 1 else "s")
-    return f"{many}: {words} ({availability_percent(nodes):.1f} % available)"
+    return f"{counted(len(nodes), 'node')}: {words} ({availability_percent(nodes):.1f} % available)"
 
 
 def format_requests(found: Totals, nodes: int) -> str:
@@ -93,9 +93,8 @@ def format_requests(found: Totals, nodes: int) -> str:
     """
     average = "" if found.average_ms is None else f", average latency {found.average_ms:.1f} ms"
     partly = "" if found.nodes == nodes else f"; {found.nodes} of {nodes} nodes reporting"
-    what = "request" if found.requests == 1 else "requests"
     return (
-        f"{found.requests:,} {what} ({found.reads:,} reads, {found.writes:,} writes), "
+        f"{counted(found.requests, 'request')} ({found.reads:,} reads, {found.writes:,} writes), "
         f"{found.rejected:,} rejected{average}{partly}"
     )
 

@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from datetime import UTC, datetime
 from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -58,6 +57,7 @@ from shardkv.cluster.admin.users import (
     UserChangeResult,
     UserPermissions,
 )
+from shardkv.cluster.backup.history.times import format_time
 from shardkv.errors import InvalidArgument, ShardKVError
 from shardkv.protocol.access import GATEWAY_ITSELF, ConnectedClient, ConnectedClients
 from shardkv.settings.secret_files import describe_invisible
@@ -459,8 +459,8 @@ def tokens(request: Request, name: str | None) -> None:
     users = known.table.users if name is None else (edits.require_user(known.table, name),)
     now, rows, cells = time.time(), [], []
     for owner, held in [(one.name, held) for one in users for held in one.tokens]:
-        expires = utc_text(held.expires) if held.expires else None
-        last = utc_text(used.times[held.id]) if held.id in used.times else None
+        expires = format_time(held.expires) if held.expires else None
+        last = format_time(used.times[held.id]) if held.id in used.times else None
         is_expired = held.is_expired(now)
         rows.append(
             {
@@ -850,15 +850,10 @@ def _token_lines(file: Path | None, expires: int) -> list[str]:
     if file is None:
         return []
     written = f"the token was written to {shown(file)}; this is the only copy"
-    return [written, f"it expires at {utc_text(expires)}"] if expires else [written]
+    return [written, f"it expires at {format_time(expires)}"] if expires else [written]
 
 
 # Formatting
-
-
-def utc_text(seconds: int) -> str:
-    """Format seconds since the epoch as in RFC 3339."""
-    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _count_secrets(one: User, kind: SecretKind) -> int:

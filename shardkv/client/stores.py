@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypedDict, Unpack
 from shardctrler.types import ShardId
 from shardkv.client import blocking
 from shardkv.client.engine.read_session import ReadSession
-from shardkv.client.internals import ClientInternals
+from shardkv.client.internals import ClientInternals, HasInternals
 from shardkv.client.listing import ListPage
 from shardkv.client.txn.optimistic import Transaction, TransactionStore
 from shardkv.common.types import Keep, KeyVersion, Row, RowWithTtl
@@ -54,11 +54,6 @@ class ClassifierInternals(Protocol):
     async def is_internal(self, key: bytes, value: bytes) -> bool: ...
 
 
-class RowClassifier(Protocol):
-    @property
-    def _internals(self) -> ClassifierInternals: ...
-
-
 class ExportInternals(ClassifierInternals, Protocol):
     """The members of `ClientInternals` that an export needs."""
 
@@ -69,16 +64,13 @@ class ExportInternals(ClassifierInternals, Protocol):
     async def accepts_hinted_writes(self, prefix: bytes) -> bool: ...
 
 
-class ExportSource(RowClassifier, Protocol):
+class ExportSource(HasInternals[ExportInternals], Protocol):
     """What an export reads keys with. `shardkv/cluster/backup/reader.py` implements it too."""
-
-    @property
-    def _internals(self) -> ExportInternals: ...
 
     def list(self, prefix: bytes, *, values: bool) -> AsyncIterator[ListEntry]: ...
 
 
-class KeyStore(TransactionStore, RowClassifier, Protocol):
+class KeyStore(TransactionStore, Protocol):
     """Reads, writes, listings and watches."""
 
     @property

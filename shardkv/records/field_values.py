@@ -97,7 +97,7 @@ class FieldValues:
 
     def _as_usual(self, value: object) -> object:
         """Return the JSON value of a value that has the field's type, or is its stored form."""
-        stored = _usual_form(value)
+        stored = usual_form(value)
         if self.kind is Kind.ANY:
             is_allowed = isinstance(value, self._classes) and _kind_of(type(value)) not in CONVERTED
         elif isinstance(value, Enum):
@@ -134,7 +134,7 @@ class FieldValues:
 
         def is_usual(sample: object) -> bool:
             stored = unless_rejected(lambda: write(sample))
-            return term_for(kind, stored) == term_for(kind, _usual_form(sample))
+            return term_for(kind, stored) == term_for(kind, usual_form(sample))
 
         if issubclass(cls, Enum):
             return all(map(is_usual, cls))
@@ -187,9 +187,10 @@ def _kind_of(cls: Any) -> Kind | None:
     return None if base is object else _KINDS[base][0]
 
 
-def _usual_form(value: object) -> object:
+def usual_form(value: object) -> object:
+    """Return the JSON scalar that usually stands for a value, or None if there is none."""
     if isinstance(value, Enum):
-        return _usual_form(value.value)
+        return usual_form(value.value)
     if isinstance(value, str):
         return str.__str__(value)  # A subclass may override `__str__`.
     if isinstance(value, date | time):

@@ -9,6 +9,7 @@ from shardkv.client.engine.arguments import to_bytes as to_bytes
 from shardkv.client.engine.inner_forms import allow_collection as allow_collection
 from shardkv.client.engine.inner_forms import reject_file_head as reject_file_head
 from shardkv.client.engine.operations import Operations
+from shardkv.client.internals import HasInternals
 from shardkv.client.internals import internals_of as internals_of
 from shardkv.client.listing import ListPage
 from shardkv.client.point_reads import PointReads as PointReads
@@ -56,11 +57,8 @@ class StoreInternals(Protocol):
     def start_put(self, key: bytes, value: bytes) -> Future[KeyVersion]: ...
 
 
-class StoreClient(Protocol):
+class StoreClient(HasInternals[StoreInternals], Protocol):
     """The members of `AsyncStore` that the gateway uses. `AsyncStore` documents them."""
-
-    @property
-    def _internals(self) -> StoreInternals: ...
 
     async def list_page(
         self, prefix: bytes, *, after: bytes | None = ..., limit: int, values: bool = ...

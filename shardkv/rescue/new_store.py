@@ -6,16 +6,14 @@ from itertools import chain
 from pathlib import Path
 from typing import Final
 
-from raft.disk.log_store import ReplicaRecord
 from raft.disk.state_snapshots import encode_chunks
 from raft.ports import Rows
-from raft.types import EntryId, GroupId, GroupUuid, Index, Member, Term
+from raft.types import EntryId, Index, Term
 from shardctrler import commands
 from shardctrler.machine import ControllerMachine, rewrite_restored_rows
 from shardctrler.settings import set_auto_grow_command
 from shardctrler.types import CONTROLLER, ConfigNumber, GroupInfo, GroupMember, ShardConfig, ShardId
 from shardkv.cluster.backup.restore import (
-    BOOTSTRAP_NODE,
     GroupBootstrap,
     create_first_replica,
     rewrite_group,
@@ -41,7 +39,7 @@ def create_directory(store: Path, nshards: int) -> None:
 
 async def install(store: Path, nshards: int, number: ConfigNumber, contents: Contents) -> None:
     """Create the replicas of a new store, whose versions start in configuration `number`."""
-    controller, group = _bootstrap(CONTROLLER), _bootstrap(GROUP)
+    controller, group = [GroupBootstrap.new(gid, NODE, NODE) for gid in (CONTROLLER, GROUP)]
     configs: list[ShardConfig] = []
     record = encode_record(ShardRecord(Phase.SERVING, number, number, GENERATION))
     records = [(record_key(ShardId(shard)), record) for shard in range(nshards)]
@@ -69,12 +67,6 @@ async def install(store: Path, nshards: int, number: ConfigNumber, contents: Con
         await create(group, chain(records, contents.rows()), finish_group)
     finally:
         await databases.close()
-
-
-def _bootstrap(gid: GroupId) -> GroupBootstrap:
-    uuid = GroupUuid(secrets.token_bytes(16))
-    record = ReplicaRecord(gid, uuid, BOOTSTRAP_NODE, secrets.randbits(63))
-    return GroupBootstrap(record, Member(BOOTSTRAP_NODE, NODE, str(NODE)))
 
 
 def _configure(rows: Rows, group: GroupBootstrap, nshards: int, number: int) -> ShardConfig:

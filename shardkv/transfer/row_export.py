@@ -12,7 +12,8 @@ from typing import Final, NamedTuple, Protocol
 from labrpc.calls import BULK
 from shardkv.client.engine.group_calls import gather_all
 from shardkv.client.engine.priority import prioritized
-from shardkv.client.stores import ExportSource, RowClassifier
+from shardkv.client.internals import HasInternals
+from shardkv.client.stores import ClassifierInternals, ExportSource
 from shardkv.common.limits import KIB, MIB
 from shardkv.errors import InvalidArgument, NoSuchFile, NotAFile, Unavailable
 from shardkv.protocol.files import is_head
@@ -155,7 +156,9 @@ class RowExporter:
                 yield FilePart(row.key, source.size, await source.read(PART_BYTES), at, ttl)
 
 
-async def collection_home(store: RowClassifier, key: bytes, value: bytes) -> bytes | None:
+async def collection_home(
+    store: HasInternals[ClassifierInternals], key: bytes, value: bytes
+) -> bytes | None:
     """Return the home if a stored row is a segment or a home, rather than only named like one."""
     home = home_of_key(key)
     return home if home is not None and await store._internals.is_internal(key, value) else None

@@ -134,6 +134,12 @@ class GroupBootstrap:
     record: ReplicaRecord
     first_member: Member
 
+    @staticmethod
+    def new(gid: GroupId, node: str, address: str) -> "GroupBootstrap":
+        uuid = GroupUuid(secrets.token_bytes(16))
+        record = ReplicaRecord(gid, uuid, BOOTSTRAP_NODE, secrets.randbits(63))
+        return GroupBootstrap(record, Member(BOOTSTRAP_NODE, NodeId(node), address))
+
     @property
     def membership(self) -> Membership:
         return Membership(voters=(self.first_member,), next_id=ReplicaId(self.first_member.id + 1))
@@ -324,7 +330,7 @@ def _populate_nodes(
             carried_over = sources.render(settings, "Settings restored from the backup.")
             replace_file(own, own.read_text("utf-8") + carried_over)
     bootstraps = {
-        GroupId(gid): _group_bootstrap(GroupId(gid), nodes[0], file)
+        GroupId(gid): GroupBootstrap.new(GroupId(gid), nodes[0], file.nodes[nodes[0]].peer)
         for gid, nodes in ((0, file.controller), *file.groups.items())
     }
     infos = {
@@ -363,13 +369,6 @@ def _populate_nodes(
             )
         )
         progress(f"group {group.gid}: {group.keys} keys on {bootstrap.first_member.node}")
-
-
-def _group_bootstrap(gid: GroupId, node: str, file: ClusterFile) -> GroupBootstrap:
-    record = ReplicaRecord(
-        gid, GroupUuid(secrets.token_bytes(16)), BOOTSTRAP_NODE, secrets.randbits(63)
-    )
-    return GroupBootstrap(record, Member(BOOTSTRAP_NODE, NodeId(node), file.nodes[node].peer))
 
 
 def _as_first_member(bootstrap: GroupBootstrap, file: ClusterFile) -> GroupMember:

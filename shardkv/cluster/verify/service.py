@@ -38,7 +38,7 @@ from raft.host.rsm import NO_COMMANDS
 from raft.types import GroupId
 from shardkv.cluster.verify.replica_eviction import can_still_commit
 from shardkv.group.server.transfer_throttle import TransferThrottle
-from shardkv.group.statemachine.digests import Digest, DirectoryMismatch, IndexMismatch, digests
+from shardkv.group.statemachine.digests import DirectoryMismatch, IndexMismatch, digests
 from shardkv.protocol.admin import Empty, rpc_handler
 from shardkv.protocol.verify import (
     CONDEMN,
@@ -109,7 +109,7 @@ class _DigestJob:
             slices = digests(capture.reader, self.replica.gid, self.wanted, checks_indexes=True)
             with closing(slices):
                 for found in slices:
-                    if isinstance(found, Digest):
+                    if isinstance(found, ShardDigest):
                         self.digests[found.shard] = found.digest
                         continue
                     if isinstance(found, IndexMismatch):

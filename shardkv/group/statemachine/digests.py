@@ -39,6 +39,7 @@ from shardkv.group.statemachine.rows import (
 )
 from shardkv.group.statemachine.shard import live_prefixes
 from shardkv.protocol.indexes import Index
+from shardkv.protocol.verify import ShardDigest
 
 DIGEST_BYTES: Final = 16
 SLICE_ROWS: Final = 1024
@@ -51,13 +52,6 @@ _LENGTHS: Final = Struct(">II")
 _LAST_KEY: Final = b"\xff" * 8
 
 Row = tuple[bytes, bytes]
-
-
-class Digest(NamedTuple):
-    """The digest of one shard on one replica."""
-
-    shard: int
-    digest: bytes
 
 
 class IndexMismatch(NamedTuple):
@@ -73,8 +67,8 @@ class DirectoryMismatch(NamedTuple):
 
 def digests(
     rows: Reader, gid: GroupId, wanted: Collection[int] = (), *, checks_indexes: bool = False
-) -> Generator[Digest | IndexMismatch | DirectoryMismatch | int]:
-    """Hash a state in slices, yielding a `Digest` for each shard.
+) -> Generator[ShardDigest | IndexMismatch | DirectoryMismatch | int]:
+    """Hash a state in slices, yielding a `ShardDigest` for each shard.
 
     After each slice, this also yields the number of bytes read in it, and the caller may pause.
 
@@ -105,7 +99,7 @@ def digests(
                 count = size = 0
         for index in () if audit is None else audit.damaged():
             yield IndexMismatch(shard, index)
-        yield Digest(shard, hash_.digest())
+        yield ShardDigest(shard, hash_.digest())
     yield size
     if directory is not None:
         yield from directory.subtract_directory()

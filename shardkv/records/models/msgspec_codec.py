@@ -13,6 +13,7 @@ import msgspec
 from msgspec import inspect
 
 from shardkv.records.comparison import no_json_form
+from shardkv.records.field_values import usual_form
 from shardkv.records.models.base import (
     REQUIRED,
     Member,
@@ -160,15 +161,7 @@ def _to_json(value: Any) -> Any:
     """Convert a path, a mapping, or an instance of a subclass of a type that msgspec knows."""
     if isinstance(value, Mapping):
         return dict(value)
-    if isinstance(value, date | time):
-        return value.isoformat()
-    if isinstance(value, str):
-        return str.__str__(value)  # A subclass may override `__str__`.
-    if isinstance(value, PurePath | UUID | Decimal):
-        return str(value)
-    if isinstance(value, int | float):
-        return int(value) if isinstance(value, int) else float(value)
-    return no_json_form(value)
+    return no_json_form(value) if (form := usual_form(value)) is None else form
 
 
 def _from_json(cls: Any, value: Any) -> Any:

@@ -28,8 +28,9 @@ from shardkv.cluster.backup.history.times import format_time
 from shardkv.cluster.backup.manifest import UnknownBackupFormat
 from shardkv.cluster.backup.rows import BackupDamaged, count_keys
 from shardkv.cluster.backup.settling import ALL_ROWS, settle
-from shardkv.group.statemachine.digests import Digest, digests
+from shardkv.group.statemachine.digests import digests
 from shardkv.group.statemachine.store_machine import StoreMachine
+from shardkv.protocol.verify import ShardDigest
 
 BATCH_BYTES: Final = 64 * 1024
 """Entries are applied in batches of this size, as on a node."""
@@ -80,8 +81,8 @@ class _Group:
         backpressure = self.data.backpressure
         await (asyncio.sleep(0) if backpressure is None else wait_shielded(backpressure))
 
-    def digests(self) -> list[Digest]:
-        return [one for one in digests(self.data.reader, self.gid) if isinstance(one, Digest)]
+    def digests(self) -> list[ShardDigest]:
+        return [one for one in digests(self.data.reader, self.gid) if isinstance(one, ShardDigest)]
 
 
 class Replay:
@@ -103,7 +104,7 @@ class Replay:
         target: Target,
         series: Series,
         disk: Disk,
-        known: dict[SeriesPosition, tuple[str, list[Digest]]] | None = None,
+        known: dict[SeriesPosition, tuple[str, list[ShardDigest]]] | None = None,
     ) -> None:
         self.groups: dict[int, _Group] = {}
         self.last_point: int | None = None
@@ -258,7 +259,7 @@ async def verify(
     scratch: Callable[[], AbstractAsyncContextManager[Disk]],
 ) -> AsyncIterator[SeriesVerification]:
     """Replay every series, newest first, and compare it with the snapshots of its successors."""
-    known: dict[SeriesPosition, tuple[str, list[Digest]]] = {}
+    known: dict[SeriesPosition, tuple[str, list[ShardDigest]]] = {}
     for series in reversed(history):
         async with scratch() as disk:
             replay = Replay(target, series, disk, known)

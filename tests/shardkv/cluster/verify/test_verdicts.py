@@ -28,7 +28,6 @@ from shardkv.cluster.verify.comparison import (
 from shardkv.cluster.verify.replica_eviction import can_still_commit
 from shardkv.cluster.verify.scrubber import Scrubber
 from shardkv.group.statemachine import digests
-from shardkv.group.statemachine.digests import Digest
 from shardkv.protocol import admin
 from shardkv.protocol.admin import STATUS, MemberStatus, NodeStatus, ReplicaStatus, leader_of
 from shardkv.protocol.verify import (
@@ -419,7 +418,7 @@ def test_digest_covers_every_row_regardless_of_slicing(monkeypatch: pytest.Monke
         monkeypatch.setattr(digests, "SLICE_ROWS", rows)
         monkeypatch.setattr(digests, "SLICE_BYTES", size)
         found = [[*digests.digests(MemoryRows(state), CONTROLLER)] for state in states]
-        seen.append([part for parts in found for part in parts if isinstance(part, Digest)])
+        seen.append([part for parts in found for part in parts if isinstance(part, ShardDigest)])
         read = [sum(part for part in parts if type(part) is int) for parts in found]
         assert read == [sum(len(k) + len(v) for k, v in state.items()) for state in states]
 
@@ -436,7 +435,7 @@ def test_digest_covers_every_row_of_a_migrating_shard() -> None:
     group.apply(theirs)
     group.apply(stores.put(session, 2, b"meanwhile", b"v"))
 
-    def digest(rows: dict[bytes, bytes]) -> list[Digest | int]:
+    def digest(rows: dict[bytes, bytes]) -> list[ShardDigest | int]:
         return [*digests.digests(MemoryRows(rows), group.gid, [stores.S0])][:1]
 
     rows = group.rows.map

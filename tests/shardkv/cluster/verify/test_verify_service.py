@@ -17,7 +17,6 @@ from shardkv.cluster.verify.comparison import RATE_BYTES
 from shardkv.cluster.verify.service import IDLE_SECONDS, JOBS_MAX, VerifyService
 from shardkv.group.server.transfer_throttle import TransferThrottle
 from shardkv.group.statemachine import digests
-from shardkv.group.statemachine.digests import Digest
 from shardkv.protocol.verify import (
     DONE,
     READING,
@@ -123,7 +122,9 @@ def test_digest_is_reported_after_rate_limited_read_completes(
 ) -> None:
     monkeypatch.setattr(digests, "SLICE_ROWS", 1)
     rows = {b"%d" % number: b"x" * 99 for number in range(10)}
-    (whole,) = [one for one in digests.digests(MemoryRows(rows), CONTROLLER) if type(one) is Digest]
+    (whole,) = [
+        one for one in digests.digests(MemoryRows(rows), CONTROLLER) if type(one) is ShardDigest
+    ]
 
     async def scenario(verify: VerifyService, replica: Replica) -> None:
         loop = asyncio.get_running_loop()
