@@ -94,15 +94,17 @@ class BackupWriter:
     """
 
     def __init__(self, directory: Path, *, staging: str = "") -> None:
-        directory = self._directory = check_target(directory)
-        self._staging = directory.with_name(staging or directory.name + PARTIAL)
+        self.directory = directory = check_target(directory)
+        """The path of the backup once it is committed."""
+        self.staging = directory.with_name(staging or directory.name + PARTIAL)
+        """The directory that holds the files until then."""
         self._rotated_as = directory.name if staging else ""
         self._is_committed = False
-        if file_checks.is_symlink(self._staging):
-            raise ConfigError(f"{quoted(self._staging)} is a symbolic link; remove it")
-        self._staging.mkdir(mode=0o700, exist_ok=True)
+        if file_checks.is_symlink(self.staging):
+            raise ConfigError(f"{quoted(self.staging)} is a symbolic link; remove it")
+        self.staging.mkdir(mode=0o700, exist_ok=True)
         self._leftovers()  # Check before locking, which creates a file there.
-        self._lock = lock_staging(self._staging / LOCK, "writing a backup", os.O_NOFOLLOW)
+        self._lock = lock_staging(self.staging / LOCK, "writing a backup", os.O_NOFOLLOW)
         self._files: dict[GroupId, IO[bytes]] = {}
         self._syncs: dict[GroupId, PeriodicSync] = {}
         self._hashes: dict[GroupId, hashlib._Hash] = {}
@@ -113,24 +115,14 @@ class BackupWriter:
             os.close(self._lock)
             raise
 
-    @property
-    def directory(self) -> Path:
-        """The path of the backup once it is committed."""
-        return self._directory
-
-    @property
-    def staging(self) -> Path:
-        """The directory that holds the files until then."""
-        return self._staging
-
     def begin(self, gid: GroupId) -> None:
         """Start or restart a group's file."""
         old = self._files.pop(gid, None)
         if old is not None:
             with self._naming_the_disk():
                 old.close()
-            (self._staging / file_name(gid)).unlink()  # `settle_cut` may still be reading it.
-        self._files[gid] = (self._staging / file_name(gid)).open("wb")
+            (self.staging / file_name(gid)).unlink()  # `settle_cut` may still be reading it.
+        self._files[gid] = (self.staging / file_name(gid)).open("wb")
         self._syncs[gid] = PeriodicSync()
         self._hashes[gid], self._sizes[gid] = hashlib.sha256(), 0
         self._write(gid, HEADER)
@@ -162,7 +154,7 @@ class BackupWriter:
         except OSError as error:
             if error.filename is not None:
                 raise
-            place = quoted(self._staging.parent)
+            place = quoted(self.staging.parent)
             message = f"the disk holding {place} is full or failing: {error.strerror or error}"
             raise OSError(error.errno, message) from error
 
@@ -197,23 +189,23 @@ class BackupWriter:
             exact=True,
         )
         # An earlier cut may have included a group that has since left.
-        for path in self._staging.iterdir():
+        for path in self.staging.iterdir():
             if _ROWS_FILE.fullmatch(path.name) and all(path.name != one.name for one in groups):
                 path.unlink()
         with self._naming_the_disk():
-            with (self._staging / manifests.NAME).open("wb") as file:
+            with (self.staging / manifests.NAME).open("wb") as file:
                 file.write(manifests.encode(manifest))
                 file.flush()
                 sync_file(file.fileno())
-            sync_directory(self._staging)
-        check_target(self._directory)
-        self._staging.rename(self._directory)  # This fails if the target is not empty.
+            sync_directory(self.staging)
+        check_target(self.directory)
+        self.staging.rename(self.directory)  # This fails if the target is not empty.
         self._is_committed = True
         with self._naming_the_disk():
-            sync_directory(self._directory.parent)
+            sync_directory(self.directory.parent)
         # Unlock only now. Another process would treat an unlocked DIR.partial as stale and empty
         # it.
-        (self._directory / LOCK).unlink()
+        (self.directory / LOCK).unlink()
         os.close(self._lock)
         return manifest
 
@@ -237,21 +229,21 @@ class BackupWriter:
     def abandon(self) -> None:
         """Remove everything that was written, unless the backup is already committed."""
         if self._is_committed:
-            (self._directory / LOCK).unlink(missing_ok=True)
+            (self.directory / LOCK).unlink(missing_ok=True)
             return
         for file in self._files.values():
             with contextlib.suppress(OSError):  # The disk is full, which was already reported.
                 file.close()
         self._remove_leftovers()
         for name in (manifests.NAME, LOCK):
-            (self._staging / name).unlink(missing_ok=True)
-        self._staging.rmdir()
+            (self.staging / name).unlink(missing_ok=True)
+        self.staging.rmdir()
         os.close(self._lock)
 
     def _remove_leftovers(self) -> None:
         """Remove the files of an earlier attempt."""
         for name in self._leftovers():
-            (self._staging / name).unlink()
+            (self.staging / name).unlink()
 
     def _leftovers(self) -> list[str]:
         """Return the names of the files that an earlier attempt left, other than the lock.
@@ -259,18 +251,18 @@ class BackupWriter:
         Raises:
             BackupFailed: The temporary directory contains anything else.
         """
-        names = sorted(path.name for path in self._staging.iterdir())
+        names = sorted(path.name for path in self.staging.iterdir())
         # A writer removes the lock file only after it has renamed the directory.
         if manifests.NAME in names and LOCK not in names:
             raise BackupFailed(
-                f"{quoted(self._staging)} is a complete backup, but this backup needs that "
+                f"{quoted(self.staging)} is a complete backup, but this backup needs that "
                 "name for its temporary directory; rename it"
             )
         for name in names:
             if name not in (LOCK, manifests.NAME) and not _ROWS_FILE.fullmatch(name):
                 raise BackupFailed(
-                    f"{quoted(self._staging / name)} is not part of a backup; remove "
-                    f"{quoted(self._staging.name)}"
+                    f"{quoted(self.staging / name)} is not part of a backup; remove "
+                    f"{quoted(self.staging.name)}"
                 )
         return [name for name in names if name != LOCK]
 
