@@ -19,7 +19,6 @@ from shardkv.cli.options import (
     ReadOptions,
     escaped_option,
     read_options,
-    row_fields,
     row_line,
 )
 from shardkv.cli.output import note
@@ -32,6 +31,7 @@ from shardkv.cli.request import (
 )
 from shardkv.cli.terminal import progress_line
 from shardkv.client.export_listing import unlisted_siblings
+from shardkv.client.internals import internals_of
 from shardkv.common.limits import (
     INTEGER_MAX,
 )
@@ -40,7 +40,7 @@ from shardkv.errors import (
     Unauthenticated,
 )
 from shardkv.protocol.lists import ListEntry
-from shardkv.util.text import counted, quoted, text_fields
+from shardkv.util.text import counted, quoted, row_fields, text_fields
 
 if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
@@ -182,7 +182,7 @@ def list_(
             ),
         )  # fmt: skip
         if everything:
-            found |= await _print_rows(request, _siblings(request, kv, prefix, values, options))
+            found |= await _print_rows(request, _siblings(kv, prefix, values, options))
         elif is_whole:
             await _warn_of_unlisted(kv, prefix, options)
         return found
@@ -206,7 +206,7 @@ async def _print_rows(request: Request, rows: AsyncIterator[ListEntry]) -> bool:
 
 
 async def _siblings(
-    request: Request, store: "AsyncStore", prefix: bytes, values: bool, options: ReadOptions
+    store: "AsyncStore", prefix: bytes, values: bool, options: ReadOptions
 ) -> AsyncIterator[ListEntry]:
     """Yield the siblings of the keys with this prefix.
 
@@ -221,7 +221,7 @@ async def _siblings(
     except PermissionDenied as refusal:
         if has_begun or isinstance(refusal, Unauthenticated):
             raise  # The user has lost access, so the listing was cut short.
-        if await _accepts_hinted_writes(request, prefix):
+        if await internals_of(store).accepts_hinted_writes(prefix):
             raise Failure(
                 Exit.REFUSED,
                 "these keys accept hinted writes and may have siblings, and listing those requires "
@@ -238,14 +238,3 @@ async def _warn_of_unlisted(store: "AsyncStore", prefix: bytes, options: ReadOpt
         return  # the user asked only for the keys; `--all` explains the missing permission
     if count:
         note(f"{counted(count, 'sibling')} of these keys not listed; add --all")
-
-
-async def _accepts_hinted_writes(request: Request, prefix: bytes) -> bool:
-    """Return whether any node accepts hinted writes for keys with this prefix."""
-    from shardkv.cli.connection import connect_cluster
-    from shardkv.cli.hinted_writes import hinted_writes_by_node
-
-    async with connect_cluster(request, "cli") as conn:
-        nodes = await hinted_writes_by_node(conn, await conn.survey())
-    covered = [each.encode() for queue in nodes.values() for each in queue.prefixes]
-    return any(each.startswith(prefix) or prefix.startswith(each) for each in covered)

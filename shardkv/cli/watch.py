@@ -12,7 +12,6 @@ from shardkv.cli.options import (
     KEY,
     WrapperCommand,
     escaped_option,
-    row_fields,
     row_line,
 )
 from shardkv.cli.output import print_json
@@ -26,7 +25,7 @@ from shardkv.cli.run_command import (
 )
 from shardkv.client.fenced_by_env import for_environment
 from shardkv.common.limits import INTEGER_MAX, KEY_BYTES_MAX
-from shardkv.util.text import shown
+from shardkv.util.text import row_fields, shown
 
 if TYPE_CHECKING:
     from shardkv.common.coordination import Change

@@ -24,9 +24,9 @@ from shardkv.frontend.authorized_store import Store, store_internals
 from shardkv.http.conditions import Condition
 from shardkv.http.context import RequestContext
 from shardkv.http.problems import BadRequest
-from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json, row_document
+from shardkv.http.replies import EVENT_STREAM, RETRY_MS, StreamingReply, encode_json
 from shardkv.http.requests import header, query_flag
-from shardkv.protocol.lists import ListEntry
+from shardkv.util.text import row_fields
 
 KEEPALIVE_SECONDS: Final = 10.0
 """A keepalive is sent after this long without a change."""
@@ -104,5 +104,5 @@ async def wait_for_change(
 
 
 def _encode_event(change: Change) -> bytes:
-    document = row_document(ListEntry(change.key, change.version, change.value))
+    document = row_fields(change.key, change.version, change.value)
     return b"event: change\ndata: %b\n\n" % encode_json(document)

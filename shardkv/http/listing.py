@@ -115,7 +115,7 @@ async def _iter_lines(
 
 
 def _entry_json(row: ListEntry) -> str:
-    """Encode `row_document`, and mark common prefixes. Outside listings, version 0 means absent.
+    """Encode `row_fields`, and mark common prefixes. Outside listings, version 0 means absent.
 
     A JSON encoder takes three times as long for each row.
     """

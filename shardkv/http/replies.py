@@ -5,14 +5,12 @@ from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
 from json.encoder import encode_basestring as _quoted
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from shardkv.common.types import Row, RowWithTtl
 from shardkv.http.problems import MEDIA_TYPE, Problem, key_not_found
 from shardkv.http.requests import JSON, OCTETS
 from shardkv.protocol.hinted_handoff import HintedWriteResult
-from shardkv.protocol.lists import ListEntry
-from shardkv.util.text import text_fields
 
 Headers = tuple[tuple[bytes, bytes], ...]
 
@@ -193,14 +191,6 @@ def written_reply(
     if version:
         body += f',"version":{version}'
     return Reply(200, f'{body},"message":{_quoted(message)}}}'.encode(), (*_JSON_HEADERS, *tag))
-
-
-def row_document(row: ListEntry) -> dict[str, Any]:
-    """Return one list entry as a JSON object."""
-    document: dict[str, Any] = {**text_fields("key", row.key), "version": row.version}
-    if row.value is not None:
-        document |= text_fields("value", row.value)
-    return document
 
 
 def encoded_field(name: str, data: bytes) -> str:

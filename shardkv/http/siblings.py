@@ -8,10 +8,9 @@ from shardkv.common.limits import PAGE_ROWS_MAX
 from shardkv.http.context import RequestContext
 from shardkv.http.keys import read_value
 from shardkv.http.problems import BadRequest
-from shardkv.http.replies import Reply, json_reply, row_document
+from shardkv.http.replies import Reply, json_reply
 from shardkv.http.requests import JSON, decode_text, negotiate_media_type
-from shardkv.protocol.lists import ListEntry
-from shardkv.util.text import text_fields
+from shardkv.util.text import row_fields, text_fields
 
 
 async def keys(request: RequestContext) -> Reply:
@@ -29,10 +28,11 @@ async def get(request: RequestContext) -> Reply:
     key = request.key()
     negotiate_media_type(request.headers, JSON)
     found = await read_siblings(request.store, key, request.remaining)
-    own = row_document(ListEntry(key=key, version=found.row.version, value=found.row.value))
+    own = row_fields(key, found.row.version, found.row.value)
     siblings = [
-        row_document(sibling) | ({"deletion": True} if sibling.is_deletion else {})
-        for sibling in found.copies
+        row_fields(each.key, each.version, each.value)
+        | ({"deletion": True} if each.is_deletion else {})
+        for each in found.copies
     ]
     return json_reply({"own": own, "copies": siblings, "seen": found.seen})
 

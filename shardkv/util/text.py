@@ -168,3 +168,9 @@ def text_fields(name: str, data: bytes) -> dict[str, str]:
         return {name: data.decode()}
     except UnicodeDecodeError:
         return {f"{name}_base64": binascii.b2a_base64(data, newline=False).decode()}
+
+
+def row_fields(key: bytes, version: int, value: bytes | None) -> dict[str, object]:
+    """Return the JSON fields of a key, its version and its value, if it has one."""
+    fields: dict[str, object] = {**text_fields("key", key), "version": version}
+    return fields if value is None else fields | text_fields("value", value)

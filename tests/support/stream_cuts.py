@@ -25,7 +25,7 @@ from raft.types import GroupId
 from shardctrler.client import ControllerClient
 from shardkv import aio
 from shardkv.access.table import User, UserIndex, UserTable
-from shardkv.cli import listing
+from shardkv.client.internals import ClientInternals
 from shardkv.errors import Closed
 from shardkv.node.auth.authenticator import Authenticator
 from shardkv.protocol.list_pages import LIST
@@ -112,7 +112,7 @@ def running_world(directory: Path, patch: pytest.MonkeyPatch) -> Iterator[World]
     patch.setattr("shardkv.cli.request._run_in_new_loop", world.run)
     patch.setattr(aio, "connected", connected)
     patch.setattr(blocking_store, "RunningStore", lambda *_, **__: _RunningStore(world.trial))
-    patch.setattr(listing, "_accepts_hinted_writes", accepts_hinted_writes)
+    patch.setattr(ClientInternals, "accepts_hinted_writes", accepts_hinted_writes)
     try:
         world.run(world.start())
         yield world

@@ -4,7 +4,7 @@
 `shardkv/node/placement_guard.py` enforces the states when commands race.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from shardctrler.client import ControllerClient
 from shardctrler.setting_types import NodeState
@@ -30,11 +30,11 @@ def check_targets(directory: Directory, nodes: Iterable[str]) -> None:
             raise NodeCordoned(node, state)
 
 
-def check_registered(directory: Directory, nodes: Iterable[str]) -> None:
+def check_registered(known: Collection[str], nodes: Iterable[str]) -> None:
     """Raise `UnknownNode` if one of the nodes is not registered."""
     for node in nodes:
-        if node not in directory.nodes:
-            raise UnknownNode(node, sorted(directory.nodes))
+        if node not in known:
+            raise UnknownNode(node, sorted(known))
 
 
 def out_of_service(directory: Directory) -> frozenset[str]:
@@ -49,7 +49,7 @@ def states_after_cordon(directory: Directory, nodes: Sequence[str]) -> dict[str,
     Raises:
         UnknownNode: one of the nodes is not registered.
     """
-    check_registered(directory, nodes)
+    check_registered(directory.nodes, nodes)
     before = {node: state_of(directory, node) for node in nodes}
     return {
         node: state if state.must_be_empty else NodeState.CORDONED for node, state in before.items()
@@ -62,7 +62,7 @@ def states_after_uncordon(directory: Directory, nodes: Sequence[str]) -> dict[st
     Raises:
         UnknownNode: one of the nodes is not registered.
     """
-    check_registered(directory, nodes)
+    check_registered(directory.nodes, nodes)
     return dict.fromkeys(nodes, NodeState.ACTIVE)
 
 

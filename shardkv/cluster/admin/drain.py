@@ -144,7 +144,7 @@ class Drain:
         until = min(self._deadline, self._clock() + ELECTION_SECONDS)
         while True:
             directory, cluster = await self._observe()
-            check_registered(directory, self._nodes)
+            check_registered(directory.nodes, self._nodes)
             moves = planned_moves(self._nodes, cluster)
             if not isinstance(moves, RejectChange):
                 first = {move.gid: move for move in reversed(moves)}.values()
@@ -178,7 +178,7 @@ class Drain:
         return (move.gid, target) in self._objections
 
     def _draining_states(self, directory: Directory) -> dict[str, NodeState]:
-        check_registered(directory, self._nodes)
+        check_registered(directory.nodes, self._nodes)
         pending = [node for node in self._nodes if not state_of(directory, node).must_be_empty]
         return dict.fromkeys(pending, NodeState.DRAINING)
 

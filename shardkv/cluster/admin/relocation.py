@@ -22,14 +22,18 @@ from shardctrler.settings import replication_factors_in
 from shardctrler.types import Directory
 from shardkv.cluster.admin import replication_factor
 from shardkv.cluster.admin.bootstrap import Complete, RemoveLearners
-from shardkv.cluster.admin.cordons import check_targets, out_of_service, record_vacated
+from shardkv.cluster.admin.cordons import (
+    check_registered,
+    check_targets,
+    out_of_service,
+    record_vacated,
+)
 from shardkv.cluster.admin.fault_tolerance import exposure_warnings
 from shardkv.cluster.admin.operator import (
     PAUSE_SECONDS,
     ChangeAborted,
     MembersRefused,
     Operator,
-    UnknownNode,
 )
 from shardkv.cluster.admin.replica_moves import (
     MemberChange,
@@ -118,7 +122,7 @@ class Relocation:
             Unavailable: No node reported on a group, which may therefore have a replica on `old`.
                 Nothing was changed.
         """
-        self._check_known(old, new)
+        check_registered(self._operator.nodes, [old, new])
         gids = set(self._recorded)
         seen = await self._observe_groups({gid} & gids if gid is not None else gids, new)
         held = [on for on in groups_on(old, seen) if gid in (None, on)]
@@ -204,7 +208,7 @@ class Relocation:
         Raises:
             UnknownNode, MembersRefused: `transfer_leadership` would raise this error.
         """
-        self._check_known(node)
+        check_registered(self._operator.nodes, [node])
         seen = await self._operator.observe()
         self._check_group(gid, seen)
         step = next_transfer(gid, node, seen)
@@ -221,7 +225,7 @@ class Relocation:
             UnknownNode, MembersRefused: `apply_changes` would raise this error.
         """
         for change in changes:
-            self._check_known(*change.arriving, *change.departing)
+            check_registered(self._operator.nodes, [*change.arriving, *change.departing])
         seen = await self._operator.observe()
         for change in changes:
             self._check_group(change.gid, seen)
@@ -332,11 +336,6 @@ class Relocation:
     def _check_group(self, gid: int, seen: Statuses) -> None:
         if gid not in self._recorded and gid not in groups_of(seen):
             raise MembersRefused(f"group {gid} does not exist")
-
-    def _check_known(self, *nodes: str) -> None:
-        for node in nodes:
-            if node not in self._operator.nodes:
-                raise UnknownNode(node, sorted(self._operator.nodes))
 
 
 def _until_canceled(
