@@ -12,7 +12,7 @@ import shardkv.node.hinted_handoff.queue
 import shardkv.node.hinted_handoff.view
 from shardkv.client.hint_nodes import ASSUME_ALIVE_SECONDS
 from shardkv.client.siblings import SiblingsChanged, merge_seen, read_siblings
-from shardkv.common.routing import slot_of
+from shardkv.common.routing import hash_tag
 from shardkv.errors import CheckFailed, InvalidArgument, Unavailable
 from shardkv.node.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_prefix
@@ -289,5 +289,5 @@ def test_sibling_keys_share_slot_and_map_back_to_their_key(key: bytes, place: by
     assert sibling_prefix(key) == place
     if place is not None:
         copy = place + b"0123456789abcdef"
-        assert (original_of(copy), slot_of(copy)) == (key, slot_of(key))
+        assert (original_of(copy), hash_tag(copy)) == (key, hash_tag(key))
         assert original_of(copy + b"0") is None
