@@ -16,6 +16,7 @@ from tests.support.processes import ROOT
 
 RECORDED = """
 bad-request 400 INVALID_ARGUMENT Refused
+    _WrongName
     BadCommand BatchCount ConfigError EncodeError InvalidArgument KeyEmpty
     MalformedFile NoIndex NotIndexable TransactionCount TtlOutOfRange UniqueCheckNeeded
     UnknownFormat
@@ -127,7 +128,7 @@ unavailable 503 FAILED_PRECONDITION Refused
     InconsistentShard InsufficientSpace LinkBroken LockLost LockTimeout MembersRefused NoSuchPoint
     NodeCordoned OutcomeExpired RecoveryRefused RescueFailed SequenceStale SessionError
     ShardKVError StepRefused StoreInUse Superseded TooFewReplicas UnknownBackupFormat UnknownNode
-    Replan Rerun SessionExpired
+    MigrationError Replan Rerun SessionExpired
 
 unavailable 503 UNAVAILABLE Refused
 | retry-after: 1
