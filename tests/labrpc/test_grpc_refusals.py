@@ -57,7 +57,7 @@ def test_calls_over_the_limit_are_rejected_with_a_hint(limits: PortLimits, bound
                 caught.value.message
                 == f"reached the limit of {bound}; retry in 100 ms, or on another node"
             )
-            assert peer.server.in_flight.operations == 2
+            assert (peer.server.in_flight.operations, peer.server.in_flight.refused) == (2, 1)
             gate.open.set()
             assert await asyncio.gather(*taken) == [bytes(10)] * 2
             assert await me.call(peer.address, "slow", bytes(10), timeout=SOON) == bytes(10)

@@ -61,6 +61,7 @@ class PortInFlight:
         self.operations = 0
         self.long_polls = 0  # included in `operations`
         self.bytes = 0  # the sum of `ConnectionInFlight.bytes` over all connections
+        self.refused = 0
         self.closing = False
         self.clients = 0
         """The number of clients that have a call stream open."""
@@ -119,6 +120,7 @@ class PortInFlight:
             usage.operations += 1
             usage.bytes += size
             return
+        self.refused += 1
         raise Refused("RESOURCE_EXHAUSTED", f"reached the limit of {bound}; {RETRY_HINT}")
 
     def reserve_response(
@@ -144,6 +146,7 @@ class PortInFlight:
             usage.bytes += size
             self.bytes += size
             return
+        self.refused += 1
         raise Refused("INTERNAL", bound)
 
     def release(self, usage: ConnectionInFlight, size: int) -> None:
