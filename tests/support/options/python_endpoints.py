@@ -32,6 +32,7 @@ OPERATIONS = {
     "view": "create",
     "files.list": "list_files", "files.delete": "delete_file", "view.scan": "list",
     "view.modify": "modify", "view.put_if_absent": "create", "view.setdefault": "create",
+    "view.import_file": "import_records",
 }  # fmt: skip
 WRITES = {"put": Put, "append": Append, "delete": Delete, "add": Add}
 CHECKS = {"version": Version, "equals": Value, "at_least": AtLeast}

@@ -210,7 +210,8 @@ class Interpreter:
         return info and info.size
 
     async def view(self, method, *arguments):
-        return await done(getattr(self.records, method)(*arguments))
+        result = await done(getattr(self.records, method)(*arguments))
+        return bool(result) if method == "put" else result  # A joined put's version is provisional.
 
     async def scan(self, options):
         return await done(self.records.scan(**options))
