@@ -102,7 +102,7 @@ class Query[V](BaseQuery[V]):
             timeout: The timeout for each request, in seconds.
 
         Returns:
-            The keys with their new records. The list is empty if nothing is left to claim.
+            The keys with their new records. The list is empty if none matched or all were skipped.
 
         Raises:
             DecodeError: Only records that the view cannot decode are left. They are skipped while

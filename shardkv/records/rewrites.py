@@ -231,7 +231,8 @@ async def claim[V](
     unreadable: list[DecodeError] = []
     while True:
         depth = contention.depth(limit)
-        cursor = await candidates(depth + len(unreadable), skipped)  # This doubles in a long run.
+        # Each pass lists further ahead, so that many unreadable records take few passes.
+        cursor = await candidates(depth + len(unreadable), skipped)
         entries = await cursor.rest()
         if unreadable and not entries:
             raise unreadable[0]
