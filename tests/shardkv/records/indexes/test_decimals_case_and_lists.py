@@ -5,6 +5,8 @@
 
 import json
 import pickle
+import subprocess
+import sys
 from dataclasses import dataclass, field, replace
 from decimal import Decimal
 from ipaddress import IPv4Address
@@ -275,7 +277,7 @@ def test_a_build_notices_an_item_that_a_validator_adds(kv):
         kv.view("post/", Post).create_index("tags")
 
 
-# Exports
+# Exports and backups
 
 
 def test_an_import_creates_the_definitions_and_keeps_a_stronger_index(kv, items, tmp_path):
@@ -292,3 +294,26 @@ def test_an_import_creates_the_definitions_and_keeps_a_stronger_index(kv, items,
         assert folding(copies) == [(("email",), ("email",)), (("tags[]", "price"), ("tags[]",))]
         assert keys(copies.where(tags__contains="vip", price=Decimal("1.5"))) == ["a"]
         assert json.loads(other.get("item/a"))["price"] == "1.50"
+
+
+@pytest.mark.slow
+def test_a_restored_backup_has_the_entries_and_the_rules(tmp_path):
+    def run(*words):
+        subprocess.run([sys.executable, "-m", "shardkv", *words], cwd=tmp_path, check=True)
+
+    with shardkv.open(tmp_path / "store", shared=True) as kv:
+        items = kv.view("item/", Item)
+        items.create_index("tags", "price")
+        items.create_index("email", unique=True, ignore_case=True)
+        items["a"] = Item(email="Ada@x", tags=["vip", "new"], price=Decimal("10.00"))
+        items["b"] = Item(email="Bob@x", tags=["vip"], price=Decimal("9.5"))
+        run("backup", "./backup", "--endpoints", "./store")
+    shardkv.wait_until_closed(tmp_path / "store")
+    run("restore", "./backup", "--data", "./restored")
+
+    with shardkv.open(tmp_path / "restored" / "embedded") as kv:
+        items = kv.view("item/", Item)
+        assert keys(items.where(tags__contains="vip").order_by("price")) == ["b", "a"]
+        assert keys(items.where(email="ADA@X")) == ["a"]
+        with pytest.raises(UniqueViolation):
+            items["c"] = Item(email="bob@X")
