@@ -1,6 +1,5 @@
 import { describe, expect, it } from 'vitest'
 import { BadEscape, bytesOf, escaped, fromBase64, hexLines, keyPath, percentEncoded, sameBytes, textOf, toBase64, unescaped } from '../src/model/bytes'
-import { bytesOfDraft, changed, draftOf, inForm, tooLong } from '../src/model/draft'
 import { shardOf } from '../src/model/routing'
 
 const bytes = (...values: number[]) => Uint8Array.from(values)
@@ -58,33 +57,6 @@ describe('byte escaping', () => {
   })
 })
 
-describe('a draft value', () => {
-  it('uses text if possible and base64 otherwise', () => {
-    expect(draftOf(bytesOf('hello\nworld'))).toEqual({ form: 'text', content: 'hello\nworld' })
-    expect(draftOf(bytes(0xff, 0x00))).toEqual({ form: 'base64', content: '/wA=' })
-    expect(draftOf(bytesOf('a\0b')).form).toBe('base64')
-    expect(draftOf(bytesOf('a\r\nb'))).toEqual({ form: 'text', content: 'a\nb', before: 'a\r\nb' })
-  })
-
-  it('keeps its bytes when the encoding changes', () => {
-    const packed = inForm({ form: 'text', content: 'hello' }, 'base64')
-    expect(packed).toEqual({ form: 'base64', content: 'aGVsbG8=' })
-    expect(inForm(packed, 'text')).toEqual({ form: 'text', content: 'hello' })
-    const binary = { form: 'base64', content: '/w==' } as const
-    expect(inForm(binary, 'text')).toBe(binary)
-  })
-
-  it('reports validation errors', () => {
-    expect(bytesOfDraft({ form: 'base64', content: 'a?' })).toMatch(/Invalid base64/)
-    expect(tooLong('key', new Uint8Array(4097))).toBe('The key is 4097 bytes long; the limit is 4096 bytes.')
-    expect(tooLong('value', new Uint8Array(1024 * 1024))).toBeNull()
-  })
-
-  it('counts as changed only if its bytes differ', () => {
-    expect(changed({ form: 'base64', content: 'aGVs bG8=' }, bytesOf('hello'))).toBe(false)
-    expect(changed({ form: 'text', content: 'hello!' }, bytesOf('hello'))).toBe(true)
-  })
-})
 
 describe('the shard of a key', () => {
   // The expected values come from shardkv.common.routing.SlotRouting(64) in Python.

@@ -1,5 +1,6 @@
 import { expect, it } from 'vitest'
-import { narrowed, readablePrefixes } from '../src/model/permissions'
+import { bytesOf } from '../src/model/bytes'
+import { mayWrite, narrowed, readablePrefixes } from '../src/model/permissions'
 
 it.each([
   [true, [], [], ['']],
@@ -7,10 +8,14 @@ it.each([
   [false, ['web/', 'web/a/'], ['cart/', 'web/'], ['cart/', 'web/']],
   [false, [], [], []],
 ])('lists the outermost readable prefixes (operate %s, read %j, write %j)', (operate, read, write, expected) => {
-  expect(readablePrefixes({ name: 'ada', operate, read, write })).toEqual(expected)
+  expect(readablePrefixes({ name: 'ada', operate, read, write, read_keys: [], write_keys: [] })).toEqual(expected)
 })
 
 it.each([['', 'cart/'], ['w', 'web/'], ['web/a', 'web/a'], ['other/', 'other/']])('narrows %j to %j', (wanted, listed) => {
   expect(narrowed(wanted, ['cart/', 'web/'])).toBe(listed)
   expect(narrowed(wanted, [''])).toBe(wanted)
+})
+
+it.each([['cart/7', true], ['motd', true], ['motd2', false], ['web/a', false]])('knows whether %j may be written', (key, expected) => {
+  expect(mayWrite({ name: 'ada', operate: false, read: ['web/'], write: ['cart/'], read_keys: [], write_keys: ['motd'] }, bytesOf(key))).toBe(expected)
 })

@@ -14,6 +14,11 @@ export class Refused extends Error {
   ) {
     super(detail)
   }
+
+  /** Whether the same request may succeed later: once the node responds, a leader is elected or the user has logged in. */
+  get isTransient(): boolean {
+    return this.name === 'unreachable' || [401, 408, 429].includes(this.status) || this.status >= 500
+  }
 }
 
 const TIMEOUT_MS = 70_000
@@ -55,9 +60,4 @@ async function refusal(answer: Response): Promise<Refused> {
   } catch {
     return new Refused(answer.status, 'refused', `The node returned HTTP ${answer.status}.`, sure)
   }
-}
-
-/** Returns a random idempotency key. A retry that reuses the key is not applied twice. */
-export function requestName(): string {
-  return Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, '0')).join('')
 }

@@ -93,7 +93,10 @@ export function keyPath(key: Uint8Array): string | null {
 }
 
 export function fromBase64(text: string): Uint8Array {
-  return Uint8Array.from(atob(text), (character) => character.charCodeAt(0))
+  const binary = atob(text) // it skips white space
+  const bytes = new Uint8Array(binary.length)
+  for (let at = 0; at < bytes.length; at++) bytes[at] = binary.charCodeAt(at)
+  return bytes
 }
 
 export function toBase64(bytes: Uint8Array): string {

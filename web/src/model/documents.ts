@@ -151,7 +151,7 @@ export type EventDocument = {
 }
 
 /** The response of /whoami. `read` and `write` list key prefixes. */
-export type UserDocument = { name: string; operate: boolean; read: string[]; write: string[] }
+export type UserDocument = { name: string; operate: boolean; read: string[]; write: string[]; read_keys: string[]; write_keys: string[] }
 
 export type ProblemDocument = { type: string; title: string; status: number; detail: string }
 

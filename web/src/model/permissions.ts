@@ -1,4 +1,4 @@
-// Computes the key prefixes that the current user may list. The node enforces the permissions.
+// Computes what the current user may list and write. The node enforces the permissions.
 
 import type { UserDocument } from './documents'
 
@@ -16,4 +16,9 @@ export function readablePrefixes(user: UserDocument): string[] {
  */
 export function narrowed(wanted: string, readable: readonly string[]): string {
   return readable.find((prefix) => prefix.startsWith(wanted)) ?? wanted
+}
+
+export function mayWrite(user: UserDocument, key: Uint8Array): boolean {
+  const text = new TextDecoder('utf-8', { ignoreBOM: true }).decode(key)
+  return user.operate || user.write_keys.includes(text) || user.write.some((prefix) => text.startsWith(prefix))
 }

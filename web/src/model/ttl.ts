@@ -9,10 +9,10 @@ const PART = /(\d+(?:\.\d+)?)\s*(ms|min|s|m|h|d)\s*/g
 
 export const TTL_EXAMPLES = '90, 5m, 12h or 7d'
 
-/** Parses a TTL such as `90`, `5m` or `1 h 30 min`. Returns seconds, null for an empty text, or an error message. */
+/** Parses a TTL such as `90`, `5m` or `1 h 30 min`. Returns seconds, null for `none` or an empty text, or an error message. */
 export function parseTtl(typed: string): number | null | string {
   const text = typed.trim().toLowerCase()
-  if (text === '') return null
+  if (text === '' || text === 'none') return null
   const withUnits = /^\d+(\.\d+)?$/.test(text) ? `${text}s` : text
   if (withUnits.replace(PART, '') !== '') return `Enter the TTL in seconds or with a unit, such as ${TTL_EXAMPLES}.`
   let seconds = 0

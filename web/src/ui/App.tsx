@@ -7,11 +7,12 @@ import { Banner, RebalancingBanner } from './Banner'
 import { Events } from './Events'
 import { Header } from './Header'
 import { Keys } from './Keys'
+import { Notice } from './Notice'
 import { Overview } from './Overview'
 import { Shards } from './Shards'
-import { Leaving } from './Leaving'
 import { Login } from './Login'
 import { useKnown } from './store'
+import { UnsavedQuestion } from './unsaved'
 import { Usage } from './Usage'
 import { useOpen, useView } from './views'
 
@@ -49,7 +50,8 @@ export function App() {
         {stranger ? <Login /> : there || view === 'keys' ? <View /> : <Waiting />}
       </main>
       <Announcer />
-      <Leaving />
+      <Notice />
+      <UnsavedQuestion />
     </Acting>
   )
 }

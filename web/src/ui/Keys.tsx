@@ -1,4 +1,4 @@
-import { type FormEvent, useEffect, useMemo, useRef, useState } from 'react'
+import { type FormEvent, useEffect, useMemo, useState } from 'react'
 import { Button, ListBox, ListBoxItem } from 'react-aria-components'
 import * as keys from '../api/keys'
 import { Refused } from '../api/http'
@@ -13,16 +13,15 @@ import { shardOf } from '../model/routing'
 import { EVERYTHING, isValid, parentOf } from '../model/selection'
 import { shardsOf } from '../model/state'
 import type { Open } from '../model/places'
-import { Copies, KeysWithCopies } from './Copies'
 import { DeletePrefix } from './DeletePrefix'
-import { KeyEditor } from './KeyEditor'
+import { KeyPanel } from './KeyPanel'
 import { Count, RangeFields } from './KeyRange'
-import { NewKey } from './NewKey'
 import { Records } from './Records'
 import { Field } from './fields'
 import { GroupName, Mark, Panel } from './parts'
+import { KeysWithSiblings } from './Siblings'
 import { useKnown } from './store'
-import { open, openInstead, showRecords, useOpen, useRecordQuery } from './views'
+import { open, showRecords, useOpen, useRecordQuery } from './views'
 
 const GATHERED_MS = 300 // changes within this interval are batched into one reload of the list
 
@@ -82,13 +81,12 @@ function useHeard(prefix: Uint8Array): Heard {
 function RecordBrowser({ query }: { query: RecordQuery }) {
   const heard = useHeard(useMemo(() => unescaped(query.prefix), [query.prefix]))
   const [round, setRound] = useState(0)
-  const [merges, setMerges] = useState(0)
   const shown = useOpen()
   return (
     <div className={shown.kind === 'nothing' ? undefined : 'keys-view'}>
       <Records query={query} changes={heard.number + round} />
       {shown.kind !== 'nothing' && (
-        <Side shown={shown} again={() => setRound((before) => before + 1)} heard={heard} merges={merges} merged={() => setMerges(merges + 1)} />
+        <KeyPanel shown={shown} heard={heard} changed={() => setRound((before) => before + 1)} />
       )}
     </div>
   )
@@ -106,7 +104,6 @@ function Browser({ readable }: { readable: readonly string[] }) {
   const [round, setRound] = useState(0)
   const [busy, setBusy] = useState(true)
   const heard = useHeard(asked)
-  const [merged, setMerged] = useState<readonly string[]>([])
   const shown = useOpen()
   const token = tokens[tokens.length - 1] ?? null
   const wrong = complaint(prefix)
@@ -225,9 +222,9 @@ function Browser({ readable }: { readable: readonly string[] }) {
             Next
           </Button>
         </div>
-        <KeysWithCopies prefix={asked} merged={merged} />
+        <KeysWithSiblings prefix={asked} />
       </Panel>
-      <Side shown={shown} again={again} heard={heard} merges={merged.length} merged={(key) => setMerged([...merged, key])} />
+      <KeyPanel shown={shown} heard={heard} changed={again} />
     </div>
   )
 }
@@ -271,55 +268,5 @@ function KeyList({ page, shown, heard, enter }: ListProps) {
         )
       }}
     </ListBox>
-  )
-}
-
-const narrow = window.matchMedia('(max-width: 820px)')
-
-type SideProps = { shown: Open; again: () => void; heard: Heard; merges: number; merged: (key: string) => void }
-
-/** The panel next to the key list. On narrow screens it is below the list and is scrolled into view. */
-function Side({ shown, again, heard, merges, merged }: SideProps) {
-  const place = useRef<HTMLDivElement>(null)
-  useEffect(() => {
-    if (shown.kind === 'nothing') return
-    if (narrow.matches) place.current?.scrollIntoView({ block: 'start' })
-    if (shown.kind === 'new') place.current?.querySelector('input')?.focus({ preventScroll: narrow.matches })
-  }, [shown])
-  return (
-    <div ref={place} className={shown.kind === 'nothing' ? undefined : 'opened'}>
-      {shown.kind === 'nothing' && (
-        <Panel title="No key selected" id="key">
-          <p className="soft">
-            Select a key from the list or create one. Binary data is shown as escapes such as <code>\x00</code> in keys, and as a hex
-            dump in values.
-          </p>
-        </Panel>
-      )}
-      {shown.kind === 'new' && (
-        <NewKey
-          made={(key) => {
-            again()
-            openInstead({ kind: 'key', key }, shown)
-          }}
-          cancel={() => openInstead({ kind: 'nothing' }, shown)}
-        />
-      )}
-      {shown.kind === 'key' && (
-        <KeyEditor
-          key={`${merges} ${escaped(shown.key)}`}
-          name={shown.key}
-          heard={heard}
-          again={again}
-          gone={() => {
-            again()
-            openInstead({ kind: 'nothing' }, shown)
-          }}
-        />
-      )}
-      {shown.kind === 'key' && (
-        <Copies key={`copies ${merges} ${escaped(shown.key)}`} name={shown.key} merged={() => merged(escaped(shown.key))} />
-      )}
-    </div>
   )
 }

@@ -1,70 +1,63 @@
-import { type FormEvent, useState } from 'react'
-import { Button, Checkbox } from 'react-aria-components'
-import * as keys from '../api/keys'
-import { Refused } from '../api/http'
-import { complaint, unescaped } from '../model/bytes'
-import { bytesOfDraft, type Draft, tooLong } from '../model/draft'
+import { type FormEvent, useMemo, useState } from 'react'
+import { Button } from 'react-aria-components'
+import { put } from '../api/values'
+import { complaint, escaped, unescaped } from '../model/bytes'
+import { bytesOfDraft, EMPTY_DRAFT, tooLong } from '../model/draft'
+import { mayWrite } from '../model/permissions'
 import { parseTtl } from '../model/ttl'
-import { Field } from './fields'
+import { OutcomeView, useAction } from './action'
+import { Check, Field } from './fields'
+import { notify } from './Notice'
 import { Panel } from './parts'
 import { TtlField } from './Ttl'
+import { useUnsaved } from './unsaved'
+import { useUser } from './user'
 import { ValueField } from './ValueField'
-import { useUnsaved } from './views'
-import { OutcomeView, useWrite } from './writing'
 
 /** The form for creating a key. By default, the write fails if the key already exists. */
 export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; cancel: () => void }) {
-  const [name, setName] = useState('')
-  const [draft, setDraft] = useState<Draft>({ form: 'text', content: '' })
-  const [only, setOnly] = useState(true)
-  const [ttlTyped, setTtlTyped] = useState('')
-  const { busy, outcome, write } = useWrite()
-  useUnsaved(name !== '' || draft.content !== '')
-  const bad = complaint(name)
-  const key = bad === null ? unescaped(name) : null
-  const wrongKey = bad ?? (key !== null ? tooLong('key', key) : null)
-  const value = bytesOfDraft(draft)
-  const wrong = typeof value === 'string' ? value : tooLong('value', value)
-  const ttl = parseTtl(ttlTyped)
+  const [form, setForm] = useState({ name: '', draft: EMPTY_DRAFT, ttl: '', isNew: true })
+  const { busy, outcome, run } = useAction(form)
+  const user = useUser()
+  useUnsaved(form.name !== '' || form.draft.content !== '')
+
+  const key = complaint(form.name) ?? unescaped(form.name)
+  let wrongKey = typeof key === 'string' ? key : tooLong('key', key)
+  if (typeof key !== 'string' && key.length > 0 && user !== null && !mayWrite(user, key)) wrongKey ??= 'You do not have permission to write this key.'
+  const value = useMemo(() => bytesOfDraft(form.draft), [form.draft])
+  const ttl = form.ttl.trim() === '' && !form.isNew ? undefined : parseTtl(form.ttl)
+  const isReady = !busy && typeof key !== 'string' && key.length > 0 && wrongKey === null && typeof value !== 'string' && typeof ttl !== 'string'
+
   const submit = (event: FormEvent) => {
     event.preventDefault()
-    if (busy || key === null || key.length === 0 || wrongKey !== null || wrong !== null || typeof value === 'string') return
-    if (typeof ttl === 'string') return
-    const preserved = keys.preservingTtl(key, false, value.length)
-    write(async (request) => {
-      try {
-        await keys.put(key, value, only ? keys.ABSENT : null, ttl ?? (only ? null : await preserved()), request)
-      } catch (error) {
-        if (error instanceof Refused && error.status === 412) {
-          throw new Refused(409, error.name, 'the key already exists. Open it from the list, or clear the checkbox to overwrite it.', 'not-done')
-        }
-        throw error
-      }
+    if (!isReady) return
+    run(async () => {
+      const version = await put(key, value, form.isNew ? 'absent' : 'none', ttl === undefined ? 'keep' : ttl)
+      notify({ tone: 'good', words: `Saved ${escaped(key)}: version ${version}.` })
       made(key)
-      return 'Saved.'
+      return null
     })
   }
+  // The form closes on success, so it takes no input that would be lost with it.
+  const change = (part: Partial<typeof form>) => !busy && setForm({ ...form, ...part })
   return (
     <Panel title="New key" id="key" className="key-panel">
       <form onSubmit={submit}>
-        <Field label="Key" value={name} onChange={setName} wrong={wrongKey} hint="Use \xNN for a binary byte and \\ for a backslash." mono />
-        <ValueField draft={draft} change={setDraft} wrong={wrong} />
+        <Field label="Key" value={form.name} onChange={(name) => change({ name })} wrong={wrongKey} hint="Use \xNN for a binary byte and \\ for a backslash." mono />
+        <ValueField draft={form.draft} change={(draft) => change({ draft })} wrong={typeof value === 'string' ? value : null} />
         <TtlField
           label="TTL"
-          value={ttlTyped}
-          onChange={setTtlTyped}
-          hint={only ? 'Optional. Without a TTL the key never expires.' : 'Optional. If you leave it empty, an existing key keeps its TTL.'}
+          value={form.ttl}
+          onChange={(text) => change({ ttl: text })}
+          hint={form.isNew ? 'Optional. Without a TTL the key never expires.' : 'Optional. If you leave it empty, an existing key keeps its TTL.'}
         />
-        <Checkbox className="check" isSelected={only} onChange={setOnly}>
-          <span className="check-box" aria-hidden="true" />
-          Only if the key does not exist
-        </Checkbox>
+        <Check label="Only if the key does not exist" value={form.isNew} onChange={(isNew) => change({ isNew })} />
         <div className="buttons">
-          <Button className="button" onPress={cancel}>
+          <Button className="button" isDisabled={busy} onPress={cancel}>
             Cancel
           </Button>
-          <Button type="submit" className="button primary" isDisabled={name === '' || wrongKey !== null || wrong !== null || typeof ttl === 'string'}>
-            {busy ? 'Working…' : 'Write'}
+          <Button type="submit" className="button primary" isPending={!isReady}>
+            Write
           </Button>
         </div>
       </form>

@@ -1,55 +1,23 @@
 // Shows and edits the TTL of the key that is open.
 
-import { type FormEvent, useCallback, useEffect, useState } from 'react'
+import { type FormEvent, useEffect, useState } from 'react'
 import { Button } from 'react-aria-components'
-import { Refused } from '../api/http'
-import * as keys from '../api/keys'
+import { setTtl } from '../api/values'
 import { parseTtl, TTL_EXAMPLES, ttlText } from '../model/ttl'
+import { OutcomeView, useAction } from './action'
 import { Field } from './fields'
+import { notify } from './Notice'
 
-const REFRESH_MS = 5000
-
-/** A TTL in seconds (null if the key does not expire), and the `performance.now()` at which it was read. */
-export type TtlReading = { seconds: number | null; at: number }
-
-export function readNow(seconds: number | null): TtlReading {
-  return { seconds, at: performance.now() }
-}
-
-/**
- * Returns the key's TTL, a setter, and a function that reads it from the node again.
- * While there is a TTL it is polled, because a renewal produces no change event.
- */
-export function useTtl(name: Uint8Array): [TtlReading, (reading: TtlReading) => void, () => void] {
-  const [reading, setReading] = useState(() => readNow(null))
-  const refresh = useCallback(() => {
-    const at = performance.now()
-    keys.ttl(name).then(
-      (seconds) => {
-        if (seconds !== keys.ABSENT) setReading((known) => (known.at > at ? known : { seconds, at }))
-      },
-      (error: unknown) => {
-        if (!(error instanceof Refused)) throw error // the countdown continues until a poll succeeds
-      },
-    )
-  }, [name])
-  const hasTtl = reading.seconds !== null
+/** Counts down from the TTL that was read `at` some time. */
+export function TtlCountdown({ seconds, at }: { seconds: number | null; at: Date }) {
+  const [now, setNow] = useState(at.getTime())
+  const hasTtl = seconds !== null
   useEffect(() => {
     if (!hasTtl) return
-    const timer = setInterval(() => document.visibilityState === 'visible' && refresh(), REFRESH_MS)
+    const timer = setInterval(() => setNow(Date.now()), 1000)
     return () => clearInterval(timer)
-  }, [hasTtl, refresh])
-  return [reading, setReading, refresh]
-}
-
-export function TtlCountdown({ reading }: { reading: TtlReading }) {
-  const [now, setNow] = useState(reading.at)
-  useEffect(() => {
-    if (reading.seconds === null) return
-    const timer = setInterval(() => setNow(performance.now()), 1000)
-    return () => clearInterval(timer)
-  }, [reading])
-  return ttlText(reading.seconds, Math.max(0, now - reading.at) / 1000)
+  }, [hasTtl])
+  return ttlText(seconds, Math.max(0, now - at.getTime()) / 1000)
 }
 
 type TtlFieldProps = { label: string; value: string; onChange: (text: string) => void; hint?: string }
@@ -59,29 +27,38 @@ export function TtlField(props: TtlFieldProps) {
   return <Field {...props} wrong={typeof parsed === 'string' ? parsed : null} placeholder={TTL_EXAMPLES} mono />
 }
 
-type TtlFormProps = { hasTtl: boolean; busy: boolean; change: (seconds: number | null) => void }
+type TtlFormProps = { name: Uint8Array; hasTtl: boolean; written: () => Promise<void> }
 
 /** Sets or removes the TTL without writing the value. */
-export function TtlForm({ hasTtl, busy, change }: TtlFormProps) {
+export function TtlForm({ name, hasTtl, written }: TtlFormProps) {
   const [text, setText] = useState('')
-  const seconds = parseTtl(text)
+  const { busy, outcome, run } = useAction(text)
+  const typed = parseTtl(text)
+  const change = (seconds: number | null) =>
+    run(async () => {
+      await setTtl(name, seconds).finally(written)
+      setText((now) => (now === text ? '' : now))
+      notify({ tone: 'good', words: seconds === null ? 'TTL removed.' : 'TTL set.' })
+      return null
+    })
+  const isReady = !busy && text.trim() !== '' && typeof typed !== 'string'
   const submit = (event: FormEvent) => {
     event.preventDefault()
-    if (busy || typeof seconds !== 'number') return
-    change(seconds)
-    setText('')
+    if (isReady) change(typed)
   }
   return (
-    <form className="find append" onSubmit={submit}>
-      <TtlField label="New TTL" value={text} onChange={setText} />
-      <Button type="submit" className="button" isDisabled={busy || typeof seconds !== 'number'}>
-        Set TTL
-      </Button>
-      {hasTtl && (
-        <Button className="button" isDisabled={busy} onPress={() => change(null)}>
+    <form className="append" onSubmit={submit}>
+      <div className="find">
+        <TtlField label="New TTL" value={text} onChange={setText} />
+        <Button type="submit" className="button" isPending={!isReady}>
+          Set TTL
+        </Button>
+        {/* It is always present, so that a double click on Set TTL cannot land on it. */}
+        <Button className="button" isPending={busy || !hasTtl} onPress={() => change(null)}>
           Remove TTL
         </Button>
-      )}
+      </div>
+      <OutcomeView outcome={outcome} busy={busy} />
     </form>
   )
 }

@@ -1,41 +1,83 @@
+import { type ClipboardEvent, useMemo } from 'react'
 import { ToggleButton, ToggleButtonGroup } from 'react-aria-components'
-import { type Draft, type Form, inForm } from '../model/draft'
-import { ofEnds } from '../model/lines'
+import { bytesOf } from '../model/bytes'
+import { converted, CR, type Draft, draftOf } from '../model/draft'
 import { Area } from './fields'
 
-type ValueProps = { draft: Draft; change: (draft: Draft) => void; wrong: string | null; whose?: string }
+type ValueProps = { draft: Draft; change: (draft: Draft) => void; wrong: string | null; whose?: string | undefined; isReadOnly?: boolean }
 
 /** An editor for a value, as text or base64. */
-export function ValueField({ draft, change, wrong, whose }: ValueProps) {
-  const hint = draft.form === 'text' && draft.before !== undefined ? ofEnds(draft.before) : null
-  const asText = inForm(draft, 'text').form === 'text'
+export function ValueField({ draft, change, wrong, whose, isReadOnly = false }: ValueProps) {
+  const encoding = encodingOf(draft)
+  // The textarea would turn pasted line endings into \n. Text that is pasted into other text adopts its endings.
+  const paste = (event: ClipboardEvent<HTMLTextAreaElement>) => {
+    const text = event.clipboardData.getData('text/plain')
+    const { selectionStart, selectionEnd } = event.currentTarget
+    if (isReadOnly || draft.form !== 'text' || !text.includes('\r') || selectionEnd - selectionStart < draft.content.length) return
+    event.preventDefault()
+    change(draftOf(bytesOf(text)))
+  }
   return (
     <div className="value">
       <div className="value-head">
-      {whose !== undefined && <h3>{whose}</h3>}
-      <ToggleButtonGroup
-        className="toggles"
-        aria-label="Value encoding"
-        selectionMode="single"
-        disallowEmptySelection
-        selectedKeys={[draft.form]}
-        onSelectionChange={(chosen) => change(inForm(draft, [...chosen][0] as Form))}
-      >
-        <ToggleButton id="text" className="toggle" isDisabled={!asText}>
-          Text
-        </ToggleButton>
-        <ToggleButton id="base64" className="toggle">
-          Base64
-        </ToggleButton>
-      </ToggleButtonGroup>
+        {whose !== undefined && <h3>{whose}</h3>}
+        <ToggleButtonGroup
+          className="toggles"
+          aria-label="Value encoding"
+          selectionMode="single"
+          disallowEmptySelection
+          selectedKeys={[encoding]}
+          onSelectionChange={(chosen) => change(converted(draft, chosen.has('text') ? 'text' : 'base64'))}
+        >
+          <ToggleButton id="text" className="toggle">
+            Text
+          </ToggleButton>
+          <ToggleButton id="base64" className="toggle">
+            Base64
+          </ToggleButton>
+        </ToggleButtonGroup>
+        {encoding === 'text' && !isReadOnly && draft.content.includes('\n') && !draft.content.includes(CR) && (
+          <ToggleButtonGroup
+            className="toggles"
+            aria-label="Line endings"
+            selectionMode="single"
+            disallowEmptySelection
+            selectedKeys={[draft.form]}
+            onSelectionChange={(chosen) => change({ ...draft, form: chosen.has('crlf') ? 'crlf' : 'text' })}
+          >
+            <ToggleButton id="text" className="toggle">
+              LF
+            </ToggleButton>
+            <ToggleButton id="crlf" className="toggle">
+              CRLF
+            </ToggleButton>
+          </ToggleButtonGroup>
+        )}
       </div>
       <Area
-        label={draft.form === 'text' ? 'Value, as text' : 'Value, as base64'}
+        label={`Value, as ${encoding}`}
         value={draft.content}
-        onChange={(content) => change({ ...draft, content })}
+        onChange={isReadOnly ? undefined : (content) => change({ ...draft, content })}
+        onPaste={paste}
         wrong={wrong}
-        {...(hint !== null ? { hint } : asText ? {} : { hint: 'The value is not UTF-8 text, so it is edited as base64.' })}
+        hint={hintFor(draft)}
       />
     </div>
   )
+}
+
+/** Shows a value that cannot be edited. */
+export function ValueView({ label, value }: { label: string; value: Uint8Array }) {
+  const draft = useMemo(() => draftOf(value), [value])
+  return <Area label={`${label}, as ${encodingOf(draft)}`} value={draft.content} hint={hintFor(draft)} />
+}
+
+function encodingOf(draft: Draft): 'text' | 'base64' {
+  return draft.form === 'base64' ? 'base64' : 'text'
+}
+
+function hintFor({ form, content }: Draft): string | undefined {
+  if (form === 'base64') return 'Only a value that is plain UTF-8 text can be shown as text.'
+  if (content.includes(CR)) return `${CR} stands for a carriage return.`
+  return form === 'crlf' ? 'The value has CRLF line endings.' : undefined
 }

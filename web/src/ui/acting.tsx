@@ -8,14 +8,13 @@ import { consequences, incomplete } from '../model/consequences'
 import type { ClusterDocument } from '../model/documents'
 import { groupName, nextGid, nodeBadge, successors } from '../model/view'
 import { Field, Select } from './fields'
+import { notify } from './Notice'
 import { Mark } from './parts'
 import { useKnown } from './store'
 
 export type Kind = Action['kind']
 export type Given = { gid?: number; shard?: number }
 type Ask = (kind: Kind, given?: Given) => void
-
-const DONE_MS = 8000
 
 const Context = createContext<Ask>(() => undefined)
 
@@ -26,32 +25,18 @@ export function useActing(): Ask {
 
 export function Acting({ children }: { children: ReactNode }) {
   const [asked, setAsked] = useState<{ kind: Kind; given: Given; number: number } | null>(null)
-  const [done, setDone] = useState('')
   const there = useKnown((state) => state.cluster !== null)
   const ask = useCallback<Ask>((kind, given = {}) => {
-    setDone('')
     setAsked((before) => ({ kind, given, number: (before?.number ?? 0) + 1 }))
   }, [])
   const close = useCallback(() => setAsked(null), [])
   useFocusBack(asked !== null)
-  useEffect(() => {
-    if (done === '') return
-    const timer = setTimeout(() => setDone(''), DONE_MS)
-    return () => clearTimeout(timer)
-  }, [done])
   return (
     <Context.Provider value={ask}>
       {children}
-      <div className="done" role="status" aria-label="Actions">
-        {done !== '' && (
-          <span className="done-words">
-            <Mark tone="good" /> {done}
-          </span>
-        )}
-      </div>
       <ModalOverlay className="overlay" isOpen={asked !== null && there} onOpenChange={(open) => !open && close()} isDismissable>
         <Modal className="modal">
-          {asked !== null && there && <Form key={asked.number} kind={asked.kind} given={asked.given} close={close} say={setDone} />}
+          {asked !== null && there && <Form key={asked.number} kind={asked.kind} given={asked.given} close={close} say={(words) => notify({ tone: 'good', words })} />}
         </Modal>
       </ModalOverlay>
     </Context.Provider>

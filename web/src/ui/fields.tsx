@@ -1,4 +1,5 @@
-import { type ReactNode, useId } from 'react'
+import { type ClipboardEventHandler, type ReactNode, useId } from 'react'
+import { Checkbox } from 'react-aria-components'
 
 type SelectProps = {
   label: string
@@ -78,10 +79,10 @@ export function Field({ value, onChange, type = 'text', min, placeholder, mono, 
   )
 }
 
-type AreaProps = Noted & { value: string; onChange?: (value: string) => void; rows?: number }
+type AreaProps = Noted & { value: string; onChange?: ((value: string) => void) | undefined; onPaste?: ClipboardEventHandler<HTMLTextAreaElement>; rows?: number }
 
 /** A textarea, which is read-only unless `onChange` is given. */
-export function Area({ value, onChange, rows = 8, ...noted }: AreaProps) {
+export function Area({ value, onChange, onPaste, rows = 8, ...noted }: AreaProps) {
   return (
     <Labelled {...noted}>
       {(named) => (
@@ -92,9 +93,19 @@ export function Area({ value, onChange, rows = 8, ...noted }: AreaProps) {
           value={value}
           spellCheck={false}
           readOnly={onChange === undefined}
+          onPaste={onPaste}
           onChange={(event) => onChange?.(event.target.value)}
         />
       )}
     </Labelled>
+  )
+}
+
+export function Check({ label, value, onChange }: { label: string; value: boolean; onChange: (value: boolean) => void }) {
+  return (
+    <Checkbox className="check" isSelected={value} onChange={onChange}>
+      <span className="check-box" aria-hidden="true" />
+      {label}
+    </Checkbox>
   )
 }

@@ -3,15 +3,12 @@
 // The view follows the URL fragment. If there are unsaved edits, the view does not change until the user responds to a
 // confirmation dialog. Keeping the edits restores the previous URL; discarding them completes the navigation.
 
-import { useEffect, useMemo, useSyncExternalStore } from 'react'
+import { useMemo, useSyncExternalStore } from 'react'
 import { fragmentOf, type Open, openOf, queryOf, queryPartOf, type ViewName, viewOf } from '../model/places'
 import type { RecordQuery } from '../model/records'
-
-export type Question = { drop: () => void; keep: () => void }
+import { ifDropped } from './unsaved'
 
 let place = window.location.hash
-let unsaved = false
-let question: Question | null = null
 const readers = new Set<() => void>()
 
 function told(): void {
@@ -32,42 +29,6 @@ window.addEventListener('hashchange', () => {
   if (window.location.hash === place) return
   ifDropped(arrived, () => window.history.pushState(null, '', place === '' ? '#/' : place))
 })
-
-window.addEventListener('beforeunload', (event) => {
-  if (unsaved) event.preventDefault()
-})
-
-/** Runs `drop`, an action that discards unsaved edits. If there are any, asks for confirmation first. */
-export function ifDropped(drop: () => void, keep: () => void = () => undefined): void {
-  const answered = (next: () => void) => () => {
-    question = null
-    next()
-    told()
-  }
-  if (!unsaved) return drop()
-  question = {
-    drop: answered(() => {
-      unsaved = false
-      drop()
-    }),
-    keep: answered(keep),
-  }
-  told()
-}
-
-export function useQuestion(): Question | null {
-  return useSyncExternalStore(subscribe, () => question)
-}
-
-/** Registers whether the component has unsaved edits. */
-export function useUnsaved(there: boolean): void {
-  useEffect(() => {
-    unsaved = there
-    return () => {
-      unsaved = false
-    }
-  }, [there])
-}
 
 export function usePlace(): string {
   return useSyncExternalStore(subscribe, () => place)
@@ -103,7 +64,6 @@ export function open(what: Open): void {
  */
 export function openInstead(what: Open, from: Open): void {
   if (place !== fragmentOf(from) + queryPartOf(place)) return
-  unsaved = false
   window.history.replaceState(null, '', fragmentOf(what) + queryPartOf(place))
   arrived()
 }

@@ -1,0 +1,42 @@
+import { type FormEvent, useState } from 'react'
+import { Button } from 'react-aria-components'
+import * as values from '../api/values'
+import { complaint, unescaped } from '../model/bytes'
+import { OutcomeView, useAction } from './action'
+import { Field } from './fields'
+import { notify } from './Notice'
+import { useUnsaved } from './unsaved'
+
+/** `to` is the value on the screen, or null while there is none to append to. */
+type Props = { name: Uint8Array; to: values.Value | null; written: () => Promise<void> }
+
+/** Appends with a conditional put. The node's append would also create a key that has expired meanwhile. */
+export function Append({ name, to, written }: Props) {
+  const [text, setText] = useState('')
+  const { busy, outcome, run } = useAction(text)
+  useUnsaved(text !== '')
+  const wrong = complaint(text)
+  const isReady = to !== null && text !== '' && wrong === null && !busy
+  const submit = (event: FormEvent) => {
+    event.preventDefault()
+    if (!isReady) return
+    const value = new Uint8Array([...to.value, ...unescaped(text)])
+    run(async () => {
+      const version = await values.put(name, value, to, 'keep').finally(written)
+      setText((now) => (now.startsWith(text) ? now.slice(text.length) : now))
+      notify({ tone: 'good', words: `Appended: version ${version}.` })
+      return null
+    })
+  }
+  return (
+    <form className="append" onSubmit={submit}>
+      <div className="find">
+        <Field label="Append" value={text} onChange={setText} wrong={wrong} placeholder="text, or \x0a for a byte" mono />
+        <Button type="submit" className="button" isPending={!isReady}>
+          Append
+        </Button>
+      </div>
+      <OutcomeView outcome={outcome} busy={busy} />
+    </form>
+  )
+}

@@ -1,0 +1,141 @@
+// Finds, shows and merges siblings: conflicting values that result from hinted handoff (see docs/hinted-handoff.md).
+
+import { useCallback, useEffect, useMemo, useState } from 'react'
+import { Button } from 'react-aria-components'
+import * as api from '../api/siblings'
+import { escaped } from '../model/bytes'
+import { bytesOfDraft, type Draft, draftOf } from '../model/draft'
+import { plural, timeOfDay } from '../model/format'
+import { keptPrefixes } from '../model/view'
+import { cell } from './cell'
+import { Confirm } from './Confirm'
+import { Panel } from './parts'
+import { ReportError, useReport } from './report'
+import { useKnown } from './store'
+import { ifDropped, useUnsaved } from './unsaved'
+import { ValueField, ValueView } from './ValueField'
+import { open } from './views'
+
+const POLL_MS = 3000
+
+const merges = cell(0)
+
+/** Finds keys with siblings if hinted handoff is enabled. The search scans all keys, so it runs only on request and after a merge. */
+export function KeysWithSiblings({ prefix }: { prefix: Uint8Array }) {
+  const isEnabled = useKnown((state) => keptPrefixes(state.cluster).length > 0)
+  const [asked, setAsked] = useState<Uint8Array | null>(null)
+  const load = useCallback(() => api.find(prefix), [prefix])
+  const report = useReport(asked === prefix ? load : null)
+  const { value: found, at, refresh } = report
+  useEffect(() => merges.subscribe(() => void refresh()), [refresh])
+  if (!isEnabled) return null
+  return (
+    <section aria-label="Keys with siblings" className="copies">
+      <Button className="button" onPress={() => (asked === prefix ? void refresh() : setAsked(prefix))}>
+        Find keys with siblings
+      </Button>
+      <ReportError report={report} />
+      <p className="soft" role="status">
+        {found !== null && at !== null && `${plural(found.count, 'key')} with siblings at ${timeOfDay(at.toISOString())}`}
+        {found !== null && found.keys.length < found.count && `; the first ${found.keys.length} are shown`}
+        {asked === prefix && found === null && report.error === null && 'Searching…'}
+      </p>
+      {found?.keys.map((key) => (
+        <Button key={escaped(key)} className="button mono" onPress={() => open({ kind: 'key', key })}>
+          {escaped(key)}
+        </Button>
+      ))}
+    </section>
+  )
+}
+
+type Props = { name: Uint8Array; isWritable: boolean; written: () => Promise<void> }
+
+/** What the screen showed when the user asked for a merge. `value` is null if the siblings are only discarded. */
+type Merge = { value: Uint8Array | null; seen: string; count: number }
+
+/** Shows a key's siblings, if any, and a form to merge them into one value. */
+export function Siblings({ name, isWritable, written }: Props) {
+  const text = new TextDecoder().decode(name)
+  const isHinted = useKnown((state) => keptPrefixes(state.cluster).some((prefix) => text.startsWith(prefix)))
+  const load = useCallback(() => api.read(name), [name])
+  const report = useReport(isHinted ? load : null, POLL_MS)
+  const found = report.value
+  const [chosen, setChosen] = useState<{ draft: Draft; isTyped: boolean } | null>(null)
+  const [asked, setAsked] = useState<Merge | null>(null)
+  const isTyped = chosen?.isTyped === true
+  useUnsaved(isTyped)
+  const draft = useMemo(() => chosen?.draft ?? draftOf(found?.own ?? new Uint8Array()), [chosen, found?.seen])
+  const value = useMemo(() => bytesOfDraft(draft), [draft])
+  if (found === null || (found.siblings.length === 0 && !isTyped && asked === null)) return null
+
+  const count = found.siblings.length
+  const use = (sibling: Uint8Array) => {
+    const choose = () => setChosen({ draft: draftOf(sibling), isTyped: false })
+    if (isTyped) ifDropped(choose)
+    else choose()
+  }
+  const merge = async (wanted: Merge) => {
+    await api.merge(name, wanted.value, wanted.seen).finally(() => Promise.all([report.refresh(), written()]))
+    setChosen(null)
+    merges.set(merges.get() + 1)
+    return `${wanted.value === null ? 'Discarded' : 'Merged'} ${plural(wanted.count, 'sibling')} of ${escaped(name)}.`
+  }
+  return (
+    <Panel title={plural(count, 'sibling')} id="copies">
+      <ReportError report={report} />
+      <p className="soft">Siblings are conflicting values. A node accepted them as hinted writes while another client also wrote the key.</p>
+      {found.siblings.includes(null) && (
+        <p>A delete of this key conflicted with another write and was not applied. To apply it, discard the siblings and delete the key.</p>
+      )}
+      {found.siblings
+        .filter((sibling) => sibling !== null)
+        .map((sibling, at) => (
+          <div className="value" key={at}>
+            <div className="value-head">
+              <h3>Sibling {at + 1}</h3>
+              {isWritable && (
+                <Button className="button" onPress={() => use(sibling)}>
+                  Use sibling {at + 1}
+                </Button>
+              )}
+            </div>
+            <ValueView label={`Sibling ${at + 1}`} value={sibling} />
+          </div>
+        ))}
+      {isWritable && (
+        <>
+          <ValueField draft={draft} change={(next) => setChosen({ draft: next, isTyped: true })} wrong={typeof value === 'string' ? value : null} whose="Merged" />
+          <div className="buttons">
+            <Button className="button danger quiet" isDisabled={count === 0} onPress={() => setAsked({ value: null, seen: found.seen, count })}>
+              Discard siblings…
+            </Button>
+            <span className="spring" />
+            <Button
+              className="button primary"
+              isDisabled={count === 0 || typeof value === 'string'}
+              onPress={() => typeof value !== 'string' && setAsked({ value, seen: found.seen, count })}
+            >
+              Merge…
+            </Button>
+          </div>
+        </>
+      )}
+      {asked !== null && (
+        <Confirm
+          title={`${asked.value === null ? 'Discard' : 'Merge'} ${plural(asked.count, 'sibling')}?`}
+          verb={asked.value === null ? 'Discard siblings' : 'Merge'}
+          isDanger
+          send={() => merge(asked)}
+          close={() => setAsked(null)}
+        >
+          <p className="mono break exact">{escaped(name)}</p>
+          <p>
+            {asked.value === null ? 'The key keeps its value' : 'The merged value replaces the value of the key'}, and the siblings are deleted. They
+            are acknowledged writes that exist nowhere else. {asked.value === null && isTyped && 'Your merged value is discarded too.'}
+          </p>
+        </Confirm>
+      )}
+    </Panel>
+  )
+}
