@@ -1,7 +1,7 @@
 import { Button, Menu, MenuItem, MenuTrigger, Popover } from 'react-aria-components'
 import { logout, user } from '../api/login'
 import { hrefOf, VIEWS, type ViewName } from '../model/places'
-import { useActing } from './acting'
+import { ActionsMenu } from './ActionsMenu'
 import { choose, type Scheme, useScheme } from './scheme'
 import { useKnown } from './store'
 import { useView } from './views'
@@ -52,27 +52,6 @@ function Link() {
       <span className="dot" aria-hidden="true" />
       <span className="link-words">{words}</span>
     </span>
-  )
-}
-
-function ActionsMenu() {
-  const act = useActing()
-  const there = useKnown((state) => state.cluster !== null)
-  const live = useKnown((state) => state.connection.state === 'live')
-  return (
-    <MenuTrigger>
-      <Button className="button" isDisabled={!there || !live}>
-        Actions
-      </Button>
-      <Popover className="popover" placement="bottom end">
-        <Menu className="menu" aria-label="Operator actions" onAction={(key) => act(String(key) as 'move')}>
-          <MenuItem id="move">Move a shard…</MenuItem>
-          <MenuItem id="transfer">Transfer leadership…</MenuItem>
-          <MenuItem id="join">Add a group…</MenuItem>
-          <MenuItem id="leave">Remove a group…</MenuItem>
-        </Menu>
-      </Popover>
-    </MenuTrigger>
   )
 }
 
