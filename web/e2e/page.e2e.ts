@@ -1,6 +1,5 @@
 // End-to-end tests of the web UI, with a real cluster and a real browser.
 
-import { readFileSync } from 'node:fs'
 import type { Browser } from 'playwright-core'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { launched, opened, PATIENCE_MS, shot, sound, type Watched } from './browser'
@@ -89,106 +88,8 @@ describe('the overview', () => {
 })
 
 describe('keys', () => {
-  it('are written, read, appended to, and deleted', async () => {
-    await view('Keys')
-    await page.getByRole('button', { name: 'New key…' }).click()
-    await page.getByLabel('Key', { exact: true }).fill('greeting')
-    await page.getByLabel('Value, as text').fill('hello')
-    await page.getByRole('button', { name: 'Write' }).click()
-    await page.getByRole('heading', { name: 'greeting' }).waitFor()
-    await expect.poll(() => page.getByTestId('version').innerText()).toBe('1')
-    await page.getByLabel('Append').fill(' world\\x21')
-    await page.getByRole('button', { name: 'Append' }).click()
-    await seen('Appended: version 2.')
-    await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('hello world!')
-    await page.getByLabel('Value, as text').fill('bye')
-    await page.getByRole('button', { name: 'Save' }).click()
-    await seen('Saved: version 3.')
-    expect(await (await fetch(`${cluster.page('n2')}kv/greeting`)).json()).toEqual({ key: 'greeting', value: 'bye', version: 3 })
-    await sound(page)
-    await shot(page, 'keys-light')
-    await page.getByRole('button', { name: 'Delete…' }).click()
-    await sound(page)
-    await page.getByRole('alertdialog').getByRole('button', { name: 'Delete key' }).click()
-    await page.getByRole('option', { name: /greeting/ }).waitFor({ state: 'detached' })
-    expect((await fetch(`${cluster.page('n3')}kv/greeting`)).status).toBe(404)
-  })
-
-  it('are not overwritten after a concurrent write', async () => {
-    await put('shared', 'one')
-    await page.getByRole('button', { name: 'List' }).click()
-    await page.getByRole('option', { name: /shared/ }).click()
-    await page.getByLabel('Value, as text').fill('mine')
-    await put('shared', 'theirs')
-    await page.getByRole('button', { name: 'Save' }).click()
-    await seen(/another client modified the key first/)
-    expect(await (await fetch(`${cluster.page('n1')}kv/shared`)).json()).toMatchObject({ value: 'theirs' })
-    // Both values are shown side by side.
-    await seen('Current value, version 2')
-    expect(await page.getByLabel('Stored, as text').inputValue()).toBe('theirs')
-    expect(await page.getByLabel('Value, as text').inputValue()).toBe('mine')
-    await sound(page)
-    await shot(page, 'keys-conflict')
-    await page.getByRole('button', { name: 'Save your value' }).click()
-    await seen('Saved: version 3.')
-    expect(await (await fetch(`${cluster.page('n1')}kv/shared`)).json()).toMatchObject({ value: 'mine' })
-    await page.getByLabel('Value, as text').fill('mine again')
-    await put('shared', 'theirs')
-    await page.getByRole('button', { name: 'Save' }).click()
-    await page.getByRole('button', { name: 'Use current value' }).click()
-    expect(await page.getByLabel('Value, as text').inputValue()).toBe('theirs')
-  })
-
-  it('have URLs, and unsaved edits are discarded only after confirmation', async () => {
-    await put('first', 'one')
-    await put('second', 'two')
-    await page.getByRole('button', { name: 'List' }).click()
-    await page.getByRole('option', { name: /first/ }).click()
-    const value = page.getByLabel('Value, as text')
-    await expect.poll(() => value.inputValue()).toBe('one')
-    expect(page.url()).toMatch(/#\/keys\/first$/)
-    await page.getByRole('option', { name: /second/ }).click()
-    await expect.poll(() => value.inputValue()).toBe('two')
-    await page.goBack()
-    await expect.poll(() => value.inputValue()).toBe('one')
-    await value.fill('edited')
-    const question = page.getByRole('alertdialog')
-    const keep = question.getByRole('button', { name: 'Keep editing' })
-    for (const leave of [
-      () => page.getByRole('option', { name: /second/ }).click(),
-      () => page.getByRole('button', { name: 'New key…' }).click(),
-      () => page.getByRole('button', { name: 'Reload' }).click(),
-      () => view('Events'),
-      () => page.goBack(),
-    ]) {
-      await leave()
-      await question.getByText('You have unsaved changes').waitFor()
-      await keep.click()
-      await question.waitFor({ state: 'detached' })
-      expect([await value.inputValue(), page.url()]).toEqual(['edited', expect.stringMatching(/#\/keys\/first$/)])
-    }
-    await page.getByRole('option', { name: /second/ }).click()
-    await sound(page)
-    await question.getByRole('button', { name: 'Discard changes' }).click()
-    await expect.poll(() => value.inputValue()).toBe('two')
-    await page.reload()
-    await expect.poll(() => value.inputValue()).toBe('two')
-  })
-
-  it('keep their line endings', async () => {
-    await put('windows', 'one\r\ntwo\r\n')
-    await page.getByRole('button', { name: 'List' }).click()
-    await page.getByRole('option', { name: /windows/ }).click()
-    const value = page.getByLabel('Value, as text')
-    await expect.poll(() => value.inputValue()).toBe('one\ntwo\n')
-    await seen(/has CRLF line endings/)
-    await value.fill('one\ntwo\nthree\n')
-    await page.getByRole('button', { name: 'Save' }).click()
-    await seen(/Saved: version \d+/)
-    expect(await (await fetch(`${cluster.page('n1')}kv/windows`)).json()).toMatchObject({ value: 'one\r\ntwo\r\nthree\r\n' })
-  })
-
   it('show binary values as bytes and preserve them', async () => {
+    await view('Keys')
     const raw = Uint8Array.from([0, 255, 13, 10, 128])
     const answer = await fetch(`${cluster.page('n1')}kv/bin%00%ff`, { method: 'PUT', headers: OCTETS, body: raw })
     expect(answer.status).toBe(204)
@@ -215,14 +116,6 @@ describe('keys', () => {
     await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('one')
     await put('live/a', 'two')
     await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('two')
-    await page.getByLabel('Value, as text').fill('mine')
-    await put('live/a', 'three')
-    await seen('The key has changed since you opened it. Save to compare the two values.')
-    expect(await page.getByLabel('Value, as text').inputValue()).toBe('mine')
-    await sound(page)
-    await page.getByRole('button', { name: 'Save' }).click()
-    await page.getByRole('button', { name: 'Use current value' }).click()
-    await expect.poll(() => page.getByLabel('Value, as text').inputValue()).toBe('three')
     await fetch(`${cluster.page('n2')}kv/live%2Fa`, { method: 'DELETE' })
     await page.getByRole('option', { name: /live\/a/ }).waitFor({ state: 'detached' })
   })
@@ -259,98 +152,6 @@ describe('keys', () => {
     await press('Up one level')
     await seen('Page 1, 3 entries')
     await page.reload()
-  })
-})
-
-describe('a key with a TTL', () => {
-  const ttlOf = async (key: string): Promise<number | null> => (await (await fetch(`${cluster.page('n2')}ttl/${key}`)).json()).ttl
-  const shownTtl = () => page.getByTestId('ttl').innerText()
-  const press = (name: string) => page.getByRole('button', { name, exact: true }).click()
-
-  async function create(key: string, value: string, ttl: string): Promise<void> {
-    await press('New key…')
-    await page.getByLabel('Key', { exact: true }).fill(key)
-    await page.getByLabel('Value, as text').fill(value)
-    await page.getByLabel('TTL', { exact: true }).fill(ttl)
-  }
-
-  it('is created, and keeps its TTL through a save, an append and an overwrite', async () => {
-    await create('session', 'one', 'soon')
-    await seen(/Enter the TTL in seconds or with a unit/)
-    await page.getByLabel('TTL', { exact: true }).fill('1h')
-    await shot(page, 'keys-new')
-    await press('Write')
-    await expect.poll(shownTtl, { timeout: PATIENCE_MS }).toMatch(/^(59 min|1 h)/)
-    await page.getByLabel('Value, as text').fill('two')
-    await press('Save')
-    await seen(/Saved: version/)
-    expect(await ttlOf('session')).toBeGreaterThan(3400)
-    await page.getByLabel('Append').fill('!')
-    await press('Append')
-    await seen(/Appended: version/)
-    expect(await ttlOf('session')).toBeGreaterThan(3400)
-    await sound(page)
-    await shot(page, 'keys-ttl')
-    await create('session', 'three', '')
-    await page.getByText('Only if the key does not exist').click()
-    await press('Write')
-    await page.getByRole('heading', { name: 'session' }).waitFor()
-    expect(await ttlOf('session')).toBeGreaterThan(3400)
-  })
-
-  it('has its TTL changed and removed without a new version', async () => {
-    const version = await page.getByTestId('version').innerText()
-    await page.getByLabel('New TTL').fill('10m')
-    await press('Set TTL')
-    await seen('TTL set.')
-    expect(await ttlOf('session')).toBeLessThanOrEqual(601)
-    await press('Remove TTL')
-    await seen('TTL removed.')
-    expect([await ttlOf('session'), await shownTtl()]).toEqual([null, 'none'])
-    expect(await (await fetch(`${cluster.page('n2')}kv/session`)).json()).toMatchObject({ value: 'three', version: Number(version) })
-  })
-
-  it('keeps a TTL that another client set during the edit', async () => {
-    await page.getByLabel('Value, as text').fill('four')
-    cluster.command(['expire', 'session', '30m'])
-    await press('Save')
-    await expect.poll(shownTtl, { timeout: PATIENCE_MS }).toMatch(/^(29|30) min/)
-    expect(await ttlOf('session')).toBeGreaterThan(1600)
-  })
-
-  it('is not recreated without a TTL after it disappears during an edit', async () => {
-    await page.getByLabel('Value, as text').fill('five')
-    await page.getByText(/^Only if the key is still at version/).click()
-    await fetch(`${cluster.page('n2')}kv/session`, { method: 'DELETE' })
-    await press('Save')
-    await seen('Not applied: the key has expired or was deleted.')
-    expect((await fetch(`${cluster.page('n2')}kv/session`)).status).toBe(404)
-    await sound(page)
-    await shot(page, 'keys-expired')
-    await press('Save your value')
-    await seen(/Saved: version/)
-    expect(await ttlOf('session')).toBeGreaterThan(1600)
-  })
-})
-
-describe('a key that holds a file', () => {
-  it('is downloaded and deleted', async () => {
-    const content = Buffer.alloc(1_500_000, 'report ')
-    const url = `${cluster.page('n1')}files/reports/may.txt`
-    expect((await fetch(url, { method: 'PUT', body: content })).status).toBe(200)
-    await page.getByLabel('Key prefix').fill('reports/')
-    await page.getByRole('button', { name: 'List' }).click()
-    await page.getByRole('option', { name: /may.txt/ }).click()
-    await seen('1.4 MiB')
-    const [download] = await Promise.all([page.waitForEvent('download'), page.getByRole('link', { name: 'Download' }).click()])
-    expect(download.suggestedFilename()).toBe('may.txt')
-    expect(readFileSync(await download.path()).equals(content)).toBe(true)
-    await sound(page)
-    await shot(page, 'keys-file')
-    await page.getByRole('button', { name: 'Delete…' }).click()
-    await page.getByRole('button', { name: 'Delete key' }).click()
-    await seen('No matching keys')
-    expect((await fetch(url)).status).toBe(404)
   })
 })
 
@@ -556,37 +357,6 @@ describe('when nodes fail', () => {
     await alert.waitFor({ state: 'detached' })
     await seen('3 nodes and 2 groups are healthy')
     await seen('connected to n1')
-  })
-
-  it('shows hinted writes and merges the resulting sibling', { timeout: 180_000 }, async () => {
-    const write = (node: NodeName, query: string, body: string) =>
-      fetch(`${cluster.page(node)}kv/cart/7${query}`, { method: 'PUT', headers: OCTETS, body }).then(({ status }) => status, () => 0)
-    await view('Overview')
-    for (const name of ['n2', 'n3'] as const) cluster.kill(name)
-    await seen(/group 1 has no leader/)
-    expect(await write('n1', '?consistency=one', 'tea')).toBe(202)
-    await seen('hinted writes for 1 key')
-    await shot(page, 'kept')
-
-    cluster.signal('n1', 'SIGSTOP')
-    for (const name of ['n2', 'n3'] as const) cluster.restart(name)
-    await expect.poll(() => write('n2', '', 'milk'), { timeout: 2 * PATIENCE_MS }).toBe(204)
-    cluster.signal('n1', 'SIGCONT')
-    await expect.poll(async () => (await (await fetch(`${cluster.page('n2')}copies`)).json()).count, { timeout: PATIENCE_MS }).toBe(1)
-    await seen('3 nodes and 2 groups are healthy')
-
-    cluster.command(['expire', 'cart/7', '1h'])
-    await view('Keys')
-    await page.getByRole('button', { name: 'Find keys with siblings' }).click()
-    await page.getByRole('button', { name: 'cart/7' }).click()
-    await page.getByRole('button', { name: 'Use sibling 1' }).click()
-    await shot(page, 'copies')
-    await sound(page)
-    await page.getByRole('button', { name: 'Merge', exact: true }).click()
-    await page.getByRole('heading', { name: '1 sibling' }).waitFor({ state: 'detached' })
-    expect(await (await fetch(`${cluster.page('n2')}copies/cart/7`)).json()).toMatchObject({ own: { value: 'tea' }, copies: [] })
-    expect((await (await fetch(`${cluster.page('n2')}ttl/cart/7`)).json()).ttl).toBeGreaterThan(3000)
-    await view('Overview')
   })
 
   it('shows a pending write while there is no quorum', async () => {

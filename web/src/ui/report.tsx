@@ -15,6 +15,7 @@ export type Report<T> = Reading<T> & { refresh: () => Promise<void> }
 
 export const TRAFFIC_MS = 2000
 const RETRY_MS = 2000
+const LATE_MS = 3000
 const PENDING = { value: null, at: null, error: null }
 
 /**
@@ -40,6 +41,9 @@ export function useReport<T>(load: Load<T> | null, everyMs: number | null = null
       isDue = false
       clearTimeout(timer)
       let pause = everyMs
+      if (everyMs !== null && reading.value !== null) {
+        timer = window.setTimeout(() => setLast({ load, reading: { ...reading, error: reading.error ?? 'the node has not responded yet.' } }), LATE_MS)
+      }
       try {
         stop.signal.throwIfAborted()
         reading = { value: await load(stop.signal), at: new Date(), error: null }
@@ -50,6 +54,7 @@ export function useReport<T>(load: Load<T> | null, everyMs: number | null = null
         if (error.isTransient) pause = RETRY_MS
       }
       if (stop.signal.aborted) return
+      clearTimeout(timer)
       setLast({ load, reading })
       if (pause !== null) timer = window.setTimeout(() => (document.hidden ? (isDue = true) : void refresh()), pause)
     }
