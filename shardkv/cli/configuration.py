@@ -1,7 +1,5 @@
 """`shardkv ctl join`, `leave`, `move`, `query`, `copies`, `growth` and `move-budget`."""
 
-from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 import click
@@ -78,9 +76,8 @@ async def join(
         conn.require_operator()
     await conn.wait_for_nodes([node for group in groups for node in group.nodes])
     if dry_run:
-        await _preview(
-            conn, partial(configuration.preview_join, specs=groups, few_copies=few_copies)
-        )
+        view = await conn.controller.newest()
+        await _preview(conn, view, configuration.preview_join(view, groups, few_copies=few_copies))
         return
     number = await configuration.join_groups(
         conn.controller,
@@ -107,14 +104,17 @@ async def leave(conn: ClusterConnection, gids: tuple[int, ...], dry_run: bool) -
     """Remove groups from the configuration and migrate their shards to the remaining groups.
 
     The nodes keep running a group until its shards have migrated. The group can join again later.
+    The command fails if a group that would receive shards has no leader.
     """
+    view = await conn.controller.newest()
+    change = Leave(tuple(configuration.remaining_groups(gids, view)))
     if dry_run:
-        await _preview(conn, lambda view: Leave(tuple(configuration.remaining_groups(gids, view))))
-        return
-    number = await configuration.remove_groups(
-        conn.controller, gids, deadline=conn.deadline, progress=note
-    )
-    _print_number(conn, number)
+        await _preview(conn, view, change)
+    elif change.gids:
+        await _reassign(conn, change)
+    else:  # This may be a retry after a lost reply.
+        note("nothing to do: the groups have already left")
+        _print_number(conn, view.config.number)
 
 
 @click.command(
@@ -129,11 +129,15 @@ Examples:
 @_dry_run_option
 @on_cluster()
 async def move(conn: ClusterConnection, shard: int, gid: int, dry_run: bool) -> None:
-    """Assign one shard to a group. A later join, leave or rebalancing may move it again."""
+    """Assign one shard to a group, which must have a leader.
+
+    A later join, leave or rebalancing may move the shard again.
+    """
+    change = Move(ShardId(shard), GroupId(gid))
     if dry_run:
-        await _preview(conn, lambda _: Move(ShardId(shard), GroupId(gid)))
+        await _preview(conn, await conn.controller.newest(), change)
     else:
-        _print_number(conn, await conn.controller.move(ShardId(shard), GroupId(gid)))
+        await _reassign(conn, change)
 
 
 @click.command(
@@ -154,21 +158,28 @@ async def query(conn: ClusterConnection, number: int | None) -> None:
     print_result(conn.request, _as_json(config), _as_lines(config))
 
 
-async def _preview(conn: ClusterConnection, change: Callable[[View], Change]) -> None:
-    """Print the effect of a change, or fail if the controller would reject it."""
-    view = await conn.controller.newest()
-    before, after = view.config, configuration.preview_config(view, change(view))
-    moved = configuration.shard_moves(before, after).items()
-    moves = [{"from": old, "to": new, "shards": list(shards)} for (old, new), shards in moved]
+async def _reassign(conn: ClusterConnection, change: Change) -> None:
+    number = await configuration.reassign_shards(
+        conn.controller, conn.transport, change, deadline=conn.deadline, progress=note
+    )
+    _print_number(conn, number)
+
+
+async def _preview(conn: ClusterConnection, view: View, change: Change) -> None:
+    """Print the effect of a change, or fail if it would be rejected."""
+    preview = await configuration.preview_change(conn.transport, view, change)
+    for warning in preview["warnings"] + preview["waiting"]:
+        note(f"warning: {warning}")
+    before, after = view.config, configuration.preview_config(view, change)
     if after.number == before.number:
         lines = [f"config {before.number}: no changes needed"]
     else:
         lines = [f"config {after.number} would have {len(after.groups)} groups"]
     lines += [
         f"shards {format_ranges(shards)}: from {_group_name(old)} to {_group_name(new)}"
-        for (old, new), shards in moved
+        for (old, new), shards in configuration.shard_moves(before, after).items()
     ]
-    print_result(conn.request, {"dry_run": True, "config": after.number, "moves": moves}, lines)
+    print_result(conn.request, preview, lines)
 
 
 def _group_name(gid: GroupId) -> str:

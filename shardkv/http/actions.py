@@ -3,7 +3,8 @@
 Each action takes a JSON body and requires a `Shardkv-Confirm` header that holds the action's name.
 By default, actions are accepted only from the local machine (see `browser_origin.py`). The optional
 `expect` field is the configuration number that the operator last saw. If the cluster has a newer
-configuration, the action fails with 409 and has no effect.
+configuration, the action fails with 409 and has no effect. With the query parameter `dry_run`, an
+action fails in the same way or returns its effects, as `ctl` does with `--dry-run`.
 """
 
 import asyncio
@@ -12,9 +13,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from shardctrler.commands import Change, Leave, Move
 from shardctrler.errors import ConfigChanged
+from shardctrler.types import View
 from shardkv.cluster.admin import configuration
-from shardkv.cluster.admin.bootstrap import GroupSpec
+from shardkv.cluster.admin.bootstrap import Complete, GroupSpec, Wait
 from shardkv.cluster.admin.compaction import compact_nodes, compaction_report
 from shardkv.cluster.admin.configuration import (
     GID_MAX,
@@ -25,19 +28,29 @@ from shardkv.cluster.admin.configuration import (
 )
 from shardkv.cluster.admin.operator import MembersRefused
 from shardkv.cluster.admin.relocation import Relocation
-from shardkv.http.browser_origin import check_action
+from shardkv.cluster.admin.replica_moves import describe_transfer, next_transfer
+from shardkv.errors import Unfinished
+from shardkv.http.browser_origin import PAGE_HEADER, check_action
 from shardkv.http.context import RequestContext, require_started
 from shardkv.http.limits import ACTION_BODY_BYTES_MAX, ACTION_SECONDS
 from shardkv.http.node_view import RunningNode
 from shardkv.http.problems import BadRequest, Problem
 from shardkv.http.replies import Reply, json_reply
-from shardkv.http.requests import expect_json, json_flag, json_integer, json_text, parse_json
+from shardkv.http.requests import (
+    expect_json,
+    json_flag,
+    json_integer,
+    json_text,
+    parse_json,
+    query_flag,
+)
 from shardkv.protocol.admin import COMPACT_SECONDS
 from shardkv.settings.table import ConfigError
 
 log = logging.getLogger("shardkv.http.actions")
 
 GROUPS_MAX: Final = 64
+DRY_RUN_SECONDS: Final = 5.0
 
 Fields = dict[str, Any]
 Act = Callable[[RunningNode, Fields], Awaitable[Fields]]
@@ -92,15 +105,22 @@ def _action(
         if missing:
             raise BadRequest(f"the JSON body is missing required fields: {', '.join(missing)}")
         node = require_started(request.state.node)
-        log.warning(
-            "operator action requested over HTTP: %s", act.__name__, extra={"by": request.client}
-        )
+        given["dry_run"] = query_flag(request.query, "dry_run")
+        given["timeout"] = DRY_RUN_SECONDS if given["dry_run"] else ACTION_SECONDS
+        if not given["dry_run"]:
+            by = {"by": request.client}
+            log.warning("operator action requested over HTTP: %s", act.__name__, extra=by)
         try:
             return json_reply(await act(node, given))
         except (ConfigError, UnknownNode, GroupExistsElsewhere) as error:
             raise BadRequest(str(error)) from None
         except (MembersRefused, TooFewReplicas) as error:
-            raise Problem(409, "change-refused", str(error)) from None
+            # The web UI has its own controls, so it gets no advice about commands and flags.
+            is_page = PAGE_HEADER in request.headers.by_name
+            detail = getattr(error, "reason", error) if is_page else error
+            raise Problem(409, "change-refused", str(detail)) from None
+        except Unfinished as error:  # Unlike after a 503, some steps may have been applied.
+            raise Problem(504, "outcome-unknown", str(error)) from None
 
     return lambda act: partial(handle, act)
 
@@ -108,16 +128,16 @@ def _action(
 @_action(["groups"], groups=_parse_groups, few_copies=json_flag, expect=json_integer)
 async def join(node: RunningNode, given: Fields) -> Fields:
     """Add groups to the configuration, bootstrapping new groups on their nodes."""
-    view = await node.assembly.client.newest(timeout=ACTION_SECONDS)
-    expect = given.get("expect")
-    if expect is not None and expect != view.config.number:
-        raise ConfigChanged(view.config.number)
+    view, few = await _view(node, given), given.get("few_copies", False)
+    if given["dry_run"]:
+        change = configuration.preview_join(view, given["groups"], few_copies=few)
+        return await configuration.preview_change(node.start.transport, view, change)
     number = await configuration.join_groups(
         node.assembly.client,
         node.start.transport,
         given["groups"],
         expect=given.get("expect"),
-        few_copies=given.get("few_copies", False),
+        few_copies=few,
         deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
         progress=log.info,
     )
@@ -127,19 +147,35 @@ async def join(node: RunningNode, given: Fields) -> Fields:
 @_action(["gids"], gids=_parse_gids, expect=json_integer)
 async def leave(node: RunningNode, given: Fields) -> Fields:
     """Remove groups from the configuration."""
-    number = await node.assembly.client.leave(
-        given["gids"], expect=given.get("expect"), timeout=ACTION_SECONDS
-    )
-    return {"config": number}
+    return await _reassign(node, given, Leave(given["gids"]))
 
 
 @_action(["shard", "gid"], shard=json_integer, gid=_parse_gid, expect=json_integer)
 async def move(node: RunningNode, given: Fields) -> Fields:
     """Assign a shard to a group."""
-    number = await node.assembly.client.move(
-        given["shard"], given["gid"], expect=given.get("expect"), timeout=ACTION_SECONDS
+    return await _reassign(node, given, Move(given["shard"], given["gid"]))
+
+
+async def _reassign(node: RunningNode, given: Fields, change: Change) -> Fields:
+    view = await _view(node, given)
+    if given["dry_run"]:
+        return await configuration.preview_change(node.start.transport, view, change)
+    number = await configuration.reassign_shards(
+        node.assembly.client,
+        node.start.transport,
+        change,
+        expect=given.get("expect"),
+        deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
+        progress=log.info,
     )
     return {"config": number}
+
+
+async def _view(node: RunningNode, given: Fields) -> View:
+    view = await node.assembly.client.newest(timeout=given["timeout"])
+    if given.get("expect") not in (None, view.config.number):
+        raise ConfigChanged(view.config.number)
+    return view
 
 
 @_action(["gid", "node"], gid=json_integer, node=json_text)
@@ -148,12 +184,19 @@ async def transfer(node: RunningNode, given: Fields) -> Fields:
     relocation = await Relocation.create(
         node.assembly.client,
         node.start.transport,
-        timeout=ACTION_SECONDS,
+        timeout=given["timeout"],
         deadline=asyncio.get_running_loop().time() + ACTION_SECONDS,
         progress=log.info,
     )
-    await relocation.transfer_leadership(given["gid"], given["node"])
-    return {"gid": given["gid"], "leader": given["node"]}
+    gid, leader = given["gid"], given["node"]
+    if not given["dry_run"]:
+        await relocation.transfer_leadership(gid, leader)
+        return {"gid": gid, "leader": leader}
+    seen = await relocation.check_transfer(gid, leader)
+    step = next_transfer(gid, leader, seen)
+    steps = [] if isinstance(step, Complete | Wait) else describe_transfer(gid, leader, seen)
+    waiting = [step.reason] if isinstance(step, Wait) else []
+    return {"dry_run": True, "steps": steps, "waiting": waiting}
 
 
 @_action([], node=json_text)

@@ -56,7 +56,7 @@ from shardkv.http.replies import (
     event_stream_retry_reply,
     problem_reply,
 )
-from shardkv.http.requests import Body, BodyBudget, parse_query
+from shardkv.http.requests import Body, BodyBudget, parse_query, query_flag
 from shardkv.http.route import Route
 from shardkv.node.auth.audit import OK
 
@@ -279,7 +279,7 @@ class App:
             has_query = request.query and route.kind != "page"
             query = parse_query(request.query, route.query_names, route.lists) if has_query else {}
             context = RequestContext(self._state, request, rest, query, body, principal)
-            if rule is _OPERATE:
+            if rule is _OPERATE and not query_flag(query, "dry_run"):
                 reply = await _run_audited(route, context)
             elif route.is_read and request.is_complete and not is_open_ended:
                 reply = await _run_while_connected(route, context, turn)

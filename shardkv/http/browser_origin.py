@@ -218,18 +218,15 @@ def is_loopback(client: str) -> bool:
     return (mapped or address).is_loopback
 
 
-def check_action(headers: Headers, client: str, action: str, allowed: str) -> None:
-    """Reject an operator action that is unconfirmed or comes from a disallowed source.
+def source_refusal(headers: Headers, client: str, allowed: str) -> Problem | None:
+    """Return why operator actions are not accepted from a request's source, or None if they are.
 
     Args:
         client: The request's source address.
         allowed: The `http_actions` setting: "loopback", "any" or "off".
-
-    Raises:
-        Problem: With status 403, or 428 if the confirmation is missing.
     """
     if allowed == "off":
-        raise Problem(
+        return Problem(
             403,
             "actions-off",
             "operator actions are disabled on this node because http_actions is off",
@@ -237,12 +234,19 @@ def check_action(headers: Headers, client: str, action: str, allowed: str) -> No
     forwarded = [name.decode() for name, _ in headers if name in _FORWARDED]
     if allowed == "loopback" and (forwarded or not is_loopback(client)):
         by = f" (forwarded: {forwarded[0]})" if forwarded else ""
-        raise Problem(
+        return Problem(
             403,
             "not-loopback",
             "operator actions are accepted only from the local machine, not from "
             f"{quoted(client)}{by}; see the http_actions setting",
         )
+    return None
+
+
+def check_action(headers: Headers, client: str, action: str, allowed: str) -> None:
+    """Reject an operator action from a disallowed source (403), or an unconfirmed one (428)."""
+    if refusal := source_refusal(headers, client, allowed):
+        raise refusal
     confirmed = header(headers, CONFIRM)
     if confirmed is None:
         raise Problem(

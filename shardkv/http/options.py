@@ -37,7 +37,9 @@ _SYNONYMS: Final = {
     ),
 }
 """The normalized names of one option, with a hint for routes that do not have it."""
-_NO_DRY_RUN: Final = "only DELETE /kv?prefix=... has a dry run, with the query parameter dry_run"
+_NO_DRY_RUN: Final = (
+    "only DELETE /kv?prefix=... and cluster changes take the query parameter dry_run"
+)
 _EXAMPLES: Final = {
     "If-Match": '`If-Match: "3"`',
     "If-None-Match": "`If-None-Match: *`",

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from shardkv.access.table import User
+from shardkv.http.browser_origin import source_refusal
 from shardkv.http.conditions import PreconditionResult, ResourceState, parse_condition
 from shardkv.http.context import RequestContext
 from shardkv.http.limits import JSON_BODY_BYTES_MAX
@@ -137,7 +138,8 @@ async def logout(request: RequestContext) -> Reply:
 
 
 async def whoami(request: RequestContext) -> Reply:
-    return json_reply(_user_document(request.principal.user))
+    refusal = source_refusal(request.headers, request.client, request.state.config.actions)
+    return json_reply(_user_document(request.principal.user) | {"actions": refusal is None})
 
 
 def _user_document(user: User) -> dict[str, Any]:

@@ -254,6 +254,8 @@ _EXPECT: Final[Spec] = {
     "description": "The expected configuration number. If the cluster has a newer configuration, "
     "the action has no effect.",
 }
+_DRY_RUN: Final = in_query("dry_run", "Only check the action, and return its effects.", BOOLEAN)
+_ACTIONS: Final[Spec] = {**BOOLEAN, "description": "Whether `http_actions` admits this client."}
 
 _LIST_PREFIX: Final = in_query("prefix", "List only keys with this prefix.")
 _BOUNDS: Final = (
@@ -312,9 +314,9 @@ def _action(name: str, summary: str, required: Sequence[str], **fields: Spec) ->
         AccessRule.OPERATE,
         summary,
         tag="actions",
-        parameters=[confirm],
+        parameters=[confirm] if name == "compact" else [confirm, _DRY_RUN],
         body={"required": True, "content": {JSON: {"schema": body}}},
-        responses=json_response("Done", "The action succeeded."),
+        responses=json_response("Done", "The action succeeded, or would be accepted."),
         problems=(408, 409, 413, 415, 428, 504),
     )
 
@@ -974,7 +976,7 @@ ROUTES: Final = (
         "Get the current user and permissions.",
         tag="users",
         responses=json_response(
-            closed_object([*_USER_FIELDS], **_USER_FIELDS),
+            closed_object([*_USER_FIELDS, "actions"], **_USER_FIELDS, actions=_ACTIONS),
             "The current user; `anybody` for an unauthenticated client.",
         ),
     ),

@@ -323,6 +323,12 @@ COMPONENTS: Final[Mapping[str, Spec]] = {
         config={"type": "integer", "description": "Number of the new configuration."},
         gid=INTEGER,
         leader=STRING,
+        dry_run={**BOOLEAN, "description": "Only a dry run has this and the following fields."},
+        expect={**INTEGER, "description": "Number of the current configuration."},
+        moves=array_of(_OPEN, description="The `shards` that go `from` one group `to` another."),
+        steps=array_of(STRING, description="What a leadership transfer would do."),
+        warnings=array_of(STRING),
+        waiting=array_of(STRING, description="What keeps the action from starting now."),
     ),
     "Compaction": closed_object(
         ["freed_bytes", "complete", "nodes"],

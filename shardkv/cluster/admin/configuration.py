@@ -1,4 +1,4 @@
-"""Operator-initiated configuration changes: joining and removing groups.
+"""Operator-initiated configuration changes: joining and removing groups, and moving shards.
 
 Groups that do not exist yet are first bootstrapped and given their members. The controller then
 applies the whole change as one numbered configuration.
@@ -7,7 +7,7 @@ applies the whole change as one numbered configuration.
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from labrpc.transport import Address, Transport
 from raft.core.membership import VOTERS_MAX
@@ -26,9 +26,9 @@ from shardctrler.types import (
     ShardId,
     View,
 )
-from shardkv.cluster.admin.bootstrap import GroupSpec, too_few_voters_warning
+from shardkv.cluster.admin.bootstrap import GroupSpec, Wait, next_step, too_few_voters_warning
 from shardkv.cluster.admin.cordons import check_targets
-from shardkv.cluster.admin.operator import Operator
+from shardkv.cluster.admin.operator import MembersRefused, Operator
 from shardkv.cluster.admin.operator import UnknownNode as UnknownNode
 from shardkv.common.limits import SAFE_REPLICAS
 from shardkv.errors import ShardKVError, Unfinished
@@ -40,6 +40,8 @@ from shardkv.settings.table import ConfigError
 PAUSE_SECONDS: Final = 0.05
 STATES_SECONDS: Final = 2.0
 """The minimum time that the controller gets to report the node states."""
+LEADER_SECONDS: Final = 10.0
+"""How long a change waits for a destination group to finish an election."""
 NODES_PER_GROUP_MAX: Final = VOTERS_MAX
 GID_MAX: Final = fields.GID_MAX
 SHARDS_PER_GROUP: Final = 5
@@ -60,8 +62,9 @@ class TooFewReplicas(ShardKVError):
     """A group would have fewer voters than the nodes allow, and `few_copies` was not set."""
 
     def __init__(self, gid: int, risk: str) -> None:
+        self.reason = f"group {gid} would be under-replicated: {risk}"
         super().__init__(
-            f"group {gid} would be under-replicated: {risk}. Specify {SAFE_REPLICAS} nodes, or "
+            f"{self.reason}. Specify {SAFE_REPLICAS} nodes, or "
             'pass --few-copies (over HTTP, "few_copies": true)'
         )
 
@@ -183,27 +186,31 @@ async def _publish_join(
                 raise
 
 
-async def remove_groups(
+async def reassign_shards(
     client: ControllerClient,
-    gids: Sequence[int],
+    transport: Transport,
+    change: Change,
     *,
+    expect: ConfigNumber | None = None,
     deadline: float,
     progress: Callable[[str], None],
 ) -> ConfigNumber:
-    """Remove groups from the configuration. Groups that have already left are ignored.
-
-    Raises:
-        ChangeRefused: Nothing was changed.
-        Unavailable, OutcomeUnknown: No definite response arrived before the deadline.
-    """
-    loop = asyncio.get_running_loop()
-    view = await client.newest(timeout=deadline - loop.time())
-    groups = remaining_groups(gids, view)
-    if not groups:
-        # This may be a retry after a lost reply.
-        progress("nothing to do: the groups have already left")
-        return view.config.number
-    return await client.leave(groups, timeout=deadline - loop.time())
+    """Apply a `Leave` or `Move`, unless `preview_change` rejects it even after an election."""
+    clock = asyncio.get_running_loop().time
+    until = min(deadline, clock() + LEADER_SECONDS)
+    while True:
+        view = await client.newest(timeout=max(deadline - clock(), STATES_SECONDS))
+        try:
+            preview = await preview_change(transport, view, change)
+            break
+        except MembersRefused:
+            if clock() >= until:
+                raise
+        await asyncio.sleep(PAUSE_SECONDS)
+    for warning in preview["warnings"]:
+        progress(f"warning: {warning}")
+    left = max(deadline - clock(), STATES_SECONDS)
+    return await client.change(change, expect=expect, timeout=left)
 
 
 def few_shards_warning(shards: int, groups: int) -> str:
@@ -222,7 +229,7 @@ def few_shards_warning(shards: int, groups: int) -> str:
     return (
         f"{shards} shards are too few to balance {groups} groups well: each group owns "
         f"{share}. The shard count is fixed when a cluster is created; allow at least "
-        f"{SHARDS_PER_GROUP} per group (`--shards`)"
+        f"{SHARDS_PER_GROUP} per group"
     )
 
 
@@ -381,6 +388,47 @@ def endpoints_of(addresses: Sequence[str]) -> list[Address]:
 
 ShardMoves = Mapping[tuple[GroupId, GroupId], tuple[ShardId, ...]]
 """The shards that move, in ascending order, keyed by old and new owner (0 if unassigned)."""
+
+
+async def preview_change(transport: Transport, view: View, change: Change) -> dict[str, Any]:
+    """Return the JSON document of a dry run. `waiting` says what keeps the change from starting.
+
+    No shard may go to a group without a leader: clients would turn to that group and get no answer,
+    and the source could apply no later configuration. A shard may always leave such a group, which
+    is how an operator takes back a move whose destination has failed since.
+
+    Raises:
+        ChangeRefused, MembersRefused: The change would currently be rejected.
+    """
+    after = preview_config(view, change)
+    moves = shard_moves(view.config, after)
+    seen = await Operator(transport, view.directory.client_addresses()).observe()
+    leaderless = [gid for gid in view.config.groups if leader_of(gid, seen) is None]
+    if stopped := [new for _, new in moves if new in leaderless]:
+        raise MembersRefused(
+            f"group {stopped[0]} has no leader, so the shards that move to it would become "
+            "unavailable; restore its quorum first"
+        )
+    warnings = [
+        f"group {gid} has no leader, so the migration cannot finish until it has one"
+        for gid in leaderless
+        if any(old == gid for old, _ in moves)
+    ]
+    steps = []
+    if isinstance(change, Join) and change.groups:
+        warnings.append(few_shards_warning(len(after.shards), len(after.groups)))
+        for group in change.groups:
+            spec = GroupSpec(group.gid, tuple([member.node for member in group.members]))
+            warnings.append(too_few_voters_warning(len(spec.nodes), len(seen)))
+            steps.append(next_step(spec, {node: seen[node] for node in spec.nodes}))
+    return {
+        "dry_run": True,
+        "expect": view.config.number,
+        "config": after.number,
+        "moves": [{"from": old, "to": new, "shards": [*on]} for (old, new), on in moves.items()],
+        "warnings": [*filter(None, warnings)],
+        "waiting": [step.reason for step in steps if isinstance(step, Wait)],
+    }
 
 
 def preview_config(view: View, change: Change) -> ShardConfig:

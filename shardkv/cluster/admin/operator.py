@@ -223,7 +223,7 @@ class Operator:
             if asyncio.get_running_loop().time() > deadline:
                 raise Unfinished(
                     f"timed out: {failure or 'the change is still in progress'}; steps that "
-                    "have started continue in the background. Run the command again to finish"
+                    "have started continue in the background. Repeat the request to finish"
                 )
             await asyncio.sleep(PAUSE_SECONDS)
 

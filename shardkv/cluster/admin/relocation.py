@@ -40,7 +40,6 @@ from shardkv.cluster.admin.replica_moves import (
     RejectChange,
     ReplicaMoveStep,
     describe_change,
-    describe_transfer,
     groups_of,
     groups_on,
     next_step,
@@ -199,11 +198,11 @@ class Relocation:
             UnknownNode, MembersRefused: The request is invalid.
             Unavailable: The deadline passed.
         """
-        await self.describe_transfer(gid, node)
+        await self.check_transfer(gid, node)
         await self._run_plan(partial(next_transfer, gid, node))
 
-    async def describe_transfer(self, gid: int, node: str) -> list[str]:
-        """Describe what `transfer_leadership` would do, without changing anything.
+    async def check_transfer(self, gid: int, node: str) -> Statuses:
+        """Validate a leadership transfer, and return the observation that allows it.
 
         Raises:
             UnknownNode, MembersRefused: `transfer_leadership` would raise this error.
@@ -216,7 +215,7 @@ class Relocation:
             raise MembersRefused(step.reason)
         if not isinstance(step, Complete):
             check_targets(self._directory, [node])
-        return describe_transfer(gid, node, seen)
+        return seen
 
     async def describe_changes(self, changes: Sequence[MemberChange]) -> list[str]:
         """Describe what `apply_changes` would do, without changing anything.

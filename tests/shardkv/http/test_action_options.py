@@ -23,6 +23,8 @@ def test_every_option_is_sent() -> None:
     sent = {
         f"http POST /cluster/{name}": {*body, "Shardkv-Confirm"} for name, body in ACTIONS.items()
     }
+    for name in ACTIONS.keys() - {"compact"}:
+        sent[f"http POST /cluster/{name}"].add("dry_run")  # test_action_previews.py sends it.
     routes = [
         each for each in endpoints() if re.match("http (POST /cluster/|GET /events)", each.name)
     ]

@@ -19,7 +19,7 @@ MISTAKES = (
     ("DELETE", "/kv?prefix=k", b"dry_rnu=true", FORM, "all_keys, dry_run"),
     ("DELETE", "/kv?prefix=k", "dry_run=true".encode("utf-16"), FORM, "all_keys, dry_run"),
     ("DELETE", "/kv/k", b'{"if_version": 99}', JSON, IF_MATCH),
-    ("DELETE", "/kv/k?dry_run=true", b"", {}, "only DELETE /kv?prefix=... has a dry run"),
+    ("DELETE", "/kv/k?dry_run=true", b"", {}, "only DELETE /kv?prefix=... and"),
     ("PUT", "/kv/k", b'{"value": "new", "if_version": 99}', FORM, IF_MATCH),
     ("PUT", "/kv/k", b"if_version=99&value=new", FORM, IF_MATCH),
     ("PUT", "/kv/k", b"new&ttl=60", FORM, "use the header Shardkv-Ttl"),

@@ -133,7 +133,8 @@ def test_http_audits_logins_denials_and_admin_actions_only(tmp_path: Path) -> No
         await world.http.get("/status", **basic("ops", "short"))
         await world.http.get("/status", **basic(PASSWORD, "ops"))
         headers = JSON | bearer(OPS) | {"shardkv-confirm": "leave"}
-        await world.http.ask("POST", "/cluster/leave", b'{"gids": [2]}', headers)
+        for path in ("/cluster/leave?dry_run=true", "/cluster/leave"):  # Only one is a change.
+            await world.http.ask("POST", path, b'{"gids": [2]}', headers)
         lines.audit.close()
 
     with_world(tmp_path, scenario, table=TABLE)
@@ -147,6 +148,7 @@ def test_http_audits_logins_denials_and_admin_actions_only(tmp_path: Path) -> No
         ("login", "ops", "login", 1),
         ("change", "ops", "POST /cluster/leave", 1),
         ("login", "writer", "login", 2),
+        ("login", "ops", "login", 1),
     ]
     assert "may not write 'billing/7'" in lines[1]["outcome"]
     assert PASSWORD not in str(lines)
